@@ -22,7 +22,9 @@ SO_PEERPIDFD = 77  # Linux 6.5; Python has no name for it
 
 
 async def is_operator(link: socket.socket, runtime: Path) -> bool:
-    """Whether the process that made this connection is neither a unit's nor one that the daemon runs as a unit's user.
+    """Returns whether the caller is alive, and neither a unit's process nor a helper run as a unit's user.
+
+    A refusal is logged.
 
     Args:
         link: The daemon's end of the connection.
@@ -48,7 +50,10 @@ async def is_operator(link: socket.socket, runtime: Path) -> bool:
 
 
 async def _in_container_of_unit(ancestors: Sequence[procfs.Stat], runtime: Path) -> bool:
-    """Docker is only asked about a process that is in a container."""
+    """Returns whether one of these processes is in the container of a unit.
+
+    Docker is only asked about a process that is in a container.
+    """
     containers = {procfs.namespace(stat.pid) for stat in ancestors} - {procfs.namespace(os.getpid()), ""}
     if not containers:
         return False

@@ -62,6 +62,7 @@ class ControlClient(ClientMethods):
         self._channel.close()
 
     def _call(self, rpc: str, request: Any) -> Any:
+        """Calls a unary RPC with its deadline plus the request's wait, and returns the reply. Raises ``KvtierError``."""
         seconds = SLOW_CALL_SECONDS.get(rpc, self._call_seconds)
         if isinstance(request, pb.ControlUnitRequest) and request.action == request.ACTION_DRAIN:
             seconds = DRAIN_STOP_SECONDS
@@ -74,6 +75,7 @@ class ControlClient(ClientMethods):
             raise self._translate(error, seconds) from None
 
     def _stream(self, rpc: str, request: Any) -> Iterator[Any]:
+        """Yields the replies of a streaming RPC, without a deadline if it follows. Raises ``KvtierError``."""
         seconds = None if getattr(request, "follow", False) else STREAM_SECONDS
         try:
             yield from getattr(self._stub, rpc)(request, timeout=seconds)
@@ -81,6 +83,7 @@ class ControlClient(ClientMethods):
             raise self._translate(error, STREAM_SECONDS) from None
 
     def _translate(self, error: Any, seconds: float) -> KvtierError:
+        """Returns the error that the daemon has sent, or else an error that explains the gRPC status."""
         if (sent := unpack(error.trailing_metadata())) is not None:
             return sent
         if error.code() == grpc.StatusCode.UNAVAILABLE:
@@ -99,6 +102,7 @@ class ControlClient(ClientMethods):
         return KvtierError(f"kvtierd answered {error.code().name}: {error.details()}")
 
     def _unreachable(self, error: Any) -> DaemonUnreachableError:
+        """Returns an error that says whether the daemon ended, access is denied, or the socket is missing or dead."""
         details = str(error.details())
         if "failed to connect" not in details:
             return DaemonUnreachableError(

@@ -39,6 +39,7 @@ def verb(rpc: str) -> Callable[[F], F]:
     """Marks a method as the handler of an RPC. Fails at import unless it accepts the fields of the request."""
 
     def mark(method: F) -> F:
+        """Checks that the method accepts the request's fields, sets its ``rpc`` attribute, and returns the method."""
         fields = SERVICE.methods_by_name[rpc].input_type.fields_by_name
         inspect.signature(method).bind("self", **dict.fromkeys(fields))
         vars(method)["rpc"] = rpc
@@ -48,7 +49,10 @@ def verb(rpc: str) -> Callable[[F], F]:
 
 
 def shielded(function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-    """Runs to completion even if the caller is cancelled, so a client that disconnects leaves no partial change."""
+    """Wraps a coroutine function so that it runs to completion even if the caller is cancelled.
+
+    A client that disconnects then leaves no partial change.
+    """
 
     @functools.wraps(function)
     async def run(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -58,7 +62,7 @@ def shielded(function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Corou
 
 
 def handlers_of(*owners: object) -> dict[str, Handler]:
-    """The ``@verb`` methods of these objects, by RPC name."""
+    """Returns the ``@verb`` methods of these objects, by RPC name."""
     return {
         method.rpc: getattr(owner, name)
         for owner in owners
@@ -67,13 +71,16 @@ def handlers_of(*owners: object) -> dict[str, Handler]:
 
 
 def grpc_service(handlers: Mapping[str, Handler]) -> grpc.GenericRpcHandler[Any, Any]:
-    """The control service for a gRPC server. An RPC without a handler answers UNIMPLEMENTED."""
+    """Returns the control service for a gRPC server. An RPC without a handler answers UNIMPLEMENTED."""
     methods = {rpc: _method_handler(rpc, handler) for rpc, handler in handlers.items()}
     return grpc.method_handlers_generic_handler(SERVICE.full_name, methods)
 
 
 def _method_handler(rpc: str, handler: Handler) -> grpc.RpcMethodHandler[Any, Any]:
+    """Wraps a verb as a unary or streaming gRPC handler, in which any exception aborts the call."""
+
     async def unary(request: Message, context: Context) -> Any:
+        """Calls the verb with the request's fields, and returns the reply. An exception aborts the call."""
         try:
             reply = handler(**_arguments(request))
             return await reply if inspect.isawaitable(reply) else reply
@@ -81,6 +88,7 @@ def _method_handler(rpc: str, handler: Handler) -> grpc.RpcMethodHandler[Any, An
             await abort(context, error)
 
     async def stream(request: Message, context: Context) -> AsyncIterator[Any]:
+        """Calls the verb with the request's fields, and yields the replies. An exception aborts the call."""
         try:
             async with contextlib.aclosing(handler(**_arguments(request))) as replies:
                 async for reply in replies:
@@ -97,6 +105,7 @@ def _method_handler(rpc: str, handler: Handler) -> grpc.RpcMethodHandler[Any, An
 
 
 def _arguments(request: Message) -> dict[str, Any]:
+    """Returns the request's fields by name, clamped by ``FIELD_LIMITS``. An unset optional field is ``None``."""
     arguments = {}
     for field in request.DESCRIPTOR.fields:
         value = getattr(request, field.name)

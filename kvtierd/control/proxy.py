@@ -49,19 +49,22 @@ class Proxy:
             connection.cut()
 
     def opened(self, connection: ClientConnection) -> None:
+        """Registers a new caller's connection, and starts a task that connects it to its server."""
         self._connections[connection] = spawn(
             "connect a caller of the control socket", self._connect(connection)
         )
 
     def gone(self, connection: ClientConnection) -> None:
+        """Forgets a closed connection and cancels its task. The last connection also wakes ``close``."""
         self._connections.pop(connection).cancel()
         if not self._connections:
             self._all_gone.set()
 
     def backend_lost(self) -> None:
-        """The server has hung up; the connection closes by itself."""
+        """Does nothing: when the server hangs up, the connection closes by itself."""
 
     async def _connect(self, connection: ClientConnection) -> None:
+        """Attaches the connection to the server chosen for its caller. A failure is logged, and cuts it."""
         try:
             path = await self._choose(connection.transport.get_extra_info("socket"))
             _, server = await asyncio.get_running_loop().create_unix_connection(

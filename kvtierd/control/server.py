@@ -32,6 +32,7 @@ class _RefuseAll(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # generic f
         return grpc.unary_unary_rpc_method_handler(self._refuse)
 
     async def _refuse(self, request: bytes, context: Context) -> NoReturn:
+        """Aborts the call with PERMISSION_DENIED."""
         error = KvtierError(
             "kvtierd takes no commands from a process of one of its units",
             why="whoever may use the control socket can stop everything and read the environment of every unit",
@@ -91,7 +92,7 @@ class ControlServer:
         await self._proxy.start(listener)  # last: it passes callers on to the servers at once
 
     async def close(self, grace_seconds: float = 1.0) -> None:
-        """Ends streams and stops listening."""
+        """Ends streams, stops listening, and removes the sockets."""
         with contextlib.suppress(OSError):
             self._path.unlink()
         await self._health.enter_graceful_shutdown()
@@ -100,10 +101,14 @@ class ControlServer:
         shutil.rmtree(self._private_dir, ignore_errors=True)
 
     async def _server_for(self, link: socket.socket) -> Path:
+        """Returns the socket of the real server for an operator, and of the refusing server for anybody else."""
         return self._private_dir / ("all" if await is_operator(link, self._path.parent) else "none")
 
     def _remove_stale(self) -> None:
-        """Removes the socket that a killed daemon left behind. The directory lock prevents races."""
+        """Removes the socket that a killed daemon left behind. Raises ``StateError`` if a process answers there.
+
+        The directory lock prevents races.
+        """
         if not self._path.is_socket():
             return
         with socket.socket(socket.AF_UNIX) as probe:

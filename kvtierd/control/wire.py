@@ -21,12 +21,12 @@ MAX_SOCKET_PATH_BYTES = 107  # sockaddr_un
 
 
 def pack(error: KvtierError) -> tuple[tuple[str, bytes], ...]:
-    """Trailing metadata for an error."""
+    """Returns the trailing metadata that carries the error as JSON."""
     return ((METADATA_KEY, json.dumps(error.as_dict()).encode()),)
 
 
 def unpack(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierError | None:
-    """The error in the trailing metadata, if there is one."""
+    """Returns the error in the trailing metadata, or ``None``."""
     for key, value in metadata or ():
         if key == METADATA_KEY:
             text = value.decode() if isinstance(value, bytes) else value
@@ -37,7 +37,7 @@ def unpack(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierError | 
 
 
 def status_for(error: KvtierError) -> grpc.StatusCode:
-    """The gRPC status that fits an error's code."""
+    """Returns NOT_FOUND for a code that ends in ".unknown" or ".missing", else FAILED_PRECONDITION."""
     if error.stable_code.endswith((".unknown", ".missing")):
         return grpc.StatusCode.NOT_FOUND
     return grpc.StatusCode.FAILED_PRECONDITION

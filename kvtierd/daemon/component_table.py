@@ -107,7 +107,10 @@ class ComponentTable:
     # -- the round
 
     async def round(self, plan: NodePlan | None) -> bool:
-        """Runs each step once, and returns whether supervision worked."""
+        """Runs each component's step once, in order, and returns whether supervision worked.
+
+        A step that raises is recorded as failed, and the steps that need it are left out.
+        """
         is_supervised = True
         for component in self.components:
             cause = self._failed_need(component) or await self._run_step(component, plan)
@@ -120,6 +123,7 @@ class ComponentTable:
         return is_supervised
 
     def _failed_need(self, component: Component) -> str | None:
+        """Returns the name of the failed step that keeps a needed component out of action, or ``None``."""
         for name in component.needs:
             if name in self._causes:
                 return self._causes[name]
@@ -161,9 +165,11 @@ class ComponentTable:
         return self._collect("notes", lambda component: component.notes)
 
     def change_notes(self) -> list[str]:
+        """Returns all components' lines about unfinished changes, in the order of their topics."""
         return self._collect("change notes", lambda component: component.change_notes)
 
     def _collect(self, what: str, source_of: Callable[[Component], Lines | None]) -> list[str]:
+        """Returns the non-empty lines of each component's source, by topic. A source that raises is skipped."""
         lines: list[str] = []
         for component in sorted(self.components, key=lambda component: component.topic):
             if source := source_of(component):

@@ -37,7 +37,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             topic=Topic.WRONG_BLOCKS,
             problems=parts.healer.problems,
         ),
-        # Limits how long an engine that starts waits for the pool, and holds the successor of a renamed one back.
+        # Limits how long an engine that starts waits for the pool, and defers the successor of a renamed one.
         Component(name="wanted-units", step=wanted.update, is_safeguard=True),
         # Needs no other step, so that a crashed unit always starts. Later steps see the units as it leaves them.
         Component(
@@ -57,7 +57,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             is_safeguard=True,
             cancel=parts.attempts.cancel,
         ),
-        # Before the history: settings that turn clients away must not prove good.
+        # Before the settings history: settings that turn clients away must not prove good.
         Component(
             name="traffic",
             step=parts.traffic.round,
@@ -251,9 +251,10 @@ class _WantedUnits:
         self._units: Sequence[UnitSpec] = ()
 
     def update(self, plan: NodePlan) -> None:
+        """Computes and stores the units to run for this plan, given waits for the pool and renames."""
         self._units = self._renames.units(self._pool_wait.units(plan))
         self._plan = plan
 
     def units(self, plan: NodePlan) -> Sequence[UnitSpec]:
-        """Returns the last result for this plan, or the units as planned if there is none."""
+        """Returns the units that ``update`` has stored for this plan, or else the units as planned."""
         return self._units if plan is self._plan else plan.units

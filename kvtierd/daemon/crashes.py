@@ -20,7 +20,10 @@ DEVICE_CHECKS = ("ascend.health", "network.hccn-link", "network.hccn-health")
 async def explain_crash(
     node: Node, lines: LineObserver, spec: UnitSpec, process: UnitProcess, last_lines: Sequence[str]
 ) -> str:
-    """The cause of an engine's crash; "" for another unit, or if the engine has announced none."""
+    """Returns the cause of an engine's crash; "" for another unit, or if the engine has announced none.
+
+    After an error of a device, runs doctor's checks of the cards and appends the findings.
+    """
     driver = node.plugins.drivers.get(spec.plugin or "")
     if driver is None:
         return ""
@@ -32,7 +35,7 @@ async def explain_crash(
 
 
 async def device_faults(context: CheckContext) -> list[str]:
-    """What doctor finds wrong with the cards and their links now. It takes 9 s at most."""
+    """Runs doctor's checks of the cards and their links, and returns a line for each fault. Takes 9 s at most."""
     checks = await asyncio.to_thread(built_in, ("ascend_cards", "network_cards"))
     results = await examine(context, chosen(checks, DEVICE_CHECKS))
     return [f"doctor {r.check.id}: {r.outcome.found}" for r in results if r.severity in {"warn", "fail"}]

@@ -24,7 +24,7 @@ class _Replica(NamedTuple):
 
 
 def engine_differences(summaries: Mapping[str, NodeSummary]) -> list[str]:
-    """One note for each difference among the engines of these nodes."""
+    """Returns one note for each difference in model, weights, image or options among these nodes' engines."""
     replicas = []
     for node, summary in summaries.items():
         for engine in summary.engines:
@@ -41,6 +41,7 @@ def engine_differences(summaries: Mapping[str, NodeSummary]) -> list[str]:
 
 
 def _model_differences(model: str, replicas: Sequence[_Replica]) -> Iterator[str]:
+    """Yields a note for each difference in weights, image or (within a role) options among a model's engines."""
     if weights := _different_contents(replicas, lambda e: e.weights, lambda e: e.weights_digest):
         yield f"the engines of {model} differ in weights: {weights}"
     if images := _different_contents(replicas, lambda e: e.image, lambda e: e.image_digest):
@@ -53,7 +54,10 @@ def _model_differences(model: str, replicas: Sequence[_Replica]) -> Iterator[str
 
 
 def _different_contents(replicas: Sequence[_Replica], name_of: _Property, digest_of: _Property) -> str:
-    """Goes by the digests where they are known: one path or tag can stand for two things, and two for the same."""
+    """Returns the differing weights or images with the engines that have each; "" if all agree.
+
+    Goes by the digests where they are known: one path or tag can stand for two things, and two for the same.
+    """
     known = [replica for replica in replicas if digest_of(replica.engine)]
     if len(_grouped(known, digest_of)) > 1:
         return _variants(known, lambda engine: f"{name_of(engine)}@{digest_of(engine)[:SHORT_ID_CHARS]}")
@@ -63,7 +67,7 @@ def _different_contents(replicas: Sequence[_Replica], name_of: _Property, digest
 
 
 def _different_options(replicas: Sequence[_Replica]) -> dict[str, list[str]]:
-    """The names of the options that differ, by how they divide the engines."""
+    """Returns the names of the options that differ, by the text that says how they divide the engines."""
     counts = Counter(option for replica in replicas for option in replica.engine.options.items())
     differing = {name for (name, _), count in counts.items() if count < len(replicas)}
     names_by_sides: dict[str, list[str]] = {}
@@ -73,7 +77,10 @@ def _different_options(replicas: Sequence[_Replica]) -> dict[str, list[str]]:
 
 
 def _sides(replicas: Sequence[_Replica], option: str) -> str:
-    """Which engines agree on this option. Its values are known only as digests."""
+    """Returns which engines agree on an option, as in "one value (a), another (b), not set (c)".
+
+    The values are known only as digests.
+    """
     groups = _grouped(replicas, lambda engine: engine.options.get(option, ""))
     unset = groups.pop("", [])
     first, *others = groups.values()
@@ -85,7 +92,7 @@ def _sides(replicas: Sequence[_Replica], option: str) -> str:
 
 
 def _variants(replicas: Sequence[_Replica], value_of: _Property) -> str:
-    """Each value with the engines that have it; "" if all have the same."""
+    """Returns each value with the engines that have it; "" if all have the same value."""
     groups = _grouped(replicas, value_of)
     if len(groups) < 2:
         return ""
@@ -104,6 +111,7 @@ def _places(replicas: Sequence[_Replica]) -> str:
 
 
 def _joined(variants: Sequence[str]) -> str:
+    """Joins the first ``MAX_VARIANTS`` texts with commas, and adds "and N more" for the rest."""
     text = ", ".join(variants[:MAX_VARIANTS])
     hidden = len(variants) - MAX_VARIANTS
     return f"{text} and {hidden} more" if hidden > 0 else text

@@ -1,4 +1,4 @@
-"""Start conditions: gives the supervisor the reason why a unit may not start yet. Running units are not affected."""
+"""Gives the supervisor the reason why a unit may not start yet. Running units are not affected."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from kvtierd.units.views import UnitView
 
 
 class Gates:
-    """Evaluates the start conditions against the node's current state.
+    """Evaluates the preconditions of a start against the node's current state.
 
     Attributes:
         start_checks: The checks of doctor that block a start.
@@ -62,7 +62,7 @@ class Gates:
         self._meta_verified: str | None = None
 
     def problems(self) -> list[str]:
-        """What the cards and doctor's checks have found."""
+        """Returns the problems that the watch of the cards and doctor's checks have found."""
         return self.cards.problems() + self.start_checks.problems()
 
     def is_blocked(self, view: UnitView) -> bool:
@@ -77,17 +77,21 @@ class Gates:
         await self.cards.close()
 
     def why_not(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Why a unit may not start yet. Only starts are gated: what runs is never stopped by this."""
+        """Returns why a unit may not start yet, or ``None``. Never stops a running unit.
+
+        May begin the background work that a start waits for, such as doctor's checks.
+        """
         why = self._why_wait(spec, views)
         # Last, so that a unit that waits anyway triggers no run of the checks.
         if why is None:
             why = self.start_checks.why_not(spec.kind, spec.id)
         if self._node.planned:
-            # The cards' reason takes precedence. ``due`` tells them that nothing above holds the unit back.
+            # The cards' reason takes precedence. ``due`` tells them that nothing above defers the start.
             why = self.cards.why_wait(spec, views.get(spec.id), due=why is None) or why
         return why or self.pool_memory.why_wait(spec, views) or self._rank_release.why_wait(spec, views)
 
     def _why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+        """Returns what the start waits for among plan, mastership, gateway and pool, or ``None``."""
         node = self._node
         if not node.planned:
             return "waits until the settings are planned"
@@ -105,6 +109,7 @@ class Gates:
         return self._why_no_pool(spec, views)
 
     def _why_no_pool(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+        """Returns why hugepages, an earlier unit or the pool's state defer the unit's start, or ``None``."""
         node = self._node
         is_client = spec.kind in {"pool", "engine"}
         if is_client and node.hugepages.problem:
@@ -139,7 +144,10 @@ class Gates:
         return None
 
     async def check_meta(self, spec: UnitSpec, process: UnitProcess) -> str | None:
-        """Readiness check of the MetaService: its health answer and its listening addresses."""
+        """Returns what is wrong with the MetaService's health answer or listening addresses, or ``None``.
+
+        An instance that has passed is not checked again.
+        """
         plan = self._node.plan
         if plan is None or plan.meta is None or process.instance == self._meta_verified:
             return None  # its sockets do not change, and the probe checks that it answers
@@ -156,15 +164,16 @@ class Gates:
 
 
 def make_start_checks(node: Node) -> StartChecks:
-    """Doctor's checks before a start."""
+    """Builds the runner of doctor's checks that block a start; it has no checks if they are turned off."""
     checks = blocking_checks(node.plugins) if node.access.checks_before_starts else ()
     return StartChecks(checks, lambda: check_context(node), node.events.add)
 
 
 def check_context(node: Node) -> CheckContext:
-    """What doctor's checks see in the daemon: this host, with the settings and the plan in force."""
+    """Returns what doctor's checks see in the daemon: this host, with the settings and the plan in force."""
 
     async def plan(_: Inventory) -> NodePlan:
+        """Returns the plan in force. Raises ``CannotTellError`` if there is none."""
         if node.plan is None:
             raise CannotTellError("there is no plan yet")
         return node.plan

@@ -1,6 +1,6 @@
 """Starts the daemon, runs the reconcile loop, and shuts down.
 
-The stages are settings -> inventory -> plan -> hugepages -> files -> units -> tier -> observation. Each round
+The stages are settings -> inventory -> plan -> hugepages -> files -> units -> pool -> observation. Each round
 compares the plan with what runs and starts the work that follows. A fault of the daemon never stops a unit.
 ``wiring`` builds the components, and ``components`` lists their steps.
 """
@@ -33,7 +33,7 @@ from kvtierd.units.shutdown import is_shutting_down
 from kvtierd.units.unit_state import UnitState
 
 ROUND_SECONDS = 1.0  # in steady state; a change of a unit wakes the loop at once
-BUSY_ROUND_SECONDS = 0.5  # while a unit or the tier is changing
+BUSY_ROUND_SECONDS = 0.5  # while a unit or the pool is changing
 RECOVERY_ROUND_SECONDS = 0.1  # while clients are held up because the MetaService died
 STOP_ALL_SECONDS = 60.0
 JOIN_AGAIN_SECONDS = 2.0
@@ -76,7 +76,7 @@ class NodeDaemon:
             await self._shut_down()
 
     async def _start(self, service: ServiceManager) -> None:
-        """Adopts running units under the saved plan, opens the control socket and begins planning."""
+        """Adopts running units, joins the cluster, opens the control socket, reports ready and begins planning."""
         node = self.node
         # Each step needs earlier ones: joining the cluster reads the adopted units and may cut another node's
         # plan down to them, and the pool link is built from what is left.
@@ -105,6 +105,7 @@ class NodeDaemon:
             self.parts.tasks.start("plan", self._plan())
 
     def _watch_signals(self, service: ServiceManager) -> None:
+        """Makes SIGTERM and SIGINT stop the daemon, and SIGHUP reload the settings."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop)
@@ -122,6 +123,7 @@ class NodeDaemon:
             await self.parts.applier.reload(False, is_first=True)
 
     async def _plan(self) -> None:
+        """Makes the first plan, begins the start checks and the trimming of heap and logs, then runs the replanner."""
         await self.parts.replanner.first(
             cold=self.node.supervisor.running_digests().keys() <= {META_ID, ENDPOINT_ID}
         )
@@ -136,6 +138,7 @@ class NodeDaemon:
         self.parts.tasks.start(name, repeat(name, period_seconds, work))
 
     def _watch_files(self) -> None:
+        """Starts the periodic checks of the free space and of the settings file."""
         self._repeat("watch the free space", FILES_SECONDS, self.parts.storage.check)
         self._repeat("watch the settings file", FILES_SECONDS, self.parts.settings_watch.refresh)
 
@@ -144,6 +147,7 @@ class NodeDaemon:
         self._repeat("trim the units' logs", traces.PRUNE_SECONDS, self._trim_logs)
 
     async def _prune_traces(self) -> None:
+        """Prunes MemCache's trace files of the pool holders and of the units that use the pool."""
         units = self.node.plan.units if self.node.plan is not None else ()
         for root in {unit.namespace for unit in units if unit.kind == "pool" or unit.uses_pool}:
             await asyncio.to_thread(traces.prune_traces, root)
@@ -152,6 +156,7 @@ class NodeDaemon:
         await asyncio.to_thread(homes.trim_logs, self.node.settings.paths.state)
 
     async def _reload_by_signal(self, service: ServiceManager) -> None:
+        """Reloads the settings without restarts, and tells systemd. A refusal shows only in events and status."""
         service.reloading(monotonic_seconds())
         try:
             with suppressed("reload the settings", KvtierError):  # it is in the events and in status
@@ -160,6 +165,10 @@ class NodeDaemon:
             service.ready()
 
     async def _shut_down(self) -> None:
+        """Sends the peers a shutdown notice, and closes all components.
+
+        Before that, drains the pool if the host shuts down, or else stops all units if ``stop_units_on_exit`` is set.
+        """
         node = self.node
         # Units stop first: that takes rounds, and a round uses the components that are closed below.
         host_shuts_down = node.backend.name == "systemd" and await is_shutting_down()
@@ -178,6 +187,7 @@ class NodeDaemon:
         node.events.add("info", "daemon.stopped", "kvtierd stopped; units that run go on")
 
     async def _say_farewell(self, *, host_shuts_down: bool) -> None:
+        """Tells the peers whether the whole host or only the daemon stops, if the stop was asked for."""
         node = self.node
         # A daemon that ends because of an error also shuts down, and must read as a fault.
         if not self.parts.stopping.is_set() or not node.membership.clustered:
@@ -187,6 +197,7 @@ class NodeDaemon:
             await node.membership.network.say_farewell(Farewell.HOST if nothing_runs_on else Farewell.DAEMON)
 
     async def _loop_while_stopping(self) -> None:
+        """Runs rounds at short intervals until cancelled, so that stops and drains go on during the shutdown."""
         while True:
             await self.round()
             await asyncio.sleep(RECOVERY_ROUND_SECONDS)
@@ -194,6 +205,7 @@ class NodeDaemon:
     # -- the loop
 
     async def _loop(self, service: ServiceManager) -> None:
+        """Runs rounds until the daemon is told to stop, and sends systemd the status line and watchdog pings."""
         while not self.parts.stopping.is_set():
             is_supervised = await self.round()
             if is_supervised:
@@ -209,6 +221,7 @@ class NodeDaemon:
         return await self.parts.table.round(self.node.plan)
 
     def _pause_seconds(self) -> float:
+        """Returns the pause after a round: longest in steady state, shortest while the pool's clients are blocked."""
         if self.parts.is_steady():
             return seconds_to_tick(ROUND_SECONDS)
         clients_blocked = self.parts.pool.tier.phase == "recovering" or not self.parts.tier.endpoint_is_open
@@ -216,6 +229,7 @@ class NodeDaemon:
         return min(pause_seconds, self.parts.mastership.due_in_seconds())
 
     def _status_line(self) -> str:
+        """Returns the line for ``systemctl status``: the pool's state, and how many units are ready."""
         states = self.node.supervisor.states()
         ready = sum(state is UnitState.READY for state in states)
         tier = (

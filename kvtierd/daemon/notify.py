@@ -22,7 +22,10 @@ _RECORD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "a
 
 
 def configure_logging(level: str, form: LogFormat) -> None:
-    """One line an event on stderr: JSON, or for people on a terminal. Journald adds its own time stamps."""
+    """Sets up structlog and ``logging`` to write one line an event to stderr, as JSON or for a terminal.
+
+    Under journald, which adds its own time stamps, the lines have none.
+    """
     console = form == "console" or (form == "auto" and sys.stderr.isatty())
     # They run in this order: ``_mask_traceback`` needs the text that ``format_exc_info`` makes, and the
     # renderer must be last.
@@ -68,6 +71,7 @@ class _ToStructlog(logging.Handler):
 
 
 def _mask_traceback(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+    """Masks the secrets in the log event's traceback, and returns the event."""
     if "exception" in event:
         event["exception"] = redact(event["exception"])
     return event
@@ -119,7 +123,7 @@ class ServiceManager:
             self._notifier.notify("WATCHDOG=1")
 
     def reloading(self, monotonic_seconds: float) -> None:
-        """Tells systemd that a reload has begun; ``ready`` ends it."""
+        """Tells systemd that a reload has begun; ``notify_ready`` ends it."""
         self._notifier.notify(f"RELOADING=1\nMONOTONIC_USEC={int(monotonic_seconds * 1_000_000)}")
 
     def stopping(self) -> None:

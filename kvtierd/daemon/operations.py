@@ -31,7 +31,10 @@ FLUSH_SECONDS = 30.0
 
 
 class UnitOperations:
-    """A stop is only requested here; the daemon's loop carries it out, so it must be running."""
+    """Starts, restarts, drains, flushes and stops units.
+
+    A stop is only requested here. The daemon's loop carries it out, so the loop must be running.
+    """
 
     def __init__(
         self,
@@ -97,7 +100,7 @@ class UnitOperations:
         )
 
     async def stop(self, unit_id: str, *, persist: bool = True) -> None:
-        """Requests the unit's stop; that of a MetaService once its clients have finished.
+        """Drops the unit's restarts and requests its stop. A MetaService is quiesced first.
 
         With ``persist``, the next daemon leaves it stopped, and its parts on other nodes stop too.
         """
@@ -120,6 +123,7 @@ class UnitOperations:
             await asyncio.to_thread(cleanup_emulation, emulation_root(node.settings))
 
     async def _stop_together(self, ids: list[str], deadline: float, persist: bool) -> None:
+        """Requests the stop of these units, and waits until all have stopped or the deadline has passed."""
         for unit_id in ids:
             await self.stop(unit_id, persist=persist)
 

@@ -25,6 +25,7 @@ from kvtierd.units.choice import choose_backend
 async def _run(
     settings_file: Path, start: StartSettings, service: ServiceManager, *, witness: bool = False
 ) -> None:
+    """Chooses the units' backend, builds the daemon, and runs it until it stops."""
     settings = start.settings
     paths = settings.paths
     choice = await choose_backend(settings.daemon.backend, Path(paths.runtime), Path(paths.logs))
@@ -34,7 +35,7 @@ async def _run(
 
 
 def argument_parser() -> argparse.ArgumentParser:
-    """The command line of kvtierd."""
+    """Returns the parser of kvtierd's command line."""
     parser = argparse.ArgumentParser(
         prog="kvtierd", description="Node daemon for a tiered KV cache on Ascend hosts."
     )
@@ -56,7 +57,10 @@ def argument_parser() -> argparse.ArgumentParser:
 
 
 def main() -> None:
-    """Entry point of kvtierd."""
+    """Runs kvtierd: chooses the settings, locks the state and runtime directories, and runs the daemon.
+
+    A ``KvtierError`` is printed, and ends the process with the error's exit code.
+    """
     share_one_heap()
     arguments = argument_parser().parse_args()
     file = arguments.settings.absolute()

@@ -73,7 +73,7 @@ class NodeState:
 
 
 def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
-    """One unit, with the fields that every reply has."""
+    """Returns a unit's message with the fields that every reply has."""
     return pb.Unit(
         id=view.id,
         kind=view.kind,
@@ -93,7 +93,7 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
 
 
 def _unit_in_status(view: UnitView, state: NodeState) -> pb.Unit:
-    """One unit, with the fields that only the status has."""
+    """Returns a unit's message, including the fields that only the status has."""
     unit = unit_message(view, state.remarks.get(view.id, ""))
     unit.automatic_restarts = state.automatic_restarts.get(view.id, 0)
     unit.suspended = view.state is UnitState.STOPPED and view.id in state.suspended_units
@@ -108,7 +108,7 @@ def _valid_utf8(text: str) -> str:
 
 
 def part_messages(others: Mapping[str, PartRun | None]) -> list[pb.OtherPart]:
-    """An engine's parts on other nodes."""
+    """Returns a message for each part of an engine on another node. An unreported part is "unknown"."""
     silent = PartRun(
         "", state="unknown", reason="its kvtierd does not answer, or does not report this engine"
     )
@@ -117,7 +117,10 @@ def part_messages(others: Mapping[str, PartRun | None]) -> list[pb.OtherPart]:
 
 
 def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: float) -> list[pb.Tier]:
-    """The tiers over all engines; unknown fields stay unset. Metrics older than ``fresh_seconds`` degrade L1 and L2."""
+    """Returns a message for each tier, summed over all engines. Unknown fields stay unset.
+
+    Metrics older than ``fresh_seconds`` degrade L1 and L2.
+    """
     now = snapshot.now_seconds
     engines = snapshot.engines
     pool = snapshot.pool
@@ -157,7 +160,10 @@ def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: flo
 
 
 def mark_pool_unknown(tiers: Sequence[pb.Tier], reason: str) -> None:
-    """Takes "ready" from the pool's tiers, for a node that has only the master's earlier word for it."""
+    """Changes the state of L3 and L4 from "ready" to "unknown" with this reason, in place.
+
+    This is for a node that has only the master's earlier word for the pool's state.
+    """
     for tier in tiers:
         if tier.name in {"L3", "L4"} and tier.state == "ready":
             tier.state = "unknown"
@@ -248,6 +254,7 @@ def _curve(curve: PoolCurve | None) -> pb.HitRateCurve | None:
 
 
 def _engine_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str, str]:
+    """Returns the state and reason of L1 and L2 by the metrics' age: "unknown", "degraded" or "ready"."""
     if age_seconds is None:
         return "unknown", "no engine has answered yet"
     if age_seconds > fresh_seconds:
@@ -256,7 +263,7 @@ def _engine_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str,
 
 
 def status_message(state: NodeState) -> pb.StatusReply:
-    """The whole status. Those who show it add nothing to it."""
+    """Returns the whole status. The code that shows it adds nothing."""
     plan = state.plan
     expects_units = bool(plan.units) if plan else not state.planned
     # 9 is above every value of ``_KIND_ORDER``, so an unknown kind comes last.
@@ -309,6 +316,7 @@ def status_message(state: NodeState) -> pb.StatusReply:
 
 
 def _hugepages(plan: NodePlan | None, state: HugepageState) -> pb.Hugepages | None:
+    """Returns the planned and obtained hugepages; ``None`` if none are planned."""
     if plan is None or not plan.hugepages.pages:
         return None
     return pb.Hugepages(
@@ -322,7 +330,7 @@ def _hugepages(plan: NodePlan | None, state: HugepageState) -> pb.Hugepages | No
 def _clients(
     endpoint: EndpointStatus | None, views: Sequence[UnitView], units_by_pid: Mapping[int, str]
 ) -> list[pb.EndpointClient]:
-    """The endpoint's clients that joined the pool, by the unit they belong to where that is known."""
+    """Returns the endpoint's clients that are connected or have joined, each with its unit if that is known."""
     if endpoint is None:
         return []
     units = {view.pid: view.id for view in views if view.pid}
@@ -382,7 +390,7 @@ def unit_problems(views: Sequence[UnitView], down_by_change: Collection[str] = (
 
 
 def _advice(view: UnitView, down_by_change: Collection[str]) -> str:
-    """Returns the best command for a unit that has ended; "" if its reason has one already."""
+    """Returns advice to roll back or read the logs; "" if the unit has not ended or has advice already."""
     has_ended = view.state in {UnitState.FAILED, UnitState.BACKOFF}
     if not has_ended or view.advised or "kvtierctl " in (view.reason or ""):
         return ""

@@ -35,6 +35,7 @@ class _QueueLog:
         self._logged: dict[Restart, tuple[str, str]] = {}  # each request's last state and detail
 
     def update(self, requests: list[Restart]) -> None:
+        """Writes a debug line for each request that is new, or whose state or detail has changed."""
         # A request that was replaced has left the queue before its end could be logged.
         replaced = [restart for restart in self._logged if restart not in requests]
         for restart in (*replaced, *requests):
@@ -54,7 +55,7 @@ class _QueueLog:
 
 
 class Restarter:
-    """The only caller of the supervisor's ``request_restart``."""
+    """Carries out restarts in the background. It is the only caller of the supervisor's ``request_restart``."""
 
     def __init__(
         self,
@@ -80,7 +81,9 @@ class Restarter:
         self._scheduler.cancel()
 
     def round(self, controller: PolicyController | None) -> None:
-        """Starts the restarts that are due, in the background.
+        """Runs the scheduler, starts the due restarts in the background, and charges them to the budgets.
+
+        Adds an event for each automatic restart that begins, and for each restart that fails.
 
         ``controller`` holds the budgets, and is ``None`` before the first plan.
         """
@@ -105,11 +108,17 @@ class Restarter:
                 node.events.add("warning", "engine.restart-failed", restart.detail, unit=restart.unit)
 
     async def _restart(self, restart: Restart) -> None:
+        """Drains and restarts the unit while it is withdrawn from the gateways."""
         # However the block ends, an instance that still serves goes back into the gateways' lists.
         with self._gateway.withdrawn(restart.unit):
             await self._drain_and_restart(restart)
 
     async def _drain_and_restart(self, restart: Restart) -> None:
+        """Drains the unit if asked to, quiesces a MetaService, and requests the restart from the supervisor.
+
+        Ends early if a flush has healed the engine, or the scheduler defers the stop after the drain. A frozen unit is
+        killed instead. A ``KvtierError`` fails the request.
+        """
         node = self._node
         unit = restart.unit
         try:
@@ -165,6 +174,7 @@ class Restarter:
                 await node.supervisor.kill_now(restart.unit)
 
     async def _try_flush(self, restart: Restart) -> None:
+        """Flushes the engine's caches, and ends the request as done if that works. A failure only adds an event."""
         node = self._node
         try:
             await self._operations.flush(restart.unit)
@@ -177,6 +187,7 @@ class Restarter:
             node.supervisor.wake()
 
     def _warn_if_last(self, unit: str) -> None:
+        """Adds a warning event if the unit serves, and its group has other engines of which none serves."""
         units = self._node.units()
         others = others_in_group(unit, units) if unit in units and units[unit].serving else {}
         if others and not any(u.serving for u in others.values()):

@@ -56,6 +56,7 @@ class NodeSources:
         self._disk_watch = DiskWatch(node.access.view)
 
     def sources(self) -> Sources:
+        """Returns the callbacks and polls through which the observer reads the node."""
         return Sources(
             node=lambda: self._node.name,
             cluster=self._cluster,
@@ -103,9 +104,11 @@ class NodeSources:
     # -- parts
 
     def _cluster(self) -> tuple[str, bool]:
+        """Returns the master's name, and whether this node is the master."""
         return self._node.membership.master, self._node.membership.is_master
 
     def _engines(self) -> list[EngineSample]:
+        """Returns each planned engine's state with its last metrics, whose gaps are filled from its log."""
         node = self._node
         samples = []
         for unit in map(node.supervisor.running_spec, node.plan.units) if node.plan is not None else ():
@@ -148,6 +151,7 @@ class NodeSources:
         return samples
 
     def _pool(self) -> PoolSample | None:
+        """Returns what the observer needs to read the MetaService; ``None`` without a pool or on a follower."""
         node = self._node
         plan = self._node.plan
         _, is_master = self._cluster()
@@ -167,6 +171,7 @@ class NodeSources:
         )
 
     def _gateway(self) -> GatewayTarget | None:
+        """Returns the plan, driver and instance of this node's gateway; ``None`` without a gateway or driver."""
         node = self._node
         plan = node.plan.gateway if node.plan is not None else None
         if plan is None or plan.unit is None or plan.driver not in node.plugins.gateways:
@@ -184,6 +189,7 @@ class NodeSources:
             await self._gateway_scraper.poll(target, boottime_seconds)
 
     def _gateway_snapshot(self) -> GatewaySnapshot | None:
+        """Returns the gateway's last figures, not counting placeholder workers; ``None`` without a gateway."""
         if (target := self._gateway()) is None:
             return None
         scraped = self._gateway_scraper.snapshot(target)
@@ -202,28 +208,31 @@ class NodeSources:
         await self._disk_watch.poll(self._disks(), boottime_seconds())
 
     def _thresholds(self) -> tuple[int, int]:
+        """Returns the high and low eviction thresholds in force, in percent."""
         node = self._node
         return eviction_thresholds(node.settings.pool, node.plan.ssd if node.plan else None, node.adjusted)
 
     def _own_ranks(self) -> dict[int, tuple[str, str]]:
+        """Returns the node's name and the unit for each rank of this node's clients."""
         return {
             rank: (self._node.name, c.unit) for c in self._link.recovery.clients.values() for rank in c.ranks
         }
 
     def _owners(self) -> Mapping[int, tuple[str, str]]:
-        """The node and unit behind each rank of the pool. For a rank that a peer claims too, this node's unit wins."""
+        """Returns the node and unit behind each rank of the pool. This node wins a rank that a peer claims too."""
         owners: dict[int, tuple[str, str]] = {}
         for peer, facts in self._fresh_facts():
             owners |= {r.rank: (peer, r.unit) for r in facts.ranks}
         return owners | self._own_ranks()
 
     def _holders(self) -> tuple[str, ...]:
-        """The pool holders that the policy has added, without those from the settings."""
+        """Returns the ids of the pool holders that the policy has added, without those from the settings."""
         plan = self._node.plan
         prefix = pool_id(ADDED_HOLDER_PREFIX)
         return tuple(u.id for u in plan.units if u.id.startswith(prefix)) if plan is not None else ()
 
     def _shares(self) -> tuple[EngineShare, ...]:
+        """Returns each engine's planned share of the pool's memory, with its group and whether it serves."""
         node = self._node
         plan = self._node.plan
         if plan is None:
@@ -237,7 +246,11 @@ class NodeSources:
         return tuple(shares)
 
     def _group(self, plan: NodePlan, spec: UnitSpec) -> str:
-        """Names the engines that take this one's requests. The parts of a multi-host engine cannot."""
+        """Returns a name for the engines that can take this engine's requests: its group, or role and model.
+
+        Returns "" for an engine without group or gateway, and for a multi-host engine, whose parts cannot stand in for
+        each other.
+        """
         if self._node.spanned_nodes(spec):
             return ""
         worker = plan.gateway.workers.get(spec.id) if plan.gateway is not None else None
@@ -248,6 +261,7 @@ class NodeSources:
         return f"{worker.role} {worker.served_name or worker.model}"[:MAX_TEXT_CHARS]
 
     def _shm_directory(self) -> str:
+        """Returns /dev/shm, or in emulation the emulator's own directory if that exists."""
         plan = self._node.plan
         if plan is None or not plan.emulated:
             return SHM
@@ -255,7 +269,7 @@ class NodeSources:
         return str(directory) if directory.is_dir() else SHM  # stop --all removes it
 
     def _room_bytes(self, host: HostSnapshot) -> int | None:
-        """How much the policy may add to the pool on this host, by the tightest limit; ``None`` if unknown."""
+        """Returns how much the policy may add to the pool on this host, by the tightest limit; ``None`` if unknown."""
         plan = self._node.plan
         pool = self._node.settings.pool
         if plan is None or host.available_bytes is None:
@@ -282,6 +296,7 @@ class NodeSources:
         )
 
     def _peers(self) -> list[HostSnapshot]:
+        """Returns the memory that each peer has last reported; empty unless this node is the master."""
         if not self._node.membership.is_master:
             return []
         network = self._node.membership.network
@@ -312,5 +327,5 @@ class NodeSources:
         ]
 
     def _fresh_facts(self) -> Iterable[tuple[str, NodeFacts]]:
-        """The facts that peers reported, except those older than ``[policy] stale``."""
+        """Returns each peer's name and facts, except for facts older than ``[policy] stale``."""
         return self._node.membership.peer_facts(self._node.settings.policy.stale).items()

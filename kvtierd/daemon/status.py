@@ -59,7 +59,7 @@ class StatusCollector:
     started_unix_seconds: float = dataclasses.field(default_factory=unix_seconds)
 
     def read(self) -> NodeState:
-        """Everything the status is made of, at this moment."""
+        """Returns everything that the status is made of, at this moment."""
         node = self.node
         endpoint = self.pool.status
         tier = self.pool.tier
@@ -109,7 +109,7 @@ class StatusCollector:
         )
 
     def change_notes(self) -> list[str]:
-        """What is unfinished of a change on this node, for the status of the cluster."""
+        """Returns what is unfinished of a change on this node, for the status of the cluster."""
         return self.table.change_notes()
 
 
@@ -148,7 +148,7 @@ def _has_new_settings(attempts: Attempts, unit: str) -> bool:
 
 
 def held_up_restarts(node: Node) -> list[str]:
-    """Says why restarts wait that will not get their turn by themselves."""
+    """Returns a line for each cause of a halt, and for each other restart that will not begin by itself."""
     halted = node.restarts.halted()
     problems = []
     for cause in dict.fromkeys(restart.detail for restart in halted):
@@ -159,7 +159,7 @@ def held_up_restarts(node: Node) -> list[str]:
 
 
 def waiting_restarts(node: Node, units: Container[str] | None = None) -> list[str]:
-    """Says why restarts wait, unless that is among the problems; with ``units``, only theirs."""
+    """Returns a line for each waiting restart that is not among the problems, limited to ``units`` if given."""
     restarts = node.restarts
     among_problems = {restart.unit for restart in restarts.held_up()}
     waiting = [r for r in restarts.requests if r.state == "waiting" and r.unit not in among_problems]
@@ -168,6 +168,7 @@ def waiting_restarts(node: Node, units: Container[str] | None = None) -> list[st
 
 
 def pause_problems(node: Node) -> list[str]:
+    """Returns one line with the operator's reason if the node is paused, else no line."""
     # ``paused`` is the operator's reason, and "" is a pause without one.
     if node.paused is None:
         return []

@@ -238,6 +238,7 @@ class Wiring:
     def _make_node(
         self, settings_file: Path, settings: Settings, choice: Choice, access: HostAccess, *, witness: bool
     ) -> Node:
+        """Builds the node with its plugins, event log, restart queue, and a supervisor that calls back here."""
         state = Path(settings.paths.state)
         supervisor = Supervisor(
             choice.backend,
@@ -268,6 +269,7 @@ class Wiring:
         )
 
     def _make_verbs(self, cluster: ClusterVerbs, policy: PolicyVerbs) -> tuple[object, ...]:
+        """Returns the objects that have ``@verb`` methods, except for the cluster's status."""
         units = NodeVerbs(
             self.node,
             status=self.status,
@@ -295,9 +297,14 @@ class Wiring:
     # -- the settings
 
     async def record_validated(self) -> None:
+        """Caches in the runtime directory that the settings files are valid, if they are."""
         await asyncio.to_thread(record_validated, self.node.settings_file, self.node.runtime)
 
     async def reload(self, restart_changed: bool) -> pb.ReloadReply:
+        """Reloads the settings, joins the cluster if that is now possible, and follows a changed list of peers.
+
+        With ``restart_changed`` this is an apply: the changed units restart, and their edits count as applied.
+        """
         self.tasks.start("record the validated settings", self.record_validated())
         await self.settings_watch.refresh()
         reply = await self.applier.reload(restart_changed)
@@ -317,7 +324,10 @@ class Wiring:
     # -- the policy and the metrics
 
     def run_policy(self) -> None:
-        """Runs the policy controller, after the first attempt to plan."""
+        """Runs a round of the policy controller, which is built on first use, once planning has been tried.
+
+        Does nothing while the daemon stops.
+        """
         if not self.node.planned or self.stopping.is_set():  # units that are being stopped need no help
             return
         if self.controller is None:
@@ -334,34 +344,42 @@ class Wiring:
             self.metrics_server.round()
 
     async def observe(self) -> Snapshot:
+        """Takes and returns a new snapshot, and polls the hit rate curve with the pool's figures."""
         snapshot = await self.observer.step()
         self.curve.poll(snapshot.pool)
         return snapshot
 
     def _why_healing_waits(self) -> str:
+        """Returns why the policy defers its rule for wrong blocks, or ""."""
         return self.controller.decider.why_held_back(WRONG_BLOCKS) if self.controller is not None else ""
 
     def _why_over_budget(self, restart: Restart) -> str:
+        """Returns why the policy's budgets do not allow the restart, or "". Before the first plan they allow none."""
         if self.controller is None:
             return "the settings have not been planned yet"
         return self.controller.why_over_budget(restart)
 
     def _is_suspect(self, node: str, unit: str) -> bool:
+        """Returns whether the engine on that node may hold wrong blocks."""
         return self.healer.is_suspect(node, unit)
 
     def _action_counts(self) -> Mapping[tuple[str, str], int]:
+        """Returns the number of the policy's actions by rule and outcome; empty before the controller exists."""
         return self.controller.counts if self.controller is not None else {}
 
     def _surroundings(self) -> Surroundings:
+        """Returns the cluster's recent status, or else the nodes that are being asked. Starts a refresh when due."""
         answers = self.cluster_status.recent()
         if answers is None:
             return Surroundings(awaited=self.cluster_status.known_nodes())
         return Surroundings(answers)
 
     def _bad_change_unix_seconds(self) -> float | None:
+        """Returns when this node made the change since which clients are turned away, or ``None``."""
         return self.verdicts.bad_change_unix_seconds()
 
     def _is_pool_up(self) -> bool:
+        """Returns whether the node is in a cluster with a master and the pool is joinable, as far as it needs either."""
         node = self.node
         has_master = node.settings.cluster.mode == "standalone" or bool(node.membership.master)
         needs_pool = node.settings.has_pool and not node.witness
@@ -372,7 +390,7 @@ class Wiring:
         )
 
     def is_steady(self) -> bool:
-        """The tier is healthy and no unit is changing state, so slow polling is enough."""
+        """Returns whether the pool is healthy and no unit is changing state, so that slow polling is enough."""
         return self.tier.healthy and STEADY_STATES.issuperset(self.node.supervisor.states())
 
     # -- the cluster
@@ -419,11 +437,12 @@ class Wiring:
         node.membership.start(node.supervisor.wake, node.events)
 
     def _forget_history(self) -> None:
+        """Empties the units' rollout records and the settings history, in memory."""
         self.attempts.history.engines.clear()
         self.history.history = SettingsHistory()
 
     def facts(self) -> NodeFacts:
-        """What this node tells its peers with each heartbeat."""
+        """Returns what this node tells its peers with each heartbeat."""
         facts = dataclasses.replace(
             self.mastership.add_facts(self.fit.add_facts(facts_of(self.node.plan, self.node.settings))),
             engine_parts=self.gates.pool_wait.parts.own,
@@ -438,6 +457,10 @@ class Wiring:
         return self.controller.add_facts(self.sources.add_facts(facts, self.observer.snapshot))
 
     async def _change_holders(self, change: HolderChange) -> tuple[str, int]:
+        """Passes a peer's change of pool holders on to the policy controller, and returns that result.
+
+        Raises ``ActionError`` if the controller has not been started yet.
+        """
         if self.controller is None:
             raise ActionError(
                 f"{self.node.name} has not started its policy controller yet", code="act.not-yet"
@@ -447,27 +470,36 @@ class Wiring:
     # -- callbacks of the supervisor
 
     def _why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+        """Returns the first reason why the unit may not start yet, or ``None``. May begin background checks."""
         cards = self.replanner.why_wait() if spec.kind in {"pool", "engine"} else None
         why = cards or self.multi_host.why_not_start(spec.id)
         return why or self.gates.why_not(spec, views) or self.ssd.why_not_start(spec)
 
     async def _choose(self, spec: UnitSpec) -> UnitSpec:
+        """Returns the specification to start, planned or last good, and records the start."""
         return await self.starts.choose(spec)
 
     def _expected(self, spec: UnitSpec) -> UnitSpec:
+        """Returns the specification that the unit's next start is likely to get, planned or last good."""
         return self.starts.expected(spec)
 
     async def _prepare(self, spec: UnitSpec) -> UnitSpec:
+        """Prepares the unit's home and removes its markers, then returns the final specification for the start.
+
+        That has an old revision's paths, the identity of the weights and a new log tag, where these apply.
+        """
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
         remove_markers(self.node.state, spec)
         spec = await self.keys.prepare(self.starts.redirect(spec))
         return self.engines.log_tags.add_new_tag(spec, self._driver(spec.plugin or ""))
 
     def _logs_client_text(self, spec: UnitSpec) -> bool:
+        """Returns whether, by the unit's driver, the unit's output may contain text of clients."""
         return logs_client_text(self._driver(spec.plugin or ""))
 
     @contextlib.asynccontextmanager
     async def _around_stop(self, spec: UnitSpec) -> AsyncIterator[None]:
+        """Keeps the pool drained, if need be, while the unit stops and until its parts on other hosts have ended."""
         async with self.pool.drains.while_leaving(spec, spec.stop.timeout_seconds) as drains:
             yield
             if drains:
@@ -475,6 +507,7 @@ class Wiring:
                 await self.multi_host.wait_for_partners_to_end(spec.id)
 
     def _why_not_restart(self, restart: Restart) -> str | None:
+        """Returns why a failed safeguard, the engine's other parts or a joining rank defer a restart, or ``None``."""
         view = self.node.view(restart.unit)
         # A unit that has crashed or is frozen serves nobody, so a safeguard has nothing to protect.
         is_planned_stop = view is not None and view.pid is not None and restart.requester != "watchdog"
@@ -483,23 +516,28 @@ class Wiring:
         return self.multi_host.why_not_restart(restart) or self.joins.why_not_restart(restart)
 
     def _why_not_stop(self, unit_id: str) -> str | None:
+        """Returns why the gateway or the engine's other parts defer the unit's stop, or ``None``."""
         return self.gateway.why_not_stop(unit_id) or self.multi_host.why_not_stop(unit_id)
 
     def _why_unfit(self, unit_id: str) -> str:
+        """Returns why an engine must get no requests (it is hung, or another part is broken), or ""."""
         return "it is hung" if self.engines.hangs.reason(unit_id) else self.multi_host.broken(unit_id)
 
     async def _explain_crash(self, spec: UnitSpec, process: UnitProcess, lines: Sequence[str]) -> str:
         return await explain_crash(self.node, self.engines.lines, spec, process, lines)
 
     async def _check_meta(self, spec: UnitSpec, process: UnitProcess) -> str | None:
+        """Returns why the MetaService is not ready, or ``None``."""
         return await self.gates.check_meta(spec, process)
 
     async def _check_engine(self, spec: UnitSpec, process: UnitProcess) -> str | None:
+        """Returns why the engine is not ready, or ``None``: it must generate a token and pass the check of its load."""
         # In this order: only a generated token shows that the weights have been loaded.
         why = await self.proof.check(spec, process)
         return why or self.loads.why_not_ready(spec, process.instance, self.multi_host.others(spec.id))
 
     def _report_wrong_blocks(self, unit_id: str, load: UnprovenLoad, why: str) -> None:
+        """Tells the healer that the engine's weights changed while they were loaded."""
         self.healer.weights_changed(unit_id, load, why)
 
     def _warn_of_embedding_with_pool(self, spec: UnitSpec) -> None:
@@ -511,6 +549,7 @@ class Wiring:
         return self.node.plugins.drivers.get(name)
 
     def _unit_event(self, event: UnitEvent) -> None:
+        """Adds a unit's event to the event log, and tells the watch of the cards when a unit has become ready."""
         self.node.events.add(event.severity, event.kind, event.message, unit=event.unit_id)
         if event.kind == "ready":
             self.gates.cards.became_ready(event.unit_id)

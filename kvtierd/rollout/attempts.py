@@ -43,7 +43,7 @@ DOWN_STATES = frozenset({UnitState.BACKOFF, UnitState.FAILED})
 
 
 def is_alone(node: Node) -> bool:
-    """Whether there can be no other engine."""
+    """Returns whether the node is in no cluster and has at most one engine in its settings."""
     return not node.membership.clustered and len(node.settings.engine) <= 1
 
 
@@ -76,7 +76,7 @@ class Attempts:
         self._compared: object = None  # what ``_disprove_failures`` has last looked at
 
     def round(self, plan: NodePlan) -> None:
-        """Records which units serve or have failed, and what the peers have reported."""
+        """Records which units serve or have failed and what the peers have reported, then calls ``publish``."""
         node = self._node
         specs = [spec for spec in plan.units if spec.kind in KINDS_WITH_REVISIONS]
         self.history.keep_only({spec.id for spec in specs} | node.supervisor.running_digests().keys())
@@ -97,7 +97,7 @@ class Attempts:
         self._started_units.add(unit)
 
     def was_start_interrupted(self, view: UnitView) -> bool:
-        """Whether the last daemon ended after it had recorded a start, and before the process existed.
+        """Returns whether the last daemon ended after recording a start, and before the process existed.
 
         The unit's state then shows the failure of the run before, which says nothing about the new revision.
         """
@@ -106,7 +106,7 @@ class Attempts:
         return view.instance is not None and view.instance == self.history.find(view.id).last_instance
 
     def publish(self) -> None:
-        """Saves the history and tells the peers, if it has changed."""
+        """Saves the rollout record if it has changed, and sends new attempts to the peers in a heartbeat."""
         snapshot = self.history.snapshot()
         if snapshot != self._saved:
             with suppressed("save the attempts at changes", StateError):  # the next round tries again
@@ -129,11 +129,12 @@ class Attempts:
         )
 
     def cancel(self) -> None:
+        """Cancels the background reads of the revisions that units serve with."""
         for job in self._recording.values():
             job.cancel()
 
     async def ask_peers(self) -> None:
-        """Tells all peers of this node's attempts, and takes theirs from the answers.
+        """Sends this node's attempts to all peers, and records the peers' attempts from the answers.
 
         Decide before the next await: after it, a late heartbeat may have replaced an answer with older facts.
         """
@@ -141,18 +142,21 @@ class Attempts:
             self._hear(await self._node.membership.network.heartbeat.ask_facts())
 
     def is_unrivalled(self, unit: str) -> bool:
-        """Whether an engine's change needs no check: there is no other engine, and no removed one has failed."""
+        """Returns whether there is no other engine, and no removed engine has left an open failure.
+
+        The change of such an engine needs no check.
+        """
         if not is_alone(self._node):
             return False
         failures = [failure for failure in self.open_failures() if failure.services != (POOL_SERVICE,)]
         return all((failure.node, failure.unit) == (self._node.name, unit) for failure in failures)
 
     def is_follower(self, unit: str) -> bool:
-        """Whether the unit is part of an engine whose head is on another node."""
+        """Returns whether the unit is part of an engine whose head is on another node."""
         return self._node.name in self._nodes_of(unit)[1:]
 
     def new(self, unit: str, stage: Stage, change: Change | None) -> Attempt:
-        """Makes an attempt of one of this node's units."""
+        """Returns a new attempt with a random id for a unit of this node, without recording it."""
         services = tuple(sorted(self._services(unit)))
         attempt = Attempt(secrets.token_hex(8), self._node.name, unit, stage, services)
         return attempt_with(attempt, stage, change)
@@ -254,7 +258,10 @@ class Attempts:
         return head_node if facts and any(replica.unit == unit for replica in facts.replicas) else ""
 
     def _is_same_change_here(self, attempt: Attempt, unit: str, change: Change | None) -> bool:
-        """Whether an engine of another model on this node tries the same values, or is down by them."""
+        """Returns whether the attempt is of an engine on this node that tries this change or is down by it.
+
+        The engine may be of another model.
+        """
         if change is None or attempt.node != self._node.name or not attempt.revision:
             return False
         views = (self._node.view(attempt.unit), self._node.view(unit))
@@ -262,6 +269,7 @@ class Attempts:
         return are_engines and attempt.stage != Stage.TAKEN_BACK and halts.repeats(change, attempt)
 
     def _services(self, unit: str) -> frozenset[str]:
+        """Returns the union of the services of the unit's good and planned revisions."""
         revisions = (self.history.find(unit).good, self.planned(unit))
         return frozenset().union(*(revision.services for revision in revisions if revision))
 
@@ -314,6 +322,10 @@ class Attempts:
                 )
 
     def _count_replicas(self, unit: str, services: frozenset[str], rivals: list[Attempt]) -> ReplicaCount:
+        """Counts the cluster's other engines of these services that do not hold the turn.
+
+        All counts are 0 unless the unit itself may hold wrong blocks.
+        """
         node = self._node
         if not self._is_suspect(node.name, unit):
             return ReplicaCount()  # only a healing counts them
@@ -339,6 +351,7 @@ class Attempts:
     # -- what has happened
 
     def _hear(self, facts_by_node: Mapping[str, NodeFacts]) -> None:
+        """Stores the attempts that the peers report, and the failures that the peers have disproved."""
         reported = self.history.peers | {name: facts.attempts for name, facts in facts_by_node.items()}
         peers = {peer.name for peer in self._node.settings.cluster.peers}
         # Removing a host releases nobody.
@@ -358,7 +371,7 @@ class Attempts:
         return [a for a in attempts if a.stage in HAS_FAILED and a.id not in self.history.disproved]
 
     def _disprove_failures(self) -> None:
-        """Ends the halts of the failures with whose values a unit here serves."""
+        """Marks a failure as disproved if a unit here serves with the failed values, which ends the halt."""
         failures = [failure for failure in self.open_failures() if failure.values]
         if not failures:
             return
@@ -380,6 +393,10 @@ class Attempts:
                     self.history.record_disproved(failure.id)
 
     def _follow(self, spec: UnitSpec, view: UnitView) -> None:
+        """Updates the unit's record when a new run serves or the open attempt has failed.
+
+        Also notes an operator's stop, releases a suspended unit's turn, and adds an event for a failed change.
+        """
         history = self.history.of(spec.id)
         if view.state is UnitState.STOPPED:
             self.stopped.add(spec.id)
@@ -403,7 +420,10 @@ class Attempts:
                 self._node.events.add("warning", "engine.change-failed", text, unit=spec.id)
 
     def _complete_old_record(self, unit: str, history: UnitHistory) -> None:
-        """Adds the ``config`` file as it is now to a record of 0.4.0, so that a later edit is noticed."""
+        """Adds the present ``config`` file to a good revision of 0.4.0, in the background.
+
+        A later edit of the file is then noticed.
+        """
         good = history.good
         planned = self.planned(unit)
         if good is None or planned is None or good.option_file or not planned.option_file:
@@ -413,11 +433,13 @@ class Attempts:
             job.start(self._read_option_file, history, good, planned)
 
     async def _read_option_file(self, history: UnitHistory, good: Revision, planned: Revision) -> None:
+        """Reads the ``config`` file of ``planned``, and stores ``good`` again with the file's options."""
         paths = {"option_file": planned.option_file, "option_copy": planned.option_copy}
         completed = await with_options(good.model_copy(update=paths))
         history.replace_good(good, completed)
 
     def _record_serving(self, spec: UnitSpec, view: UnitView) -> None:
+        """Records a new run as ready. If the start was not recorded, a job first reads the revision."""
         history = self.history.of(spec.id)
         if history.starting is not None:
             self._record_ready(spec.id, history.starting, view.instance)
@@ -433,12 +455,14 @@ class Attempts:
         job.start(self._read_and_record, history, revision, view.instance)
 
     async def _read_and_record(self, history: UnitHistory, revision: Revision, instance: str | None) -> None:
+        """Reads the revision's contents and records the run as ready, unless the unit has restarted since."""
         revision = await with_contents(revision, self._identities)
         if history.starting is None:  # else it has restarted during the read
             history.record_unread_start()
             self._record_ready(revision.spec.id, revision, instance)
 
     def _record_ready(self, unit: str, revision: Revision, instance: str | None) -> None:
+        """Makes the revision the unit's good one, and marks the failures that it disproves or corrects."""
         history = self.history.of(unit)
         change = history.change_to(revision)
         for failure in self.open_failures() if change else ():

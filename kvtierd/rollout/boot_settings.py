@@ -35,13 +35,13 @@ _OF_ANOTHER_NODE = (
 
 
 class StartSettings(NamedTuple):
-    """``fallback`` is ``None`` if the settings are those in the file."""
+    """The settings that a daemon starts with. ``fallback`` is ``None`` if they come from the file."""
 
     settings: Settings
     fallback: Fallback | None = None
 
     def record(self) -> None:
-        """Tells the next daemon of this start. The caller holds the lock of the runtime directory."""
+        """Records this start in ``boot.json``. The caller holds the lock of the runtime directory."""
         BootRecord(Path(self.settings.paths.runtime)).record_start(falls_back=self.fallback is not None)
 
 
@@ -63,6 +63,10 @@ def choose_settings(main_file: Path, *, has_network: bool = True) -> StartSettin
 
 
 def _fall_back(main_file: Path, mistake: str, *, has_network: bool) -> StartSettings:
+    """Returns the last good settings, or the last applied ones if the good ones undo a guarded change.
+
+    Raises ``SettingsError`` if no fallback is allowed.
+    """
     if not os.access(main_file, os.F_OK):
         raise SettingsError("the file may have been removed on purpose", hint=WAYS_OUT)
     state, history = _find_history(main_file)
@@ -101,6 +105,10 @@ def _find_history(main_file: Path) -> tuple[Path, SettingsHistory]:
 
 
 def _load(main_file: Path, entry: GoodSettings, state: Path) -> Settings:
+    """Returns the settings in a history entry's copies of the files.
+
+    Raises ``SettingsError`` if they are invalid or name another state directory.
+    """
     try:
         settings = load_copies(main_file, entry.files)
     except InvalidSettingsError as error:  # by a variable, or for this version of kvtierd
@@ -112,7 +120,7 @@ def _load(main_file: Path, entry: GoodSettings, state: Path) -> Settings:
 
 
 def _guarded_changes(entry: GoodSettings, settings: Settings, history: SettingsHistory) -> list[str]:
-    """Names what differs between these settings and those last in force, and only an operator may take back."""
+    """Returns the names of the differences from the settings last in force that only an operator may undo."""
     # Not from the history, which lacks settings that were only reloaded.
     in_force = AppliedSettings(Path(settings.paths.state), lambda _: None).in_force
     if in_force is None:
@@ -123,7 +131,10 @@ def _guarded_changes(entry: GoodSettings, settings: Settings, history: SettingsH
 
 
 def _refuse_other_node(main_file: Path, settings: Settings, *, has_network: bool) -> None:
-    """Raises ``SettingsError`` unless the invalid file, or else the host, gives the name that the state has."""
+    """Raises ``SettingsError`` if the stored state belongs to a node of another name.
+
+    This node's name comes from the invalid file, or else from the host.
+    """
     written = {key: find_node_value(main_file, key, os.environ) for key in ("name", "address")}
     is_named_by_address = not written["name"] and bool(settings.cluster.peers)
     if is_named_by_address and not has_network:

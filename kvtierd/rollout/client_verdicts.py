@@ -1,6 +1,6 @@
 """Judges the changes of this node by the clients' view: halts one that turns them away, and lifts that once they are served.
 
-Nothing here restarts a unit, and nothing here keeps or restores a key that a change has removed or replaced.
+Nothing here restarts a unit, and nothing here keeps or restores an API key that a change has removed or replaced.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ FIRST_REQUEST_SECONDS: Final = 5.0  # for so long, a changed engine that was in 
 
 
 class ClientVerdicts:
-    """Call ``round`` after those of the traffic monitor and the attempts."""
+    """Records whether each changed engine serves its clients or turns them away.
+
+    Call ``run_round`` after the rounds of the traffic monitor and the attempt tracker.
+    """
 
     def __init__(self, node: Node, history: ChangeHistory, traffic: TrafficMonitor) -> None:
         self._node = node
@@ -27,6 +30,7 @@ class ClientVerdicts:
         self._traffic = traffic
 
     def round(self) -> None:
+        """Marks each engine's last change as failed if clients are turned away, or as good once they are served."""
         for unit, history in self._history.engines.items():
             source = self._traffic.engine_of(unit)
             view = self._node.view(unit)
@@ -42,7 +46,7 @@ class ClientVerdicts:
                 history.record_clients_served()
 
     def record_turned_away(self, units: Collection[str], cause: str) -> None:
-        """Counts the last change of each of these engines as failed."""
+        """Marks the last change of each of these engines as failed, with a warning event for each."""
         for unit in units:
             history = self._history.find(unit)
             if history.last_change is not None:
@@ -51,7 +55,7 @@ class ClientVerdicts:
                 self._node.events.add("warning", "engine.change-failed", text, unit=unit)
 
     def awaits_clients(self, unit: str) -> bool:
-        """Whether a changed engine must keep the turn, since its clients may be about to show that the change is bad."""
+        """Returns whether a changed engine must keep the turn, since clients may yet show the change to be bad."""
         source = self._traffic.engine_of(unit)
         history = self._history.find(unit)
         if source is None or not source.watch.record.changed_nodes:
@@ -75,5 +79,6 @@ class ClientVerdicts:
         return unix_seconds() - max(ages) if ages else None
 
     def _may_restore_key(self, failure: str) -> bool:
+        """Returns whether undoing the last change of settings over this failure could bring back an old API key."""
         changes = self._node.applied.changes()
         return may_restore_key(changes[-1].differences if changes else (), failure)

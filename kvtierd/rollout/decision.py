@@ -1,7 +1,7 @@
 """Decides what happens next with a restart, and which revision a start gets. Pure: no I/O, no clock, no state.
 
 ``next_step`` has the reasons for which a restart waits, in their order. Three come in as callbacks of ``NodeConditions``:
-the budgets (``policy.limits``), the engine's other parts and the like (``daemon.wiring``), and ``earlier_releases``.
+the budgets (``policy.limits``), the engine's other parts and the like (``daemon.wiring``), and ``compat``.
 The daemon asks anew in each round and after a drain; the policy asks before it proposes a restart; ``apply`` asks
 ``why_halted``.
 """
@@ -37,10 +37,10 @@ class Routing(Protocol):
         """Whether two workers have the same model and role."""
 
     def is_listed(self, unit: str) -> bool:
-        """Whether it may be serving requests of a gateway."""
+        """Returns whether the engine may be serving requests of a gateway."""
 
     def is_joining(self, unit: str) -> bool:
-        """Whether a gateway is still expected to begin routing to it."""
+        """Returns whether a gateway is still expected to begin routing to the engine."""
 
 
 class OtherParts(enum.Enum):
@@ -60,7 +60,7 @@ class OtherParts(enum.Enum):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rollout:
-    """What one unit would get, what it ran with, and what the others of its model and role do.
+    """The inputs of a decision about one unit: its change, its record, and the attempts of its replicas.
 
     Attributes:
         change: From its last good revision to the planned one.
@@ -69,8 +69,8 @@ class Rollout:
         partner_failures: The failed attempts of the engine's other parts.
         follower_halt: For a head with new values, why the change of one of its followers is halted.
         old_head_node: For a renamed follower, the node on which its head still needs it.
-        rivals: The attempts that concern it, without its own open one and without disproved failures.
-        silent_nodes: Those of the rivals' nodes that cannot be reached.
+        replica_attempts: The attempts that concern the unit, without its own open one and disproved failures.
+        silent_nodes: The nodes with attempts that cannot be reached.
     """
 
     node: str
@@ -89,18 +89,19 @@ class Rollout:
 
     @property
     def failures(self) -> list[Attempt]:
+        """The replica attempts that have failed, including those that were taken back."""
         return [rival for rival in self.rivals if rival.stage in turn.HAS_FAILED]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeConditions:
-    """What holds restarts back on this node.
+    """The conditions on this node that can defer a restart.
 
     Attributes:
         requests, unproven: See ``RestartQueue``.
         over_budget: Returns why the budgets allow no such restart, or "".
-        other_reason: Returns why other parts of the engine, a joining rank or a failed safeguard hold it back.
-        earlier_releases: Returns what it must wait for among nodes before 0.5.0, if it has the turn.
+        other_reason: Returns why other parts of the engine, a joining rank or a failed safeguard defer a restart.
+        earlier_releases: Returns what a restart must wait for among nodes before 0.5.0, if it has the turn.
     """
 
     units: Units
@@ -127,7 +128,7 @@ class AskForTurn(NamedTuple):
 
 
 class KeepWaiting(NamedTuple):
-    """``why`` is shown to the operator."""
+    """The restart cannot begin yet. ``why`` is shown to the operator."""
 
     waits_for: Wait
     why: str
@@ -200,7 +201,7 @@ def why_start_keeps_revision(
 
 
 def awaits_head(rollout: Rollout) -> bool:
-    """Whether a follower's start depends on the revision that its head has yet to choose."""
+    """Returns whether a follower's start depends on the revision that its head has yet to choose."""
     is_decided = rollout.partner_changes or rollout.history.tried_change is not None
     has_turn = _held_stage(rollout) in turn.HAS_TURN
     return rollout.other_parts is OtherParts.HEAD_UNDECIDED and not is_decided and not has_turn
@@ -223,7 +224,11 @@ def why_edit_is_left_out(history: UnitHistory, planned_settings_id: str) -> str:
 
 
 def _stage_for(restart: Restart, unit: UnitView, rollout: Rollout) -> Stage | None:
-    """Returns what the restart of a running unit is for."""
+    """Returns the stage for a running unit's restart: ``TRYING`` if it brings the change.
+
+    A restart that keeps the revision is ``HEALING`` or ``RESTARTING``. An unchanged unit that is no engine gets
+    ``None``.
+    """
     if rollout.change is None:
         if unit.kind != "engine":
             return None
@@ -244,12 +249,12 @@ def _stage_for(restart: Restart, unit: UnitView, rollout: Rollout) -> Stage | No
 
 
 def _is_in_service(unit: UnitView) -> bool:
-    """Whether the unit serves or loads. One that was just adopted counts as loading; a hung one does neither."""
+    """Returns whether the unit serves or loads. A newly adopted unit counts as loading; a hung unit does neither."""
     return unit.serving or (unit.pid is not None and unit.state is UnitState.STARTING)
 
 
 def _rival_with_change(rollout: Rollout) -> Attempt | None:
-    """Returns an attempt that tries a change, or may be about to."""
+    """Returns the first replica attempt that tries a change or asks for the turn, or ``None``."""
     return next((rival for rival in rollout.rivals if rival.stage in {Stage.ASKS, Stage.TRYING}), None)
 
 
@@ -267,17 +272,22 @@ def why_halted(rollout: Rollout) -> str:
 
 
 def _why_follower_halts(rollout: Rollout) -> str:
-    """Halts a head's change for a follower, which would take its own halted change along with the head."""
+    """Returns why a follower halts its head's change; "" if none does, or the head is down by new values.
+
+    The follower would take its own halted change along with the head.
+    """
     tried = rollout.history.tried_change
     is_down_by_change = tried is not None and bool(tried.values)
     return "" if is_down_by_change else rollout.follower_halt
 
 
 def halting_failures(rollout: Rollout) -> list[Attempt]:
+    """Returns the failed attempts that halt the unit's change."""
     return [failure for failure in rollout.failures if _is_halted_by(failure, rollout)]
 
 
 def _is_halted_by(failure: Attempt, rollout: Rollout) -> bool:
+    """Returns whether the failure halts the unit's change, which repeats or resembles the failed change."""
     change = rollout.change
     if change is None:
         return False
@@ -298,7 +308,7 @@ def _is_halted_by(failure: Attempt, rollout: Rollout) -> bool:
 
 
 def _wait_for_own_restart(restart: Restart, unit: UnitView, node: NodeConditions) -> KeepWaiting | None:
-    """Makes a request wait for a stop or start under way, which may fulfil it."""
+    """Returns a waiting step if a stop or start of the unit is under way that may fulfil the request."""
     others = [r for r in node.requests if r is not restart and r.state == "running"]
     if any(other.is_for(unit) for other in others):
         return KeepWaiting(Wait.TURN, "it is being restarted already")
@@ -315,6 +325,7 @@ def _wait_for_own_restart(restart: Restart, unit: UnitView, node: NodeConditions
 
 
 def _why_not_allowed(restart: Restart, node: NodeConditions) -> str:
+    """Returns why a pause, ``other_reason`` or the budget defers the restart, or ""."""
     if node.paused and restart.automatic:
         return "the node is paused; kvtierctl resume"
     if why := node.other_reason(restart):
@@ -335,7 +346,7 @@ def _why_unit_is_needed(restart: Restart, node: NodeConditions) -> str:
 
 
 def _why_earlier_restart_blocks(restart: Restart, node: NodeConditions) -> str:
-    """Holds a restart back while an earlier one for the same cause has not helped.
+    """Returns why an earlier restart for the same cause, which has not helped yet, blocks this one, or "".
 
     For one cause, engines restart one at a time. So do pool holders, unless they have dropped out of the pool.
     """
@@ -357,12 +368,13 @@ def _why_earlier_restart_blocks(restart: Restart, node: NodeConditions) -> str:
 
 
 def others_in_group(unit: str, units: Units) -> dict[str, UnitView]:
-    """Returns the engines of this node that can take a unit's requests."""
+    """Returns the other engines of the unit's group on this node by id. They can take the unit's requests."""
     group = units[unit].group
     return {name: other for name, other in units.items() if group and other.group == group and name != unit}
 
 
 def _why_last_of_group(restart: Restart, units: Units) -> str:
+    """Returns a reason to wait if no other engine of the group serves and one is awaited, else ""."""
     not_awaited: set[UnitState] = set()  # recovery and the policy leave no group without an engine
     if not restart.automatic:
         not_awaited.add(UnitState.STOPPED)
@@ -376,7 +388,10 @@ def _why_last_of_group(restart: Restart, units: Units) -> str:
 
 
 def _why_gateway_needs(unit: UnitView, node: NodeConditions) -> str:
-    """Keeps this node's last routed engine of a model and role while another one is starting."""
+    """Returns a reason to wait if this is the node's last routed engine of a model and role and another starts.
+
+    Returns "" otherwise.
+    """
     routing = node.routing
     if not routing.is_listed(unit.id):
         return ""
@@ -391,7 +406,7 @@ def _why_gateway_needs(unit: UnitView, node: NodeConditions) -> str:
 
 
 def _is_anything_under_way(node: NodeConditions) -> bool:
-    """Whether a restart or start goes on, whose end may remove an obstacle."""
+    """Returns whether a restart or start goes on, whose end may remove an obstacle."""
     if any(restart.state == "running" for restart in node.requests):
         return True
     return any(u.state is UnitState.STARTING or node.routing.is_joining(u.id) for u in node.units.values())
@@ -410,6 +425,10 @@ def _held_stage(rollout: Rollout) -> str | None:
 
 
 def _needs_turn(unit: UnitView, rollout: Rollout, stage: Stage) -> bool:
+    """Returns whether the unit has yet to get the turn for a restart at this stage.
+
+    A unit that has never served, or is down by a change, needs no turn.
+    """
     history = rollout.history
     held = _held_stage(rollout)
     # A shared turn does not allow a restart that must be the only one.
@@ -427,6 +446,7 @@ def _needs_turn(unit: UnitView, rollout: Rollout, stage: Stage) -> bool:
 
 
 def _step_to_turn(rollout: Rollout, stage: Stage) -> AskForTurn | KeepWaiting:
+    """Returns ``AskForTurn`` if the turn has a free place, else ``KeepWaiting`` with the reason."""
     own_attempt = rollout.history.attempt
     if own_attempt is not None and own_attempt.stage == Stage.HEALING:
         return KeepWaiting(Wait.TURN, "it is being healed")

@@ -19,7 +19,7 @@ FRESH_SECONDS = 30.0  # a peer's busy groups expire after this
 
 
 class GatewayTurn(Protocol):
-    """See ``gateway.membership.GatewayMembership``."""
+    """The part of ``GatewayMembership`` that claims the gateway's turn to restart."""
 
     claim: RestartClaim
 
@@ -37,7 +37,7 @@ def busy_groups(node: Node) -> set[str]:
 
 
 class EarlierReleases:
-    """Does nothing among nodes of this release."""
+    """Makes restarts respect the turns of nodes before 0.5.0. Does nothing if the cluster has no such node."""
 
     def __init__(self, node: Node, gateway: GatewayTurn) -> None:
         self._node = node
@@ -48,7 +48,7 @@ class EarlierReleases:
         self._gateway.claim = self._claim() if self._has_earlier_release() else ""
 
     def why_wait(self, restart: Restart) -> str | None:
-        """Returns why a restart that has the turn must still wait."""
+        """Returns why a restart that has the turn must still wait for a node before 0.5.0, or ``None``."""
         if restart.state == "running" or not self._has_earlier_release():
             return None
         if why := self._why_group_is_busy(restart):
@@ -59,6 +59,7 @@ class EarlierReleases:
         return not all(facts.takes_turns for facts in self._node.membership.peer_facts(math.inf).values())
 
     def _why_group_is_busy(self, restart: Restart) -> str | None:
+        """Returns a reason if the unit serves and a node before 0.5.0 restarts an engine of its group."""
         view = self._node.view(restart.unit)
         if view is None or not view.serving:
             return None
@@ -68,6 +69,7 @@ class EarlierReleases:
         return None
 
     def _claim(self) -> RestartClaim:
+        """Returns "running" if a worker restarts, "waiting" if one lacks only the gateway's turn, else ""."""
         claim: RestartClaim = ""
         for restart in self._node.restarts.pending():
             is_listed = self._gateway.is_listed(restart.unit)

@@ -15,7 +15,7 @@ from kvtierd.plan.record import Record
 from kvtierd.rollout.revision import Change, Revision, differing_values
 from kvtierd.settings.difference import SettingValue, value_differences
 
-_KEY_FILES = ("key_file", "tls.key")  # how the settings end that name a file with a key
+_KEY_FILES = ("key_file", "tls.key")  # of the settings that name a file with a secret
 _OPTION_PREFIX = ".config."
 
 
@@ -26,7 +26,7 @@ class UnappliedEdit(Record):
         change: ``Change.fingerprint``.
         settings_id: See ``settings_id``.
         settings, options: The names of what was edited, in the settings and in the ``config`` file.
-        secrets: The names of those among them that have or name a key.
+        secrets: The names of those among them that have or name a secret.
         failure: Why the engine has failed with it; "" while it has not.
     """
 
@@ -39,7 +39,10 @@ class UnappliedEdit(Record):
 
 
 def settings_id(revision: Revision) -> str:
-    """Identifies a revision's settings. Unlike its id, this needs no read and outlasts an upgrade of a plugin."""
+    """Returns a hash of a revision's settings.
+
+    Unlike ``Revision.id``, it needs no read and outlasts an upgrade of a plugin.
+    """
     return short_hash(revision.values)
 
 
@@ -58,7 +61,7 @@ def find_edit(old: Revision, new: Revision, change: Change) -> UnappliedEdit | N
 
 
 def is_edit_to_blame(good: Revision, tried: Revision, *, has_given_up: bool) -> bool:
-    """Whether a start has failed on its edit, and not because a mount or docker was late."""
+    """Returns whether a start has failed on its edit, and not because a mount or docker was late."""
     before = good.contents
     now = tried.contents
     has_same_names = (tried.weights, tried.image, tried.option_file) == (
@@ -79,7 +82,11 @@ def is_edit_to_blame(good: Revision, tried: Revision, *, has_given_up: bool) -> 
 
 
 def _changed_secrets(old: Revision, new: Revision, changed_keys: list[str]) -> list[str]:
-    # ``changed_keys`` has no options if the file has been removed, and that removes its key too.
+    """Returns the display names of the changed settings and options that have or name a secret.
+
+    If only a secret in the command differs, the list has a phrase that says so.
+    """
+    # ``changed_keys`` has no options if the file has been removed, and that removes its API key too.
     options = set((old.contents.options or {}).items()) ^ set((new.contents.options or {}).items())
     keys = {*changed_keys, *(key for key, _ in options)}
     names = sorted(_shown(key) for key in keys if _is_about_secret(key))
@@ -96,6 +103,7 @@ def _is_about_secret(key: str) -> bool:
 
 
 def _shown(key: str) -> str:
+    """Returns a setting's or option's name without the leading ``.config.``, ``.engine.`` or dot."""
     return key.removeprefix(_OPTION_PREFIX).removeprefix(".engine").removeprefix(".")
 
 
@@ -105,7 +113,7 @@ def guarded_settings(earlier: Mapping[str, SettingValue], in_force: Mapping[str,
     for difference in value_differences(earlier, in_force):
         key = difference.key
         is_secret = MASK in difference.old + difference.new or key.endswith(_KEY_FILES)
-        # The engine's own copy of its key may be in that file.
+        # The engine's own copy of its API key may be in that file.
         key_setting = f"{key.removesuffix('.args.config')}.api_key_file"
         may_hold_key = key_setting in earlier or key_setting in in_force
         # The link may lead to other weights by now, which would get the blocks of the earlier ones.

@@ -31,7 +31,7 @@ class FollowerHalts:
         self._read_at_seconds = 0.0
 
     def round(self) -> None:
-        """Reads the followers' weights, images and ``config`` files while a failure may concern those.
+        """Starts a read of the followers' weights, images and ``config`` files if a failure may concern them.
 
         A read starts processes, and a failure that was taken back stays open for good.
         """
@@ -48,7 +48,10 @@ class FollowerHalts:
         self._reading.cancel()
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
-        """Adds the halts. They are judged now, so that a head hears of a failure and of its effect together."""
+        """Returns the heartbeat's facts with the reason for each halted follower added.
+
+        The halts are judged now, so that a head hears of a failure and of its effect together.
+        """
         forced_units = {restart.unit for restart in self._node.restarts.pending() if restart.ignores_halt}
         halts = {}
         for unit, planned in self._find_revisions_to_judge().items():
@@ -75,6 +78,7 @@ class FollowerHalts:
         return revisions
 
     async def _read_contents(self, revisions: dict[str, Revision]) -> None:
+        """Reads and caches the contents of each revision, and sets the time of the next read."""
         self._read_at_seconds = monotonic_seconds() + READ_AGAIN_SECONDS
         for unit, planned in revisions.items():
             revision = await with_contents(planned, self._identities)

@@ -122,11 +122,14 @@ class SettingsHistory(Record):
 
     @property
     def entry_in_force(self) -> GoodSettings | None:
-        """``None`` if the settings in force have not proved good."""
+        """The newest entry of the settings in force; ``None`` if they have not proved good."""
         return next((entry for entry in reversed(self.entries) if entry.digest == self.in_force), None)
 
     def with_in_force(self, digest: str) -> Self:
-        """After the daemon has accepted these settings."""
+        """Returns the history after the daemon has accepted the settings with this digest.
+
+        A new digest counts as a change, and updates ``returned_to``.
+        """
         if digest == self.in_force:
             return self
         history = self.model_copy(update={"in_force": digest, "change": self.change + 1})
@@ -139,11 +142,14 @@ class SettingsHistory(Record):
         return history.returning_to(0)
 
     def returning_to(self, entry_id: int) -> Self:
-        """After a rollback has begun."""
+        """Returns a copy that notes a rollback to this entry; 0 means no rollback."""
         return self.model_copy(update={"returned_to": entry_id})
 
     def with_applied(self, new: RecentSettings) -> Self:
-        """After the settings in force have been applied, or their units have changed state. Known ones keep their id."""
+        """Returns a copy with ``new`` as the newest recent settings. Known settings keep their id.
+
+        Call it after the settings in force have been applied, or their units have changed state.
+        """
         last = self.recent[-1] if self.recent else None
         if last is not None and last.digest == new.digest:
             new = new.model_copy(update={"at_unix_seconds": last.at_unix_seconds})
@@ -157,7 +163,10 @@ class SettingsHistory(Record):
         return history.within_size_limit()
 
     def within_size_limit(self) -> Self:
-        """Drops the oldest settings until the files' contents fit. The newest entry is the last to go."""
+        """Returns a copy without the oldest settings, so that the files' contents fit the size limit.
+
+        The newest entry is the last to go.
+        """
         entries = list(self.entries)
         recent = list(self.recent)
         while (
@@ -178,7 +187,10 @@ class SettingsHistory(Record):
         return self.last_id + 1
 
     def with_good(self, new: GoodSettings) -> Self:
-        """After every unit was ready with these settings. Those that are already known keep their id."""
+        """Returns the history with ``new`` as the newest good entry, unless these settings were judged bad.
+
+        Call it after every unit was ready with them. Known settings keep their id.
+        """
         if new.digest in self.bad:
             return self
         known = next((e for e in self.entries if (e.digest, e.engines) == (new.digest, new.engines)), None)
@@ -195,7 +207,11 @@ class SettingsHistory(Record):
         return history.within_size_limit()
 
     def without_proof_since(self, unix_seconds: float) -> Self:
-        """After clients were turned away from that time on. The settings in force were only ready, and not good."""
+        """Returns the history without the entry in force, if that entry proved good at or after this time.
+
+        Clients were turned away from then on, so the settings were only ready, and not good. The oldest entry and the
+        target of a rollback stay.
+        """
         entry = self.entry_in_force
         is_known_good = entry is None or entry.id == self.returned_to or entry is self.entries[0]
         if entry is None or is_known_good or entry.at_unix_seconds < unix_seconds:
@@ -203,7 +219,10 @@ class SettingsHistory(Record):
         return self.model_copy(update={"entries": tuple(e for e in self.entries if e is not entry)})
 
     def with_verdict(self, change: int, *, is_bad: bool) -> Self:
-        """After ``apply --wait`` has judged a change."""
+        """Returns the history with the settings in force marked as bad or not, as ``apply --wait`` judges.
+
+        Bad settings lose their good entries. A verdict on any change but the latest is ignored.
+        """
         if change != self.change:
             return self  # somebody has applied other settings meanwhile, and the verdict is not about those
         bad = tuple(digest for digest in self.bad if digest != self.in_force)
@@ -217,7 +236,7 @@ class SettingsHistory(Record):
     def before_last_change(
         self, main_file: Path, present: Mapping[Path, bytes | None]
     ) -> GoodSettings | None:
-        """The entry that takes the last change back, given the content that the settings files have now."""
+        """Returns the entry that takes the last change back, or ``None``. ``present`` is the files' content now."""
         milestones = self.milestones
         if not milestones:
             return None
@@ -234,11 +253,11 @@ class SettingsHistory(Record):
 
 
 def digest_of(settings: Settings) -> str:
-    """The same for settings that differ only in comments or layout. Keep it as private as the settings."""
+    """Returns a SHA-256 of the set values, which ignores comments and layout. Keep it as private as the settings."""
     values = json.dumps(settings.model_dump(exclude_unset=True), sort_keys=True, default=str)
     return hashlib.sha256(values.encode()).hexdigest()
 
 
 def voters_of(settings: Settings) -> tuple[str, ...]:
-    """Sorted; none in a mode without elections."""
+    """Returns the voters' names, sorted; empty in a mode without elections."""
     return tuple(sorted(settings.cluster.voters)) if settings.cluster.mode == "lease" else ()

@@ -54,25 +54,30 @@ class UnitHistory(BaseModel):
 
     @property
     def attempts(self) -> list[Attempt]:
+        """The failed attempts, followed by the open attempt if there is one."""
         return [*self.failed, self.attempt] if self.attempt else self.failed
 
     @property
     def has_never_served(self) -> bool:
-        """Whether it has nothing to lose. An adopted unit without a record may be serving."""
+        """Whether the unit has a recorded start but no good revision, and so has nothing to lose.
+
+        An adopted unit without a record may be serving.
+        """
         return self.good is None and self.starting is not None
 
     @property
     def tried_change(self) -> Change | None:
-        """The change of its last start, until it serves. The unit is down by that change."""
+        """The change of a start that has not served yet, or ``None``. The unit is down by that change."""
         return self.change_to(self.starting) if self.starting else None
 
     @property
     def tries_only_upgrade(self) -> bool:
+        """Whether the open attempt brings a new release's command line, but no new value."""
         return self.attempt is not None and tries_only_upgrade(self.attempt)
 
     @property
     def turns_clients_away(self) -> bool:
-        """Whether it is ready with a change that has failed."""
+        """Whether the unit is ready with a change that has failed by turning clients away."""
         return any(own.turns_clients_away and own.stage == Stage.FAILED for own in self.failed)
 
     def revision_under(self, unit: str) -> Revision | None:
@@ -81,7 +86,7 @@ class UnitHistory(BaseModel):
         return self.starting if is_inherited else self.good
 
     def fallback_for(self, unit: str) -> Revision | None:
-        """Returns the revision of a start that must leave a change out.
+        """Returns the revision of a start that must leave a change out: normally the last good revision.
 
         A renamed engine cannot start under its old name. Its last start stands in, if that was a mere rename.
         """
@@ -91,7 +96,7 @@ class UnitHistory(BaseModel):
         return last if is_mere_rename(self.good, last) else self.good
 
     def is_down_by(self, failure: Attempt) -> bool:
-        """Whether the unit has been stopped for the values of this failure, and has not served since."""
+        """Returns whether the unit has been stopped for the values of this failure, and has not served since."""
         if self.starting is not None:
             tried = self.tried_change
             return tried is not None and halts.repeats(tried, failure)
@@ -100,7 +105,7 @@ class UnitHistory(BaseModel):
         return (failure.change, failure.values) in down
 
     def change_to(self, revision: Revision) -> Change | None:
-        """Returns the change from the last good revision. For a unit that has never served, nothing is a change."""
+        """Returns the change from the last good revision; ``None`` if nothing differs or the unit never served."""
         return change_between(self.good, revision) if self.good else None
 
     def first_values_for(self, change: Change, failure: Attempt) -> Values | None:
@@ -110,7 +115,10 @@ class UnitHistory(BaseModel):
         return self.first_values.get(failure.id)
 
     def record_halt(self, change: Change, failures: list[Attempt], halting: list[Attempt]) -> None:
-        """Keeps the values with which a change has first met each failure while its unit was down."""
+        """Stores the values with which a change first met each failure while the failed unit was down.
+
+        Also sets ``held`` from ``halting``, for 0.4.0.
+        """
         first_values = {}
         for failure in failures:
             met_now = halts.own_values(change, failure) if failure.stage == Stage.FAILED else {}
@@ -122,7 +130,10 @@ class UnitHistory(BaseModel):
         self.held = {failure.id: change.revision for failure in halting if failure.stage != Stage.FAILED}
 
     def record_attempt(self, attempt: Attempt) -> None:
-        """Records that the unit asks for the turn, or has it. A change that it is loading stays its attempt."""
+        """Makes this the open attempt, unless the unit is still loading the change of an earlier attempt.
+
+        An attempt with new values does replace the try of a mere upgrade.
+        """
         loads_change = self.begun and self.attempt is not None and self.attempt.stage == Stage.TRYING
         brings_first_values = self.tries_only_upgrade and bool(attempt.values)
         if brings_first_values or not loads_change:
@@ -130,11 +141,16 @@ class UnitHistory(BaseModel):
             self.begun = False
 
     def release_turn(self) -> None:
+        """Drops the open attempt without recording a failure."""
         self.attempt = None
         self.begun = False
 
     def record_start(self, revision: Revision, tried: Attempt | None, last_instance: str | None) -> None:
-        """Records a start. ``tried`` is a new attempt with its change, or ``None`` if it changes nothing."""
+        """Records a start with this revision, and marks the open attempt as begun.
+
+        ``tried`` is a new attempt with the start's change, or ``None`` if the start changes nothing. A change that is
+        taken back while it loads counts as failed.
+        """
         trying = self.attempt if self.begun and self.attempt and self.attempt.stage == Stage.TRYING else None
         if trying is not None and tried is None and not self.tries_only_upgrade:
             # Another change in its place would say nothing about it, but the way back does.
@@ -154,7 +170,7 @@ class UnitHistory(BaseModel):
         self.runs_old = False
 
     def record_old_start(self, fallback: Revision, last_instance: str | None) -> None:
-        """Records a start with the ``fallback_for`` the unit in place of the planned revision."""
+        """Records a start with the fallback revision in place of the planned revision."""
         self.record_start(fallback, None, last_instance)
         self.runs_old = True
 
@@ -163,12 +179,12 @@ class UnitHistory(BaseModel):
         self.begun = False
 
     def record_unread_start(self) -> None:
-        """Records a start with the planned revision, which is only read once the unit serves."""
+        """Clears ``starting`` and ``runs_old`` for a start whose planned revision is read once the unit serves."""
         self.starting = None
         self.runs_old = False
 
     def record_failure(self, cause: str) -> None:
-        """Ends the open attempt. If it has tried a change, that change has failed."""
+        """Ends the open attempt, and adds it to the failed attempts if it has tried a change."""
         attempt = self.attempt
         self.release_turn()
         if attempt is None or attempt.stage != Stage.TRYING or not attempt.revision:
@@ -182,7 +198,7 @@ class UnitHistory(BaseModel):
             self.last_change = None
 
     def record_clients_served(self) -> None:
-        """Records that the run which has last become ready serves clients."""
+        """Records that the last ready run serves clients, and drops the open failures of turning clients away."""
         self.clients_instance = self.good_instance
         self.last_change = None
         self.failed = [
@@ -190,6 +206,7 @@ class UnitHistory(BaseModel):
         ]
 
     def _add_failure(self, attempt: Attempt, cause: str) -> None:
+        """Appends the attempt as failed with this cause. Beyond ``MAX_FAILED``, the second oldest is dropped."""
         failure = dataclasses.replace(attempt, stage=Stage.FAILED, cause=_printable(cause))
         self.failed = [*self.failed, failure]
         if len(self.failed) > MAX_FAILED:
@@ -202,12 +219,15 @@ class UnitHistory(BaseModel):
         self.edit = edit
 
     def record_failed_edit(self, cause: str) -> None:
-        """Records the first failure of its edit, if it has one."""
+        """Stores the cause as the failure of the unapplied edit, if there is an edit without a failure."""
         if self.edit is not None and not self.edit.failure:
             self.edit = self.edit.model_copy(update={"failure": _printable(cause) or "it has ended"})
 
     def record_ready(self, revision: Revision, instance: str | None, tried: Attempt | None = None) -> None:
-        """Records that a new run serves. ``tried`` is a new attempt with its change, if it has one."""
+        """Makes the revision of a new serving run the good one, and drops or takes back the unit's failures.
+
+        ``tried`` is a new attempt with the run's change, if the run has one.
+        """
         change = self.change_to(revision)
         if change is not None:
             self.last_change = tried
@@ -235,7 +255,10 @@ class UnitHistory(BaseModel):
             self.good = completed
 
     def after_removal(self) -> UnitHistory:
-        """Returns what is left when the unit has been removed from the settings, which releases nobody."""
+        """Fails a begun attempt, marks all failures as taken back, and returns a new record of only those.
+
+        The failures stay because a unit's removal from the settings ends no halt.
+        """
         if self.begun:
             self.record_failure("it was not ready when it was removed")
         self._take_back("")
@@ -251,6 +274,7 @@ class UnitHistory(BaseModel):
         ]
 
     def _take_back(self, serves_with: str) -> None:
+        """Moves all failed attempts to ``TAKEN_BACK``, and sets their ``serves_with`` unless it is ""."""
         self.failed = [
             dataclasses.replace(
                 attempt, stage=Stage.TAKEN_BACK, serves_with=serves_with or attempt.serves_with
@@ -276,10 +300,12 @@ def attempt_with(attempt: Attempt, stage: Stage, change: Change | None) -> Attem
 
 
 def _printable(cause: str) -> str:
+    """Returns the cause without unprintable characters, cut to ``MAX_CAUSE_CHARS``."""
     return "".join(filter(str.isprintable, cause))[:MAX_CAUSE_CHARS]
 
 
 def _is_same_try(failure: Attempt, tried: Attempt) -> bool:
+    """Returns whether ``failure`` is at the stage ``FAILED``, with the revision and change of ``tried``."""
     return (failure.stage, failure.revision, failure.change) == (Stage.FAILED, tried.revision, tried.change)
 
 
@@ -297,17 +323,18 @@ class ChangeHistory(BaseModel):
     disproved: tuple[str, ...] = ()
 
     def of(self, unit: str) -> UnitHistory:
-        """Returns the unit's history, which is added if there is none."""
+        """Returns the unit's record, which is added if there is none."""
         if unit not in self.engines:
             self.engines[unit] = UnitHistory()
         return self.engines[unit]
 
     def find(self, unit: str) -> UnitHistory:
-        """Returns the unit's history, or an empty one that is not added."""
+        """Returns the unit's record, or an empty record that is not added."""
         return self.engines.get(unit) or UnitHistory()
 
     @property
     def own(self) -> tuple[Attempt, ...]:
+        """The failed and open attempts of all units on this node."""
         return tuple(attempt for engine in self.engines.values() for attempt in engine.attempts)
 
     def record_disproved(self, failure_id: str) -> None:

@@ -37,13 +37,17 @@ def find_state_directory(main_file: Path) -> Path:
 
 
 def is_history_of(history: SettingsHistory, main_file: Path) -> bool:
-    """Whether the history was kept for this settings file. An empty history is any file's."""
+    """Returns whether the history was kept for this settings file. An empty history fits any file."""
     recorded = Path(history.settings_file or main_file)
     return (recorded.parent.resolve(), recorded.name) == (main_file.parent.resolve(), main_file.name)
 
 
 def read_history(path: Path) -> SettingsHistory:
-    """Settings name the commands that units run, so they are taken only from a file that nobody else can have written."""
+    """Returns the settings history in the file; an empty history if the file is missing.
+
+    Settings name the commands that units run, so a file that somebody else can have written raises ``SettingsError``. A
+    damaged file raises ``StateError``.
+    """
     refusal = SettingsError(
         f"{path} is not a private file of this user; nothing was changed",
         hint="run this as the user that kvtierd runs as, usually root; the file must have mode 0600",

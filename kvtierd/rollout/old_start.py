@@ -32,7 +32,10 @@ class OldStart(NamedTuple):
     has_served_names: bool = True
 
     def redirect(self, spec: UnitSpec) -> UnitSpec:
-        """Rewrites the revision's specification, or its variant with L3 off. The digest stays."""
+        """Returns the specification pointed to the old weights, image and files. The digest stays.
+
+        ``spec`` is the revision's specification, or its variant with L3 off.
+        """
         paths = self._moved_paths() | {path: file.path for path, file in self.files.items()}
         argv = _redirected_argv(spec.argv, paths)
         served_name = self.revision.served_name or self.revision.model
@@ -51,7 +54,10 @@ class OldStart(NamedTuple):
         )
 
     def unnamed_paths(self) -> list[str]:
-        """The moved paths that are not in the command. The engine would load new weights under the old ones' keys."""
+        """Returns the moved paths that the command, the environment and the weights' link do not name.
+
+        The engine would load new weights under the old weights' keys.
+        """
         spec = self.revision.spec
         link = spec.kv_keys.link if spec.kv_keys else None
         words = [*spec.env.values(), *(link or ()), *spec.argv]
@@ -63,10 +69,11 @@ class OldStart(NamedTuple):
         return unnamed
 
     def _moved_paths(self) -> dict[str, str]:
+        """Returns ``moved`` with further entries for the paths as the container sees them."""
         return {name: real_path for path, real_path in self.moved.items() for name in self._names_of(path)}
 
     def _names_of(self, path: str) -> list[str]:
-        """A path of the host, and where the operator's mounts show it in the container."""
+        """Returns a path of the host, followed by where the operator's mounts show it in the container."""
         names = [path]
         for mount in self.revision.mounts:
             source, target, *_ = mount.split(":")
@@ -75,6 +82,7 @@ class OldStart(NamedTuple):
         return names
 
     def _in_old_image(self, argv: list[str]) -> list[str]:
+        """Returns the docker command with the old image's id, and read-only mounts added for the moved paths."""
         # ``plan.docker`` writes: WRAPPER -- run OPTION... -- IMAGE COMMAND...
         image_at = argv.index(self.revision.image, argv.index("run"))
         options = argv[: image_at - 1]
@@ -86,7 +94,10 @@ class OldStart(NamedTuple):
 
 
 def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
-    """The files of a revision that the plan lacks or has with another content. See ``OldStart.files``."""
+    """Returns the files of a revision that the plan lacks or has with another content, by original path.
+
+    A file with another content gets a new path beside the original. See ``OldStart.files``.
+    """
     planned = {file.path: file for file in plan.files}
     # An engine's file for MemCache must fit the pool that runs. Without an endpoint, a failover also rewrites it.
     has_other_pool = revision.spec.kind == "engine" and revision.pool != pool_id(plan)
@@ -104,7 +115,7 @@ def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
 
 
 def redirected_keys(keys: KeyPlan, paths: Mapping[str, str]) -> KeyPlan:
-    """The plan of keys that reads the weights at other paths."""
+    """Returns a copy of the key plan with the paths of weights and option file replaced by ``paths``."""
 
     def redirected(weights: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(paths.get(path, path) for path in weights)
@@ -120,6 +131,7 @@ def redirected_keys(keys: KeyPlan, paths: Mapping[str, str]) -> KeyPlan:
 
 
 def _redirected_argv(argv: tuple[str, ...], paths: Mapping[str, str]) -> list[str]:
+    """Returns the command with the paths replaced, except in the values of ``--served-model-name``."""
     words = []
     option = ""
     for word in argv:

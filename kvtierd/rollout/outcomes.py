@@ -1,4 +1,4 @@
-"""Ends the requests whose unit has come back, failed or gone. Pure."""
+"""Ends the restart requests whose unit has come back, failed or gone. Pure."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) 
 
 
 def _is_overdue(restart: Restart, unit: UnitView, now_seconds: float) -> bool:
-    """Whether a restart has used up its time. The time of a start counts only if that start has failed."""
+    """Returns whether a restart has used up its time. The time of a start counts only if that start has failed."""
     since_seconds = restart.began_seconds
     if unit.state is not UnitState.BACKOFF:
         since_seconds = max(since_seconds, restart.starting_seconds)
@@ -73,6 +73,7 @@ def _is_overdue(restart: Restart, unit: UnitView, now_seconds: float) -> bool:
 
 
 def _lacks_change(restart: Restart, progress: UnitProgress) -> bool:
+    """Returns whether the request asked for the planned revision, and the new run started without it."""
     if restart.automatic or restart.target is RestartTarget.RUNNING:
         return False
     # A start that was under way at the time of an apply has the settings from before it.
@@ -82,7 +83,7 @@ def _lacks_change(restart: Restart, progress: UnitProgress) -> bool:
 
 
 def is_unproven(restart: Restart, progress: UnitProgress | None) -> bool:
-    """Whether a restart that has begun has yet to help."""
+    """Returns whether a restart that has begun has yet to help: no new run serves with the cause gone."""
     if progress is None or progress.view.state is UnitState.STOPPED:
         return False
     if restart.state == "waiting" or restart.flushed:

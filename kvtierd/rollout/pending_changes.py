@@ -34,7 +34,7 @@ class _Reading:
 
 
 class PendingChanges:
-    """Call ``round`` before the scheduler's step."""
+    """Caches the change that each waiting restart would bring. Call ``run_round`` before the scheduler's step."""
 
     def __init__(self, node: Node, attempts: Attempts, identities: Identities) -> None:
         self._node = node
@@ -44,6 +44,10 @@ class PendingChanges:
         self.follower_halts = FollowerHalts(node, attempts, identities)
 
     def round(self, plan: NodePlan) -> None:
+        """Starts a read for each waiting restart whose reading is outdated, and forgets ended requests.
+
+        Also runs the round of ``FollowerHalts``.
+        """
         for restart in [restart for restart in self._readings if not restart.pending]:
             self._readings.pop(restart).job.cancel()
         for restart in self._node.restarts.pending():
@@ -75,7 +79,7 @@ class PendingChanges:
         )
 
     async def preview(self, settings: Settings, plan: NodePlan, units: list[str]) -> dict[str, str]:
-        """Returns, by unit, why a restart into this plan would be halted."""
+        """Asks the peers, and returns by unit why a restart into this plan would be halted."""
         history = self._attempts.history
         specs = [spec for spec in plan.units if spec.id in units and history.find(spec.id).good]
         if not specs:
@@ -115,6 +119,7 @@ class PendingChanges:
         return None if self._attempts.is_unrivalled(restart.unit) else planned
 
     def _is_current(self, restart: Restart, reading: _Reading) -> bool:
+        """Returns whether the reading was made for the request's present run, planned and good revisions."""
         # A start has left out a change that this reading lacked. Deciding by it again would restart without end.
         if reading.run is not restart.before:
             return False
@@ -123,6 +128,10 @@ class PendingChanges:
         return reading.planned == self._revision_to_read(restart) and reading.good is good
 
     async def _read(self, restart: Restart, reading: _Reading, planned: Revision, plan: NodePlan) -> None:
+        """Reads what the restart would change into ``reading``, and wakes the supervisor.
+
+        If the change is new, also asks the peers, and drops a halted request that is halted no more.
+        """
         run = restart.before
         revision = await with_contents(planned, self._identities)
         history = self._attempts.history.find(restart.unit)
@@ -146,7 +155,10 @@ class PendingChanges:
         self._node.supervisor.wake()
 
     def _drop_if_released(self, restart: Restart, change: Change | None) -> None:
-        """Drops a halted request whose change was replaced. It must not go ahead, since a copy may be half done."""
+        """Drops a halted request, with an event, if its change was taken back or replaced by an unhalted one.
+
+        The request must not go ahead, since a copy may be half done. Automatic requests stay.
+        """
         if restart.automatic or why_halted(self._attempts.rollout(restart.unit, change)):
             return
         why = "its change was taken back"

@@ -23,7 +23,7 @@ READ_AGAIN_SECONDS = 5.0  # while a restart waits, or may have to
 
 
 async def with_contents(revision: Revision, identities: Identities) -> Revision:
-    """Reads what the revision's paths and tag stand for now."""
+    """Returns the revision with its contents read from the host: real paths, weights, image and options."""
     real_paths: dict[str, str] = {}
     weights = UNREADABLE if revision.weights.weights else ""
     if revision.weights.weights:
@@ -37,14 +37,14 @@ async def with_contents(revision: Revision, identities: Identities) -> Revision:
 
 
 async def with_options(revision: Revision) -> Revision:
-    """Reads the revision's ``config`` file."""
+    """Returns the revision with the text and hashed options that its ``config`` file has now."""
     text = await _read_option_text(revision)
     read = {"options": await _hash_options(text), "option_text": text or ""}
     return revision.model_copy(update={"contents": revision.contents.model_copy(update=read)})
 
 
 async def can_start_again(revision: Revision, plan: NodePlan, identities: Identities) -> bool:
-    """Whether all of an old revision is still there."""
+    """Returns whether all of an old revision is still there."""
     start = None
     with suppressed(f"find the old revision of {revision.spec.id}", KvtierError):
         start = await _find_old_start(revision, plan, identities)
@@ -63,6 +63,7 @@ async def prepare_old_start(revision: Revision, plan: NodePlan, identities: Iden
 
 
 async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identities) -> OldStart:
+    """Returns how to start an old revision, without writing files. Raises ``HostError`` if a part is gone."""
     contents = revision.contents
     planned = plan.unit(revision.spec.id)
     if planned is None:
@@ -90,11 +91,12 @@ async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identi
 
 
 async def read_options(revision: Revision) -> dict[str, str] | None:
-    """Returns ``Contents.options``, or ``None`` if the file cannot be read."""
+    """Returns a hash of each option in the revision's ``config`` file; ``None`` if it cannot be read."""
     return await _hash_options(await _read_option_text(revision))
 
 
 async def _read_option_text(revision: Revision) -> str | None:
+    """Returns the text of the ``config`` file; ``None`` if it has no absolute path or cannot be read."""
     if not revision.option_file.startswith("/"):
         return None
     with suppressed(f"read the options of {revision.spec.id}", HostError):
@@ -105,12 +107,14 @@ async def _read_option_text(revision: Revision) -> str | None:
 
 
 async def _hash_options(text: str | None) -> dict[str, str] | None:
+    """Parses the text of a ``config`` file, and returns a hash of each option; ``None`` without a text."""
     if text is None:
         return None
     return hashed_options(await asyncio.to_thread(_parse_options, text))
 
 
 def _parse_options(text: str) -> dict[str, object]:
+    """Returns the options in a ``config`` file's text, or ``{"malformed": text}`` if it cannot be parsed."""
     try:
         return parse_option_file(text)
     except ValueError:
@@ -118,6 +122,7 @@ def _parse_options(text: str) -> dict[str, object]:
 
 
 async def _check_weights(revision: Revision, moved: dict[str, str], identities: Identities) -> None:
+    """Raises ``HostError`` if the revision's old weights are missing or have changed."""
     old_paths = set(revision.contents.real_paths.values())
     if not old_paths:
         return
@@ -129,12 +134,13 @@ async def _check_weights(revision: Revision, moved: dict[str, str], identities: 
 
 
 async def _real_paths(paths: Iterable[str]) -> dict[str, str]:
-    """Paths that do not exist are left out."""
+    """Returns where each path leads once links are resolved. Paths that do not exist are left out."""
     answers = {path: await look_at(path) for path in paths}
     return {path: answer.real_path for path, answer in answers.items() if answer.real_path}
 
 
 async def _image_id(revision: Revision, image: str) -> str:
+    """Returns docker's id of the image; "" without an image, and ``UNREADABLE`` if the look-up fails."""
     if not image:
         return ""
     docker = wrapper_options(revision.spec.argv).get("--docker", "docker")
@@ -145,6 +151,7 @@ async def _image_id(revision: Revision, image: str) -> str:
 
 
 def _write_files(start: OldStart) -> None:
+    """Writes the old revision's generated files, and the copy of its ``config`` file."""
     revision = start.revision
     files = [_with_secret_of(path, file) for path, file in start.files.items()]
     if copy := revision.copied_paths.get(revision.option_file):
@@ -156,7 +163,10 @@ def _write_files(start: OldStart) -> None:
 
 
 def _with_secret_of(original: str, copy: FileSpec) -> FileSpec:
-    """The daemon's calls to the engine take their key from the original, so a copy needs the same."""
+    """Returns the copy with the secret from the file ``original`` filled in, if it needs one and that is readable.
+
+    The daemon's calls to the engine take their API key from the original, so a copy needs the same.
+    """
     if copy.secret:
         with suppressed(f"read the key in {original}", OSError, ValueError):
             copy = copy.model_copy(

@@ -15,7 +15,10 @@ from kvtierd.units.unit_state import UnitState
 
 
 class Renames:
-    """In the plan, the old unit is routed to, watched, healed and restarted like any other engine."""
+    """Keeps a renamed engine's old unit in the plan, and its successor from starting, until its turn.
+
+    In the plan, the old unit is routed to, watched, healed and restarted like any other engine.
+    """
 
     def __init__(self, node: Node, attempts: Attempts) -> None:
         self._node = node
@@ -29,7 +32,7 @@ class Renames:
         self._queue_requests()
 
     def units(self, planned: Sequence[UnitSpec]) -> Sequence[UnitSpec]:
-        """Returns the units to run now: ``planned`` itself if no rename is under way."""
+        """Returns ``planned`` with the old units in place of waiting successors; the same object if none waits."""
         node = self._node
         ids = {spec.id for spec in planned}
         # A successor needs the ports and cards of its predecessor, also while that is stopping.
@@ -43,7 +46,10 @@ class Renames:
         return [*(spec for spec in planned if spec.id not in waiting), *old_units]
 
     def _with_old_units(self, plan: NodePlan) -> NodePlan:
-        """Returns the plan with the engines that await their rename; the very same object if it has just those."""
+        """Updates ``node.successors``, and returns the plan with the engines that await their rename.
+
+        Returns the very same object if the plan has just those.
+        """
         node = self._node
         included = {spec.id: spec for spec in plan.units if spec is self._old_units.get(spec.id)}
         applied = [spec for spec in plan.units if spec.id not in included]
@@ -102,7 +108,7 @@ class Renames:
         return pair_renamed(removed, [planned_revision(spec, plan, node.settings) for spec in new_specs])
 
     def _does_memory_shrink(self, plan: NodePlan) -> bool:
-        """Whether engines provide the pool's memory, and one that runs has more of it than any will get."""
+        """Returns whether engines provide the pool's memory, and a running one has more than any will get."""
         providers = [spec.id for spec in plan.units if spec.kind == "engine" and plan.pool.is_provider(spec)]
         planned_bytes = max(map(plan.pool.rank_bytes, providers), default=None)
         members = self._node.pool_members().items()
@@ -111,15 +117,17 @@ class Renames:
         )
 
     def _has_predecessor(self, spec: UnitSpec) -> bool:
-        """Whether the unit takes another's place, and has not served yet."""
+        """Returns whether the unit takes another's place, and has not been started yet."""
         history = self._history.find(spec.id)
         return history.good is not None and history.good.spec.id != spec.id and history.starting is None
 
     def _is_new(self, unit: str) -> bool:
+        """Returns whether the unit has no recorded revision, and the supervisor does not know it."""
         history = self._history.find(unit)
         return history.good is None and history.starting is None and self._node.view(unit) is None
 
     def _queue_requests(self) -> None:
+        """Queues a restart for each rename that has none, and drops the requests of cancelled renames."""
         successors = self._node.successors
         queued = set()
         for restart in self._node.restarts.pending():

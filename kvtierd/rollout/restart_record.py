@@ -20,7 +20,7 @@ from kvtierd.units.unit_state import UnitState
 
 
 class _Request(Record):
-    """See ``Restart``. ``instance`` is the run that the request is for."""
+    """The stored form of a ``Restart``. ``instance`` is the run that the request is for."""
 
     unit: str
     requester: Literal["operator", "settings"]
@@ -50,11 +50,11 @@ class _Stored(Record):
 
 
 class RestartRecord:
-    """Lasts until a reboot.
+    """Saves the restart requests and counts, and resumes the last daemon's requests. Lasts until a reboot.
 
     Args:
         restart_changed: Queues the restarts that ``apply`` makes for a plan.
-        gone_back: Returns the engines that have gone back from an edit, which an apply would bring again.
+        reverted_engines: Returns the engines that have gone back from an edit, which an apply would bring again.
     """
 
     def __init__(
@@ -85,6 +85,10 @@ class RestartRecord:
         self._save()
 
     def _save(self) -> None:
+        """Writes the restart counts and the pending requests of operators and applies, if they have changed.
+
+        The last daemon's requests are kept until they are resumed. A failed write is ignored.
+        """
         node = self._node
         lasting = [r for r in node.restarts.pending() if not r.automatic and not r.successor]
         requests = [_stored_request(restart) for restart in lasting]
@@ -107,6 +111,7 @@ class RestartRecord:
                 self._saved = stored
 
     def _resume(self, interrupted: _Stored, plan: NodePlan) -> None:
+        """Queues the last daemon's requests again, except for stopped units and settings edited since the apply."""
         node = self._node
         # Settings that were edited meanwhile have not been applied by anybody. The other units' restarts go on.
         is_same_plan = interrupted.applying == self._digests(plan)
@@ -130,6 +135,7 @@ class RestartRecord:
                     restart.before = dataclasses.replace(view, instance=request.instance, pid=None)
 
     def _digests(self, plan: NodePlan) -> tuple[str, ...]:
+        """Returns the digests of the plan's units, without the engines that await their rename."""
         return tuple(unit.digest for unit in plan.units if unit.id not in self._node.successors)
 
     def notes(self) -> list[str]:

@@ -27,7 +27,7 @@ _OPTIONS: Final = ".config"
 _HASH_CHARS: Final = 10
 
 Values = Mapping[str, str]
-"""A hash of each value by a hash of its key, as peers get them. A key without a value has ""."""
+"""A hash of each value by a hash of its setting's name, as peers get them. A setting without a value has ""."""
 
 
 class Contents(Record):
@@ -48,11 +48,12 @@ class Contents(Record):
 
     @property
     def readable(self) -> bool:
+        """Whether neither the weights nor the image are ``UNREADABLE``."""
         return UNREADABLE not in {self.weights, self.image}
 
 
 class Revision(Record):
-    """Has enough to start a unit again after its settings, a link or a tag have changed.
+    """All that is needed to start a unit again after its settings, a link or a tag have changed.
 
     Attributes:
         files: The generated files that it reads; ``None`` if they are not known.
@@ -79,7 +80,10 @@ class Revision(Record):
 
     @property
     def id(self) -> str:
-        """Can be compared only on one node. It lacks the options, so that 0.4.0 computes the same."""
+        """A hash of the specification's digest and the contents, which can be compared only on one node.
+
+        The hash lacks the options, so that 0.4.0 computes the same.
+        """
         return short_hash(self.spec.digest, self.contents.model_dump(exclude={"options", "option_text"}))
 
     @property
@@ -88,7 +92,10 @@ class Revision(Record):
 
     @property
     def services(self) -> frozenset[str]:
-        """Units that have one of these in common are of one model and role, or make up the pool."""
+        """Hashes of the role with the model, served name and group; ``POOL_SERVICE`` for the pool's units.
+
+        Units that have a service in common are of one model and role, or make up the pool.
+        """
         if self.spec.kind in POOL_KINDS:
             return frozenset({POOL_SERVICE})
         names = {self.model or self.served_name or f"plugin {self.spec.plugin}", self.served_name}
@@ -98,11 +105,12 @@ class Revision(Record):
 
     @property
     def copied_paths(self) -> dict[str, str]:
-        """The path of its ``config`` file and that of the copy, if the file's text is known."""
+        """A map from the ``config`` file's path to the copy's; empty if the file's text is not known."""
         return {self.option_file: self.option_copy} if self.contents.options is not None else {}
 
     @property
     def all_values(self) -> Values:
+        """The settings, options, weights and image as short hashes by hashed name, as peers get them."""
         return _shortened(_named_values(self))
 
 
@@ -112,11 +120,11 @@ class Change:
 
     Attributes:
         revision: The id of the new revision.
-        fingerprint: Is equal wherever the same keys get the same values; "" if no key explains the change.
+        fingerprint: Is equal wherever the same settings get the same values; "" if no setting explains the change.
         services: Those of both revisions.
-        values: The changed ones; none if no key explains the change, as after an upgrade.
+        values: The changed ones; none if no setting explains the change, as after an upgrade.
         target: All values of the new revision.
-        earlier: The values that the changed keys had before.
+        earlier: The values that the changed settings had before.
         readable: Whether the new weights and image could be read.
     """
 
@@ -167,7 +175,7 @@ def is_mere_rename(old: Revision, new: Revision) -> bool:
 
 
 def _is_known(key: str, old: Revision, new: Revision) -> bool:
-    """Whether both revisions say what this key's value is. What one lacks counts as equal."""
+    """Returns whether both revisions say what this setting's value is. A value that one lacks counts as equal."""
     if key.startswith(_OPTIONS):
         return old.contents.options is not None and new.contents.options is not None
     # Each release records all settings that it has. Only the keys of tables such as ``env`` come and go.
@@ -176,17 +184,22 @@ def _is_known(key: str, old: Revision, new: Revision) -> bool:
 
 
 def _named_values(revision: Revision) -> dict[str, str]:
+    """Returns the hashes of the revision's settings and options, and its weights' and image's ids, by name."""
     contents = revision.contents
     return revision.values | (contents.options or {}) | {"weights": contents.weights, "image": contents.image}
 
 
 def _shortened(values: Mapping[str, str | None]) -> dict[str, str]:
+    """Returns the values by hashed name, both cut to ``_HASH_CHARS``. ``None`` becomes ""."""
     # ``UNREADABLE`` is short enough to stay whole.
     return {short_hash(key)[:_HASH_CHARS]: (value or "")[:_HASH_CHARS] for key, value in values.items()}
 
 
 def may_be_in_contents(values: Values, revision: Revision) -> bool:
-    """Whether the revision's contents must be read to compare it with these values. Unknown values may be any."""
+    """Returns whether the revision's contents must be read to compare it with these values.
+
+    Empty values are unknown, and may be any.
+    """
     # A key's hash does not show whether the key is an option of the ``config`` file.
     if not values or revision.option_file:
         return True
@@ -195,7 +208,7 @@ def may_be_in_contents(values: Values, revision: Revision) -> bool:
 
 
 def hashed_options(options: dict[str, object]) -> dict[str, str]:
-    """Returns ``Contents.options`` for the options of a ``config`` file."""
+    """Returns a hash of each option of a ``config`` file by dotted name, for ``Contents.options``."""
     return _hashed_values(_OPTIONS, options)
 
 
@@ -236,16 +249,18 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
 
 
 def pool_id(plan: NodePlan) -> str:
+    """Returns a hash of the plan's pool, MetaService and TLS sections."""
     return short_hash(plan.model_dump(include={"pool", "meta", "tls"}, mode="json"))
 
 
 def _connection_id(plan: NodePlan) -> str:
-    """Identifies what the pool's units must agree on to work together."""
+    """Returns a hash of what the pool's units must agree on to work together."""
     addresses = plan.model_dump(include={"meta", "tls", "memcache_version"}, mode="json")
     return short_hash(addresses, plan.pool.ceilings, plan.pool.protocol)
 
 
 def _weights_of(spec: UnitSpec, engine: EngineSettings) -> KeyPlan:
+    """Returns a key plan with only the absolute paths of the engine's weights, and its ``weights_id``."""
     paths = spec.kv_keys.weights if spec.kv_keys else ()
     paths = paths or (path_on_host(engine.model, engine.mounts),)
     return KeyPlan(
@@ -254,6 +269,7 @@ def _weights_of(spec: UnitSpec, engine: EngineSettings) -> KeyPlan:
 
 
 def _hashed_values(name: str, value: object) -> dict[str, str]:
+    """Flattens nested dicts into a hash of each leaf by dotted name, with ``name`` as the prefix."""
     if not isinstance(value, dict):
         return {name: short_hash(value)}
     hashed: dict[str, str] = {}

@@ -37,7 +37,7 @@ _BETWEEN_RUNS = frozenset({UnitState.STOPPING, UnitState.PLANNED, UnitState.BACK
 
 
 class RestartScheduler:
-    """The only place where a request begins.
+    """Moves the restart requests on in each round. It is the only place where a request begins.
 
     Args:
         is_connected: Returns whether a unit's instance is known to be registered with the MetaService.
@@ -77,7 +77,11 @@ class RestartScheduler:
             job.cancel()
 
     def step(self) -> Iterator[Restart]:
-        """Yields the restarts to carry out now. Charge each to the budget before taking the next."""
+        """Decides on each waiting request, and yields the restarts that have begun and must be carried out now.
+
+        Charge each to the budget before taking the next. Also ends finished requests, asks for and releases turns, and
+        publishes the attempts.
+        """
         self._follow_requests()
         self._release_unused_turns({restart.unit for restart in self._node.restarts.pending()})
         waiting = [restart for restart in self._node.restarts.requests if restart.state == "waiting"]
@@ -102,7 +106,10 @@ class RestartScheduler:
         self._poll_peers()
 
     def may_stop(self, restart: Restart) -> bool:
-        """Decides again after a drain. A request that may not stop its unit now waits again."""
+        """Decides again after a drain, and returns whether the unit may be stopped now.
+
+        If so, the turn is recorded and published. A request that the decision defers waits again.
+        """
         unit = self._node.view(restart.unit)
         if unit is None or unit.state is UnitState.STOPPING or not (restart.pending and restart.is_for(unit)):
             return False
@@ -125,6 +132,7 @@ class RestartScheduler:
         return step.why if isinstance(step, KeepWaiting) and is_held else None
 
     def _decide(self, restart: Restart) -> tuple[Step, Rollout | None]:
+        """Returns the request's next step, and the inputs of that decision (``None`` until they are read)."""
         rollout = self._changes.rollout(restart)
         return next_step(restart, rollout, self._conditions()), rollout
 
@@ -144,6 +152,7 @@ class RestartScheduler:
     # -- the requests
 
     def _follow_requests(self) -> None:
+        """Ends the pending requests that are over, and removes the restarts that have helped from ``unproven``."""
         queue = self._node.restarts
         for restart in queue.pending():
             outcomes.follow(restart, self._progress(restart.unit), monotonic_seconds())
@@ -163,6 +172,7 @@ class RestartScheduler:
         )
 
     def _keep_waiting(self, restart: Restart, step: KeepWaiting, rollout: Rollout | None = None) -> None:
+        """Makes the request wait for the step's reason. A halt is recorded, and a new halt adds an event."""
         if step.waits_for is Wait.READING and restart.waits_for is Wait.HALT:
             return  # it stays halted until the new plan has been read
         if step.waits_for is Wait.HALT and restart.waits_for is not Wait.HALT:
@@ -173,7 +183,10 @@ class RestartScheduler:
         restart.wait(step.waits_for, step.why)
 
     def _begin(self, restart: Restart, stage: Stage | None, rollout: Rollout | None) -> bool:
-        """Begins a restart, and returns whether there is one to carry out."""
+        """Records the turn and marks the request as running; returns whether there is a restart to carry out.
+
+        A rename returns False: its request ends at once, and the old unit leaves the plan.
+        """
         self._record_turn(restart.unit, stage, rollout)
         if restart.successor:
             self._attempts.history.record_rename(restart.unit, restart.successor)
@@ -194,7 +207,10 @@ class RestartScheduler:
     # -- the turn
 
     def _record_turn(self, unit: str, stage: Stage | None, rollout: Rollout | None) -> None:
-        """Records what the unit's stop is for. The peers wait for it then, and the start obeys."""
+        """Records an attempt that says what the unit's stop is for, unless ``stage`` is ``None``.
+
+        The peers then wait for the unit, and the start obeys the stage.
+        """
         history = self._attempts.history.find(unit)
         if stage is None or (history.good is None and self._attempts.planned(unit) is None):
             return
@@ -202,10 +218,12 @@ class RestartScheduler:
         self._attempts.history.of(unit).record_attempt(self._attempts.new(unit, stage, change))
 
     def _ask_in_background(self, restart: Restart) -> None:
+        """Starts a job that asks the peers for the turn, unless the unit has asked a moment ago."""
         if monotonic_seconds() >= self._ask_at_seconds.get(restart.unit, 0.0):
             self._asking[restart.unit].start(self._ask_for_turn, restart)
 
     async def _ask_for_turn(self, restart: Restart) -> None:
+        """Announces an attempt to the peers, and takes the turn if their answers leave room."""
         unit = restart.unit
         history = self._attempts.history.of(unit)
         request = self._turn_to_ask_for(restart)
@@ -227,7 +245,10 @@ class RestartScheduler:
             self._record_turn(unit, step.stage, rollout)
 
     def _turn_to_ask_for(self, restart: Restart) -> tuple[AskForTurn, Rollout] | None:
-        """Returns the turn that the request may ask for now. A unit that must give way takes its announcement back."""
+        """Returns the step and its inputs if the request may ask for the turn now, else ``None``.
+
+        A unit that must give way takes its announcement back.
+        """
         if restart.state != "waiting" or self._node.view(restart.unit) is None:
             return None
         step, rollout = self._decide(restart)
@@ -239,6 +260,7 @@ class RestartScheduler:
         return None
 
     def _release_unused_turns(self, wants_turn: set[str]) -> None:
+        """Drops the open attempts that no restart or coming start uses, except for the units in ``wants_turn``."""
         node = self._node
         users = [
             r for r in node.restarts.pending() if r.state == "running" or r.waits_for is Wait.EARLIER_RELEASE
@@ -255,6 +277,7 @@ class RestartScheduler:
                 history.release_turn()
 
     def _poll_peers(self) -> None:
+        """Starts an exchange with the peers every ``POLL_SECONDS`` while a restart awaits the turn or is halted."""
         waits_for_peers = any(r.waits_for in {Wait.TURN, Wait.HALT} for r in self._node.restarts.requests)
         if (
             waits_for_peers

@@ -35,14 +35,14 @@ DOWN_STATES = frozenset({UnitState.FAILED, UnitState.BACKOFF, UnitState.DEGRADED
 
 
 def _is_lasting(changed_unix_seconds: float | None) -> bool:
-    """Whether the outage after a change at that time has lasted long enough to call the change bad."""
+    """Returns whether the outage after a change at that time has lasted long enough to call the change bad."""
     if changed_unix_seconds is None:
         return False
     return unix_seconds() - changed_unix_seconds >= LASTING_OUTAGE_SECONDS
 
 
 class SettingsKeeper:
-    """``round`` is called in each round of the daemon.
+    """Maintains the settings history in ``good-settings.json``.
 
     Args:
         changes: Knows the weights and image that each engine was started with.
@@ -71,7 +71,10 @@ class SettingsKeeper:
         self._has_accepted_file = False
 
     def round(self) -> None:
-        """Updates the history if the node has changed, and saves it in the background."""
+        """Updates the settings history if the node has changed, and saves it in the background.
+
+        Also ends a boot's fallback once the settings in the file have been accepted.
+        """
         node = self._node
         if not self._has_accepted_file and node.settings_copies and node.fallback is None:
             self._has_accepted_file = True
@@ -105,6 +108,7 @@ class SettingsKeeper:
         await self._save()
 
     async def _try_to_save(self) -> None:
+        """Saves the history. A failed write is ignored, and defers the next try by ``RETRY_SECONDS``."""
         self._retry_at_seconds = monotonic_seconds() + RETRY_SECONDS
         with suppressed("save the good settings", StateError):  # the status reports a full directory
             await self._save()
@@ -118,6 +122,7 @@ class SettingsKeeper:
             self._saved = history
 
     def _observe(self) -> None:
+        """Records in memory the settings in force, and whether they are applied, have proved good or are bad."""
         node = self._node
         if not node.settings_copies:
             return  # this daemon has not accepted any settings yet
@@ -161,7 +166,10 @@ class SettingsKeeper:
             self.history = self.history.with_good(settings)
 
     def _follow_down_units(self) -> None:
-        """Updates ``already_down``. A unit that goes down under unproved settings may be their victim, and is not added."""
+        """Adds the units that are down under good settings to ``already_down``, and removes ready or unplanned ones.
+
+        A unit that goes down under unproved settings may be their victim, and is not added.
+        """
         views = self._node.supervisor.views()
         down = set(self.history.already_down)
         if self.history.entry_in_force is not None:
@@ -196,6 +204,10 @@ class SettingsKeeper:
         return not earlier or not unit.accepts(earlier[-1].units.get(unit.id, ""))
 
     def _has_proved(self, unit: UnitSpec) -> bool:
+        """Returns whether the unit is ready with its planned specification, and does not turn clients away.
+
+        A stopped unit counts if it is on standby, or ran like this under good settings.
+        """
         supervisor = self._node.supervisor
         view = supervisor.view(unit.id)
         if view is None:
@@ -221,5 +233,6 @@ class SettingsKeeper:
         return Loaded(paths=contents.real_paths, images=images, weights_id=contents.weights)
 
     def _ran_before(self, unit: UnitSpec, entry: GoodSettings) -> bool:
+        """Returns whether the entry has the unit's present specification and, for an engine, weights and image."""
         has_same_weights = unit.kind != "engine" or entry.engines.get(unit.id) == self._loaded(unit)
         return has_same_weights and unit.accepts(entry.units.get(unit.id, ""))

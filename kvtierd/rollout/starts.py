@@ -32,7 +32,10 @@ HEAD_POLL_SECONDS = 0.5
 
 
 class UnitStarts:
-    """Before each start, the supervisor calls ``choose`` and then ``redirect`` with its result."""
+    """Chooses between the planned and the last good revision for each start of a unit.
+
+    Before each start, the supervisor calls ``choose_spec`` and then ``redirect`` with the result.
+    """
 
     def __init__(self, node: Node, attempts: Attempts, identities: Identities, edits: UnappliedEdits) -> None:
         self._node = node
@@ -44,7 +47,10 @@ class UnitStarts:
         self._fallback_errors: dict[str, str] = {}
 
     def expected(self, spec: UnitSpec) -> UnitSpec:
-        """Returns what ``choose`` is likely to. The ports and cards of a change that is left out must not block a start."""
+        """Returns the specification that ``choose_spec`` is likely to return, without reads or records.
+
+        The ports and cards of a change that is left out must not block a start.
+        """
         history = self._attempts.history.find(spec.id)
         fallback = history.fallback_for(spec.id)
         planned = self._attempts.planned(spec.id)
@@ -62,7 +68,11 @@ class UnitStarts:
         return self._old_spec(spec, fallback) if keeps_revision else spec
 
     async def choose(self, spec: UnitSpec) -> UnitSpec:
-        """Returns what to start, and records that. ``spec`` is the plan's, or its variant with L3 off."""
+        """Returns the specification to start, planned or last good, and records and publishes the start.
+
+        ``spec`` is the plan's, or its variant with L3 off. May read the weights, ask the peers, write an old revision's
+        files, and queue a restart for a change that is left out.
+        """
         node = self._node
         plan = node.plan
         planned = self._attempts.planned(spec.id)
@@ -103,24 +113,24 @@ class UnitStarts:
         return spec
 
     def redirect(self, spec: UnitSpec) -> UnitSpec:
-        """Points an old revision's command to its old weights, image and files."""
+        """Returns ``spec`` pointed to the old weights, image and files if the old revision was chosen, else as is."""
         start = self._old_starts.get(spec.id)
         return start.redirect(spec) if start else spec
 
     def old_worker(self, unit: str) -> Worker | None:
-        """The address and names of an engine that runs its old revision."""
+        """Returns the gateway entry of an engine that runs its old revision; ``None`` for any other unit."""
         old = self._old_revision(unit)
         return old.worker if old else None
 
     def old_keys(self, unit: str) -> KeyPlan | None:
-        """Where the weights of an engine that runs its old revision are."""
+        """Returns the key plan, with the old weights' real paths, of an engine that runs its old revision."""
         old = self._old_revision(unit)
         if old is None or old.spec.kv_keys is None:
             return None
         return redirected_keys(old.spec.kv_keys, old.contents.real_paths | old.copied_paths)
 
     def notes(self) -> list[str]:
-        """Names the units that could not start with what they ran with."""
+        """Returns a line for each unit that could not start with its old revision, with the reason."""
         return [
             f"{unit_name(unit)}: {text}"
             for unit, text in self._fallback_errors.items()
@@ -128,7 +138,10 @@ class UnitStarts:
         ]
 
     def _may_bring_edit(self, planned: Revision) -> bool:
-        """Whether the start may bring an edit that nobody has applied. If not, any earlier one is forgotten."""
+        """Returns whether the start may bring an edit that nobody has applied; if not, clears the recorded edit.
+
+        An operator's request for the revision is recorded on the way.
+        """
         history = self._attempts.history.of(planned.spec.id)
         good = history.good
         may_be_edited = good is not None and (good.values != planned.values or bool(planned.option_file))
@@ -138,16 +151,18 @@ class UnitStarts:
         return False
 
     def _old_revision(self, unit: str) -> Revision | None:
+        """Returns the unit's fallback revision if the last start used it, else ``None``."""
         engine = self._attempts.history.engines.get(unit)
         return engine.fallback_for(unit) if engine and engine.runs_old else None
 
     def _old_spec(self, spec: UnitSpec, old: Revision) -> UnitSpec:
-        """The old specification, with L3 off if ``spec`` has it off."""
+        """Returns the old revision's specification, with L3 off if ``spec`` has L3 off."""
         if not spec.awaits_pool:
             return old.spec
         return without_pool(old.spec, self._node.plugins.drivers.get(old.spec.plugin or ""), old.files or ())
 
     async def _read(self, revision: Revision) -> Revision:
+        """Returns the revision with its contents, and shows the read as the unit's problem meanwhile."""
         supervisor = self._node.supervisor
         if paths := paths_of(revision.weights):
             reason = f"reads {paths} before its start; if that does not end, check the mount"
@@ -158,7 +173,10 @@ class UnitStarts:
             supervisor.set_problem(revision.spec.id, "prepare", None)
 
     async def _why_old_revision(self, spec: UnitSpec, change: Change) -> str:
-        """Returns why this start must leave its change out, or ""."""
+        """Announces the change to the peers, and returns why this start must leave it out, or "".
+
+        A follower first waits for its head. A halt is recorded.
+        """
         attempts = self._attempts
         history = attempts.history.of(spec.id)
         await self._wait_for_head(spec.id, change)
@@ -174,7 +192,7 @@ class UnitStarts:
         return why
 
     async def _wait_for_head(self, unit: str, change: Change) -> None:
-        """Lets the head of a multi-host engine choose its revision before this part does."""
+        """Polls the peers until the engine's head has chosen its revision, for ``HEAD_WAIT_SECONDS`` at most."""
         supervisor = self._node.supervisor
         deadline_seconds = monotonic_seconds() + HEAD_WAIT_SECONDS
         try:
@@ -190,6 +208,7 @@ class UnitStarts:
             supervisor.set_problem(unit, "prepare", None)
 
     def _decide(self, rollout: Rollout) -> str:
+        """Returns why the unit starts with its last good revision; "" if it gets the planned revision."""
         unit = rollout.unit
         return why_start_keeps_revision(
             rollout,
@@ -207,13 +226,18 @@ class UnitStarts:
         return [restart for restart in self._node.restarts.pending() if restart.unit == unit]
 
     def _is_change_asked_for(self, unit: str) -> bool:
+        """Returns whether a pending restart of an operator or an apply asks for the planned revision."""
         return any(not r.automatic and r.target is RestartTarget.PLANNED for r in self._requests_for(unit))
 
     def _has_crashed(self, unit: str) -> bool:
+        """Returns whether the unit, which is down, had an earlier run that no operator has stopped."""
         return self._node.supervisor.instance(unit) is not None and unit not in self._attempts.stopped
 
     async def _prepare_old(self, old: Revision, plan: NodePlan, unit: str, why: str) -> bool:
-        """Returns whether the old revision can start. If not, the unit is down anyway and may try the change."""
+        """Writes the old revision's files for the coming start, and returns whether that revision can start.
+
+        Either outcome adds an event. After False, the unit is down anyway and may try the change.
+        """
         node = self._node
         try:
             start = await prepare_old_start(old, plan, self._identities)

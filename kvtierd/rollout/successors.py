@@ -35,6 +35,7 @@ def pair_renamed(removed: Mapping[str, Revision], new: Sequence[Revision]) -> di
 
 
 def _can_succeed(new: Revision, old: Revision) -> bool:
+    """Returns whether both share a service and, for a prefill or decode engine, the weights and image."""
     if new.services.isdisjoint(old.services):
         return False
     # Prefill and decode engines hand each other KV, so they must get other weights together.

@@ -62,13 +62,20 @@ def healing_places(rivals: Sequence[Attempt], others: ReplicaCount) -> int:
 
 
 def may_ask(node: str, unit: str, rivals: Sequence[Attempt], places: int) -> bool:
-    """Whether a unit may go on asking. Of those that ask at once, the first by name do, and the others give way."""
+    """Returns whether a unit may go on asking for the turn.
+
+    Of the units that ask at once, the first by name go on, and the others give way.
+    """
     askers = [(rival.node, rival.unit) for rival in rivals if rival.stage == Stage.ASKS]
     earlier = [asker for asker in askers if asker < (node, unit)]
     return len(holders(rivals)) + len(earlier) < places
 
 
 def may_take(rivals: Sequence[Attempt], places: int) -> bool:
-    """Whether the answers to an announcement leave room. Each rival that still asks counts: it may not have seen it."""
+    """Returns whether fewer than ``places`` other attempts hold the turn or ask for it.
+
+    The attempts come from the answers to this unit's announcement. Each replica that still asks counts, since it may
+    not have seen the announcement.
+    """
     askers = [rival for rival in rivals if rival.stage == Stage.ASKS]
     return len(holders(rivals)) + len(askers) < places

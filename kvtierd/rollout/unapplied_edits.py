@@ -30,7 +30,7 @@ LEFT_OUT = (
 
 
 class UnappliedEdits:
-    """Call ``round`` after that of ``Attempts``.
+    """Tracks each engine's unapplied edit. Call ``run_round`` after the round of ``AttemptTracker``.
 
     Args:
         edited_files: Returns the settings files that differ from those of the last good settings.
@@ -43,7 +43,7 @@ class UnappliedEdits:
         self._started_again: dict[str, UnappliedEdit] = {}
 
     def round(self) -> None:
-        """Records the requests of operators and the failures, and ends the wait of an engine that goes back."""
+        """Records operators' requests and failed edits, and starts at once an engine that must go back."""
         for unit, history, planned in self._engines():
             self._record_requests(unit, history, planned)
             view = self._node.view(unit)
@@ -61,7 +61,7 @@ class UnappliedEdits:
         self._attempts.publish()
 
     def is_applied(self, planned: Revision) -> bool:
-        """Whether an operator has asked for the revision that the engine is about to get."""
+        """Records an operator's restart or start as applying this revision; returns whether it is applied."""
         unit = planned.spec.id
         history = self._attempts.history.of(unit)
         self._record_requests(unit, history, planned)
@@ -87,7 +87,7 @@ class UnappliedEdits:
             history.record_failed_edit(f"its part on {failure.node} has failed: {failure.cause}")
 
     def left_out(self) -> set[str]:
-        """Returns the engines that have gone back, and whose edit is still planned."""
+        """Returns the engines that have gone back to their old revision, and whose failed edit is still planned."""
         return {unit for unit, history, _ in self._failed_edits() if history.runs_old}
 
     def problems(self) -> list[str]:
@@ -97,25 +97,31 @@ class UnappliedEdits:
         return [self._describe(unit, history, edit) for unit, history, edit in failed]
 
     def _engines(self) -> Iterator[tuple[str, UnitHistory, Revision]]:
+        """Yields the id, record and planned revision of each planned engine that has a record."""
         for unit, history in self._attempts.history.engines.items():
             planned = self._attempts.planned(unit)
             if planned is not None and planned.spec.kind == "engine":
                 yield unit, history, planned
 
     def _failed_edits(self) -> Iterator[tuple[str, UnitHistory, UnappliedEdit]]:
+        """Yields the id, record and edit of each engine whose failed edit is still planned."""
         for unit, history, planned in self._engines():
             edit = history.edit
             if edit is not None and edit.failure and edit.settings_id == settings_id(planned):
                 yield unit, history, edit
 
     def _record_requests(self, unit: str, history: UnitHistory, planned: Revision) -> None:
+        """Marks the planned settings as applied if an operator's restart of the unit is still unfulfilled."""
         view = self._node.view(unit)
         requests = [restart for restart in self._node.restarts.pending() if restart.unit == unit]
         if any(_is_operators(restart) and not restart.is_fulfilled_by(view) for restart in requests):
             history.record_applied(settings_id(planned))
 
     def _record_failure(self, view: UnitView, history: UnitHistory) -> None:
-        """Blames the edit for a start that has failed. An engine that waits for its cards has not been started."""
+        """Marks the edit as failed if it is to blame for the failed start.
+
+        An engine that waits for its cards has not been started.
+        """
         tried = history.starting
         good = history.good
         if tried is None or good is None or self._attempts.was_start_interrupted(view):
@@ -124,6 +130,7 @@ class UnappliedEdits:
             history.record_failed_edit(without_advice(view.reason))
 
     def _start_again(self, unit: str, history: UnitHistory, planned: Revision) -> None:
+        """Requests a start, once for each edit, of an engine whose failed edit will be left out."""
         edit = history.edit
         # Only once, since a start whose old revision is gone gets the edit again.
         if edit is None or self._started_again.get(unit) is edit:
@@ -140,6 +147,7 @@ class UnappliedEdits:
         return next((failure for failure in failures if halts.repeats(change, failure)), None)
 
     def _describe(self, unit: str, history: UnitHistory, edit: UnappliedEdit) -> str:
+        """Returns the problem's line: what was edited in which file, the failure, and the remedies."""
         places = []
         ways_back = []
         if edit.settings:

@@ -87,6 +87,7 @@ class Metric(Generic[T]):
 
     @property
     def kind(self) -> str:
+        """The Prometheus type: "counter" if the name ends in ``_total``, else "gauge"."""
         return "counter" if self.name.endswith("_total") else "gauge"
 
 
@@ -105,6 +106,7 @@ class MetricGroup(Generic[T]):
 
 
 def _one(item: T | None) -> Items[T]:
+    """Returns a list with the item and no label values; an empty list for ``None``."""
     return [] if item is None else [((), item)]
 
 
@@ -117,6 +119,7 @@ def _host(state: ExporterState) -> HostSnapshot | None:
 
 
 def _cluster(state: ExporterState) -> Items[ClusterState]:
+    """Returns the cluster's state as the only item; no item if the node has no role."""
     return _one(state.cluster if state.cluster.role else None)
 
 
@@ -155,6 +158,7 @@ def _known(row: pb.ModelTraffic, field: str) -> float | None:
 
 
 def _failures(row: pb.ModelTraffic) -> Value:
+    """Returns the failed requests by status, zeros included; ``None`` if the requests are not counted."""
     counts = {failures.status: failures.requests for failures in row.failures}
     return dict.fromkeys(FAILURES, 0) | counts if row.HasField("requests") else None
 
@@ -178,6 +182,7 @@ def _ratio(percent: float | None) -> float | None:
 
 
 def _hit_ratios(windows: Mapping[int, Mapping[Tier, TierWindow]]) -> Value:
+    """Returns the hit rates by tier and window name."""
     return {
         (tier, WINDOW_NAMES[seconds]): window.hit_rate
         for seconds, tiers in windows.items()
@@ -186,16 +191,18 @@ def _hit_ratios(windows: Mapping[int, Mapping[Tier, TierWindow]]) -> Value:
 
 
 def _predicted_hit_ratios(state: ExporterState) -> Value:
+    """Returns the predicted hit rates by multiple of the pool's size, such as "2x"; ``None`` without a curve."""
     curve = state.snapshot.curve if state.snapshot else None
     return {f"{factor:g}x": rate for factor, rate in curve.by_factor.items()} if curve else None
 
 
 def _tier_state(state: ExporterState) -> Value:
-    """A node without a pool has no series, and so no alert."""
+    """Returns for each state whether the pool is in it; ``None`` without a pool, so that no alert fires."""
     return None if state.tier == NO_POOL else {name: state.tier.state == name for name in TIER_STATES}
 
 
 def _left_out(state: ExporterState) -> int:
+    """Returns how many items of all groups are not exported because of ``max_items``."""
     return sum(max(0, len(group.items(state)) - group.max_items) for group in GROUPS if group.max_items)
 
 

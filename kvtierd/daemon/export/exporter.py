@@ -40,7 +40,7 @@ class ListenAddress(NamedTuple):
 
     @classmethod
     def parse(cls, text: str, *, tls: bool) -> Self | None:
-        """``HOST:PORT`` with an IP address, ``[...]`` around one of IPv6; ``None`` for "off".
+        """Parses ``HOST:PORT`` with an IP address (IPv6 in brackets) or localhost. Returns ``None`` for "off".
 
         Raises:
             ExporterError: ``exporter.address``: malformed; ``exporter.plain``: not loopback and ``tls`` is false.
@@ -77,7 +77,7 @@ class Exporter:
 
     Args:
         get_state: Returns the current state without blocking. Called at most twice a second per page.
-        surroundings: Returns the other nodes, for the status page only.
+        get_overview: Returns the other nodes, for the status page only.
         tls: Required beyond loopback; clients must present a certificate signed by ``ca``.
         clock: A monotonic clock.
     """
@@ -139,7 +139,7 @@ class Exporter:
         await self._server.close()
 
     def note(self, snapshot: Snapshot | None = None) -> None:
-        """Adds a history point if one is due and reloads changed certificates. Call it periodically.
+        """Adds a chart sample if one is due, and reloads changed certificates. Call it periodically.
 
         Passing the newest snapshot saves collecting the whole state.
         """
@@ -151,6 +151,7 @@ class Exporter:
                 self.history.add(snapshot)
 
     def _metrics(self, request: web.BaseRequest) -> web.Response:
+        """Answers /metrics from the cache, as OpenMetrics if the client accepts that, else as Prometheus text."""
         openmetrics = "application/openmetrics-text" in request.headers.get("accept", "")
         kind = OPENMETRICS if openmetrics else TEXT
         body = self._cached(kind, lambda: encode(metric_families(self._get_state()), openmetrics=openmetrics))
@@ -174,6 +175,7 @@ class Exporter:
         )
 
     def _cached(self, what: str, make: Callable[[], bytes]) -> bytes:
+        """Returns the body cached under this name, or makes and caches a new one after ``CACHE_SECONDS``."""
         now = self._clock()
         if what in self._cache:
             made_at, body = self._cache[what]

@@ -1,4 +1,4 @@
-"""Converts a node's state to Prometheus metric families, as the table in ``declared`` says. No I/O."""
+"""Converts a node's state to Prometheus metric families, as ``metric_table`` says. No I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MAX_LABEL_CHARS: Final = 128
 
 
 def metric_families(state: ExporterState) -> list[prometheus_client.Metric]:
-    """The families that have a value now, in the order of the table."""
+    """Returns the families that have a value now, in the order of the table."""
     families = []
     for group in GROUPS:
         items = [(_labels(labels), item) for labels, item in group.items(state)[: group.max_items]]
@@ -31,7 +31,7 @@ def metric_families(state: ExporterState) -> list[prometheus_client.Metric]:
 
 
 def encode(families: list[prometheus_client.Metric], *, openmetrics: bool) -> bytes:
-    """The body of a scrape, in the text format of Prometheus or of OpenMetrics."""
+    """Returns the body of a scrape, in the text format of Prometheus or of OpenMetrics."""
     collector = types.SimpleNamespace(collect=lambda: families)
     exposition = openmetrics_exposition if openmetrics else prometheus_client
     # The table's names need no escaping. The library's default would copy each one letter by letter.
@@ -39,7 +39,10 @@ def encode(families: list[prometheus_client.Metric], *, openmetrics: bool) -> by
 
 
 def _series(metric: Metric[Any], items: Items[Any], now_seconds: float) -> dict[Labels, float]:
-    """The known numbers by their label values. Of two with the same labels the first counts: both would fail a scrape."""
+    """Returns a metric's known, finite values by label values. The time of an ``AgeMetric`` becomes an age.
+
+    Of two values with the same labels the first counts: both would fail a scrape.
+    """
     series: dict[Labels, float] = {}
     for item_labels, item in items:
         reading = metric.value(item)

@@ -64,6 +64,7 @@ class HttpServer(web.Server):
         await asyncio.sleep(0)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
+        """Tracks a new client. At ``MAX_CLIENTS``, first aborts the client that has been quiet longest."""
         super().connection_made(handler, transport)
         if len(self._clients) >= MAX_CLIENTS:
             self._forget(next(iter(self._clients))).abort()
@@ -76,17 +77,20 @@ class HttpServer(web.Server):
             self._forget(handler)
 
     def _watch(self, client: object, transport: asyncio.Transport) -> None:
+        """Adds the client, with a timer that aborts the connection after ``IDLE_SECONDS``."""
         self._clients[client] = (
             transport,
             asyncio.get_running_loop().call_later(IDLE_SECONDS, transport.abort),
         )
 
     def _forget(self, client: object) -> asyncio.Transport:
+        """Removes the client, cancels its idle timer, and returns its transport without closing it."""
         transport, timer = self._clients.pop(client)
         timer.cancel()
         return transport
 
     async def _answer(self, request: web.BaseRequest) -> web.Response:
+        """Restarts the client's idle timer, and returns the response with the common headers added."""
         # ``request.protocol`` is the handler that ``connection_made`` got. Adding it again restarts its idle
         # timer and moves it to the end of ``_clients``.
         if request.protocol in self._clients:
@@ -98,6 +102,7 @@ class HttpServer(web.Server):
         return response
 
     def _respond(self, request: web.BaseRequest) -> web.Response:
+        """Returns the page's response, or an error for a wrong method, body, host or path, or a failed handler."""
         if request.method not in {"GET", "HEAD"}:
             return _refusal(405, "this is read-only", Allow="GET, HEAD")
         if request.body_exists:
@@ -114,13 +119,14 @@ class HttpServer(web.Server):
 
 
 def _refusal(status: int, text: str, **headers: str) -> web.Response:
+    """Returns a plain-text response that also closes the connection."""
     response = web.Response(status=status, text=f"{text}\n", headers=headers)
     response.force_close()
     return response
 
 
 def _is_local(host: str | None) -> bool:
-    """Whether a ``Host`` header is an address or localhost; a request without one comes from no browser."""
+    """Returns whether a ``Host`` header is any IP address, localhost or absent (no browser omits it)."""
     if host is None:
         return True
     before_port, _, port = host.rpartition(":")

@@ -19,7 +19,7 @@ class Page(NamedTuple):
 
 
 def load_page() -> Page:
-    """Reads the status page's files from the package. The exporter calls it once, at its start."""
+    """Builds the status page and its security policy from the package's files. The exporter calls it once."""
     files = importlib.resources.files("kvtierd.daemon.export") / "status_page"
     style = (files / "status.css").read_text(encoding="utf-8")
     script = (files / "status.js").read_text(encoding="utf-8")
@@ -40,4 +40,5 @@ def load_page() -> Page:
 
 
 def _hash(text: str) -> str:
+    """Returns the quoted SHA-256 source by which a Content-Security-Policy allows this inline text."""
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"

@@ -23,7 +23,7 @@ log = structlog.get_logger(__name__)
 
 SHOWN_EVENTS = 50
 RETRY_SECONDS = 30.0
-HISTORY_SECONDS = 5.0  # the history has a point every 15 s
+HISTORY_SECONDS = 5.0  # the charts have a sample every 15 s
 
 
 class MetricsServer:
@@ -33,7 +33,7 @@ class MetricsServer:
         status: Returns the node's status.
         snapshot: Returns the newest snapshot.
         actions: Returns how many actions the policy has taken, by rule and outcome.
-        surroundings: Returns the other nodes.
+        get_overview: Returns the other nodes.
 
     Attributes:
         problem: Why it does not listen, or "".
@@ -62,7 +62,7 @@ class MetricsServer:
         self._next_history_seconds = 0.0
 
     def round(self) -> None:
-        """Applies changed settings in the background and records a history point when one is due."""
+        """Refreshes chart samples and certificates when due, and starts a rebind for new settings or a retry."""
         if self._exporter is not None and monotonic_seconds() >= self._next_history_seconds:
             self._next_history_seconds = next_tick(monotonic_seconds(), HISTORY_SECONDS)
             self._exporter.note(self._snapshot())
@@ -78,6 +78,10 @@ class MetricsServer:
             self._changing.start(self._rebind, again=again)
 
     async def _rebind(self, *, again: bool) -> None:
+        """Closes the exporter, and starts a new one by the settings, with an event, unless it is turned off.
+
+        A failure sets ``problem``, and adds an event unless this is a retry.
+        """
         node = self._node
         observe = self._node.settings.observe
         before = self._exporter

@@ -1,4 +1,4 @@
-"""The status page's data as JSON: the node's status, more figures, and an hour of history for the charts. No I/O."""
+"""The status page's data as JSON: the node's status, more figures, and an hour of chart samples. No I/O."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class History:
         )
 
     def add(self, snapshot: Snapshot) -> None:
-        """Adds a point if one is due."""
+        """Adds a point from the snapshot if 15 s have passed. A clock that went back clears the earlier points."""
         if self._points:
             since = snapshot.now_seconds - self._points[-1][0]
             if 0 <= since < HISTORY_SECONDS / HISTORY_POINTS:
@@ -62,7 +62,7 @@ class History:
         self._points.append((snapshot.now_seconds, figures))
 
     def as_dict(self, now_seconds: float) -> dict[str, list[float | None]]:
-        """Parallel lists of ages in seconds and values, oldest first."""
+        """Returns the last hour as parallel lists of ages in seconds and of each figure's values, oldest first."""
         points = [(at, figures) for at, figures in self._points if now_seconds - at <= HISTORY_SECONDS]
         columns: dict[str, list[float | None]] = {
             "age_seconds": [round(now_seconds - at, 1) for at, _ in points]
@@ -73,7 +73,7 @@ class History:
 
 
 def status_json(state: ExporterState, history: History, around: Surroundings | None = None) -> bytes:
-    """The status as JSON; ``null`` is unknown."""
+    """Returns the body of /status.json, in which ``null`` means unknown."""
     document = _from_status(state.status()) | _details(state, history)
     around = around or Surroundings()
     document["cluster_status"] = _nodes(around.cluster) if around.cluster else None
@@ -82,7 +82,7 @@ def status_json(state: ExporterState, history: History, around: Surroundings | N
 
 
 def _from_status(status: pb.StatusReply) -> dict[str, Any]:
-    """What the page has in common with ``kvtierctl status``, under the page's keys."""
+    """Returns what the page has in common with ``kvtierctl status``, under the page's field names."""
     document: dict[str, Any] = {
         "tier": {"state": status.tier_state, "reasons": _texts(status.tier_reasons[:MAX_REASONS])},
         "models": [message_dict(row) for row in status.models[:MAX_SHOWN]],
@@ -103,6 +103,7 @@ def _from_status(status: pb.StatusReply) -> dict[str, Any]:
 
 
 def _unit(unit: pb.Unit) -> dict[str, Any]:
+    """Returns a unit as JSON values, with its texts sanitised and without its last lines of output."""
     fields = message_dict(unit)
     del fields["last_lines"]  # an engine's output can contain prompts
     fields["reason"] = _text(unit.reason)
@@ -113,7 +114,7 @@ def _unit(unit: pb.Unit) -> dict[str, Any]:
 
 
 def _routing(gateway: pb.Gateway) -> dict[str, Any]:
-    """A long list of workers is cut, so those in trouble come first."""
+    """Returns the gateway as JSON values. The list of workers is cut, so workers in trouble come first."""
     routing = message_dict(gateway)
     workers = sorted(routing["workers"], key=lambda worker: worker["state"] == "in")
     routing["workers"] = [worker | {"reason": _text(worker["reason"])} for worker in workers[:MAX_SHOWN]]
@@ -122,7 +123,10 @@ def _routing(gateway: pb.Gateway) -> dict[str, Any]:
 
 
 def _nodes(reply: pb.ClusterStatusReply) -> dict[str, Any]:
-    """A long list of nodes is cut, so the master and those in trouble come first."""
+    """Returns the cluster's status as JSON values, with the names of the nodes that have notes or problems.
+
+    A long list of nodes is cut, so the master and the nodes in trouble come first.
+    """
     cluster = message_dict(reply)
     nodes = sorted(
         cluster["nodes"],
@@ -144,7 +148,7 @@ def _awaited_node(peer: pb.Peer) -> dict[str, Any]:
 
 
 def _details(state: ExporterState, history: History) -> dict[str, Any]:
-    """The page's heading, the figures that it has in common with the metrics, and its events and history."""
+    """Returns the page's heading, the figures that it shares with the metrics, the events and the charts."""
     snapshot = state.snapshot
     document: dict[str, Any] = {
         "version": state.version,
@@ -181,6 +185,7 @@ def _details(state: ExporterState, history: History) -> dict[str, Any]:
 
 
 def _tiers(snapshot: Snapshot) -> list[dict[str, Any]]:
+    """Returns each present tier's name, location and hit rates, with L4 if the pool has SSDs."""
     tiers: list[dict[str, Any]] = [
         {
             "name": tier,
@@ -239,13 +244,16 @@ def _engine(engine: EngineSnapshot) -> dict[str, Any]:
 
 
 def _rounded(value: float | None) -> float | None:
+    """Rounds to four decimals, and passes ``None`` through."""
     return None if value is None else round(value, 4)
 
 
 def _texts(texts: Sequence[str]) -> list[str]:
+    """Returns the first ``MAX_SHOWN`` texts, each escaped and cut for the page."""
     return [_text(text) for text in texts[:MAX_SHOWN]]
 
 
 def _text(text: str) -> str:
+    """Returns the text escaped, with unit names in place of ids, and cut to ``MAX_TEXT_CHARS``."""
     # The first cut bounds the work. The second is needed because escaping can lengthen the text.
     return with_unit_names(readable(text[:MAX_TEXT_CHARS]))[:MAX_TEXT_CHARS]

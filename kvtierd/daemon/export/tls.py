@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class ServerFiles(NamedTuple):
-    """Paths of the CA for client certificates, and of the server's certificate and key."""
+    """Paths of the CA for client certificates, and of the server's certificate and private key."""
 
     ca: str
     cert: str
@@ -34,7 +34,7 @@ class ServerTls:
         self._load()
 
     def renew(self) -> None:
-        """Reloads changed files for new connections. Previously loaded CAs stay trusted."""
+        """Reloads changed files for new connections; a failure sets ``problem``. Earlier CAs stay trusted."""
         try:
             file_stats = self._stat_files()
             if file_stats != self._file_stats:
@@ -51,5 +51,6 @@ class ServerTls:
         self.context.load_cert_chain(self._files.cert, self._files.key, password=lambda: b"")
 
     def _stat_files(self) -> list[tuple[int, int, int]]:
+        """Returns the modification time, size and inode of each file."""
         stats = (Path(path).stat() for path in self._files)
         return [(stat.st_mtime_ns, stat.st_size, stat.st_ino) for stat in stats]

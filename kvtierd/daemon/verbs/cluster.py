@@ -42,7 +42,7 @@ class ClusterVerbs:
 
     @verb("Peers")
     def peers(self) -> pb.PeersReply:
-        """The nodes of the cluster as this one sees them."""
+        """Returns the cluster's nodes, master and problems as this node sees them, without asking any peer."""
         node = self._node
         cluster = self._node.membership.cluster
         reply = pb.PeersReply(cluster=cluster.name, mode=cluster.mode, paused=self._node.paused is not None)
@@ -94,6 +94,7 @@ class ClusterVerbs:
         return reply
 
     def _peer(self, name: str, address: str, *, voter: bool, witness: bool) -> pb.Peer:
+        """Returns a node's entry with its last reported facts and, for another node, the state of the link."""
         network = self._node.membership.network
         shown = pb.Peer(
             name=name, address=address, voter=voter, witness=witness, this_node=name == network.node
@@ -133,6 +134,10 @@ class ClusterVerbs:
     async def switchover(
         self, node: str, wait_seconds: float, max_wait_seconds: float = 0.0
     ) -> pb.SwitchoverReply:
+        """Gives mastership to ``node``, and returns when that node serves. Raises ``ClusterError``.
+
+        The wait ends after ``wait_seconds`` without progress, or after the longer of the two times in all.
+        """
         # Shielded, so that an operator who disconnects does not leave the handover half done.
         return await self._hand_over(node, max(wait_seconds, max_wait_seconds), stall_seconds=wait_seconds)
 
@@ -172,7 +177,10 @@ class ClusterVerbs:
     async def _wait_until_served(
         self, old_epoch: int, ends_at: float, stall_seconds: float
     ) -> ClusterView | None:
-        """Waits until the master of a later epoch serves, whoever it is. Returns its last view, if there is one."""
+        """Waits until any master of a later epoch serves, progress stalls, or ``ends_at`` has come.
+
+        Returns the new master's last view, or ``None`` if no new master is known.
+        """
         progress = ""
         progress_at = monotonic_seconds()
         while True:
@@ -191,7 +199,10 @@ class ClusterVerbs:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _note_on_lost_blocks(self, master: str) -> str:
-        """Says so if the pool has lost its blocks under the new master. Its events tell of a purge, in every release."""
+        """Returns a note if the pool has lost its blocks under the new master or that is unknown, else "".
+
+        Asks the master for its events, which tell of a purge in every release.
+        """
         network = self._node.membership.network
         if why := why_meta_restart_empties(network.facts().memcache_version, is_purged=False):
             return f"the cached blocks are lost: {why}"
@@ -210,6 +221,7 @@ class ClusterVerbs:
         return ""
 
     async def _check_target(self, to: str) -> None:
+        """Raises ``ClusterError`` unless this is the master, and the target is fit and answers a heartbeat."""
         membership = self._taking_part()
         peers = {p.name: p for p in membership.network.settings.peers}
         if not membership.is_master:
@@ -249,7 +261,7 @@ class ClusterVerbs:
     @verb("Promote")
     @shielded
     async def promote(self, *, force: bool) -> pb.PeersReply:
-        """Makes this node the master because an operator says so."""
+        """Makes this node the master on an operator's word. Raises ``ClusterError`` without ``force``."""
         membership = self._taking_part()
         if not force:
             raise ClusterError("promote needs --force", code="cluster.needs-force")
@@ -261,7 +273,9 @@ class ClusterVerbs:
 
     @verb("Pause")
     def pause(self, *, on: bool, reason: str) -> pb.PeersReply:
-        """Keeps this node from becoming the master. Persists across daemon restarts.
+        """Pauses or resumes this node, with an event, and returns the peers.
+
+        A paused node does not become the master. The pause persists across daemon restarts.
 
         Raises:
             StateError: the pause file cannot be written.
@@ -276,6 +290,7 @@ class ClusterVerbs:
         return self.peers()
 
     def _taking_part(self) -> Membership:
+        """Returns the node's membership. Raises ``ClusterError`` if the node takes part in no cluster."""
         if not self._node.membership.clustered:
             standalone = self._node.settings.cluster.mode == "standalone"
             raise ClusterError(

@@ -32,7 +32,7 @@ class ClusterStatusVerbs:
 
     Args:
         peers: Returns the nodes and their roles, as ``kvtierctl peers`` shows them.
-        history: Knows which weights and image each engine has started with.
+        record: Knows which weights and image each engine has started with.
     """
 
     def __init__(
@@ -49,13 +49,13 @@ class ClusterStatusVerbs:
 
     @verb("ClusterStatus")
     async def cluster_status(self) -> pb.ClusterStatusReply:
-        """Asks all nodes now."""
+        """Asks all nodes for their summaries now, and returns the cluster's status."""
         self.job.start(self._ask)
         await self.job.wait()
         return self._reply
 
     def recent(self) -> pb.ClusterStatusReply | None:
-        """Returns the last answers unless they are outdated, and renews them in the background when that is due."""
+        """Returns the last status of the cluster, or ``None`` if it is outdated. Starts a refresh when due."""
         age_seconds = monotonic_seconds() - self._answered_seconds
         due_seconds = self._node.membership.network.heartbeat.round_seconds / 2
         if age_seconds >= due_seconds:
@@ -65,10 +65,11 @@ class ClusterStatusVerbs:
         return self._reply if age_seconds < due_seconds + 2 * ASK_SECONDS else None
 
     def known_nodes(self) -> Sequence[pb.Peer]:
-        """The nodes and their roles, which are known without asking."""
+        """Returns the nodes and their roles, which are known without asking."""
         return self._peers().peers
 
     async def _ask(self) -> None:
+        """Asks all peers for their summaries, and stores the cluster's status with this node's summary added."""
         membership = self._node.membership
         summaries = await membership.network.heartbeat.ask_summaries(ASK_SECONDS)
         peers = self._peers()
@@ -82,7 +83,7 @@ class ClusterStatusVerbs:
         self._answered_seconds = monotonic_seconds()
 
     def summary(self) -> NodeSummary:
-        """The short form of this node's status."""
+        """Returns the short form of this node's status, cut to fit into a heartbeat."""
         state = self._status.read()
         ready = {view.id for view in state.views if view.ready}
         engines = {unit.id for unit in state.plan.units if unit.kind == "engine"} if state.plan else set()
@@ -110,7 +111,7 @@ class ClusterStatusVerbs:
         return summary
 
     def _running_engines(self) -> list[NodeSummary.RunningEngine]:
-        """What each engine that has a process was started with, which may not be what the settings say now."""
+        """Returns what each engine with a process was started with, which may differ from the settings now."""
         node = self._node
         loaded = {keys.unit: keys.loaded_v2 for keys in self._status.keys.own}
         engines = []
@@ -138,7 +139,7 @@ class ClusterStatusVerbs:
         return engines
 
     def _contents(self, view: UnitView) -> Contents:
-        """What the paths and the tag of this run stood for; empty if that is not known."""
+        """Returns what the weights' paths and the image's tag of this run stood for; empty if that is not known."""
         engine = self._history.engines.get(view.id)
         if engine is None:
             return Contents()
@@ -148,7 +149,7 @@ class ClusterStatusVerbs:
         return revision.contents
 
     def _providers(self) -> dict[str, int]:
-        """The planned units that bring memory to the pool, each with its bytes."""
+        """Returns the bytes that each planned provider brings to the pool, by unit."""
         if (plan := self._node.plan) is None:
             return {}
         sizes = {pool_id(h.name): h.dram_bytes for h in pool_holders(plan.pool, self._node.adjusted)}
@@ -157,10 +158,12 @@ class ClusterStatusVerbs:
 
 
 def _line(text: str) -> str:
+    """Returns the text as one line of at most ``MAX_LINE_CHARS`` characters."""
     return one_line(text)[:MAX_LINE_CHARS]
 
 
 def _bounded_lines(texts: Sequence[str], what: str) -> list[str]:
+    """Returns the texts as at most ``MAX_PROBLEMS`` short lines. If some are left out, the last counts them."""
     lines = [_line(text) for text in texts]
     if len(lines) > MAX_PROBLEMS:
         more = len(lines) - MAX_PROBLEMS + 1  # the line that counts them takes a place too
@@ -224,6 +227,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
 
 
 def _add_pool(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
+    """Copies the pool's capacity and used bytes from the master's summary into the reply, if they are known."""
     for tier in master.tiers:
         if tier.name == "L3" and tier.HasField("capacity_bytes"):
             reply.pool_capacity_bytes = tier.capacity_bytes

@@ -27,6 +27,7 @@ class HistoryVerbs:
     @verb("SaveHistory")
     @shielded
     async def save_history(self, returning_to: int) -> pb.HistoryReply:
+        """Updates and saves the settings history. A non-zero ``returning_to`` is noted as a rollback's target."""
         await self._keeper.update(lambda history: history.returning_to(returning_to or history.returned_to))
         return self._reply()
 
@@ -35,6 +36,7 @@ class HistoryVerbs:
     async def report_verdict(
         self, change: int, *, bad: bool, refusing_engines: Sequence[str] = ()
     ) -> pb.HistoryReply:
+        """Saves a verdict on the latest change of settings. A bad verdict also fails the refusing engines' changes."""
         if bad and change == self._keeper.history.change:
             self._verdicts.record_turned_away(refusing_engines, "nearly all of its clients were turned away")
         await self._keeper.update(lambda history: history.with_verdict(change, is_bad=bad))
@@ -42,6 +44,7 @@ class HistoryVerbs:
 
     @verb("PreviewRollback")
     async def preview_rollback(self, to: int) -> pb.ReloadReply:
+        """Returns what a rollback to the settings with this id would do. Raises ``SettingsError`` for an unknown id."""
         entry = self._keeper.history.entry(to)
         if entry is None:
             raise SettingsError(
@@ -54,4 +57,5 @@ class HistoryVerbs:
         return await self._applier.preview(entry.files)
 
     def _reply(self) -> pb.HistoryReply:
+        """Returns a reply with the state directory and the number of the latest change."""
         return pb.HistoryReply(state_directory=str(self._node.state), change=self._keeper.history.change)

@@ -20,7 +20,7 @@ PEER_SECONDS = 20.0  # for another node's past lines; kvtierctl waits for 30
 
 
 class LogVerbs:
-    """With ``follow``, a stream continues until the client disconnects."""
+    """Streams events and units' output. With ``follow``, a stream continues until the client disconnects."""
 
     def __init__(self, node: Node, cluster_events: Callable[[], ClusterEvents]) -> None:
         self._node = node
@@ -28,6 +28,7 @@ class LogVerbs:
 
     @verb("Events")
     def events(self, *, follow: bool, last: int, cluster: bool) -> AsyncIterator[pb.Event]:
+        """Streams the last events of this node, or of all nodes with ``cluster``; with ``follow``, new ones too."""
         return (self._of_cluster if cluster else self._of_node)(last, follow=follow)
 
     async def _of_node(self, last: int, *, follow: bool) -> AsyncIterator[pb.Event]:
@@ -50,6 +51,7 @@ class LogVerbs:
 
     @verb("Logs")
     async def logs(self, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
+        """Yields the last lines of a local unit's output; with ``follow``, new lines too."""
         async with contextlib.aclosing(
             self._output(self._node.resolve(unit), lines, follow=follow)
         ) as output:
@@ -58,6 +60,7 @@ class LogVerbs:
 
     @verb("NodeLogs")
     async def node_logs(self, node: str, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
+        """Yields the output of a unit on the named node, which may be this node or a peer."""
         if node in {self._node.name, self._node.membership.name}:
             output = self._output(self._node.resolve(unit), lines, follow=follow)
         else:
@@ -83,11 +86,13 @@ class LogVerbs:
                     yield await asyncio.to_thread(redact, shown)
 
     def _secrets_of(self, unit_id: str) -> set[str]:
+        """Returns the secrets in the unit's command and environment, both as planned and as running."""
         planned = self._node.plan.unit(unit_id) if self._node.plan else None
         specs = (planned, self._node.supervisor.running_spec(planned)) if planned else ()
         return {secret for spec in specs for secret in secrets_in((spec.argv, spec.env))}
 
     async def _output(self, unit_id: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
+        """Yields the unit's last lines unmasked (``DEFAULT_LINES`` for 0); with ``follow``, new lines too."""
         backend = self._node.backend
         lines = lines or DEFAULT_LINES
         if not follow:
@@ -99,6 +104,7 @@ class LogVerbs:
                 yield line
 
     async def _output_of_peer(self, name: str, unit: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
+        """Yields a unit's output from a peer. An unknown node raises ``ClusterError``, an unknown unit ``UsageError``."""
         membership = self._node.membership
         links = membership.network.links if membership.clustered else {}
         if name not in links:

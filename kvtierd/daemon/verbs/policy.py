@@ -65,7 +65,10 @@ class PolicyVerbs:
 
     @verb("Why")
     async def why(self, unit: str, last: int) -> pb.WhyReply:
-        """Rule evaluations and recent actions, for one unit or for all. Raises ``UnitError``, ``ActionError``."""
+        """Returns the restarts, rule evaluations, changes of settings and recent actions of one unit, or of all.
+
+        Raises ``UnitError`` or ``ActionError``.
+        """
         controller = self._attached()
         node = self._node
         reply = pb.WhyReply()
@@ -103,7 +106,7 @@ class PolicyVerbs:
 
     @verb("Policy")
     async def show(self) -> pb.PolicyReply:
-        """The policy in force and what it has changed."""
+        """Returns the policy in force, its adjustments, and any problem with their file or the journal."""
         file = adjustments_file(self._node.state)
         # Read only to set ``file.problem``. The reply shows the adjustments in force.
         read_adjustments(file)
@@ -141,7 +144,7 @@ class PolicyVerbs:
             yield pb.Picture(line=zlib.decompress(snapshot).decode())
 
     def decisions(self) -> Decisions:
-        """The last decision and the next possible one, for the status."""
+        """Returns the policy's last decision and its next possible decision, for the status."""
         dry_run = self._node.settings.policy.dry_run
         if self._controller is None:
             return Decisions(dry_run)
@@ -150,6 +153,7 @@ class PolicyVerbs:
         return Decisions(dry_run, _last_decision(decider, now), _next_decision(decider, now))
 
     def _attached(self) -> PolicyController:
+        """Returns the policy controller. Raises ``ActionError`` if it has not been started yet."""
         if self._controller is None:
             raise ActionError(
                 "this kvtierd has not started its policy controller yet",
@@ -186,7 +190,7 @@ def _next_decision(decider: Decider, now: float) -> pb.Decision | None:
 
 
 def _targets(unit: str) -> tuple[str, ...]:
-    """The action targets of a unit: itself, plus the pool for the MetaService and pool holders; () for all."""
+    """Returns the unit's id, plus the pool for the MetaService and pool holders; () for "", which means all."""
     if not unit:
         return ()
     # ``pool_id("")`` is the prefix of every pool holder's id.
@@ -194,6 +198,7 @@ def _targets(unit: str) -> tuple[str, ...]:
 
 
 def _is_about(explanation: Explanation, targets: tuple[str, ...]) -> bool:
+    """Returns whether a rule's evaluation concerns a target: by its proposal, its subject, or as a pool rule."""
     proposal = explanation.proposal
     if proposal is not None and proposal.target in targets:
         return True

@@ -54,7 +54,10 @@ Reload = Callable[[bool], Awaitable[pb.ReloadReply]]
 
 
 def _is_outcome(action: _Action, before: UnitView | None, view: UnitView) -> bool:
-    """Whether the unit reached its state after the request. An older state says nothing about the outcome."""
+    """Returns whether the unit reached its state after the request; always True for a stop.
+
+    An older state says nothing about the outcome.
+    """
     if before is None or action == _Action.STOP:
         return True
     if view.state in {UnitState.FAILED, UnitState.STOPPED}:
@@ -105,13 +108,13 @@ class NodeVerbs:
 
     @verb("Status")
     async def status(self) -> pb.StatusReply:
-        """The node as last seen."""
+        """Refreshes the units' last lines and the check of the settings file, and returns the node's status."""
         await asyncio.gather(self._node.supervisor.refresh_lines(), self._status.settings_watch.refresh())
         return status_message(self._status.read())
 
     @verb("GetPlan")
     def get_plan(self, *, all_fields: bool) -> pb.GetPlanReply:
-        """The current plan, with secrets redacted."""
+        """Returns the plan in force as JSON, with secrets redacted. Raises ``PlanError`` if there is none."""
         if self._node.plan is None:
             raise PlanError("no plan is in force", hint="kvtierctl status says why", code="plan.none")
         values = self._node.plan.shown().as_json_values(for_old_clients=not all_fields)
@@ -120,13 +123,14 @@ class NodeVerbs:
     @verb("Reload")
     @shielded
     async def reload(self, *, restart_changed: bool, retired_names: Sequence[str] = ()) -> pb.ReloadReply:
+        """Marks these model names as retired, and reloads the settings; optionally restarts the changed units."""
         # Before the reload, so that the gateways know before the engine leaves.
         self._status.traffic.retire(retired_names)
         return await self._reload(restart_changed)
 
     @verb("PreviewApply")
     async def preview_apply(self) -> pb.ReloadReply:
-        """What a reload with restarts would do."""
+        """Returns what a reload with restarts would do."""
         return await self._preview()
 
     @verb("ControlUnit")
@@ -141,6 +145,10 @@ class NodeVerbs:
         ignore_halt: bool = False,
         follows_starts: bool = False,
     ) -> pb.ControlUnitReply:
+        """Starts, stops, restarts or drains a unit, waits for the outcome, and returns the unit with any notes.
+
+        ``force`` implies ``now`` and ``ignore_halt``.
+        """
         if action == pb.ControlUnitRequest.ACTION_DRAIN:
             return await self._drain(unit, wait_seconds)
         if action not in _ACTIONS:
@@ -158,7 +166,7 @@ class NodeVerbs:
         return pb.ControlUnitReply(unit=answer, note="; ".join(filter(None, notes)))
 
     def _note_on_lost_blocks(self) -> str:
-        """Says so if a restart of the MetaService empties the pool."""
+        """Returns a note if a restart of the MetaService empties the pool, else ""."""
         node = self._node
         if node.plan is None or self._is_standby(META_ID):
             return ""
@@ -237,6 +245,7 @@ class NodeVerbs:
             await self._wait_one_poll(deadline)
 
     async def _wait_one_poll(self, deadline: Deadline) -> None:
+        """Sleeps for ``POLL_SECONDS``, and extends the deadline if the node awaits a unit's start."""
         await asyncio.sleep(POLL_SECONDS)
         if self._node.awaits_start():
             deadline.extend_for_start(monotonic_seconds())
@@ -276,6 +285,7 @@ class NodeVerbs:
 
     @verb("StopAll")
     async def stop_all(self, wait_seconds: float) -> pb.StopAllReply:
+        """Stops all units in order, waits up to ``wait_seconds``, and returns their states."""
         await self._operations.stop_all(wait_seconds)
         # ``STOP_ORDER`` lists every ``UnitKind``.
         views = sorted(self._node.supervisor.views(), key=lambda view: STOP_ORDER.index(view.kind))
@@ -283,11 +293,13 @@ class NodeVerbs:
 
     @verb("Purge")
     async def purge(self) -> pb.PurgeReply:
+        """Removes all blocks from the pool, and returns how long that took."""
         return pb.PurgeReply(seconds=await self._pool.purge(OPERATOR))
 
     @verb("SwitchL3")
     @shielded
     async def switch_l3(self, unit: str, *, on: bool, wait_seconds: float) -> pb.SwitchL3Reply:
+        """Attaches an engine to the pool or detaches it."""
         return await self._l3.switch(unit, on=on, wait_seconds=wait_seconds)
 
     @verb("Plugins")
