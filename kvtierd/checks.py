@@ -46,39 +46,42 @@ class UnitFailure(Outcome):
 
 
 def units_at_fault(outcome: Outcome) -> frozenset[str]:
-    """The ids of the units that a failure is limited to; empty if it concerns all."""
+    """Returns the ids of the units that a failure is limited to; empty if it concerns all."""
     return outcome.units if isinstance(outcome, UnitFailure) else frozenset()
 
 
 def ok(found: str) -> Outcome:
-    """The check passed, with these findings."""
+    """Returns the outcome of a check that passed, with these findings."""
     return Outcome("ok", found)
 
 
 def note(found: str, fix: str = "") -> Outcome:
-    """Worth knowing, but nothing needs fixing."""
+    """Returns the outcome for something that is worth knowing but needs no fix."""
     return Outcome("note", found, fix)
 
 
 def warn(found: str, fix: str = "") -> Outcome:
-    """It works now but is likely to cause problems."""
+    """Returns the outcome for something that works now but is likely to cause problems."""
     return Outcome("warn", found, fix)
 
 
 def fail(found: str, fix: str = "", *, units: Iterable[str] = ()) -> Outcome:
-    """It does not work, or gives wrong results. With ``units``, the ids of those at fault, it blocks no others."""
+    """Returns the outcome for something that does not work, or gives wrong results.
+
+    With ``units``, the ids of the units at fault, it blocks no others.
+    """
     failure = UnitFailure("fail", found, fix)
     failure.units = frozenset(units)
     return failure
 
 
 def unknown(found: str, fix: str = "") -> Outcome:
-    """It could not be found out; ``found`` says why."""
+    """Returns the outcome of a check that could not find its answer; ``found`` says why."""
     return Outcome("unknown", found, fix)
 
 
 def absent(reason: str) -> Outcome:
-    """The check does not apply to this host."""
+    """Returns an ``ok`` outcome which says that the check does not apply to this host."""
     return Outcome("ok", f"does not apply: {reason}")
 
 
@@ -155,7 +158,7 @@ class CheckContext:
         self._blocking_calls = DeadlineCalls()
 
     def read(self, name: str) -> str:
-        """A file's text, as ``HostView.read``. Raises ``CannotTellError``."""
+        """Returns a file's text, as ``HostView.read``. Raises ``CannotTellError``."""
         try:
             return self.view.read(name)
         except OSError as error:
@@ -178,9 +181,10 @@ class CheckContext:
         return result
 
     async def inventory(self) -> Inventory:
-        """The host's hardware and software. Raises ``CannotTellError``."""
+        """Returns the host's hardware and software, which are read once. Raises ``CannotTellError``."""
 
         async def compute() -> Inventory:
+            """Takes the inventory, and turns a ``KvtierError`` into a ``CannotTellError``."""
             try:
                 return await self._take_inventory()
             except KvtierError as error:
@@ -190,9 +194,10 @@ class CheckContext:
         return result
 
     async def plan(self) -> NodePlan | None:
-        """The plan for this host, ``None`` without settings. Raises ``CannotTellError``."""
+        """Returns the plan for this host, which is made once; ``None`` without settings. Raises ``CannotTellError``."""
 
         async def compute() -> NodePlan | None:
+            """Makes the plan (``None`` without a planner), and turns a ``KvtierError`` into a ``CannotTellError``."""
             if self._make_plan is None:
                 return None
             try:
@@ -278,7 +283,7 @@ class Group:
         blocks: Iterable[str] = (),
         unless: Unless | None = None,
     ) -> Callable[[Examine], Examine]:
-        """Makes a check of a function.
+        """Returns a decorator that adds a function to this group as a check.
 
         Raises:
             ValueError: The name is not of the form ``[a-z0-9-]+`` or is taken.
@@ -287,6 +292,7 @@ class Group:
             raise ValueError(f"{name!r} is no name for a check of {self.name}")
 
         def add(examine: Examine) -> Examine:
+            """Adds the function to the group as a check, and returns it unchanged."""
             new_check = Check(f"{self.name}.{name}", title, why, fix, examine, frozenset(blocks), unless)
             self.checks.append(new_check)
             return examine

@@ -40,7 +40,9 @@ T = TypeVar("T")
 
 @functools.cache
 def recorded_profile(files: str, package: str, version: str | None) -> EngineProfile:
-    """The profile of the nearest version among a plugin's files, ``PACKAGE-VERSION.json``; the newest where it is unknown.
+    """Loads the nearest version's profile from a plugin's ``PACKAGE-VERSION.json`` files; empty without any.
+
+    For an unknown version it is the newest.
 
     Args:
         files: The Python package that has them, such as ``kvtierd_vllm.profiles``.
@@ -97,7 +99,10 @@ class BoundedDriver:
         )
 
     def profile(self, version: str | None) -> ProfileSource:
-        """Empty for a driver without this optional method. Any fault of the driver is raised as a ``PluginError``."""
+        """Calls the driver's optional ``profile``; the result is empty without one.
+
+        Any fault of the driver is raised as a ``PluginError``.
+        """
         if not hasattr(self._driver, "profile"):
             return ProfileSource()
         try:
@@ -111,13 +116,13 @@ class BoundedDriver:
         return source
 
     def import_command(self, command: EngineCommand) -> ImportedEngine | None:
-        """``None`` for a driver without this optional method."""
+        """Calls the driver's optional ``import_command``; returns ``None`` without one."""
         if getattr(self._driver, "import_command", None) is None:
             return None
         return self._call("import_command", command)  # type: ignore[no-any-return]
 
     def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
-        """Empty for a driver without this optional method."""
+        """Calls the driver's optional ``served_names``; returns no names without one."""
         if not hasattr(self._driver, "served_names"):
             return ()
         return tuple(self._call("served_names", model, args))

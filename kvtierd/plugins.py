@@ -74,7 +74,7 @@ class PluginSet:
     gateways: dict[str, GatewayDriver] = dataclasses.field(default_factory=_builtin_gateways)
 
     def driver(self, name: str) -> EngineDriver:
-        """The driver with this name.
+        """Returns the engine driver with this name.
 
         Raises:
             PluginError: there is none; says which exist and which is nearest.
@@ -132,7 +132,7 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
 
 
 def _for_another_python(entry: importlib.metadata.EntryPoint) -> str:
-    """Says what to do if the plugin, or a library that was installed beside it, has the machine code of another Python."""
+    """Returns advice if the plugin, or a dependency installed beside it, was built for another Python; else ""."""
     from packaging.tags import parse_tag, sys_tags
 
     if entry.dist is None:
@@ -188,11 +188,12 @@ def _load_plugin(
 
 
 def members_of(api_version: int) -> tuple[str, ...]:
-    """What a driver written for this version of the plugin API must have."""
+    """Returns the attributes that an engine driver written for this version of the plugin API must have."""
     return tuple(name for name in DRIVER_MEMBERS if MEMBERS_SINCE.get(name, 0) <= api_version)
 
 
 def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...] = ()) -> None:
+    """Raises ``PluginError`` if the driver lacks a required member or is written for an unsupported API."""
     version = getattr(driver, "api_version", API_VERSION)
     missing = [name for name in members or members_of(version) if not hasattr(driver, name)]
     if missing:
@@ -207,7 +208,7 @@ def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...]
 
 
 def warnings_about(driver: EngineDriver) -> list[str]:
-    """Deprecation warnings for a driver written for an older plugin API."""
+    """Returns one warning if the driver is written for an older plugin API, else none."""
     if driver.api_version == API_VERSION:
         return []
     lacking = [name for name, since in MEMBERS_SINCE.items() if since > driver.api_version]

@@ -36,6 +36,7 @@ def describe_cache(model: TextModel, *, tensor_parallel: int = 1, element_bytes:
 
 
 def _measure_layers(model: TextModel, tensor_parallel: int, element_bytes: float) -> LayerSizes:
+    """Returns the size of one recurrent layer's state, and of one attention layer's KV for a token."""
     if model.kind.latent:
         kv_heads = 1
         rank, rope = latent_shape(model)

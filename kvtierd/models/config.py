@@ -20,7 +20,7 @@ _INHERITED: Final = ("dtype", "torch_dtype", "quantization_config", "compression
 
 @functools.cache
 def _classes() -> Mapping[str, Mapping[str, Any]]:
-    """As recorded by ``make model-classes``."""
+    """Returns the defaults and aliases of transformers' classes by model type, from ``make model-classes``."""
     return dict(json.loads((resources.files("kvtierd") / "data/model_classes.json").read_bytes())["classes"])
 
 
@@ -54,7 +54,10 @@ class TextModel:
         self.defaults_used: dict[str, Any] = {}
 
     def get(self, *names: str) -> Any:
-        """The first of these fields in the file, else its class default. A written null stays ``None``."""
+        """Returns the first of these fields in the file, else its class default, else ``None``.
+
+        A default is recorded in ``defaults_used``. A written null gets no default.
+        """
         keys = [self._aliases.get(name, name) for name in names]
         for key in keys:
             outer, _, inner = key.partition(".")
@@ -70,24 +73,24 @@ class TextModel:
         return None
 
     def optional(self, *names: str, minimum: int = 1) -> int | None:
-        """A whole number, if there is one."""
+        """Returns the first of these fields that is set, or ``None``. Raises ``WorkloadError`` if it is implausible."""
         return self.checked(" or ".join(names), self.get(*names), minimum)
 
     def required(self, *names: str) -> int:
-        """A whole number of at least 1."""
+        """Returns the first of these fields that is set. Raises ``WorkloadError`` unless it is a plausible dimension."""
         value = self.optional(*names)
         if value is None:
             raise self.error(f"{' or '.join(names)} is missing")
         return value
 
     def checked(self, name: str, value: object, minimum: int = 1) -> int | None:
-        """The value, if it is ``None`` or a plausible dimension."""
+        """Returns the value if it is ``None`` or a plausible whole number, and raises ``WorkloadError`` otherwise."""
         if value is None or (type(value) is int and minimum <= value <= _MAX_DIMENSION):
             return value
         raise self.error(f"{name} is {value!r:.60}, not a whole number from {minimum} to {_MAX_DIMENSION:,}")
 
     def error(self, problem: str) -> WorkloadError:
-        """``sizing.model-field``, for a field that is missing or wrong."""
+        """Returns the ``sizing.model-field`` error for a field that is missing or wrong."""
         return WorkloadError(
             f"in the configuration of {self.name}, {problem}",
             hint=f"give the config.json as it came with the model; or {MEASURE_HINT}",
@@ -96,6 +99,7 @@ class TextModel:
 
 
 def _nested_config(config: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Returns the language model's configuration one level down, such as ``text_config``, or ``None``."""
     for key in NESTED_CONFIG_KEYS:
         inner = config.get(key)
         if isinstance(inner, dict) and inner:
@@ -104,7 +108,10 @@ def _nested_config(config: Mapping[str, Any]) -> Mapping[str, Any] | None:
 
 
 def _family(levels: list[Mapping[str, Any]]) -> str:
-    """The key of ``KINDS`` for a model whose nested configurations are ``levels``, outermost first."""
+    """Returns the key of ``KINDS`` for a model whose nested configurations are ``levels``, outermost first.
+
+    Raises ``WorkloadError`` if the family is not known.
+    """
     # Innermost first: names[0] is the type nearest to the text model, and the others are its wrappers.
     model_types = [level.get("model_type") for level in reversed(levels)]
     names = [name for name in model_types if isinstance(name, str) and name]

@@ -54,7 +54,7 @@ _FULL_INTERVALS: Final = {
 
 
 def layers_of(model: TextModel) -> list[Layer]:
-    """What each layer caches."""
+    """Returns what each layer caches. Raises ``WorkloadError`` if the configuration is not understood."""
     count = _layer_count(model)
     if not 0 < count <= _MAX_LAYERS:
         raise model.error(f"there are {count:,} layers")
@@ -76,6 +76,7 @@ def _layer_count(model: TextModel) -> int:
 
 
 def _listed_layers(model: TextModel, count: int) -> list[Layer] | None:
+    """Returns each layer's kind from a list or pattern in the configuration; ``None`` if it has neither."""
     for field, meanings in _PATTERNS.items():
         if entries := _per_layer(model, field, count):
             unknown_entries = ", ".join(sorted(set(entries) - set(meanings)))[:200]
@@ -98,6 +99,7 @@ def _listed_layers(model: TextModel, count: int) -> list[Layer] | None:
 
 
 def _derived_layers(model: TextModel, count: int) -> list[Layer]:
+    """Returns each layer's kind from the family's rule, or from the interval of full attention."""
     if model.name == "falcon_h1":
         return ["both"] * count
     if model.name == "ministral":
@@ -122,7 +124,10 @@ def _derived_layers(model: TextModel, count: int) -> list[Layer]:
 
 
 def _per_layer(model: TextModel, field: str, count: int) -> list[str] | None:
-    """A field with one entry per layer; entries of the layers for multi-token prediction may follow."""
+    """Returns a field's entry for each layer as text, or ``None`` if the field is not set.
+
+    Entries of the layers for multi-token prediction are dropped. Any other length raises ``WorkloadError``.
+    """
     value = model.get(field)
     if value is None:
         return None
@@ -133,7 +138,7 @@ def _per_layer(model: TextModel, field: str, count: int) -> list[str] | None:
 
 
 def indexer_layers(model: TextModel, count: int) -> list[int]:
-    """The layers with an indexer of their own."""
+    """Returns the indexes of the layers that have an indexer of their own."""
     if not model.kind.indexer:
         return []
     fields = _LATENT_INDEXER_FIELDS if model.kind.latent else _SPARSE_INDEXER_FIELDS
@@ -151,12 +156,12 @@ def indexer_layers(model: TextModel, count: int) -> list[int]:
 
 
 def indexer_dim(model: TextModel) -> int:
-    """Elements of the indexer's key."""
+    """Returns the number of elements in the indexer's key."""
     return model.required("sparse_attention_config.sparse_index_dim", "index_head_dim")
 
 
 def head_shape(model: TextModel, index: int, layer: Layer) -> tuple[int, int, int]:
-    """Key-value heads, elements of a key and elements of a value in one layer."""
+    """Returns one layer's (key-value heads, elements of a key, elements of a value)."""
     heads = _kv_heads(model)
     dim = _head_dim(model)
     if model.name in MIMO_V2:
@@ -202,12 +207,12 @@ def _head_dim(model: TextModel) -> int:
 
 
 def latent_shape(model: TextModel) -> tuple[int, int]:
-    """Elements of MLA's latent and of its rotary part."""
+    """Returns the number of elements in MLA's latent and in its rotary part."""
     return model.required("kv_lora_rank"), model.required("qk_rope_head_dim")
 
 
 def state_part_bytes(model: TextModel, tensor_parallel: int) -> tuple[int, int]:
-    """One recurrent layer's state over all cards, as vLLM keeps it: the convolution's inputs and the state matrix."""
+    """Returns the sizes of a recurrent layer's (convolution inputs, state matrix) over all cards, as in vLLM."""
     field = model.required
     match model.kind.state:
         case "gated_delta":

@@ -30,7 +30,7 @@ def plan_addresses(
     alias: str = "",
     engine_ports: AbstractSet[int],
 ) -> MetaAddress:
-    """Claims this node's ports for the MetaService and the endpoint in front of it.
+    """Claims this node's ports for the MetaService and the endpoint, and returns the MetaService's URLs.
 
     Args:
         settings: the settings.
@@ -97,7 +97,7 @@ def plan_addresses(
 
 
 def hcom_url(settings: Settings, node: str, protocol: str) -> str:
-    """Where this node's ranks listen for each other.
+    """Returns the ``tcp://`` URL at which this node's ranks listen for each other.
 
     Host protocols bind to the address and choose their RDMA device by it. The others use only the port, but MemFabric
     still wants an IPv4 address in front of it.
@@ -109,7 +109,10 @@ def hcom_url(settings: Settings, node: str, protocol: str) -> str:
 
 
 def plan_links(settings: Settings, node: str, pool: PoolPlan, ports: PortPlan, remarks: Remarks) -> None:
-    """Claims the ports of the links between ranks, after all others, and checks their address."""
+    """Claims the ports of the links between ranks, and adds a note if the RDMA address is unusable.
+
+    It must run after all other claims. It does nothing for a protocol without such links.
+    """
     if not (links := _link_ports(settings.meta, pool)):
         return
     address = _rdma_address(settings, node)
@@ -141,12 +144,12 @@ def plan_links(settings: Settings, node: str, pool: PoolPlan, ports: PortPlan, r
 
 
 def bracketed(host: str) -> str:
-    """The host part of ``host:port``: an IPv6 address gets brackets."""
+    """Returns the host as it is written in ``host:port``: an IPv6 address in brackets, any other unchanged."""
     return f"[{host}]" if ":" in host else host
 
 
 def local_address(host: str, port: int) -> str:
-    """``host:port`` at which this host reaches a server that listens on ``host``."""
+    """Returns the ``host:port`` at which this host reaches a local server. A wildcard becomes loopback."""
     return f"{bracketed(WILDCARDS.get(host, host))}:{port}"
 
 
@@ -155,13 +158,13 @@ def is_loopback(address: str) -> bool:
 
 
 def canonical_host(host: str) -> str:
-    """One spelling of an address or a host name, without brackets."""
+    """Returns an IP address in its standard form without brackets, or a host name in lower case."""
     bare = host.strip("[]")
     return str(ipaddress.ip_address(bare)) if is_ip_address(bare) else bare.lower()
 
 
 def engine_hosts(settings: Settings) -> dict[str, set[str]]:
-    """For each node but the witnesses, the addresses at which the settings allow its engines."""
+    """Returns the addresses at which the settings allow engines, for each node that is no witness."""
     further = settings.gateway.engine_addresses if settings.gateway else {}
     hosts_by_node = {}
     for peer in settings.cluster.nodes:
@@ -179,12 +182,12 @@ def engine_hosts(settings: Settings) -> dict[str, set[str]]:
 
 
 def node_address(cluster: ClusterSettings, node: str) -> str:
-    """The address of a node; loopback for one that is not among the peers (there are none, or no master is known)."""
+    """Returns a peer's address, or loopback if no peer has this name (there are none, or no master is known)."""
     return next((p.address for p in cluster.peers if p.name == node), LOOPBACK)
 
 
 def reachable_address(settings: Settings, node: str) -> str:
-    """The address at which other hosts reach a node; loopback for a standalone node without [node] address."""
+    """Returns the address at which other hosts reach a node; loopback for a standalone one without [node] address."""
     if settings.cluster.mode == "standalone":
         return settings.node.address or LOOPBACK
     return node_address(settings.cluster, node)
@@ -193,17 +196,22 @@ def reachable_address(settings: Settings, node: str) -> str:
 def _backend(
     ports: PortPlan, wanted: int | None, front_port: int, purpose: str, setting: str, configured: set[int]
 ) -> int:
+    """Claims and returns a port of the MetaService: ``wanted`` if set, else a free one above ``front_port``."""
     if wanted:
         return ports.claim(wanted, META_ID, purpose, setting=setting)
     return ports.claim_default(front_port + 1, META_ID, purpose, setting=setting, avoid=configured)
 
 
 def _link_ports(meta: MetaSettings, pool: PoolPlan) -> range:
-    """A rank listens on [meta] hcom_port plus its number, and any node may be given any rank of the pool."""
+    """Returns the ports on which ranks may listen; an empty range if the protocol has no such links.
+
+    A rank listens on [meta] hcom_port plus its number, and any node may be given any rank of the pool.
+    """
     return range(meta.hcom_port, meta.hcom_port + (pool.world_size if uses_hcom(pool.protocol) else 0))
 
 
 def _rdma_address(settings: Settings, node: str) -> str:
+    """Returns [node] rdma_address, or else the address at which other hosts reach the node."""
     return settings.node.rdma_address or reachable_address(settings, node)
 
 

@@ -22,21 +22,27 @@ NEWER_MEMCACHE: Final = f"install MemCache and MemFabric {_TRANSLATES_SINCE} or 
 
 
 def claimed_dies(unit: UnitSpec) -> set[int]:
-    """The driver's numbers of all dies in the unit's container, used or not. Only an unprivileged one claims any."""
+    """Returns the driver's numbers of all dies in the unit's container, used or not.
+
+    The set is empty for a process of the host and for a privileged container, which claim no die.
+    """
     if container_of(unit.argv) is None or "--privileged" in unit.argv:
         return set()
     return dies_given_by(unit.argv)
 
 
 def needs_physical_numbers(plan: NodePlan) -> bool:
-    """Whether the ranks of this pool find only cards whose logical number is the physical one."""
+    """Returns whether the pool's ranks find only cards whose logical number is the physical one."""
     # A missing or unknown version is refused elsewhere.
     version = resolve_version(plan.memcache_version, assume=str(_TRANSLATES_SINCE))
     return plan.pool.protocol == "device_rdma" and version < _TRANSLATES_SINCE
 
 
 def renumbered_cards(plan: NodePlan, npus: Sequence[Npu]) -> list[Refusal]:
-    """One refusal for each unit that could not join the pool. It names only the ways out that work on this host."""
+    """Returns a refusal for each unit that a renumbered card would keep from joining the pool.
+
+    The hint names only the remedies that work on this host.
+    """
     if not needs_physical_numbers(plan):
         return []
     refusals = []
@@ -56,6 +62,7 @@ def renumbered_cards(plan: NodePlan, npus: Sequence[Npu]) -> list[Refusal]:
 
 
 def _logical_number(unit: UnitSpec, npu: Npu) -> int:
+    """Returns the number by which the unit would know the die, in its container or on the host."""
     if in_container := claimed_dies(unit):
         return sum(number < driver_number(npu) for number in in_container)
     # Without a physical id nothing says that the host's numbers have a gap.
@@ -63,6 +70,7 @@ def _logical_number(unit: UnitSpec, npu: Npu) -> int:
 
 
 def _ways_to_keep_numbers(unit: UnitSpec, used: Sequence[Npu], plan: NodePlan) -> list[str]:
+    """Returns the operator's alternatives for letting the unit see its cards under their physical numbers."""
     highest = max(map(driver_number, used))
     is_renumbered_for_kvtierd = any(npu.device != driver_number(npu) for npu in used)
     if is_renumbered_for_kvtierd:

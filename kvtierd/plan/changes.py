@@ -36,7 +36,7 @@ def compare_plans(
     discards_lists: bool = False,
     follower: bool = False,
 ) -> Changes:
-    """The effect of applying ``after`` and restarting its stale units.
+    """Returns the effect on units and cached blocks of applying ``after`` and restarting its stale units.
 
     Args:
         before: The current plan, if there is one.

@@ -13,13 +13,16 @@ _ENDPOINT_KEYS = ("cluster", "node", "peer_listen", "tls", "insecure")
 
 
 def is_of_a_cluster(plan: NodePlan) -> bool:
-    """Whether the plan was made for a node of a cluster, and not for a standalone host."""
+    """Returns whether the plan was made for a node of a cluster, and not for a standalone host."""
     endpoint = plan.unit(ENDPOINT_ID)
     return plan.direct is not None or (endpoint is not None and "cluster" in _binding(plan, endpoint))
 
 
 def rebound_units(before: NodePlan | None, plan: NodePlan) -> list[str]:
-    """Returns the units of both plans that get another node's name or other values of ``[cluster]``, in stop order."""
+    """Returns the ids of the MetaService and endpoint, in stop order, if their cluster binding changes.
+
+    That is so if a unit is in both plans and gets another node's name or other values of ``[cluster]``.
+    """
     if before is None:
         return []
     pairs = [(before.unit(unit), plan.unit(unit)) for unit in (META_ID, ENDPOINT_ID)]
@@ -37,6 +40,7 @@ def under_name(plan: NodePlan, node: str, only_units: Collection[str] | None = N
 
 
 def _binding(plan: NodePlan, unit: UnitSpec) -> dict[str, object]:
+    """Returns the values that tie a unit to a cluster: the MetaService's guard, or keys of endpoint.json."""
     if unit.kind == "meta":
         return {"guarded": bool(unit.guard_file)}
     text = next((file.content for file in plan.files if file.path.endswith("/endpoint.json")), "{}")

@@ -8,7 +8,7 @@ from kvtierd.settings import Settings
 
 
 def check_cluster(settings: Settings, node: str, remarks: Remarks) -> None:
-    """Refuses cluster settings that cannot work on this node, or are insecure."""
+    """Adds refusals for cluster settings that cannot work on this node, or are insecure."""
     cluster = settings.cluster
     meta = settings.meta
     if any(p.witness and p.name == node for p in cluster.peers):

@@ -1,4 +1,4 @@
-"""Whether a node's settings let the pool keep its blocks through a crash of the MetaService."""
+"""Decides whether a node's settings let the pool keep its blocks through a crash of the MetaService."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from kvtierd.settings import Settings
 
 
 def why_no_gate(settings: Settings, memcache_version: str) -> str | None:
-    """Why the reuse gate is off; ``None`` if it is on."""
+    """Returns why the reuse gate is off, or ``None`` if it is on."""
     if settings.meta.endpoint != "relay":
         return "the reuse gate needs the endpoint"
     if not settings.pool.reuse_gate:
@@ -18,7 +18,7 @@ def why_no_gate(settings: Settings, memcache_version: str) -> str | None:
 
 
 def why_crash_purges(settings: Settings, memcache_version: str) -> str | None:
-    """Why the pool is purged after an unclean end of the MetaService; ``None`` if nothing on this node demands it."""
+    """Returns why an unclean end of the MetaService purges the pool; ``None`` if this node does not demand that."""
     if "purge_on_unclean" not in settings.pool.model_fields_set:
         return why_no_gate(settings, memcache_version)
     return "[pool] purge_on_unclean is true" if settings.pool.purge_on_unclean else None

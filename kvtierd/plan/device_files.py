@@ -12,14 +12,17 @@ UB_DEVICES = ("ummu", "uburma")  # of the 950's UnifiedBus; each may be a direct
 
 
 def shared_devices(series: str | None) -> tuple[str, ...]:
-    """The names in /dev that a process opens whichever die it uses."""
+    """Returns the names in /dev that a process opens whichever die it uses."""
     if series == "A5":
         return ("davinci_manager", "hisi_hdc", *UB_DEVICES)
     return ("davinci_manager", "devmm_svm", "hisi_hdc")
 
 
 def driver_number(npu: Npu) -> int:
-    """The N of /dev/davinciN, of hccn.conf and of ``hccn_tool -i``: the physical id, but the logical one on a 950."""
+    """Returns the die's N in /dev/davinciN, hccn.conf and ``hccn_tool -i``.
+
+    That is the physical id, but the logical one on a 950.
+    """
     family = chip_family(npu.name)
     if family == "A5":
         return npu.device
@@ -29,23 +32,23 @@ def driver_number(npu: Npu) -> int:
 
 
 def driver_numbers(devices: Iterable[int], npus: Sequence[Npu]) -> list[int]:
-    """The ``driver_number`` of each of these logical devices. One that is not listed keeps its number."""
+    """Returns the ``driver_number`` of each logical device. A device that ``npus`` lacks keeps its number."""
     numbers = {npu.device: driver_number(npu) for npu in npus}
     return [numbers.get(device, device) for device in devices]
 
 
 def die_devices(devices: Iterable[int], npus: Sequence[Npu]) -> tuple[str, ...]:
-    """The names in /dev of these logical devices."""
+    """Returns the names in /dev of these logical devices, such as ``davinci3``."""
     return tuple(f"davinci{number}" for number in driver_numbers(devices, npus))
 
 
 def die_paths(numbers: Iterable[int]) -> list[str]:
-    """The device files for these numbers of the driver, as ``extra_devices`` takes them."""
+    """Returns the sorted /dev/davinciN paths for these numbers of the driver, as ``extra_devices`` takes them."""
     return [f"/dev/davinci{number}" for number in sorted(numbers)]
 
 
 def dies_given_by(words: Iterable[str]) -> set[int]:
-    """The driver's numbers of the dies that arguments of ``docker run`` name: by file, or for Ascend's runtime."""
+    """Returns the driver's numbers of the dies that these arguments name by file or in ASCEND_VISIBLE_DEVICES."""
     numbers = set()
     for word in words:
         if file := re.match(r"(?:--device=)?/dev/davinci(\d{1,3})(?::|$)", word):

@@ -29,7 +29,7 @@ _DAEMON: Final = "kvtierd"
 def check_devices(
     engines: Sequence[EngineSettings], inventory: Inventory, remarks: Remarks, *, emulated: bool
 ) -> None:
-    """Refuses dies that two engines want, and dies that are not there."""
+    """Adds a refusal if two engines want the same die, or if a die does not exist on a real host."""
     devices = [d for e in engines for d in e.devices]
     duplicates = sorted({d for d in devices if devices.count(d) > 1})
     if duplicates:
@@ -50,7 +50,10 @@ def check_devices(
 def with_card_remarks(
     plan: NodePlan, settings: Settings, inventory: Inventory, owned_pids: AbstractSet[int]
 ) -> NodePlan:
-    """Adds what is wrong with the cards now, and refuses units that would collide on a die or not find it."""
+    """Returns the plan with notes on the cards' faults, and with ``blocked`` set for units that must wait.
+
+    It also gets a refusal for units that would collide on a die or not find it. An emulated plan is unchanged.
+    """
     if plan.emulated:
         return plan
     npus = inventory.npus
@@ -78,7 +81,9 @@ def with_card_remarks(
 
 
 def accept_what_is_in_force(plan: NodePlan, in_force: NodePlan | None, npus: Sequence[Npu]) -> NodePlan:
-    """Only notes a collision or renumbered card that the plan in force has too.
+    """Returns the plan with a note in place of each card refusal that applies to the plan in force too.
+
+    These refusals are for collisions and renumbered cards.
 
     A refusal would keep that node from every other change.
     """
@@ -93,7 +98,7 @@ def accept_what_is_in_force(plan: NodePlan, in_force: NodePlan | None, npus: Seq
 
 
 def waits_for_cards(unit: UnitSpec, settings: Settings) -> bool:
-    """Whether faults of its dies keep the unit from starting."""
+    """Returns the unit's ``wait_for_cards`` setting: whether faults of its dies block its start."""
     if unit.kind != "engine":
         return settings.meta.wait_for_cards
     return all(engine.wait_for_cards for engine in settings.engine if engine.name == unit.name)
@@ -107,7 +112,9 @@ def start_faults(
     owned_pids: AbstractSet[int],
     unit_pids: AbstractSet[int],
 ) -> list[str]:
-    """Why a start of the unit would fail on these dies, each reason with its remedy. What is not known is no fault.
+    """Returns the faults of the dies that would make the unit's start fail, each with its remedy.
+
+    What is not known is no fault.
 
     Args:
         unit: An engine or a pool holder; the latter needs next to no HBM.
@@ -129,7 +136,7 @@ def start_faults(
 
 
 def health_fault(npu: Npu) -> str | None:
-    """Describes a die in Alarm or Critical."""
+    """Returns a message if the die's health is Alarm or Critical, else ``None``."""
     if (npu.health or "").lower() not in BAD_HEALTH:
         return None
     return (
@@ -138,7 +145,7 @@ def health_fault(npu: Npu) -> str | None:
 
 
 def owner_fault(npu: Npu, allowed_pids: AbstractSet[int]) -> str | None:
-    """Describes another container that has the die to itself."""
+    """Returns a message if a foreign container has the die to itself, else ``None``."""
     owner = npu.owner
     if owner is None or npu.shared or owner.is_caller or owner.pid in allowed_pids:
         return None
@@ -146,7 +153,7 @@ def owner_fault(npu: Npu, allowed_pids: AbstractSet[int]) -> str | None:
 
 
 def describe_owner(owner: NpuOwner) -> str:
-    """The owner of a die, in words by which an operator finds it."""
+    """Names the container or mount namespace that owns a die, with its process and pid."""
     process = f"{owner.name or 'a process'} (pid {owner.pid})"
     return (
         f"container {owner.container} with {process}"
@@ -156,12 +163,15 @@ def describe_owner(owner: NpuOwner) -> str:
 
 
 def idle_limit_bytes(npu: Npu) -> float:
-    """More HBM than this is not in use on a die without processes."""
+    """Returns the most HBM that a die without processes has in use."""
     return max(_IDLE_BYTES, (npu.hbm_total_bytes or 0) * _IDLE_SHARE)
 
 
 def _memory_fault(npu: Npu, processes: Sequence[NpuProcess], owned_pids: AbstractSet[int]) -> str | None:
-    """Describes a foreign process or leftover HBM, which would make an engine run out of memory minutes later."""
+    """Returns a message if the die has a foreign process or leftover HBM, else ``None``.
+
+    Either would make an engine run out of memory minutes later.
+    """
     listed = [p for p in processes if (p.card, p.chip) == (npu.card, npu.chip)]
     inside = npu.owner is not None and npu.owner.is_caller
     for process in listed:
@@ -181,12 +191,12 @@ def _memory_fault(npu: Npu, processes: Sequence[NpuProcess], owned_pids: Abstrac
 
 
 def _claims(unit: UnitSpec, npu: Npu) -> bool:
-    """Whether the unit runs in an unprivileged container that has this die, by ``devices`` or ``extra_devices``."""
+    """Returns whether the unit's unprivileged container has this die, by ``devices`` or ``extra_devices``."""
     return driver_number(npu) in claimed_dies(unit)
 
 
 def _collisions(plan: NodePlan, npus: Iterable[Npu]) -> list[Refusal]:
-    """One for each pair of containers that would open the same die."""
+    """Returns a refusal for each pair of containers that would open the same unshared die."""
     pairs: dict[tuple[str, str], Npu] = {}
     for npu in npus:
         users = [_DAEMON] if npu.owner is not None and npu.owner.is_caller else []
@@ -208,6 +218,7 @@ def _collisions(plan: NodePlan, npus: Iterable[Npu]) -> list[Refusal]:
 
 
 def _ways_out(plan: NodePlan, first: str, second: str, npu: Npu) -> str:
+    """Returns the remedies for two containers that would open the same die, as one text."""
     not_using_it = [u.id for u in plan.units if u.id in {first, second} and npu.device not in u.devices]
     if first == _DAEMON:
         move = "run kvtierd on the host or in a privileged container"

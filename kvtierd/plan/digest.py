@@ -15,9 +15,13 @@ from kvtierd.plan.model import DirectPlan, FileSpec, UnitSpec
 def with_files_digest(
     unit: UnitSpec, files: list[FileSpec], version: str, direct: DirectPlan | None
 ) -> UnitSpec:
-    """Ties a unit to the content of its files, so that a changed file shows up as a changed unit."""
+    """Returns the unit with ``files_digest`` set, so that a changed file shows up as a changed unit.
+
+    Content that can change without a restart is not hashed.
+    """
 
     def relevant(text: str) -> str:
+        """Returns a file's text without the parts that can change while this unit runs."""
         if unit.kind == "meta":
             return _without_hot_keys(text, version)
         return _without_peers(text) if unit.kind == "endpoint" else _without_master(text, direct)
@@ -28,13 +32,13 @@ def with_files_digest(
 
 
 def _without_peers(text: str) -> str:
-    """A running endpoint reads its peers again when the daemon tells it to."""
+    """Returns the endpoint's JSON without ``peers``, which a running endpoint reads again on request."""
     config = json.loads(text)
     return text if config.pop("peers", None) is None else json.dumps(config)
 
 
 def _without_hot_keys(text: str, version: str) -> str:
-    """Keys that a running MetaService reloads are no reason to restart it."""
+    """Returns mmc-meta.conf without the lines that a running MetaService of this version reloads."""
     release = resolve_version(version)
     lines = []
     for line in text.splitlines(keepends=True):
@@ -47,7 +51,10 @@ def _without_hot_keys(text: str, version: str) -> str:
 
 
 def _without_master(text: str, direct: DirectPlan | None) -> str:
-    """A new master is no reason to restart either: the failover redirects or restarts each client itself."""
+    """Returns the text with a placeholder for the master's URLs; unchanged without ``direct``.
+
+    A new master must not change a digest: the failover redirects or restarts each client itself.
+    """
     for url in master_urls(direct, direct.master) if direct else ():
         # No digit may follow: a URL with port 5000 must not match one with port 50001.
         text = re.sub(re.escape(url) + r"(?!\d)", "<master>", text)

@@ -88,12 +88,13 @@ def failover_method(version: str, kind: ClientKind, *, alias: bool) -> FailoverM
 
 
 def resolves_names_again(version: str) -> bool:
-    """Whether clients of this release look a host name up again when they reconnect."""
+    """Returns whether clients of this release look a host name up again when they reconnect."""
     release = _known_version(version)
     return release is not None and release >= NAMES_SINCE
 
 
 def _known_version(version: str) -> MmcVersion | None:
+    """Returns the MemCache release of this version, or ``None`` if the version is empty or unknown."""
     try:
         return resolve_version(version) if version else None
     except ConfError:
@@ -101,22 +102,22 @@ def _known_version(version: str) -> MmcVersion | None:
 
 
 def alias_name(cluster: str) -> str:
-    """The name that stands for the master of a cluster."""
+    """Returns the host name that stands for the master of a cluster."""
     return f"kvtierd-meta.{cluster}"
 
 
 def is_direct_cluster(settings: Settings) -> bool:
-    """Whether clients of several nodes talk to the master's MetaService without endpoints."""
+    """Returns whether clients of several nodes connect to the master's MetaService without endpoints."""
     return settings.meta.endpoint == "direct" and settings.cluster.mode != "standalone"
 
 
 def uses_alias(settings: Settings, version: str) -> bool:
-    """Whether engines are given the host name instead of an address."""
+    """Returns whether engines are given the master's host alias instead of an address."""
     return is_direct_cluster(settings) and settings.meta.host_alias and resolves_names_again(version)
 
 
 def check_direct(settings: Settings, version: str, remarks: Remarks) -> None:
-    """Refuses settings that are unsafe or cannot work without the endpoint."""
+    """Adds refusals for ``[meta] tls`` and ``endpoint = "direct"`` where they are unsafe or cannot work."""
     cluster = settings.cluster
     meta = settings.meta
     _check_tls(settings, remarks)
@@ -158,6 +159,7 @@ def check_direct(settings: Settings, version: str, remarks: Remarks) -> None:
 
 
 def _check_tls(settings: Settings, remarks: Remarks) -> None:
+    """Adds a refusal if ``[meta] tls`` is combined with the endpoint, a container or several users."""
     if not settings.meta.tls:
         return
     if settings.meta.endpoint == "relay":
@@ -196,7 +198,7 @@ def plan_direct(
     follow: Mapping[str, bool],
     remarks: Remarks,
 ) -> DirectPlan | None:
-    """The failover method of each local client; ``None`` unless this is a cluster without endpoints.
+    """Returns how each local client follows a failover; ``None`` unless this is a cluster without endpoints.
 
     Args:
         settings: The settings.
@@ -243,6 +245,6 @@ def plan_direct(
 
 
 def master_urls(direct: DirectPlan, master: str) -> tuple[str, str]:
-    """The URLs of the MetaService and the config store on this node."""
+    """Returns the URLs of the MetaService and the config store on the node ``master``."""
     host = bracketed(direct.addresses[master])
     return f"tcp://{host}:{direct.port}", f"tcp://{host}:{direct.config_store_port}"

@@ -9,7 +9,7 @@ from kvtierd.plan.inventory import Disk
 
 
 def refusal(disk: Disk) -> HostError | None:
-    """Why the pool must not write to this disk; ``None`` if it may.
+    """Returns the error that forbids the pool to write to this disk, or ``None`` if the pool may.
 
     A disk without a signature needs ``ssd prepare`` too: it may hold raw data, or have another disk's former name.
     """
@@ -34,13 +34,13 @@ def refusal(disk: Disk) -> HostError | None:
 
 
 def prepare_command(disk: Disk) -> str:
-    """The command that erases this disk, and no other that has its name by then."""
+    """Returns the ``ssd prepare`` command line that erases this disk, and no other that has its name by then."""
     identity = ["--identity", disk.identity] if disk.identity else []
     return shlex.join(["kvtierctl", "ssd", "prepare", disk.name, *identity, "--yes"])
 
 
 def prepare_refusal(disk: Disk) -> HostError | None:
-    """Why not even ``ssd prepare`` may take this disk over; ``None`` if it may."""
+    """Returns the error that forbids even ``ssd prepare`` to take this disk over, or ``None``."""
     label = _label(disk)
     if disk.path is None:
         return HostError(
@@ -70,7 +70,7 @@ def prepare_refusal(disk: Disk) -> HostError | None:
             hint="give a virtual disk a serial number, or use an LVM volume or multipath device on top of it",
             code="ssd.no-identity",
         )
-    # This must come before the check of problem, which is set too. plan.ssd knows this code and only notes it.
+    # This must come before the check of problem, which is set too. plan.pool.ssd knows this code and only notes it.
     if disk.needs_root:
         return HostError(
             f"only root can check what {label} holds and whether it is prepared",
@@ -89,4 +89,5 @@ def prepare_refusal(disk: Disk) -> HostError | None:
 
 
 def _label(disk: Disk) -> str:
+    """Returns the disk's name, followed by its device path in parentheses if that differs."""
     return disk.name if disk.path in (None, disk.name) else f"{disk.name} ({disk.path})"

@@ -67,7 +67,7 @@ def docker_argv(
     stop_signal: str = "SIGTERM",
     resources: Resources = NO_RESOURCES,
 ) -> tuple[str, ...]:
-    """The command line that runs ``command`` in a container.
+    """Returns the command line that runs ``command`` in a container, through kvtierd's docker wrapper.
 
     Args:
         toolchain: for the wrapper that removes a leftover container and stops this one gracefully.
@@ -135,7 +135,7 @@ def docker_argv(
 
 
 def _input_mounts(inputs: Iterable[str]) -> list[str]:
-    """Read-only mounts for the paths that a unit reads. A path below another of them needs none."""
+    """Returns read-only mounts for the paths that a unit reads. A path below another of them gets none."""
     paths = dict.fromkeys(PurePosixPath(path) for source in inputs for path in _model_paths(source))
     outermost = [path for path in paths if paths.keys().isdisjoint(path.parents)]
     return [f"{path}:{path}:ro" for path in outermost]
@@ -150,7 +150,7 @@ def query_argv(
     ascend: AscendInstall | None,
     deadline_seconds: float,
 ) -> tuple[str, ...]:
-    """The command line that runs a short ``command`` in a unit's image, with its entrypoint and the driver's libraries.
+    """Returns the argv that runs a short ``command`` in a unit's image, with its entrypoint and driver libraries.
 
     The container has no network and no cards, and is killed after ``deadline_seconds``. Run it with ``client_env``.
     Without ``ascend`` it has no driver either, like the MetaService's.
@@ -173,7 +173,7 @@ def _wrapped(
     volumes: Sequence[str],
     optional: Sequence[str],
 ) -> list[str]:
-    """The wrapper with its arguments, then docker's ``run`` with options and mounts.
+    """Returns the wrapper's command with its arguments, followed by docker's ``run`` with options and mounts.
 
     An ``optional`` mount is made only if the host has its source, and not if it is below one of the ``volumes``.
     """
@@ -191,7 +191,7 @@ def _wrapped(
 
 
 def driver_mounts(ascend: AscendInstall, series: str | None = None) -> list[str]:
-    """What a container needs of the host's driver, as ``source:target:ro``. Hosts differ in which of them they have.
+    """Returns the ``source:target:ro`` mounts of the host's driver. Hosts differ in which sources they have.
 
     A driver in another place than the default appears in both: images look in the default one, and
     /etc/ascend_install.info names the other.
@@ -208,12 +208,15 @@ def driver_mounts(ascend: AscendInstall, series: str | None = None) -> list[str]
 
 
 def client_env(toolchain: Toolchain, env: Mapping[str, str]) -> dict[str, str]:
-    """The environment of the wrapper and of docker's client, which passes the container's variables on by name."""
+    """Returns the environment of the wrapper and docker's client, which passes variables on by name.
+
+    Variables that would change how those two work, such as PATH and LD_*, are not taken from ``env``.
+    """
     return toolchain.base_env | {name: env[name] for name in env if not _CONTAINER_ONLY.fullmatch(name)}
 
 
 def _env_options(env: Mapping[str, str]) -> list[str]:
-    """The options that give the container these variables, most of them by name only."""
+    """Returns docker's options that give the container these variables, most of them by name only."""
     options = []
     for name, value in sorted(env.items()):
         if name == "PATH":
@@ -235,7 +238,7 @@ def _by_option(words: Sequence[str]) -> list[tuple[str, Sequence[str]]]:
 
 
 def operator_options(settings: RunnerSettings) -> tuple[str, ...]:
-    """The options of ``docker run`` that the operator asks for. They come last, so that they win."""
+    """Returns the options of ``docker run`` that the settings ask for. They come last, so that they win."""
     values = {"--ipc": settings.ipc, "--runtime": settings.container_runtime}
     return (
         *(["--privileged"] if settings.privileged else []),
@@ -245,7 +248,7 @@ def operator_options(settings: RunnerSettings) -> tuple[str, ...]:
 
 
 def numbers_inside(settings: RunnerSettings, devices: Sequence[int], npus: Sequence[Npu]) -> list[int]:
-    """The numbers by which a unit knows these devices of the host.
+    """Returns the numbers by which a unit knows these devices of the host.
 
     The driver counts all dies of an unprivileged container from 0, also those that the unit does not use.
     """
@@ -257,24 +260,24 @@ def numbers_inside(settings: RunnerSettings, devices: Sequence[int], npus: Seque
 
 
 def _spare_dies(settings: RunnerSettings, devices: Sequence[int], npus: Sequence[Npu]) -> set[int]:
-    """The driver's numbers of the dies that the container has beside ``devices``."""
+    """Returns the driver's numbers of the dies that the container has beside ``devices``."""
     given = dies_given_by((*settings.extra_devices, *settings.docker_args))
     return given.difference(driver_numbers(devices, npus))
 
 
 def _target(mapping: str) -> PurePosixPath:
-    """Where ``source[:target][:mode]`` appears in the container."""
+    """Returns the path in the container of a ``source[:target][:mode]`` mapping."""
     source, _, rest = mapping.partition(":")
     return PurePosixPath(rest.partition(":")[0] if rest.startswith("/") else source)
 
 
 def _overridden(defaults: Iterable[str], overrides: Iterable[str]) -> list[str]:
-    """One mapping for each target, the last one: docker refuses a mount point that is named twice."""
+    """Joins both lists and keeps the last mapping of each target: docker refuses a repeated mount point."""
     return list({_target(mapping): mapping for mapping in (*defaults, *overrides)}.values())
 
 
 def _model_paths(model: str) -> tuple[str, ...]:
-    """What to mount for a model: nothing for a hub's name, or for a path that ``-v`` cannot express."""
+    """Returns the path to mount for a model; none for a hub's name or a path that ``-v`` cannot express."""
     path = PurePosixPath(model)
     if not path.is_absolute() or not path.name or ":" in model:
         return ()
@@ -285,7 +288,7 @@ def _model_paths(model: str) -> tuple[str, ...]:
 def container_env(
     env: Mapping[str, str], engine: EngineSettings, npus: Sequence[Npu], series: str
 ) -> dict[str, str]:
-    """An engine's environment, with its devices under the numbers that they have in its container.
+    """Returns ``env`` with ASCEND_RT_VISIBLE_DEVICES translated to the dies' numbers in the engine's container.
 
     The host's numbers would name other dies there, or none. The variable is left out where the engine has all dies in
     their order. On a 950 it is enough that they come first, since vllm-ascend takes its values for physical ids there.
@@ -306,7 +309,7 @@ def container_env(
 def exec_argv(
     toolchain: Toolchain, *, name: str, command: Sequence[str], variables: Iterable[str] = ()
 ) -> tuple[str, ...]:
-    """The ``docker exec`` command line for a running container; ``variables`` are passed through."""
+    """Returns the ``docker exec`` command line for a running container; ``variables`` are passed through."""
     argv = [toolchain.docker or "docker", "exec"]
     for variable in variables:
         argv += ["-e", variable]
@@ -314,7 +317,7 @@ def exec_argv(
 
 
 def wrapper_options(argv: Sequence[str]) -> dict[str, str]:
-    """The options of the wrapper in a unit's command, also in one of an older release; empty if it has none."""
+    """Returns the docker wrapper's options in a unit's command, also an older release's; empty without wrapper."""
     if _WRAPPER not in argv:
         return {}
     words = argv[argv.index(_WRAPPER) + 1 :]
@@ -333,6 +336,6 @@ def with_passed_variable(argv: tuple[str, ...], name: str) -> tuple[str, ...]:
 
 
 def container_of(argv: Sequence[str]) -> tuple[str, str] | None:
-    """The container that a unit's command runs in: its name and the docker program; ``None``: it runs in none."""
+    """Returns (container name, docker program) from a unit's command, or ``None`` if it runs in no container."""
     options = wrapper_options(argv)
     return (options["--name"], options.get("--docker", "docker")) if "--name" in options else None

@@ -19,7 +19,7 @@ from kvtierd.settings import EngineSettings
 def engine_context(
     node: NodeContext, engine: EngineSettings, driver: EngineDriver, memcache: MemcacheConf | None
 ) -> EngineContext | None:
-    """``None``, with a note, if the driver fails to give its profile."""
+    """Returns the context for the engine's driver, or ``None`` with a note if the driver's ``profile`` fails."""
     peers = node.settings.cluster.peers
     nodes = engine.nodes or tuple(p.name for p in peers) or (node.name,)
     version = engine.version or installed_version(node, driver, engine)
@@ -41,7 +41,7 @@ def engine_context(
         python=_engine_python(node, engine),
         args=engine.args,
         file_args=file_args(node.inventory.option_files.get(engine.name), profile),
-        # Only the plain variables. in_its_environment adds the search paths that refer to other variables.
+        # Only the plain variables. with_environment_and_home adds the search paths that refer to other variables.
         env=split_references(engine.env)[0],
         **_pool_fields(node, engine, memcache),
         work_dir=f"{node.settings.paths.state}/engines/{engine.name}",
@@ -66,6 +66,7 @@ def engine_context(
 
 
 def _earlier_ports(node: NodeContext) -> dict[str, dict[str, int]]:
+    """Returns the engines' ports in the last applied plan, by engine name and purpose."""
     if node.earlier is None:
         return {}
     return {
@@ -76,6 +77,7 @@ def _earlier_ports(node: NodeContext) -> dict[str, dict[str, int]]:
 
 
 def _gateway_host(node: NodeContext, engine: EngineSettings) -> str | None:
+    """Returns the listen address of this node's gateway; ``None`` if none here serves the engine's model."""
     gateway = node.settings.gateway
     if gateway is None or node.name not in (gateway.nodes or (node.name,)):
         return None
@@ -83,6 +85,7 @@ def _gateway_host(node: NodeContext, engine: EngineSettings) -> str | None:
 
 
 def _first_prefill(node: NodeContext, plugin: str) -> PrefillEngine | None:
+    """Returns the plugin's first prefill engine in the settings, on any node, or ``None``."""
     first = next((e for e in node.settings.engine if (e.plugin, e.role) == (plugin, "prefill")), None)
     if first is None:
         return None
@@ -93,7 +96,7 @@ def _first_prefill(node: NodeContext, plugin: str) -> PrefillEngine | None:
 
 
 def _inventory(node: NodeContext, engine: EngineSettings) -> Inventory:
-    """For an engine in an image, ``install_in`` answers with what the image has."""
+    """Returns the host's inventory, with the installation in the engine's image first if it has one."""
     inventory = node.inventory
     install = node.start_of(engine).install
     # install_in returns the first match, so the image's entry hides a host interpreter with the same path.
@@ -101,6 +104,7 @@ def _inventory(node: NodeContext, engine: EngineSettings) -> Inventory:
 
 
 def _pool_fields(node: NodeContext, engine: EngineSettings, memcache: MemcacheConf | None) -> dict[str, Any]:
+    """Returns the arguments of ``EngineContext`` that concern MemCache; placeholders if there is no pool."""
     if memcache is None:
         return {
             "memcache_env": _engine_env(node, engine, ""),  # CANN's paths, which an engine needs anyway
@@ -122,13 +126,13 @@ def _pool_fields(node: NodeContext, engine: EngineSettings, memcache: MemcacheCo
 
 
 def engine_install(node: NodeContext, engine: EngineSettings) -> MemcacheInstall | None:
-    """The packages that the engine's interpreter reported, on the host or in its image."""
+    """Returns the packages that the engine's interpreter reported, on the host or in its image, or ``None``."""
     start = node.start_of(engine)
     return start.install if start.image else node.inventory.install_in(_engine_python(node, engine))
 
 
 def installed_version(node: NodeContext, driver: EngineDriver, engine: EngineSettings) -> str | None:
-    """The engine's version, as its interpreter reported it."""
+    """Returns the version of the driver's package in the engine's interpreter; ``None`` if unknown."""
     install = engine_install(node, engine)
     return install.packages.get(driver.package) if install is not None and driver.package else None
 
@@ -136,7 +140,10 @@ def installed_version(node: NodeContext, driver: EngineDriver, engine: EngineSet
 def _profile(
     node: NodeContext, driver: EngineDriver, engine: EngineSettings, version: str | None
 ) -> EngineProfile:
-    """The options that the engine reported, else the plugin's recorded profile of the nearest version."""
+    """Returns the profile that the engine reported, else the plugin's recorded one of the nearest version.
+
+    Adds a note if asking the engine has failed.
+    """
     # This must equal the place under which kvtierd.host.engine_profiles.ask_engines reports the profile.
     place = engine.image if engine.runner == "docker" else _engine_python(node, engine)
     reported = node.inventory.profile_in(place or "", driver.package)
@@ -154,7 +161,7 @@ def _profile(
 
 
 def _engine_python(node: NodeContext, engine: EngineSettings) -> str:
-    """The engine's interpreter, else [meta] python, else that of the image or of the host."""
+    """Returns the engine's interpreter, else [meta] python, else that of the image or of the host."""
     start = node.start_of(engine)
     if start.image:
         return (start.install.python if start.install else None) or start.python
@@ -162,14 +169,14 @@ def _engine_python(node: NodeContext, engine: EngineSettings) -> str:
 
 
 def _nic_of_this_node(node: NodeContext) -> str | None:
-    """The interface that carries this node's address among the peers."""
+    """Returns the name of the interface that has this node's address, or ``None``."""
     peers = {p.name: p.address for p in node.settings.cluster.peers}
     address = peers.get(node.name) or node.settings.node.address
     return next((n.name for n in node.inventory.nics if address in n.addresses), None)
 
 
 def _engine_env(node: NodeContext, engine: EngineSettings, protocol: str) -> dict[str, str]:
-    """What MemCache needs in an engine. An image has a CANN and a wheel of its own."""
+    """Returns the base environment plus what MemCache needs in this engine. An image has its own CANN and wheel."""
     start = node.start_of(engine)
     install = node.install
     if start.image and node.settings.meta.runtime == "wheel" and (start.install or not node.emulated):

@@ -20,7 +20,10 @@ from kvtierd.plan.units import engine_id
 
 
 def in_its_environment(node: NodeContext, planned: PlannedEngine) -> PlannedEngine:
-    """The engine with its whole environment and its home. What is missing or unexpected becomes a note."""
+    """Returns the engine with its complete environment, home and working directory.
+
+    Adds notes for a missing CANN, variable or package, a differing version and a relative path.
+    """
     engine = planned.settings
     launch = planned.launch
     start = node.start_of(engine)

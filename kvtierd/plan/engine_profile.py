@@ -80,12 +80,12 @@ class EngineProfile(Record):
     problem: str = ""
 
     def option(self, name: str) -> EngineOption | None:
-        """The option of this name, with or without dashes before it."""
+        """Returns the option of this name, given with or without its leading dashes, or ``None``."""
         wanted = name if name.startswith("-") else f"--{name}"
         return next((o for o in self.options if wanted in o.names), None)
 
     def meanings(self, written: str, names: Sequence[str]) -> list[str]:
-        """Those of ``names`` that an option stands for, as itself, an alias or an abbreviation. All are without dashes."""
+        """Returns the ``names`` that ``written`` is, abbreviates or is an alias of. All are without leading dashes."""
         if written in names:
             return [written]
         option = self.option(written)
@@ -94,16 +94,16 @@ class EngineProfile(Record):
         return [name for name in names if name.startswith(written)]
 
     def has(self, name: str) -> bool | None:
-        """Whether the engine takes this option; ``None`` is unknown."""
+        """Returns whether the engine takes this option; ``None`` is unknown."""
         option = self.option(name)
         return None if not self.options else option is not None and not option.removed
 
     def applies_to(self, version: str | None) -> bool:
-        """Whether the profile applies to this version: reported by the engine, or recorded for the same minor version."""
+        """Returns whether the profile was reported by the engine itself, or recorded for this minor version."""
         return not self.recorded or (version or "").split(".")[:2] == self.version.split(".")[:2]
 
     def has_key(self, table: str, key: str) -> bool | None:
-        """Whether the engine knows this key of an option that holds JSON; ``None`` is unknown."""
+        """Returns whether the engine knows this key of an option that holds JSON; ``None`` is unknown."""
         return None if table not in self.tables else key in self.tables[table].keys
 
 
@@ -136,7 +136,10 @@ class ArgumentProblem(NamedTuple):
 def argument_problems(
     words: Sequence[str], profile: EngineProfile, *, is_known: Callable[[str], bool] = lambda _: True
 ) -> Iterator[ArgumentProblem]:
-    """Validates ``words``, the command line from its first option on. Values that are not known are not judged."""
+    """Yields the problems in ``words``, a command line from its first option on; none with an empty profile.
+
+    An option's values are checked only if ``is_known`` accepts them all.
+    """
     if not profile.options:
         return
     options_by_name = {name: option for option in profile.options for name in option.names}
@@ -159,14 +162,17 @@ def argument_problems(
 
 
 def option_values(words: Sequence[str], profile: EngineProfile) -> Iterator[tuple[str, list[str]]]:
-    """The options of a command line, with their dashes, and the values of each."""
+    """Yields each option of a command line as (name with its dashes, values)."""
     return _parse_options(words, {name: option for option in profile.options for name in option.names})
 
 
 def _parse_options(
     words: Sequence[str], options_by_name: dict[str, EngineOption]
 ) -> Iterator[tuple[str, list[str]]]:
-    """Options with their values. ``--a_b=1``, ``--a.key 1`` and an unambiguous abbreviation count as the option."""
+    """Yields each option as (name, values).
+
+    ``--a_b=1`` and an unambiguous abbreviation count as the option. ``--a.key 1`` is skipped.
+    """
     name = ""
     # The values of the option in name. While name is "", words are skipped up to the next option.
     values = list[str]()
@@ -195,6 +201,7 @@ def _parse_options(
 def _wrong_values(
     name: str, option: EngineOption, values: list[str], profile: EngineProfile
 ) -> Iterator[ArgumentProblem]:
+    """Yields a problem for each missing, unexpected or invalid value of one option."""
     if not option.accepts:
         if values and not option.count:
             yield ArgumentProblem(f"{name} takes no value, and {values[0]!r} is one")
@@ -219,6 +226,7 @@ def _wrong_values(
 
 
 def _forms(value: str) -> Iterator[Form]:
+    """Yields the forms, other than "word", as which this text can be read."""
     if re.fullmatch(r"[+-]?\d+", value):
         yield from ("whole", "number")
     elif re.fullmatch(r"\d+(\.\d+)?[kKmMgGtT]i?", value):
@@ -240,7 +248,7 @@ def _json(text: str) -> Any:
 
 
 def _wrong_keys(table: str, value: str, profile: EngineProfile) -> Iterator[ArgumentProblem]:
-    """Keys of an option that holds JSON, and of the objects within it that have a table of their own."""
+    """Yields a problem for each refused or unknown key in an option's JSON and its known nested objects."""
     parsed = _json(value)
     for place, keys in profile.tables.items():
         outer, _, inner = place.partition(".")

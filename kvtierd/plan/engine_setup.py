@@ -27,7 +27,10 @@ _IPV4_ADDRESS = re.compile(r"\b\d{1,3}(\.\d{1,3}){3}(:\d+)?\b")
 
 
 def engine_setup(engine: EngineSettings, served_name: str) -> EngineSetup:
-    """``served_name`` is "" if the engine's driver does not tell it."""
+    """Returns the settings by which replicas are compared: options are hashed, without secrets and placement.
+
+    ``served_name`` is "" if the engine's driver does not tell it.
+    """
     # Masked before they are hashed: the digests leave the host, and a short secret could be guessed from one.
     args = redact(_without_placement(engine.args))
     env = redact(_without_placement(engine.env))
@@ -44,10 +47,12 @@ def engine_setup(engine: EngineSettings, served_name: str) -> EngineSetup:
 
 
 def _plain_name(name: str) -> str:
+    """Returns the name without leading dashes, and with hyphens for underscores."""
     return name.lstrip("-").replace("_", "-")
 
 
 def _without_placement(table: Mapping[str, object]) -> dict[str, object]:
+    """Returns the table with normalised values, and without the entries that say where an engine runs."""
     return {
         name: _comparable(value)
         for name, value in table.items()
@@ -56,7 +61,7 @@ def _without_placement(table: Mapping[str, object]) -> dict[str, object]:
 
 
 def _comparable(value: object) -> object:
-    """One form for the ways to write a value: a number or its text, a table or its JSON."""
+    """Returns one form for a number and its text, or a table and its JSON. IPv4 addresses are masked."""
     if isinstance(value, Mapping):
         return _without_placement(value)
     if isinstance(value, list | tuple):

@@ -39,6 +39,7 @@ from kvtierd.settings import EngineSettings
 def _command(
     planned: PlannedEngine, toolchain: Toolchain, directories: tuple[str, ...], resources: Resources
 ) -> tuple[str, ...]:
+    """Returns the launch's command line, wrapped in ``docker run`` for an engine in a container."""
     engine = planned.settings
     launch = planned.launch
     if engine.runner == "host":
@@ -107,7 +108,7 @@ class PlannedEngine:
     metrics_url: str | None
     talk: EngineTalk
     keys: KeyPlan | None = None
-    # plan_engine leaves these two unset. engine_environment.in_its_environment sets them, and must run before
+    # plan_engine leaves these two unset. with_environment_and_home sets them, and must run before
     # engine_unit. workdir is the home, or None if the engine cannot run there. context.work_dir is another directory,
     # which holds the files of the launch.
     home: str | None = None
@@ -117,7 +118,10 @@ class PlannedEngine:
 def plan_engine(
     driver: EngineDriver, engine: EngineSettings, context: EngineContext, remarks: Remarks
 ) -> PlannedEngine | None:
-    """Calls the driver and validates its launch. On failure returns ``None`` and adds a note that names the plugin."""
+    """Calls the driver, validates its launch, and adds the launch's notes and refusals to ``remarks``.
+
+    If the driver fails, returns ``None`` and adds a note that names the plugin.
+    """
     try:
         launch = driver.launch(context)
         if not isinstance(launch, EngineLaunch):
@@ -159,6 +163,7 @@ def plan_engine(
 
 
 def _note_pool_support(name: str, support: PoolSupport, remarks: Remarks) -> None:
+    """Adds a note if the pool can give the engine no hit, or only hits of large blocks."""
     if support.obstacle:
         remarks.note(
             "engine.pool-cannot-hit",
@@ -173,7 +178,10 @@ def _note_pool_support(name: str, support: PoolSupport, remarks: Remarks) -> Non
 
 
 def note_driver_fault(engine: EngineSettings, error: Exception, remarks: Remarks) -> None:
-    """Says why the engine is left out. It must be the engine's last note: planner._engines takes it as the reason."""
+    """Adds a note that the engine is left out because its driver raised this error.
+
+    It must be the engine's last note: the planner takes that one as the reason.
+    """
     remarks.note(
         PLUGIN_FAILED,
         f"engine {engine.name!r} is left out: a fault of the driver {engine.plugin!r}: {describe_exception(error)}",
@@ -183,7 +191,10 @@ def note_driver_fault(engine: EngineSettings, error: Exception, remarks: Remarks
 def _check_arguments(
     name: str, argv: tuple[str, ...], profile: EngineProfile, version: str | None, remarks: Remarks
 ) -> None:
-    """Refuses arguments that the engine would reject; only adds a note if the profile is of another version."""
+    """Adds a refusal for each argument that the engine would reject.
+
+    A problem that is not fatal, or that was found with the profile of another version, is only a note.
+    """
     first_option = next((at for at, word in enumerate(argv) if word.startswith("--")), len(argv))
     same_version = profile.applies_to(version)
     for problem in argument_problems(argv[first_option:], profile):
@@ -195,6 +206,7 @@ def _check_arguments(
 
 
 def _http_calls(driver: EngineDriver, context: EngineContext, launch: EngineLaunch) -> EngineTalk:
+    """Asks the driver for the generation, flush and L3 requests. An engine without HTTP gets none."""
     if not launch.serves_http:
         return EngineTalk()
     names = names_in(args_in_effect(context, launch.argv))
@@ -221,7 +233,7 @@ def _http_calls(driver: EngineDriver, context: EngineContext, launch: EngineLaun
 
 
 def _with_key(talk: EngineTalk, key_file: str) -> EngineTalk:
-    """Adds the engine's API key to the calls that have no key of their own."""
+    """Returns a copy in which each call without a ``bearer_file`` has ``key_file``."""
 
     def keyed(call: HttpCall) -> HttpCall:
         return call.model_copy(update={"bearer_file": call.bearer_file or key_file})
@@ -252,7 +264,7 @@ def _l3_switch(
 def find_driver(
     engine: EngineSettings, drivers: Mapping[str, EngineDriver], remarks: Remarks
 ) -> EngineDriver | None:
-    """The engine's driver, or ``None`` with a note if its plugin is missing."""
+    """Returns the engine's driver, or ``None`` with a note if its plugin is missing."""
     driver = drivers.get(engine.plugin)
     if driver is None:
         # As in plan_engine, the planner takes the last note as the reason why the engine is left out.
@@ -266,6 +278,7 @@ def find_driver(
 
 
 def _env(planned: PlannedEngine, toolchain: Toolchain) -> dict[str, str]:
+    """Returns the environment of the unit's own process, which for a container is docker's client."""
     launch = planned.launch
     if planned.settings.runner == "docker":
         return client_env(toolchain, launch.env)
@@ -283,7 +296,7 @@ def engine_unit(
     directories: tuple[str, ...] = (),
     resources: Resources = NO_RESOURCES,
 ) -> UnitSpec:
-    """The unit of one engine.
+    """Builds the unit specification of a planned engine.
 
     ``after`` are the units that must be ready first. ``directories`` are kvtierd's own that a container must see.
     """

@@ -41,25 +41,25 @@ _ONLY_FROM_SETTINGS: Final = frozenset(
 
 
 def file_args(file: OptionFile | None, profile: EngineProfile) -> dict[str, Any]:
-    """The file's options by their main names. Empty for an engine that is not known to take ``--config``."""
+    """Returns the file's options by their main names; empty if the engine is not known to take ``--config``."""
     if file is None or not profile.has("config"):
         return {}
     return {_main_name(written, profile): value for written, value in file.options.items()}
 
 
 def args_in_effect(context: EngineContext, argv: Sequence[str]) -> dict[str, Any]:
-    """The options of the file that this command line leaves alone."""
+    """Returns the options of the config file that this command line does not override."""
     planned = _planned(context, argv) if context.file_args else {}
     return {name: value for name, value in context.file_args.items() if name not in planned}
 
 
 def names_in(args: Mapping[str, Any]) -> tuple[str, ...]:
-    """The names for clients that these options give."""
+    """Returns the values of ``served-model-name`` in these options; empty without that option."""
     return tuple(_texts(args.get(SERVED_NAME, [])))
 
 
 def note_file(engine: EngineSettings, context: EngineContext, argv: Sequence[str], remarks: Remarks) -> None:
-    """Says what of the engine's file does not work as it is written."""
+    """Adds a note for each part of the engine's config file that does not work as it is written."""
     file = context.inventory.option_files.get(engine.name)
     if file is None or not context.profile.has("config"):
         return
@@ -70,6 +70,7 @@ def note_file(engine: EngineSettings, context: EngineContext, argv: Sequence[str
 def _problems(
     file: OptionFile, engine: EngineSettings, context: EngineContext, argv: Sequence[str]
 ) -> Iterator[str]:
+    """Yields a message for an unreadable file, and for each option that is wrong, overridden or misplaced."""
     if file.problem:
         yield f"it cannot be read ({file.problem}), so the command line may override its address, name or sizes"
     planned = _planned(context, argv)
@@ -94,6 +95,7 @@ def _problems(
 
 
 def _planned(context: EngineContext, argv: Sequence[str]) -> dict[str, list[str]]:
+    """Returns the values of the options in ``argv`` by main name. The model always counts as given."""
     profile = context.profile
     planned = {_main_name(name.lstrip("-"), profile): values for name, values in option_values(argv, profile)}
     # On the command line the model may be a plain word, or a link.
@@ -101,7 +103,10 @@ def _planned(context: EngineContext, argv: Sequence[str]) -> dict[str, list[str]
 
 
 def _main_name(written: str, profile: EngineProfile) -> str:
-    """One name for an option's aliases and abbreviations. A switch keeps its own, since another may be its opposite."""
+    """Returns the option's first long name, without dashes, for an alias or abbreviation.
+
+    A switch keeps the written name, since another of its names may be its opposite.
+    """
     name, dot, key = written.partition(".")
     name = name.replace("_", "-")
     exact = profile.option(f"--{name}")
@@ -113,6 +118,7 @@ def _main_name(written: str, profile: EngineProfile) -> str:
 
 
 def _texts(value: Any) -> list[str]:
+    """Returns a value, or each item of a list, as a word of a command line. A table becomes compact JSON."""
     items = value if isinstance(value, list) else [value]
     return [
         json.dumps(item, separators=(",", ":")) if isinstance(item, dict) else str(item) for item in items
@@ -120,5 +126,6 @@ def _texts(value: Any) -> list[str]:
 
 
 def _shown(name: str, texts: list[str]) -> str:
+    """Joins an option's words for a message, with secrets masked and cut after 80 characters."""
     text = str(redact({name: " ".join(texts)})[name])
     return text if len(text) <= 80 else f"{text[:80]}..."

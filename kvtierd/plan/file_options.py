@@ -12,7 +12,9 @@ MAX_DEPTH = 20
 
 
 def kv_options_in(text: str, names: Collection[str]) -> dict[str, Any]:
-    """The options that are among ``names``, abbreviate one, or are a key within one. NAME.KEY is a key of a table.
+    """Parses YAML and returns the options that are among ``names``, abbreviate one, or are a key within one.
+
+    NAME.KEY is a key of a table. An option with the value "auto" is left out.
 
     A file that is not understood counts whole, since any part of it may change KV.
     """
@@ -32,11 +34,12 @@ def kv_options_in(text: str, names: Collection[str]) -> dict[str, Any]:
 
 
 def paths_in(options: dict[str, Any]) -> list[str]:
-    """The absolute paths in the values, such as those of adapters: PATH, NAME=PATH, or a text in JSON."""
+    """Returns the absolute paths in the values, such as those of adapters: PATH, NAME=PATH, or a text in JSON."""
     return re.findall(r'["=](/[^"\\]+)', json.dumps(options, sort_keys=True, ensure_ascii=False))
 
 
 def _means(written: str, full: str) -> bool:
+    """Returns whether ``written`` is the option ``full`` or an abbreviation, and names no other ``.KEY``."""
     written_option, _, written_key = written.partition(".")
     option, _, key = full.partition(".")
     is_other_key = bool(key and written_key) and key != written_key
@@ -44,7 +47,7 @@ def _means(written: str, full: str) -> bool:
 
 
 def parse_option_file(text: str) -> dict[str, Any]:
-    """The options as JSON values, typed as by the engines' own YAML reader: ``yes`` is true, and ``010`` is 8.
+    """Returns the options as JSON values, typed as by the engines' YAML reader: ``yes`` is true, ``010`` is 8.
 
     Raises:
         ValueError: It is no such file, or too large. The message quotes no value, since any may be a secret.
@@ -74,7 +77,7 @@ def parse_option_file(text: str) -> dict[str, Any]:
 
 
 def _is_bounded(events: Iterable[Any]) -> bool:
-    """Whether a document is small and shallow, also with its aliases written out."""
+    """Returns whether a YAML document is small and shallow enough, also with its aliases written out."""
     import yaml
 
     size = 0

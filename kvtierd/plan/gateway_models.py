@@ -31,7 +31,10 @@ class ServedModels:
 def served_models(
     node: NodeContext, gateway: GatewaySettings, local: Sequence[PlannedEngine]
 ) -> ServedModels:
-    """Asks the drivers for the names. An alias that two models claim, or that is a model's own name, is left out."""
+    """Returns the served names, models and aliases of the gateway's engines, as their drivers tell them.
+
+    An alias that two models claim, or that is a model's own name, is left out with a note.
+    """
     engines = [e for e in node.settings.engine if gateway.model in {None, e.model}]
     all_names = {e.name: names for e in engines if (names := _names(node, e, local))}
     models_by_main_name: dict[str, collections.Counter[str]] = collections.defaultdict(collections.Counter)
@@ -58,6 +61,7 @@ def served_models(
 
 
 def _names(node: NodeContext, engine: EngineSettings, local: Sequence[PlannedEngine]) -> tuple[str, ...]:
+    """Returns the served names of an engine on any node, and adds a note if its driver fails."""
     talk = next((planned.talk for planned in local if planned.settings.name == engine.name), None)
     return served_names(
         node.drivers.get(engine.plugin), engine, talk, lambda text: node.remarks.note("gateway.names", text)
@@ -70,7 +74,11 @@ def served_names(
     talk: EngineTalk | None,
     warn: Callable[[str], object] = lambda _: None,
 ) -> tuple[str, ...]:
-    """An engine's names for clients: by its file, else the driver's ``served_names``, else its request for a token."""
+    """Returns an engine's names for clients; empty if they are unknown.
+
+    They come from its config file, else the driver's ``served_names``, else its request for a token. A fault of the
+    driver is passed to ``warn``.
+    """
     if talk and talk.names_from_file:
         return talk.names_from_file
     generation = talk.generation if talk else None

@@ -33,7 +33,10 @@ GATEWAY_USER = "kvtier-gateway"  # the packages make it
 def plan_gateway(
     node: NodeContext, engines: Sequence[PlannedEngine]
 ) -> tuple[GatewayPlan | None, list[UnitSpec], list[FileSpec]]:
-    """The gateway's plan, and its unit and files if it runs on this node."""
+    """Returns the gateway's plan (``None`` without [gateway]), and its unit and files if it runs on this node.
+
+    Claims the gateway's ports, and adds notes and refusals to ``node``.
+    """
     settings = node.settings.gateway
     if settings is None:
         return None, [], []
@@ -101,11 +104,12 @@ def plan_gateway(
 
 
 def admin_key_file(settings: Settings) -> str:
-    """The generated key of the gateway's control plane. The gateway's user owns it."""
+    """Returns the path of the generated key of the gateway's control plane. The gateway's user owns the file."""
     return f"{settings.paths.state}/gateway/admin.key"
 
 
 def _note_shared_user(node: NodeContext, user: str | None) -> None:
+    """Adds a note if the gateway runs as the same user as MemCache or an engine."""
     if user in node.settings.unit_users:
         node.remarks.note(
             "gateway.shared-user",
@@ -115,7 +119,7 @@ def _note_shared_user(node: NodeContext, user: str | None) -> None:
 
 
 def _claim_ports(node: NodeContext, settings: GatewaySettings, unit_id: str) -> int:
-    """Returns the metrics port."""
+    """Claims the gateway's API port and metrics port, and returns the metrics port."""
     node.ports.claim(settings.port, unit_id, "HTTP API", address=settings.host, setting="[gateway] port")
     setting = "[gateway] metrics_port"
     if settings.metrics_port:
@@ -124,7 +128,10 @@ def _claim_ports(node: NodeContext, settings: GatewaySettings, unit_id: str) -> 
 
 
 def _launch(node: NodeContext, context: GatewayContext) -> GatewayLaunch | None:
-    """Calls the driver. If it is missing or fails, only the gateway is left out of the plan."""
+    """Returns the driver's launch, and adds its notes and refusals to the plan's.
+
+    If the driver is missing or fails, returns ``None`` with a note, and only the gateway is left out of the plan.
+    """
     name = context.settings.plugin
     if name not in node.gateways:
         node.remarks.note(
@@ -150,6 +157,7 @@ def _launch(node: NodeContext, context: GatewayContext) -> GatewayLaunch | None:
 def _plan_workers(
     node: NodeContext, settings: GatewaySettings, engines: Sequence[PlannedEngine], served: ServedModels
 ) -> GatewayPlan:
+    """Returns a plan in which each local engine is a worker or has a reason for its exclusion. Adds remarks."""
     nodes = settings.nodes or tuple(p.name for p in node.settings.cluster.nodes) or (node.name,)
     model = _model(node, settings, served)
     roles = {e.role for e in node.settings.engine if settings.model in {None, e.model}}
@@ -170,7 +178,7 @@ def _plan_workers(
         local_only = bool(remote_gateways) and is_loopback(engine.host)
         name = served.names.get(engine.name, "")
         why = _why_no_worker(planned, settings.model, disaggregated=disaggregated)
-        # served_models gives every value of names an entry in models.
+        # plan_served_models gives every value of names an entry in models.
         has_other_weights = bool(name) and served.models[name] != engine.model
         if why is None and has_other_weights and not settings.mixed_weights:
             why = other_weights(engine.model, name, served.models[name])
@@ -225,11 +233,12 @@ def _plan_workers(
 
 
 def other_weights(model: str, name: str, served_model: str) -> str:
-    """Why an engine stays out whose model is not the one that its name stands for."""
+    """Returns the reason for excluding an engine whose model is not the one that its served name stands for."""
     return f"its model is {model!r}, and {name!r} is {served_model!r}; [gateway] mixed_weights allows both"
 
 
 def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: bool) -> str | None:
+    """Returns why the engine's model, role or lack of HTTP keeps it out of the gateway, or ``None``."""
     engine = planned.settings
     if model not in {None, engine.model}:
         return f"its model is {engine.model!r}, and the gateway serves {model!r}"
@@ -243,6 +252,10 @@ def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: 
 
 
 def _model(node: NodeContext, settings: GatewaySettings, served: ServedModels) -> str | None:
+    """Returns [gateway] model, else the engines' only model, else ``None``.
+
+    Adds a refusal or note if no engine has that model, or if several models cannot be told apart.
+    """
     models = sorted({engine.model for engine in node.settings.engine})
     listed = ", ".join(map(repr, models))
     hint = "set [gateway] model to the model of the engines that it should serve"

@@ -40,19 +40,19 @@ def series_defaults(series: Series) -> SeriesDefaults:
 
 
 def uses_hcom(protocol: str) -> bool:
-    """Whether ranks listen at ``hcom_url``: host_rdma and host_urma do, one port a rank."""
+    """Returns whether ranks listen at ``hcom_url``: host_rdma and host_urma do, one port a rank."""
     return protocol.startswith("host_") and protocol != "host_shm"
 
 
 def needs_hugepages(series: Series, protocol: str) -> bool:
-    """Whether pooled DRAM must come from hugepages: device_rdma on any series (A3 over RoCE too)."""
+    """Returns whether the pool needs hugepages, as with device_rdma on any real series (A3 over RoCE too)."""
     if series == "emulated":
         return False
     return protocol == "device_rdma" or (series_defaults(series).hugepages and protocol.startswith("device_"))
 
 
 def series_env(series: Series, protocol: str) -> dict[str, str]:
-    """Environment that MemCache's ranks need on a series (vllm-ascend's KV pool guide, August 2026)."""
+    """Returns the variables that MemCache's ranks need on a series (vllm-ascend's KV pool guide, August 2026)."""
     if series == "emulated":
         # MemFabric offers device_sdma on an A3 only; the emulated chip is an A2 unless it is told otherwise.
         return {"KVTIERD_EMULATOR_SOC": "Ascend910_9391"} if protocol == "device_sdma" else {}

@@ -40,7 +40,12 @@ class Home:
     start: StartEnvironment
 
     def env(self, env: Mapping[str, str], *, weights: bool = False) -> dict[str, str]:
-        """``env`` with ``HOME``, unless it has one or the operator mounts files that programs look for in the real home."""
+        """Returns ``env`` with this home as ``HOME``, and with no empty entry in PYTHONPATH.
+
+        Further variables keep user packages, and with ``weights`` downloaded models, in the real home. The home is not
+        used if ``env`` has ``HOME``, if the unit cannot write there, or if the operator mounts files that programs look
+        for in the real home.
+        """
         start = self.start
         result = dict(env)
         entries = [
@@ -65,11 +70,14 @@ class Home:
         return result
 
     def working_directory(self, words: Sequence[str] = ()) -> str | None:
-        """The home, or ``None`` if the unit cannot write there or one of its arguments is a relative path."""
+        """Returns the home, or ``None`` if the unit cannot write there or one of its arguments is a relative path."""
         return self.directory if self.start.as_root and not self.relative_path(words) else None
 
     def relative_path(self, words: Sequence[str]) -> str | None:
-        """The first of these arguments that names a file relative to the directory that is used without a home."""
+        """Returns the first path in these arguments that is relative to the start directory, or ``None``.
+
+        That is the directory in which the unit runs without a home.
+        """
         for before, word in itertools.pairwise(("", *words)):
             # An imported model or adapter keeps its old relative path as its name.
             if word.startswith(".") and (before == "--served-model-name" or "=/" in word):
@@ -81,7 +89,7 @@ class Home:
 
 
 def homes_directory(state_dir: str) -> str:
-    """The directory that has a home for each unit, named by its id."""
+    """Returns the directory that has a home for each unit, named by the unit's id."""
     return f"{state_dir}/homes"
 
 
@@ -97,7 +105,7 @@ def without_working_directory(argv: Sequence[str]) -> tuple[str, ...]:
 
 
 def _configures(mount: str, home: str) -> bool:
-    """Whether a mount is the home itself, CANN's logs or a hidden entry of it other than the cache."""
+    """Returns whether a mount's target is the home, or CANN's logs or a hidden entry other than .cache in it."""
     # The settings accept a mount only in the form /source:/target[:ro].
     target = PurePosixPath(mount.split(":")[1])
     if not target.is_relative_to(home):

@@ -11,7 +11,7 @@ _VARIABLES: Final = ("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME", "HCCL_SOCKET_IFNA
 
 
 def interface_env(context: EngineContext, remarks: Remarks) -> dict[str, str]:
-    """The variables that name ``context.nic``, for an engine over several hosts. Adds a note if it is unknown.
+    """Returns the variables that name ``context.nic`` for a multi-host engine; none, with a note, if it is unknown.
 
     Without them Gloo goes by the host's name, which often resolves to loopback.
     """

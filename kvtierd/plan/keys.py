@@ -21,7 +21,10 @@ def short_hash(*values: object) -> str:
 def plan_keys(
     engine: EngineSettings, model_link: str, launch: EngineLaunch, remarks: Remarks
 ) -> KeyPlan | None:
-    """``None`` for an engine whose KV no other gets, or whose keys name its weights without kvtierd."""
+    """Returns what the engine's identity is made from, and adds a note if its keys may clash with others.
+
+    Returns ``None`` for an engine whose KV no other gets, or whose keys name its weights without kvtierd.
+    """
     inputs = launch.kv_inputs
     stated = engine.weights_id or ""
     launch_text = " ".join((*launch.argv, *launch.env.values()))
@@ -58,12 +61,12 @@ def plan_keys(
 def _planned(
     engine: EngineSettings, weights: tuple[str, ...], options: object
 ) -> tuple[tuple[str, ...], str]:
-    """The paths of the weights on the host, and the hash of the options."""
+    """Returns the paths of the weights on the host, and the hash of the plugin's name and the options."""
     return tuple(path_on_host(path, engine.mounts) for path in weights), short_hash(engine.plugin, options)
 
 
 def path_on_host(inside: str, mounts: tuple[str, ...]) -> str:
-    """Where the host has what a container sees at ``inside``."""
+    """Returns the host's path of what a container sees at ``inside``; the same path if no mount covers it."""
     path = PurePosixPath(inside)
     sources = {}
     for mount in mounts:

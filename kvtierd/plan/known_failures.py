@@ -24,7 +24,10 @@ MAX_TOLERATED: Final = 16
 
 
 class _Combination(NamedTuple):
-    """``refusal.message`` identifies it, and so names no engine: a renamed engine or a replica brings nothing new."""
+    """A combination of versions that fails or may fail.
+
+    ``refusal.message`` identifies it, and so names no engine: a renamed engine or a replica brings nothing new.
+    """
 
     refusal: Refusal
     is_sure_to_fail: bool
@@ -32,7 +35,10 @@ class _Combination(NamedTuple):
 
 
 def with_known_failures(plan: NodePlan, node: NodeContext) -> NodePlan:
-    """Adds the refusals and notes to a complete plan, which stays usable if the refusals are withdrawn."""
+    """Returns the plan with a refusal for each new, surely failing combination, and a note for the others.
+
+    The plan is complete, and so stays usable if the refusals are withdrawn.
+    """
     tolerated = node.earlier.tolerated_failures if node.earlier else ()
     combinations = [*_find_old_driver(plan, node), *_find_unequal_versions(plan, node)]
     refusals = dict.fromkeys(found.refusal for found in combinations if found.is_sure_to_fail)
@@ -54,6 +60,7 @@ def despite_known_failures(plan: NodePlan) -> NodePlan:
 
 
 def _tolerate(plan: NodePlan, refusals: list[Refusal]) -> NodePlan:
+    """Returns the plan with these refusals turned into notes and listed in ``tolerated_failures``."""
     if not refusals:
         return plan
     tolerated = dict.fromkeys((*(refusal.message for refusal in refusals), *plan.tolerated_failures))
@@ -71,6 +78,7 @@ def _as_note(refusal: Refusal) -> Note:
 
 
 def _find_old_driver(plan: NodePlan, node: NodeContext) -> Iterator[_Combination]:
+    """Yields a combination if the pool uses device_sdma and the host's driver is too old for that."""
     ascend = node.inventory.ascend
     if plan.emulated or plan.pool.protocol != FABRIC_PROTOCOL or not predates_allocating_driver(ascend):
         return
@@ -86,6 +94,7 @@ def _find_old_driver(plan: NodePlan, node: NodeContext) -> Iterator[_Combination
 
 
 def _find_unequal_versions(plan: NodePlan, node: NodeContext) -> Iterator[_Combination]:
+    """Yields a combination for each engine in the pool whose minor MemCache version is not the MetaService's."""
     meta_version = node.running_version
     for engine in node.engines:
         unit = plan.unit(engine_id(engine.name))
@@ -110,7 +119,7 @@ def _find_unequal_versions(plan: NodePlan, node: NodeContext) -> Iterator[_Combi
 
 
 def _are_versions_certain(node: NodeContext, engine: EngineSettings) -> bool:
-    """Whether the versions that were found are those that will meet."""
+    """Returns whether the engine and its MetaService will surely run the MemCache versions that were found."""
     follows_other_master = node.settings.cluster.mode == "static" and node.master != node.name
     units = (engine, node.settings.meta)
     may_import_another = any("PYTHONPATH" in unit.env for unit in units)
@@ -119,7 +128,7 @@ def _are_versions_certain(node: NodeContext, engine: EngineSettings) -> bool:
 
 
 def _had_client_in(earlier: NodePlan | None, place: str, meta_version: str) -> bool:
-    """Whether the earlier plan has a client of this MetaService's version in this image or interpreter."""
+    """Returns whether the earlier plan has this MemCache version and a client in this image or interpreter."""
     if earlier is None or earlier.memcache_version != meta_version:
         return False
     return any(unit.uses_pool and place in unit.argv for unit in earlier.units)

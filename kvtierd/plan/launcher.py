@@ -65,7 +65,7 @@ class MemcacheLauncher:
     user: str | None = None
 
     def with_operator_env(self, env: Mapping[str, str], remarks: Remarks) -> MemcacheLauncher:
-        """Adds the variables of ``[meta] env``, which win over kvtierd's own."""
+        """Returns a copy with the variables of ``[meta] env``, which win. Adds a note for unset references."""
         meta_env, _ = with_operator_env(self.meta_env, env, self.start)
         pool_env, unknown = with_operator_env(self.pool_env, env, self.start)
         if unknown:
@@ -76,14 +76,14 @@ class MemcacheLauncher:
         return dataclasses.replace(self, meta_env=meta_env, pool_env=pool_env)
 
     def number_of(self, device: int) -> int:
-        """The number by which a pool holder knows its device of the host."""
+        """Returns the number by which a pool holder knows this device of the host."""
         if self.container is None:
             return device
         (number,) = numbers_inside(self.container.settings, [device], self.container.inventory.npus)
         return number
 
     def cwd(self, name: str) -> str:
-        """The working directory of the unit's own process, which for a container is docker's client."""
+        """Returns the working directory of the unit's own process: its home, or "/" for docker's client."""
         return "/" if self.container else f"{self.homes}/{name}"
 
     def command(
@@ -98,7 +98,7 @@ class MemcacheLauncher:
         directories: tuple[str, ...] = (),
         stop_seconds: float,
     ) -> tuple[tuple[str, ...], dict[str, str]]:
-        """The argv and complete environment of a unit that runs ``command`` with ``env``."""
+        """Returns the argv and complete environment of a unit that runs ``command``, on the host or in docker."""
         home = Home(f"{self.homes}/{name}", self.start)
         env = home.env(env)
         if self.container is None:

@@ -53,7 +53,7 @@ class MemcacheConf:
     engine_file: str = "mmc-local.conf"
 
     def for_engine(self, unit: str) -> MemcacheConf:
-        """The configuration as one engine sees it. One that the policy has made larger has a file of its own."""
+        """Returns this configuration, or a copy with its own size and file if the policy has enlarged the engine."""
         size_bytes = self.pool.rank_bytes(unit)
         if size_bytes == self.pool.dram_bytes_per_provider:
             return self
@@ -119,6 +119,7 @@ class MemcacheConf:
         return f"{self.directory}/{self.engine_file}"
 
     def _holder_conf(self, holder: PlannedHolder) -> LocalConf:
+        """Returns one holder's configuration, with its size and the conf keys of any SSDs that it owns."""
         conf = self.holder.model_copy(update={"dram_size_bytes": holder.dram_bytes})
         if self.ssd is None or not (disks := self.ssd.owned_by(pool_id(holder.name))):
             return conf
@@ -128,6 +129,7 @@ class MemcacheConf:
         return conf.model_copy(update={"extra": self._extra("local", keys)})
 
     def _local(self, dram_bytes: int) -> LocalConf:
+        """Returns the mmc-local.conf values of a rank that contributes this much memory."""
         return LocalConf(
             meta_service_url=self.address.client_meta_url,
             config_store_url=self.address.client_config_store_url,
@@ -141,13 +143,16 @@ class MemcacheConf:
         )
 
     def _extra(self, kind: Literal["meta", "local"], written: Mapping[str, str]) -> dict[str, str]:
-        """The operator's extra keys, overridden by the TLS keys."""
+        """Returns the operator's conf keys, overridden by those that turn TLS on."""
         return {**written, **tls_keys(self.tls, kind, self.version)}
 
     def files(self, remarks: Remarks, *, a3: bool) -> list[FileSpec]:
-        """Renders the files; invalid values become refusals. Without a MemCache version, only the endpoint's file."""
+        """Returns the files of the endpoint and MemCache; an invalid value adds a refusal.
+
+        Without a MemCache version, it returns only the endpoint's files.
+        """
         version = self.version
-        # planner._memcache_units and kvtierd.node.stored_plan repeat some of these file names.
+        # planner._plan_memcache_units and kvtierd.node.stored_plan repeat some of these file names.
         files: list[FileSpec] = []
         if self.settings.meta.endpoint == "relay":
             files.append(self._file("endpoint.json", self._endpoint_json()))
@@ -195,7 +200,7 @@ class MemcacheConf:
         return json.dumps(config, indent=2) + "\n"
 
     def _endpoint_cluster_config(self) -> dict[str, Any]:
-        """The endpoint's cluster configuration. The daemon sets the target once it knows the master."""
+        """Returns the cluster's entries of endpoint.json. The daemon sets the target once it knows the master."""
         cluster = self.settings.cluster
         tls = {"ca": cluster.tls.ca, "cert": cluster.tls.cert, "key": cluster.tls.key}
         may_be_master = cluster.mode != "lease" or self.node in cluster.voters

@@ -34,12 +34,12 @@ _LIMITS = (
 
 
 def allows_ranks_without_memory(version: str) -> bool:
-    """Whether a client's file may have no memory in it, as that of an engine beside pool holders."""
+    """Returns whether this release accepts a client without memory, such as an engine beside pool holders."""
     return _known(version) > NO_CLIENT_ONLY_RANKS_UNTIL
 
 
 def why_meta_restart_empties(version: str, *, is_purged: bool) -> str:
-    """Why a planned restart of the MetaService loses the pool's blocks, or "".
+    """Returns why a planned restart of the MetaService loses the pool's blocks, or "" if they are kept.
 
     ``is_purged``: no endpoint quiesces it, and the settings have the pool purged after such a stop.
     """
@@ -49,7 +49,7 @@ def why_meta_restart_empties(version: str, *, is_purged: bool) -> str:
 
 
 def needs_tight_ceilings(version: str, meta: MetaSettings) -> bool:
-    """Whether the pool's default ceilings are only as high as the plan needs.
+    """Returns whether the pool's default ceilings must be only as high as the plan needs.
 
     Without an endpoint, each unused rank is released one by one. The constant ceilings were tried only from 1.3 on.
     """
@@ -57,23 +57,26 @@ def needs_tight_ceilings(version: str, meta: MetaSettings) -> bool:
 
 
 def maps_only_hugepages(version: str, pool: PoolPlan) -> bool:
-    """Whether a pool on A5 needs hugepages."""
+    """Returns whether the pool uses a protocol of A5 and cannot fall back on the driver's memory."""
     return pool.protocol in {"device_urma", "device_uboe"} and not falls_back_on_driver(version, pool)
 
 
 def falls_back_on_driver(version: str, pool: PoolPlan) -> bool:
-    """Whether MemFabric takes the driver's memory when it finds no hugepages. It does only with 56-bit addresses."""
+    """Returns whether MemFabric takes the driver's memory when it finds no hugepages.
+
+    It does only with 56-bit addresses.
+    """
     address_space_bytes = pool.world_size * pool.ceilings.rank_bytes
     return _known(version) >= V1_3 or address_space_bytes > _WIDE_ADDRESSES_ABOVE_BYTES
 
 
 def has_mfcli(version: str) -> bool:
-    """Whether the MemFabric of this release comes with the program ``mfcli``."""
+    """Returns whether the MemFabric of this release comes with the program ``mfcli``."""
     return _known(version) >= V1_2_1
 
 
 def max_world_size(version: str, pool: PoolPlan) -> int | None:
-    """The most ranks of this size that the release has addresses for; ``None`` if it sets no such limit."""
+    """Returns the most ranks of this size that the release has addresses for; ``None`` without such a limit."""
     # The other protocols map their memory in another way.
     is_limited = _known(version) < V1_1 and pool.protocol in {"device_rdma", "host_rdma"}
     if not is_limited or not pool.dram_bytes_per_provider:
@@ -84,7 +87,10 @@ def max_world_size(version: str, pool: PoolPlan) -> int | None:
 def within_address_space(
     version: str, settings: PoolSettings, pool: PoolPlan, nodes: int, remarks: Remarks
 ) -> PoolPlan:
-    """Lowers a default world size to ``max_world_size``. Refuses a written one, or a pool, that is larger."""
+    """Returns the pool with its world size lowered to ``max_world_size`` where needed.
+
+    Adds a refusal if the pool needs more ranks, or if the settings ask for more.
+    """
     most_ranks = max_world_size(version, pool)
     if most_ranks is None or pool.world_size <= most_ranks:
         return pool
@@ -97,7 +103,7 @@ def within_address_space(
 
 
 def check_running_world_size(version: str, pool: PoolPlan, remarks: Remarks) -> None:
-    """Refuses ranks that are too large for the world size which a running pool keeps."""
+    """Adds a refusal if the ranks are too large for the world size which a running pool keeps."""
     most_ranks = max_world_size(version, pool)
     if most_ranks is not None and pool.world_size > most_ranks:
         remedy = "run kvtierctl stop --all on every node, then kvtierctl apply and kvtierctl start --all"
@@ -105,6 +111,7 @@ def check_running_world_size(version: str, pool: PoolPlan, remarks: Remarks) -> 
 
 
 def _refuse_ranks(version: str, pool: PoolPlan, ranks: int, remedy: str, remarks: Remarks) -> None:
+    """Adds the refusal that this release has too few addresses for so many ranks."""
     remarks.refuse(
         "memcache.address-space",
         f"MemCache {version} has addresses for {format_size(_ADDRESS_SPACE_1_0_BYTES)}, which is less than {ranks} ranks"
@@ -114,7 +121,10 @@ def _refuse_ranks(version: str, pool: PoolPlan, ranks: int, remedy: str, remarks
 
 
 def pool_settings_for(version: str, pool: PoolSettings, series: Series, remarks: Remarks) -> PoolSettings:
-    """The pool's settings with a placement that this release can do. Notes its limits."""
+    """Returns the pool's settings with a placement that this release supports, and notes the release's limits.
+
+    Adds a refusal if the settings demand pool holders and the release cannot have them.
+    """
     if limits := [text for lifted_in, text in _LIMITS if _known(version) < lifted_in]:
         remarks.note(
             "memcache.old", f"MemCache {version} has limits that {V1_3} has not: {'; '.join(limits)}"
@@ -142,5 +152,5 @@ def pool_settings_for(version: str, pool: PoolSettings, series: Series, remarks:
 
 
 def _known(version: str) -> MmcVersion:
-    """A missing or unknown version is refused elsewhere."""
+    """Returns the release of this version, or 1.3 if it is missing or unknown, which is refused elsewhere."""
     return resolve_version(version, assume=str(V1_3))

@@ -29,13 +29,13 @@ class UnmetMinimum(NamedTuple):
 
 
 def is_below(version: str, minimum: str) -> bool:
-    """Compares the leading numbers of two versions. An unreadable version is below nothing."""
+    """Returns whether the version's leading numbers are below the minimum's; false if it is unreadable."""
     numbers = _leading_numbers(version)
     return bool(numbers) and numbers < _leading_numbers(minimum)
 
 
 def predates_allocating_driver(ascend: AscendInstall) -> bool:
-    """Whether MemFabric is sure to find this driver older than ``ALLOCATING_DRIVER``."""
+    """Returns whether MemFabric is sure to find this driver older than ``ALLOCATING_DRIVER``."""
     numbers = _inner_numbers(ascend.driver_inner_version or "")
     return _OLDEST_OF_THE_OLD_NUMBERS <= numbers < _inner_numbers(ALLOCATING_DRIVER)
 
@@ -70,7 +70,7 @@ def find_unmet_minimums(inventory: Inventory, protocol: str, firmware: str = "")
 
 
 def note_minimums(inventory: Inventory, protocol: str, version: str, remarks: Remarks) -> None:
-    """Warns of each unmet minimum, and of a step of the installation that this MemCache may need."""
+    """Adds a note for each unmet minimum, and for a step of the installation that this MemCache may need."""
     for unmet in find_unmet_minimums(inventory, protocol):
         remarks.note("memcache.minimums", f"{unmet.found}. If kvtierctl trial fails, {unmet.remedy}")
     if protocol == "device_rdma" and _leading_numbers(version) > (1, 3, 0):
@@ -88,5 +88,6 @@ def _leading_numbers(version: str) -> tuple[int, ...]:
 
 
 def _inner_numbers(inner_version: str) -> tuple[int, ...]:
+    """Returns (23, 5, 219) for "V100R001C23SPC005B219"; empty for any other form."""
     match = _INNER_VERSION.fullmatch(inner_version)
     return tuple(map(int, match.groups("0"))) if match else ()

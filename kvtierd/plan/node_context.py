@@ -79,7 +79,7 @@ class NodeContext:
         return (install.memcache_version if install else None) or self.version
 
     def start_of(self, unit: UnitSettings) -> StartEnvironment:
-        """The environment in which an engine or MemCache starts. If asking for it failed, that is noted once."""
+        """Returns the environment in which an engine or MemCache starts. A failure to query it is noted once."""
         start = start_environment(self.settings, unit, self.inventory)
         if start.problem and start.problem not in self._named_problems:
             self._named_problems.add(start.problem)
@@ -95,13 +95,16 @@ class NodeContext:
         return start
 
     def _master_name(self, current_master: str | None) -> str:
-        """The node that runs the MetaService; "" while none is known."""
+        """Returns the node that runs the MetaService; "" while none is known."""
         if self.standalone:
             return self.name
         return current_master or self.settings.cluster.master or ""
 
     def _host_python(self) -> str:
-        """MemCache's interpreter on the host. For a container, [meta] python names one in the image instead."""
+        """Returns MemCache's interpreter on the host: [meta] python, else the one found, else kvtierd's own.
+
+        For a container, [meta] python names an interpreter in the image, and so does not count.
+        """
         if self.settings.meta.python and not self.meta_in_container:
             return self.settings.meta.python
         if self.install and self.install.python:
@@ -109,6 +112,10 @@ class NodeContext:
         return self.toolchain.python
 
     def _node_name(self, wanted: str | None) -> str:
+        """Returns ``wanted``, else [node] name, else the peer with a local address, else the host name.
+
+        Adds a refusal if the cluster has no peer of that name.
+        """
         peers = self.settings.cluster.peers
         name = wanted or self.settings.node.name or self._by_address() or self.inventory.hostname
         if peers and name not in {p.name for p in peers}:
@@ -120,13 +127,14 @@ class NodeContext:
         return name
 
     def _by_address(self) -> str | None:
-        """The name of the first peer that has an address of this host."""
+        """Returns the name of the first peer that has an address of this host, or ``None``."""
         local_addresses = {address for nic in self.inventory.nics for address in nic.addresses}
         if self.settings.node.address:
             local_addresses.add(self.settings.node.address)
         return next((p.name for p in self.settings.cluster.peers if p.address in local_addresses), None)
 
     def _series(self) -> Series:
+        """Returns the configured or detected series. A guess adds a note; an unknown one a refusal, and gives 800I-A2."""
         if self.settings.node.series != "auto":
             return self.settings.node.series
         guess = detect_series(self.inventory.npus)
@@ -142,13 +150,17 @@ class NodeContext:
         return guess.series
 
     def _meta_install(self) -> MemcacheInstall | None:
+        """Returns the MetaService's MemCache installation, on the host or in its image; ``None`` if unknown."""
         meta = self.settings.meta
         if not self.meta_in_container:
             return self.install
         return self.start_of(meta).install if meta.runtime == "wheel" else None
 
     def _memcache_version(self) -> str:
-        """The version in the settings, else the installed one. Without either it refuses the plan and returns ""."""
+        """Returns the version in the settings, else the installed one, else "" with a refusal.
+
+        Adds a note if the two differ, or if the installation has a problem.
+        """
         meta = self.settings.meta
         start = self.start_of(self.settings.meta)
         install = self._meta_install()
@@ -172,6 +184,7 @@ class NodeContext:
         return ""
 
     def _refuse_unknown_version(self, why: str, install: MemcacheInstall | None) -> None:
+        """Adds the refusal for a MemCache that was not found, with a hint that fits the cause."""
         meta = self.settings.meta
         if self.meta_in_container:
             self.remarks.refuse(

@@ -20,16 +20,20 @@ _PATH_VALUE: Final = re.compile(r"(?:[^=/]+=|@)?(?P<path>/[^\x00-\x1f]+)")
 
 
 def option_paths(args: Mapping[str, Any]) -> tuple[str, ...]:
-    """The absolute paths that the engine reads: whole values, those within JSON, ``NAME=PATH`` and ``@PATH``."""
+    """Returns the absolute paths that the engine reads, except those in an image's own directories.
+
+    They are whole values, texts within JSON, ``NAME=PATH`` and ``@PATH``.
+    """
     return tuple(dict.fromkeys(path for path in _paths(args) if not _IMAGE_PATH.match(path)))
 
 
 def is_input_option(name: str) -> bool:
-    """Whether a path in this option or JSON key is one that the engine reads."""
+    """Returns whether, by its name, a path in this option or JSON key is one that the engine reads."""
     return not _NON_INPUT_OPTION.search(name)
 
 
 def _paths(value: Any) -> Iterator[str]:
+    """Yields the absolute paths in a value and its nested tables, lists and JSON, under input options only."""
     if isinstance(value, Mapping):
         for key, item in value.items():
             if is_input_option(str(key)):

@@ -162,7 +162,7 @@ def _plan(
     fixed_pool: PoolPlan | None = None,
     skipped_engines: AbstractSet[str] = frozenset(),
 ) -> tuple[NodePlan, dict[str, int]]:
-    """One pass that assumes ``ranks`` for each engine. Returns the plan and the ranks that the drivers reported."""
+    """Plans the node with ``ranks`` assumed for each engine. Returns the plan and the drivers' corrected ranks."""
     check_devices(node.engines, node.inventory, node.remarks, emulated=node.emulated)
     if node.settings.has_pool:
         pool, adjustments = _pool(node, ranks, fixed_pool)
@@ -233,7 +233,11 @@ def _plan(
 
 
 def _with_failover_plans(plan: NodePlan, plan_for_master: Callable[[str], NodePlan]) -> NodePlan:
-    """Plans ahead for every possible master, so that a failover depends neither on plugins nor on an inventory."""
+    """Returns the plan with a variant for every possible master, or with a refusal if a variant is invalid.
+
+    A failover then depends neither on plugins nor on an inventory. A plan with refusals or without ``direct`` is
+    unchanged.
+    """
     if plan.direct is None or plan.refusals:
         return plan
     plans = {}
@@ -258,13 +262,17 @@ def _uses_fabric_memory(node: NodeContext, pool: PoolPlan) -> bool:
 
 
 def _default_ranks(engine: EngineSettings) -> int:
+    """Returns the number of the engine's devices, and at least 1."""
     return len(engine.devices) or 1
 
 
 def _pool(
     node: NodeContext, ranks: Mapping[str, int], fixed: PoolPlan | None
 ) -> tuple[PoolPlan, Adjustments]:
-    """The pool, and the adjustments that fit it. A node without engines is planned with one rank per die."""
+    """Returns the node's pool (from ``fixed`` if given) and the adjustments that fit it. Adds remarks.
+
+    A node without engines is planned with one rank per die.
+    """
     engine_ranks = sum(ranks[e.name] for e in node.engines) if node.engines else len(node.inventory.npus)
     nodes = max(1, len(node.settings.cluster.nodes))
     configured = plan_pool(
@@ -305,6 +313,7 @@ def _ssd(node: NodeContext, pool: PoolPlan, adjustments: Adjustments) -> SsdPlan
 
 
 def _hugepages(node: NodeContext, pool: PoolPlan, ssd: SsdPlan | None) -> HugepagePlan:
+    """Returns the hugepages to reserve, and adds remarks if the host has too little memory for the pool."""
     pages = plan_hugepages(
         node.settings.pool,
         node.series,
@@ -332,6 +341,7 @@ def _hugepages(node: NodeContext, pool: PoolPlan, ssd: SsdPlan | None) -> Hugepa
 def _memcache_conf(
     node: NodeContext, pool: PoolPlan, adjustments: Adjustments, ssd: SsdPlan | None
 ) -> MemcacheConf:
+    """Claims the ports of the MetaService and the endpoint, and returns MemCache's configuration."""
     settings = node.settings
     tls = plan_tls(settings, node.version, node.name)
     address = plan_addresses(
@@ -359,7 +369,7 @@ def _memcache_conf(
 
 
 def _engine_ports(node: NodeContext) -> set[int]:
-    """Each engine's configured port, or its driver's default."""
+    """Returns the local engines' HTTP ports: the configured one of each, or its driver's default."""
     ports = set()
     for engine in node.engines:
         port = engine.port
@@ -377,7 +387,7 @@ def _gateway_ports(node: NodeContext) -> set[int]:
 
 
 def _client_dependencies(node: NodeContext) -> tuple[str, ...]:
-    """The local units that must be ready before a client of the pool starts."""
+    """Returns the ids of the local units that must be ready before a client of the pool starts."""
     if not node.settings.has_pool:
         return ()
     if is_direct_cluster(node.settings):
@@ -386,7 +396,7 @@ def _client_dependencies(node: NodeContext) -> tuple[str, ...]:
 
 
 def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: bool) -> list[UnitSpec]:
-    """The endpoint, the MetaService and the pool holders."""
+    """Returns the units of the MetaService and, where the node has them, of the endpoint and pool holders."""
     address = memcache.address
     pool = memcache.pool
     tls = memcache.tls
@@ -449,7 +459,10 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
 def _engines(
     node: NodeContext, memcache: MemcacheConf | None, skipped: AbstractSet[str]
 ) -> tuple[list[PlannedEngine], dict[str, str]]:
-    """Calls the drivers and claims the engines' ports. Also returns the engines that are left out, with the reason."""
+    """Calls the drivers and claims the engines' ports.
+
+    Returns the planned engines, and the reason for each engine that is left out, by name.
+    """
     engines = []
     left_out = {}
     for engine in node.engines:
@@ -461,7 +474,7 @@ def _engines(
             if (context := engine_context(node, engine, driver, own_conf)) is not None:
                 planned = plan_engine(driver, engine, context, node.remarks)
         if planned is None:
-            # find_driver, engine_context and plan_engine note the reason just before they return None.
+            # find_driver, build_engine_context and plan_engine note the reason just before they return None.
             left_out[engine.name] = node.remarks.notes[-1].message
             continue
         if memcache is None and planned.launch.clients != 0:
@@ -481,6 +494,7 @@ def _engines(
 
 
 def _engine_unit(node: NodeContext, engine: PlannedEngine, pool: PoolPlan) -> UnitSpec:
+    """Returns the engine's unit, with its dependencies, resources and the setup by which replicas are compared."""
     # An engine waits for the configured holders only, not for added ones. They wait for _client_dependencies.
     holders = tuple(pool_id(i) for i in range(pool.providers)) if pool.placement == "standalone" else ()
     unit = engine_unit(

@@ -39,7 +39,7 @@ def plan_pool(
     growth: int = 0,
     tight: bool = False,
 ) -> PoolPlan:
-    """Ranks and sizes of this node's part of the pool.
+    """Returns the protocol, placement, ranks and sizes of this node's part of the pool.
 
     Args:
         pool: the settings.
@@ -146,7 +146,7 @@ class PlannedHolder(NamedTuple):
 
 
 def pool_holders(pool: PoolPlan, adjustments: Adjustments, ssd: SsdPlan | None = None) -> list[PlannedHolder]:
-    """All holders of this node: those of the settings, extra ones that still run, and those that the policy added."""
+    """Returns this node's holders: configured ones, extra ones that still run, and those that the policy added."""
     if pool.placement != "standalone":
         return []
     full_bytes = pool.dram_bytes_per_provider
@@ -166,7 +166,7 @@ def pool_holders(pool: PoolPlan, adjustments: Adjustments, ssd: SsdPlan | None =
 
 
 def total_bytes(pool: PoolPlan) -> int:
-    """The pool's memory on this host, including what the policy added."""
+    """Returns the pool's memory on this host, including what the policy added."""
     return pool.capacity_bytes + pool.added_bytes
 
 
@@ -181,6 +181,7 @@ def _ranks(count: int) -> str:
 def _world_size(
     pool: PoolSettings, ranks: int, spare_ranks: int, growth: int, nodes: int, remarks: Remarks
 ) -> int:
+    """Returns [pool] world_size, with a refusal if it is too small; else a power of two with room to grow."""
     needed = ranks * nodes
     if pool.world_size is not None:
         if pool.world_size < needed:
@@ -207,7 +208,7 @@ def plan_hugepages(
     version: str = "",
     earlier: HugepagePlan | None = None,
 ) -> HugepagePlan:
-    """Pages to reserve for this node's part of the pool, headroom included.
+    """Returns the pages to reserve for this node's part of the pool, headroom included. Adds remarks.
 
     ``version`` is MemCache's, by default the newest. ``earlier`` are the pages of the last plan that was applied here.
     """
@@ -269,7 +270,7 @@ def plan_hugepages(
 def _check_without_hugepages(
     series: Series, planned: PoolPlan, inventory: Inventory, version: str, remarks: Remarks
 ) -> None:
-    """Allows a protocol that takes hugepages to do without them, if the driver can give the memory instead."""
+    """Adds a refusal because hugepages are off, or only a note if the driver can give the memory instead."""
     if not falls_back_on_driver(version, planned) or predates_allocating_driver(inventory.ascend):
         remarks.refuse(
             "hugepages.needed",
@@ -287,7 +288,7 @@ def _check_without_hugepages(
 def _note_shared_memory_pages(
     pool: PoolSettings, pool_bytes: int, inventory: Inventory, remarks: Remarks
 ) -> None:
-    """Says when host_shm gets no hugepages, or too few.
+    """Adds a note if host_shm gets no hugepages, or too few.
 
     A rank takes /dev/hugepages if that is mounted and a single page of the default size is free, and else /dev/shm.
     "auto" reserves none, since free pages would make a rank fail that may not write there.
@@ -325,7 +326,10 @@ def _note_shared_memory_pages(
 
 
 def _check_hugetlb_limit(pool_bytes: int, page_bytes: int, inventory: Inventory, remarks: Remarks) -> None:
-    """A note, not a refusal: units in containers of their own are outside the cgroups that were read."""
+    """Adds a note if a cgroup's hugetlb limit is below the pool's size.
+
+    It is no refusal: units in containers of their own are outside the cgroups that were read.
+    """
     pages = next((p for p in inventory.hugepages if p.page_size_bytes == page_bytes), None)
     if pages is not None and pages.limit_bytes is not None and pages.limit_bytes < pool_bytes:
         remarks.note(
@@ -337,7 +341,7 @@ def _check_hugetlb_limit(pool_bytes: int, page_bytes: int, inventory: Inventory,
 
 
 def _spread(pages: int, inventory: Inventory) -> dict[int, int]:
-    """Evenly over the NUMA nodes that have memory; the first nodes take what does not divide."""
+    """Divides the pages evenly among the NUMA nodes that have memory; the first nodes take the remainder."""
     nodes = [n.node for n in inventory.numa_nodes if n.memory_total_bytes != 0]
     if not nodes:
         return {}
@@ -355,7 +359,7 @@ def check_memory(
     owned_pages: int = 0,
     ssd_bytes: int = 0,
 ) -> None:
-    """Refuses a plan that would starve the host, or whose pool does not fit where it is to be.
+    """Adds refusals if the plan would starve the host, or if the pool or ``dram_max`` does not fit.
 
     Two limits: of all memory, ``max(16 GiB, 10 %)`` must not be bound by pool and hugepages; of the memory
     that is available now, the pages still to be reserved must leave as much. ``owned_pages`` of the plan's size
@@ -428,7 +432,7 @@ def check_memory(
 def check_available_memory(
     pool: PoolSettings, planned: PoolPlan, inventory: Inventory, remarks: Remarks, *, ssd_bytes: int
 ) -> None:
-    """Warns if a pool without hugepages does not fit now. It is no refusal: the memory may be free by the start."""
+    """Adds a note if a pool without hugepages does not fit now. It is no refusal: the memory may be free by the start."""
     needed_bytes = total_bytes(planned) + ssd_bytes
     available_bytes = inventory.memory_available_bytes
     reserve_bytes = host_reserve_bytes(pool, inventory.memory_total_bytes)
@@ -441,7 +445,7 @@ def check_available_memory(
 
 
 def host_reserve_bytes(pool: PoolSettings, memory_total_bytes: int) -> int:
-    """The memory that the plan leaves to the host."""
+    """Returns the memory left to the host: [pool] host_reserve, else the larger of 16 GiB and a tenth."""
     if pool.host_reserve is not None:
         return pool.host_reserve
     return max(16 * GIB, memory_total_bytes // 10)

@@ -23,6 +23,7 @@ _CALLS = DeadlineCalls()
 
 
 def wait_seconds(settings: Settings, plan: NodePlan) -> float:
+    """Returns [pool] engine_wait, else ``WAIT_SECONDS`` plus the time for a holder's memory and SSDs."""
     if settings.pool.engine_wait is not None:
         return settings.pool.engine_wait
     has_holders = plan.pool.placement == "standalone" and not plan.emulated
@@ -33,7 +34,7 @@ def wait_seconds(settings: Settings, plan: NodePlan) -> float:
 def after_wait(
     spec: UnitSpec, settings: Settings, driver: EngineDriver | None, *, endpoint: bool
 ) -> AfterWait:
-    """What an engine does when the wait is over.
+    """Returns what an engine does when it has waited for the pool in vain.
 
     "start": it has no L3. "join": it starts as planned and joins later; only an endpoint keeps it from taking a
     survivor's rank. "restart": it starts with L3 off and needs a restart. "wait": it cannot do without the pool.
@@ -47,7 +48,7 @@ def after_wait(
 
 
 def why_needs_pool(spec: UnitSpec, settings: Settings, driver: EngineDriver | None) -> str:
-    """Why the engine cannot be started with L3 off; "" if it can."""
+    """Returns why the engine cannot be started with L3 off; "" if it can."""
     # An engine on one host has no spanned nodes. Exactly one means that it spans hosts and the others are unknown.
     if len(spanned_nodes(spec, settings, driver)) == 1:
         return "its other parts must agree, and are not in the nodes of its [[engine]]"
@@ -55,7 +56,7 @@ def why_needs_pool(spec: UnitSpec, settings: Settings, driver: EngineDriver | No
 
 
 def spanned_nodes(spec: UnitSpec, settings: Settings, driver: EngineDriver | None) -> tuple[str, ...]:
-    """The known nodes of a multi-host engine, its head first; none for any other engine."""
+    """Returns the known nodes of a multi-host engine, its head first; empty for any other engine."""
     if _options(driver, "multi_host_options").isdisjoint(spec.argv):
         return ()
     engine_nodes = next((engine.nodes for engine in settings.engine if engine.name == spec.name), ())
@@ -64,12 +65,12 @@ def spanned_nodes(spec: UnitSpec, settings: Settings, driver: EngineDriver | Non
 
 
 def without_pool(spec: UnitSpec, driver: EngineDriver | None, files: Sequence[FileSpec] = ()) -> UnitSpec:
-    """The engine with L3 off. Its digest ignores MemCache's configuration, the first of its files."""
+    """Returns the engine's unit with L3 off. Its digest ignores MemCache's configuration, the first of its files."""
     argv = _argv_without_pool(spec.argv, driver)
     fixed = {"l3_attach": (), "l3_detach": (), "l3_fixed": f"it {WITHOUT_POOL}"}
     talk = spec.talk and spec.talk.model_copy(update=fixed)
     off = spec.model_copy(update={"argv": argv, "talk": talk, "uses_pool": False, "awaits_pool": True})
-    # engines.engine_unit puts MemCache's file first. The version ("") matters only for the MetaService's digest.
+    # launch.engine_unit puts MemCache's file first. The version ("") matters only for the MetaService's digest.
     return with_files_digest(off, [file for file in files if file.path in spec.files[1:]], "", None)
 
 
@@ -81,14 +82,17 @@ def _argv_without_pool(argv: tuple[str, ...], driver: EngineDriver | None) -> tu
 def _rewrite(
     argv: tuple[str, ...], options: frozenset[str], rest: Callable[[str], str | None] | None
 ) -> tuple[str, ...]:
-    """Drops these options, except what ``rest`` keeps of their values. If that fails, nothing is dropped."""
+    """Returns ``argv`` without these options, except what ``value_to_keep`` leaves of their values.
+
+    If that function raises or hangs, nothing is dropped.
+    """
     new_argv: list[str] = []
     words = iter(argv)
     for word in words:
         if word not in options:
             new_argv.append(word)
             continue
-        # Each of these options is taken to have one value, in the next word. rest is the driver's value_without_pool.
+        # Each of these options is taken to have one value, in the next word. The driver says what stays of it.
         value = next(words, "")
         if value and rest:
             try:
@@ -101,5 +105,6 @@ def _rewrite(
 
 
 def _options(driver: EngineDriver | None, member: str) -> frozenset[str]:
+    """Returns the option names in an optional attribute of the driver; empty if it is missing or no list."""
     options = getattr(driver, member, ())
     return frozenset(map(str, options) if isinstance(options, tuple | list) else ())

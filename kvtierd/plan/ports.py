@@ -18,7 +18,7 @@ _MAX_KEPT_MOVE = 32
 
 
 def addresses_overlap(first: str, second: str) -> bool:
-    """Whether two listeners on one port would be in each other's way. A host name may stand for any address."""
+    """Returns whether listeners on these addresses would collide on one port. A host name overlaps with all."""
     try:
         addresses = [ipaddress.ip_address(first), ipaddress.ip_address(second)]
     except ValueError:
@@ -51,11 +51,11 @@ class PortPlan:
         return tuple(sorted(self._uses, key=lambda u: u.port))
 
     def is_free(self, port: int) -> bool:
-        """Whether neither the plan nor another process uses the port."""
+        """Returns whether neither the plan nor a foreign process uses the port."""
         return port not in self._foreign_ports and all(use.port != port for use in self._uses)
 
     def claim(self, port: int, unit: str, purpose: str, *, address: str = "", setting: str = "") -> int:
-        """Takes a port that was written in the settings (or is fixed); collisions become refusals.
+        """Claims and returns a port that is configured or fixed; a collision adds a refusal.
 
         With ``address``, another process that listens on the port at a different address is no conflict.
         """
@@ -87,7 +87,9 @@ class PortPlan:
     def claim_default(
         self, preferred: int, unit: str, purpose: str, *, setting: str, avoid: AbstractSet[int]
     ) -> int:
-        """Takes ``preferred`` or the next free port above it; adds a note if it had to move.
+        """Claims and returns ``preferred`` or the next free port above it, with a note if ``preferred`` is taken.
+
+        A running unit keeps the port to which it was moved earlier.
 
         ``avoid`` are ports that others will claim later because the operator wrote them.
         """

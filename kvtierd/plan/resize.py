@@ -15,7 +15,7 @@ FULL_RESTART = "a full restart (kvtierctl stop --all on every node, then kvtierc
 def fit_to_running(
     wanted: PoolPlan, running: PoolPlan | None, ceilings: Ceilings | None, *, resize: bool, alone: bool
 ) -> PoolPlan:
-    """Returns the pool to plan for now.
+    """Returns ``wanted`` as far as the running pool's ceilings and sizes allow, with the rest marked as pending.
 
     Args:
         wanted: The pool that the settings give where nothing runs.
@@ -52,11 +52,12 @@ def fit_to_running(
 
 
 def _differ_in_size(pool: PoolPlan, other: PoolPlan) -> bool:
+    """Returns whether the pools differ in capacity or in their number of providers."""
     return (pool.capacity_bytes, pool.providers) != (other.capacity_bytes, other.providers)
 
 
 def _sized(wanted: PoolPlan, running: PoolPlan | None, ceiling_bytes: int, *, resize: bool) -> PoolPlan:
-    """``wanted`` with the sizes that its providers can have now."""
+    """Returns the pool with the provider sizes that are possible now: running, wanted, or cut to the ceiling."""
     fits = wanted.dram_bytes_per_provider <= ceiling_bytes
     if running is not None and _has_same_providers(running, wanted):
         with_running_sizes = running.model_copy(
@@ -76,7 +77,10 @@ def _sized(wanted: PoolPlan, running: PoolPlan | None, ceiling_bytes: int, *, re
 
 
 def _has_same_providers(running: PoolPlan, wanted: PoolPlan) -> bool:
-    """With other engines, the old size for each could exceed the budget. Holders can keep their old number."""
+    """Returns whether placement and protocol are equal and, if engines provide the pool, the number of ranks.
+
+    With other engines, the old size for each could exceed the budget. Holders can keep their old number.
+    """
     same_kind = (running.placement, running.protocol) == (wanted.placement, wanted.protocol)
     return same_kind and (wanted.placement == "standalone" or running.providers == wanted.providers)
 

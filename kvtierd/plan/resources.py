@@ -25,6 +25,7 @@ def engine_resources(engine: EngineSettings, inventory: Inventory, remarks: Rema
 
 
 def _cpus(engine: EngineSettings, inventory: Inventory, remarks: Remarks) -> str:
+    """Returns the engine's CPU list, or "" for no limit. Adds a refusal for a CPU that the host lacks."""
     if engine.cpus in {"auto", "all"}:
         return ""
     lists = {n.node: n.cpus for n in inventory.numa_nodes if n.cpus}
@@ -43,6 +44,7 @@ def _cpus(engine: EngineSettings, inventory: Inventory, remarks: Remarks) -> str
 
 
 def _near_devices(devices: tuple[int, ...], inventory: Inventory, lists: dict[int, str]) -> str:
+    """Returns the CPU list of these dies' NUMA nodes; "" if one is unknown, or they cover all dies or nodes."""
     node_of = {npu.device: npu.numa_node for npu in inventory.npus}
     nodes = {node_of.get(device) for device in devices}
     on_part_of_the_host = nodes < lists.keys()  # also false if a die's NUMA node is unknown

@@ -29,7 +29,7 @@ class Sample(NamedTuple):
 
 
 def read_samples(metrics_text: str, names: Collection[str]) -> dict[str, list[Sample]]:
-    """The samples of exactly these names, by name; a name without any is left out.
+    """Returns the samples of exactly these names, by name; a name without any is left out.
 
     Several times faster than a general parser, because lines of other names are not looked at. NaN and infinities are
     left out: a ratio whose denominator is still zero is unknown.
@@ -59,7 +59,7 @@ def read_samples(metrics_text: str, names: Collection[str]) -> dict[str, list[Sa
 
 
 def parse_sample(line: str) -> tuple[str, Mapping[str, str], float]:
-    """One line's name, labels and value, which may be NaN or infinite. Raises ``ValueError``."""
+    """Returns one line's name, labels and value, which may be NaN or infinite. Raises ``ValueError``."""
     name = line.partition("{")[0].partition(" ")[0]
     match = _REST.match(line, len(name))
     if match is None:
@@ -68,7 +68,7 @@ def parse_sample(line: str) -> tuple[str, Mapping[str, str], float]:
 
 
 def read_buckets(samples: Mapping[str, list[Sample]], name: str) -> dict[float, int] | None:
-    """A histogram as upper bound -> how many were at most that, over all label sets; ``None`` when it is not there.
+    """Returns a histogram as upper bound -> cumulative count over all label sets; ``None`` when it is not there.
 
     Args:
         samples: What ``read_samples`` found.
@@ -91,7 +91,7 @@ def read_buckets(samples: Mapping[str, list[Sample]], name: str) -> dict[float, 
 
 
 def only_samples(metrics_text: str, names: Collection[str]) -> str:
-    """The lines of a Prometheus text that are samples of these names, for a parser of one's own.
+    """Returns the lines of a Prometheus text that are samples of these names, for a parser of one's own.
 
     Parsing only those costs a tenth of the time. Comment lines go too, so a parser sees the samples as untyped, under
     their full names.
@@ -107,6 +107,7 @@ def _sample_lines(names: frozenset[str]) -> re.Pattern[str]:
 
 
 def _number(name: str, text: str) -> float:
+    """Returns the text as a float, or raises a ``ValueError`` that names the metric."""
     try:
         return float(text)
     except ValueError:

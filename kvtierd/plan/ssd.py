@@ -29,6 +29,8 @@ MIN_DISK_BYTES = GIB
 def plan_ssd(node: NodeContext, pool: PoolPlan, holders: Sequence[str]) -> SsdPlan | None:
     """Assigns the disks to the configured holders in turn. A disk that is refused is also planned as off.
 
+    Returns ``None``, with a refusal, if this node cannot have an SSD tier.
+
     Args:
         node: The planning pass.
         pool: This node's pool.
@@ -67,7 +69,7 @@ def plan_ssd(node: NodeContext, pool: PoolPlan, holders: Sequence[str]) -> SsdPl
 
 
 def owner_keys(settings: Settings, paths: Sequence[str], version: str) -> dict[str, str]:
-    """The keys of a holder that owns these disks, including those of ``[meta] local_conf``."""
+    """Returns the conf keys of a holder that owns these disks, including those of ``[meta] local_conf``."""
     defaults = {"ubsio.data.crc.enable": "true"}  # without it, a damaged block is returned as a hit
     if resolve_version(version) >= V1_3:
         defaults["ubsio.log.path"] = f"{settings.paths.logs}/memcache"
@@ -75,6 +77,7 @@ def owner_keys(settings: Settings, paths: Sequence[str], version: str) -> dict[s
 
 
 def _fixed_keys(settings: Settings, paths: Sequence[str]) -> dict[str, str]:
+    """Returns the SSD tier's conf keys that the operator may not override, with their values."""
     return {
         "ock.mmc.local_service.storage.enabled": "true",
         "ubsio.disk.path": ":".join(paths),
@@ -85,6 +88,7 @@ def _fixed_keys(settings: Settings, paths: Sequence[str]) -> dict[str, str]:
 
 
 def _unsupported(node: NodeContext, pool: PoolPlan) -> Refusal | None:
+    """Returns a refusal if the version, placement, endpoint or ``local_conf`` rules out SSDs, else ``None``."""
     if node.version and resolve_version(node.version, assume=str(V1_3)) < V1_2:
         return Refusal(
             code="ssd.version",
@@ -115,6 +119,7 @@ def _unsupported(node: NodeContext, pool: PoolPlan) -> Refusal | None:
 
 
 def _plan_disk(node: NodeContext, name: str, unit: str, earlier: Sequence[SsdDisk]) -> SsdDisk:
+    """Returns the disk as owned by ``unit``, or as off. A fault of the disk adds a refusal or a note."""
     disk = node.inventory.disk(name)
     size_bytes = disk.size_bytes or 0
     off = node.adjustments.ssd_off.get(name, "")
@@ -139,6 +144,7 @@ def _plan_disk(node: NodeContext, name: str, unit: str, earlier: Sequence[SsdDis
 
 
 def _unsuitable(disk: Disk, earlier: Sequence[SsdDisk]) -> HostError | None:
+    """Returns an error if the disk is one of ``earlier`` again or is too small, else ``None``."""
     # Two disks without an identity do not match: it is None in a Disk and "" in an SsdDisk.
     if same := next((other for other in earlier if other.identity == disk.identity), None):
         return HostError(

@@ -29,7 +29,7 @@ BLOCKS: Final = ("ock.mmc.tls", "ock.mmc.config_store.tls", _HTTP)
 
 
 def plan_tls(settings: Settings, version: str, node: str) -> MemcacheTls | None:
-    """This node's TLS files; ``None`` without ``[meta] tls``."""
+    """Returns this node's files for MemCache's TLS; ``None`` without ``[meta] tls`` or with the endpoint."""
     if not settings.meta.tls or settings.meta.endpoint == "relay":
         return None  # with the endpoint it is refused
     files = settings.cluster.tls
@@ -47,7 +47,7 @@ def plan_tls(settings: Settings, version: str, node: str) -> MemcacheTls | None:
 
 
 def tls_keys(tls: MemcacheTls | None, kind: Literal["meta", "local"], version: str) -> dict[str, str]:
-    """The keys that turn TLS on in a file of this kind."""
+    """Returns the conf keys that turn TLS on in a file of this kind; empty without ``tls``."""
     if tls is None:
         return {}
     keys: dict[str, str] = {}

@@ -48,7 +48,7 @@ class Toolchain(Record):
 
 
 def without_emulation(argv: tuple[str, ...]) -> tuple[str, ...]:
-    """A unit's command without the emulation's launcher in front."""
+    """Returns a unit's command without the emulation's launcher in front."""
     if "kvtierd.emulator.launch" in argv and "--" in argv:
         return argv[argv.index("--") + 1 :]
     return argv

@@ -52,17 +52,17 @@ SHARED_MEMORY = "/dev/shm"  # noqa: S108 - where MemCache keeps a pool's memory
 
 
 def pool_id(name: int | str) -> str:
-    """The unit id of a pool holder of this node: the n-th, or one that was added, by its name."""
+    """Returns the unit id of a pool holder, from its number or the name of an added holder."""
     return f"kvtier-pool-{name}"
 
 
 def engine_id(name: str) -> str:
-    """The unit id of an engine."""
+    """Returns the unit id of an engine."""
     return f"kvtier-engine-{name}"
 
 
 def gateway_id(name: str) -> str:
-    """The unit id of a gateway."""
+    """Returns the unit id of a gateway."""
     return f"kvtier-gateway-{name}"
 
 
@@ -71,7 +71,7 @@ def _port(url: str) -> int:
 
 
 def endpoint_unit(toolchain: Toolchain, address: MetaAddress, config_path: str) -> UnitSpec:
-    """The local endpoint, which engines connect to. It has no dependencies."""
+    """Builds the unit of the local endpoint, which engines connect to. It has no dependencies."""
     ports = (_port(address.client_meta_url), _port(address.client_config_store_url))
     return UnitSpec(
         id=ENDPOINT_ID,
@@ -99,7 +99,7 @@ def meta_unit(
     tls: HttpTls | None = None,
     kill_silent_after_seconds: float | None = None,
 ) -> UnitSpec:
-    """The MetaService, by wheel or by run package, on the host or in a container."""
+    """Builds the unit of the MetaService, by wheel or by run package, on the host or in a container."""
     argv, env = launcher.command(
         toolchain,
         name=META_ID,
@@ -146,7 +146,7 @@ def meta_unit(
 
 
 def allocation_seconds(dram_bytes: int) -> int:
-    """The time allowed for taking a holder's memory: a second for each GiB, since one thread zeroes it page by page."""
+    """Returns the time allowed for taking a holder's memory: a second a GiB, as one thread zeroes every page."""
     return dram_bytes // GIB
 
 
@@ -166,7 +166,7 @@ def pool_unit(
     ssd: SsdPlan | None = None,
     ssd_failures: Mapping[str, int] | None = None,
 ) -> UnitSpec:
-    """A pool holder: a LocalService in a process of its own that contributes DRAM and disks. ``index``: its die."""
+    """Builds the unit of a pool holder: a LocalService in a process of its own that contributes DRAM and disks."""
     name = name or str(index)
     devices = () if emulated else (index,)
     device = index if emulated else launcher.number_of(index)
@@ -222,10 +222,10 @@ def pool_unit(
 
 
 def resolve_unit(name: str, known: Sequence[str]) -> str:
-    """A full unit id from what an operator types: the id, ``pool-0``, ``meta``, or an engine's name.
+    """Returns the unit id for what an operator types: the id, ``pool-0``, ``meta``, or an engine's name.
 
     Raises:
-        UsageError: it names no unit, or more than one.
+        UsageError: it names no unit.
     """
     wanted = name.removesuffix(".service")
     candidates = [wanted, f"kvtier-{wanted}", f"kvtier-{wanted}-main", f"kvtier-engine-{wanted}"]

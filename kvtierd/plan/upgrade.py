@@ -25,6 +25,7 @@ def accept_earlier_forms(
     upgraded = plan.made_by != before.made_by
 
     def earlier_digest(unit: UnitSpec) -> str:
+        """Returns the digest of the unit's process if that differs from the plan only by an upgrade, else ""."""
         old = before.unit(unit.id)
         running = up_to_date.get(unit.id, unit.digest)
         if old is None or running == unit.digest:
@@ -40,6 +41,7 @@ def accept_earlier_forms(
     digests = {unit.id: earlier_digest(unit) for unit in plan.units}
 
     def marked(variant: NodePlan) -> NodePlan:
+        """Returns the plan with ``earlier_digest`` set in its units and in those of its failover plans."""
         units = tuple(u.model_copy(update={"earlier_digest": digests.get(u.id, "")}) for u in variant.units)
         failover = {master: marked(other) for master, other in variant.failover_plans.items()}
         return variant.model_copy(update={"units": units, "failover_plans": failover})
@@ -48,7 +50,7 @@ def accept_earlier_forms(
 
 
 def has_recorded_settings(plan: NodePlan) -> bool:
-    """Whether the release that made the plan keeps ``applied-settings.json`` up to date, as all do from 0.4.0.
+    """Returns whether the plan's release keeps ``applied-settings.json`` up to date, as all do from 0.4.0.
 
     After a downgrade to an earlier release, that file is left over and may have other settings than the plan.
     """
@@ -57,7 +59,10 @@ def has_recorded_settings(plan: NodePlan) -> bool:
 
 
 def upgrade_notes(plan: NodePlan, running: Mapping[str, str]) -> list[str]:
-    """Names the units that still run in an earlier form. ``running``: unit id -> the digest of its process."""
+    """Returns one note that names the units still running as before the upgrade; empty if there are none.
+
+    ``running``: unit id -> the digest of its process.
+    """
     names = [u.id for u in plan.units if u.earlier_digest and running.get(u.id) == u.earlier_digest]
     note = (
         f"started before the last upgrade: {', '.join(names)}. Each gets this version's command line, environment and"

@@ -19,6 +19,7 @@ class PeerSettings(Section):
 
     @model_validator(mode="after")
     def _address(self) -> Self:
+        """Raises ``ValueError`` for an address that is empty or has blanks, and for a witness that is no voter."""
         if not self.address or any(c.isspace() for c in self.address):
             raise ValueError(f"{self.address!r} is not an address")
         if self.witness and not self.voter:
@@ -66,6 +67,7 @@ class EtcdSettings(Section):
 
     @model_validator(mode="after")
     def _well_formed(self) -> Self:
+        """Raises ``ValueError`` unless the endpoints are distinct HOST:PORT pairs and the prefix begins with /."""
         for endpoint in self.endpoints:
             host, _, port = endpoint.rpartition(":")
             if not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 65536:
@@ -125,7 +127,7 @@ class ClusterSettings(Section):
 
     @property
     def nodes(self) -> tuple[PeerSettings, ...]:
-        """The peers that may run engines and hold a part of the pool."""
+        """The peers that are no witnesses, and so may run engines and provide a part of the pool."""
         return tuple(p for p in self.peers if not p.witness)
 
     @property
@@ -135,6 +137,7 @@ class ClusterSettings(Section):
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
+        """Raises ``ValueError`` if two peers have one name, or if peers, master, voters or etcd do not fit the mode."""
         names = [p.name for p in self.peers]
         if len(set(names)) != len(names):
             raise ValueError("two peers have the same name")

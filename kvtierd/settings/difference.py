@@ -67,14 +67,17 @@ _TABLE_IS_SET = SettingValue("(set)", "table")
 
 
 def differences(old: Settings, new: Settings) -> list[SettingDifference]:
-    """The settings whose values differ, sorted by key. Comments, layout and the spelling of a value do not count."""
+    """Returns the settings whose values differ, sorted by key. Comments, layout and spelling do not count."""
     return value_differences(setting_values(old), setting_values(new))
 
 
 def value_differences(
     old: Mapping[str, SettingValue], new: Mapping[str, SettingValue]
 ) -> list[SettingDifference]:
-    """``differences`` for two results of ``setting_values``, which may come from different versions of kvtierd."""
+    """Returns the differences between two results of ``setting_values``, sorted by key.
+
+    They may come from different versions of kvtierd. A setting that has its default in both does not count.
+    """
     found = []
     for key in sorted(old.keys() | new.keys()):
         before = old.get(key, _NOT_SET)
@@ -87,7 +90,7 @@ def value_differences(
 
 
 def difference_lines(found: Iterable[SettingDifference]) -> list[str]:
-    """A line for each difference, such as ``pool.dram: "64GiB" -> "128GiB"``."""
+    """Returns a line for each difference, such as ``pool.dram: "64GiB" -> "128GiB"``."""
     lines = []
     for difference in found:
         line = f"{difference.key}: {difference.old or '(not set)'} -> {difference.new or '(not set)'}"
@@ -98,7 +101,7 @@ def difference_lines(found: Iterable[SettingDifference]) -> list[str]:
 
 
 def may_restore_key(found: Iterable[_Difference], status: str) -> bool:
-    """Whether taking a change back could restore an API key. ``status`` is what its clients get.
+    """Returns whether taking a change back could restore an API key. ``status`` is the clients' HTTP status.
 
     Whoever removes or replaces a key may be locking somebody out, so only an operator undoes that.
     """
@@ -116,12 +119,13 @@ def may_restore_key(found: Iterable[_Difference], status: str) -> bool:
 
 
 def _is_table_removed(difference: _Difference) -> bool:
+    """Returns whether the difference shows that the gateway or an engine was removed."""
     is_table = difference.key == "gateway" or difference.key.endswith(".plugin")
     return is_table and not difference.new
 
 
 def setting_values(settings: Settings) -> dict[str, SettingValue]:
-    """Every setting that has a value, by its dotted key."""
+    """Returns every setting that has a value, by its dotted key and with secrets masked."""
     redact = Redactor(secrets_in(settings.model_dump()))
     values = dict(_section_values(settings, "", redact))
     if not settings.has_pool:
@@ -130,6 +134,7 @@ def setting_values(settings: Settings) -> dict[str, SettingValue]:
 
 
 def _section_values(section: Section, prefix: str, redact: Redactor) -> Iterator[tuple[str, SettingValue]]:
+    """Yields (dotted key, masked value) for each setting with a value in a section and its nested tables."""
     for name, field in type(section).model_fields.items():
         key = prefix + name
         value = getattr(section, name)
@@ -159,6 +164,7 @@ def _is_section(value: object) -> bool:
 
 
 def _masked(name: str, value: Any, redact: Redactor) -> SettingValue:
+    """Returns the value as JSON with secrets masked, together with a digest of the unmasked value."""
     # ``default`` is for TOML's dates, which an engine's args may hold.
     exact = json.dumps(value, sort_keys=True, default=str)
     shown = json.dumps(redact({name: value})[name], ensure_ascii=False, default=str)
@@ -166,7 +172,7 @@ def _masked(name: str, value: Any, redact: Redactor) -> SettingValue:
 
 
 def _with_unit(value: Any, field: FieldInfo) -> Any:
-    """A size or a duration as exact text with its unit; any other value as it is."""
+    """Returns a duration, or a size of whole MiB, as text with its unit; any other value as it is."""
     if isinstance(value, str):  # a word in place of a quantity, such as "never"
         return value
     annotations = list(field.metadata)

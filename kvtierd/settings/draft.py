@@ -24,7 +24,10 @@ class SyntaxFault:
 
 
 class Draft:
-    """``rewrites`` holds the suggestions by line number. Corrections never move a line."""
+    """The text of a settings file, which is corrected line by line in memory.
+
+    ``rewrites`` has the suggestions by line number. Corrections never move a line.
+    """
 
     def __init__(self, text: str) -> None:
         self._lines = text.split("\n")
@@ -44,7 +47,7 @@ class Draft:
             return SyntaxFault(line, re.sub(r"\s*\(at .*\)$", "", str(error)))
 
     def correct_syntax(self) -> list[SyntaxFault]:
-        """Corrects line after line. Returns their faults, up to the first that cannot be corrected."""
+        """Corrects one syntax error after the other. Returns them, up to the first that cannot be corrected."""
         faults: list[SyntaxFault] = []
         while isinstance(fault := self.parse(), SyntaxFault):
             headers = self.correct_headers()  # a second [engine] is a syntax error, the first is not
@@ -71,7 +74,10 @@ class Draft:
         return corrected
 
     def correct(self, number: int) -> bool:
-        """Applies the suggestion for this line if the file is then TOML up to and including it."""
+        """Applies the suggestion for this line if the file is then TOML up to and including it.
+
+        Returns whether the line was replaced. Each line is tried only once.
+        """
         if self._attempts_left <= 0 or number in self.rewrites:
             return False
         before = self._lines[number - 1]

@@ -34,9 +34,10 @@ class _Source(EnvSettingsSource):
         super().__init__(_Environment)
 
     def _load_env_vars(self) -> Mapping[str, str | None]:
+        """Returns the given variables with their names in lower case, in place of the process's own."""
         return {name.lower(): value for name, value in self._environment.items()}
 
 
 def environment_values(environment: Mapping[str, str]) -> dict[str, Any]:
-    """The values as nested dictionaries, section by section; JSON where a key takes a list or a table."""
+    """Returns the settings in ``KVTIERD_*`` variables as nested dictionaries. Lists and tables are read as JSON."""
     return dict(_Source(environment)())

@@ -100,7 +100,7 @@ def load_settings(file: Path, environment: Mapping[str, str] | None = None) -> S
 
 
 def load_contents(file: Path, contents: Mapping[Path, bytes]) -> Settings:
-    """As ``load_settings``, if the file and its drop-ins were exactly those of ``contents``."""
+    """Loads settings like ``load_settings``, but takes the file and its drop-ins from ``contents``."""
     settings, problems = _check(file, sorted(contents.keys() - {file}), None, contents=contents)
     if settings is None or problems:
         raise InvalidSettingsError(problems)
@@ -110,14 +110,16 @@ def load_contents(file: Path, contents: Mapping[Path, bytes]) -> Settings:
 def check_settings(
     file: Path, environment: Mapping[str, str] | None = None
 ) -> tuple[Settings | None, tuple[SettingsProblem, ...]]:
-    """The settings if they are valid, and everything that is wrong with them. Never raises."""
+    """Loads the settings, and returns (settings, no problems) or (``None``, all problems). Never raises."""
     return _check(file, drop_ins(file), environment)
 
 
 def check_drop_in(
     file: Path, environment: Mapping[str, str] | None = None, *, main: Path | None = None
 ) -> tuple[Path | None, tuple[SettingsProblem, ...]]:
-    """The main file that a drop-in was checked with, if any, and all problems. Never raises.
+    """Validates a drop-in. Returns the main file that it was checked with, if any, and all problems.
+
+    Never raises.
 
     ``main`` defaults to the kvtierd.toml beside the ``conf.d`` that holds the file. Without a main file each value
     is checked on its own: required keys and rules between keys depend on the other files.
@@ -137,7 +139,10 @@ def _check(
     partial: bool = False,
     contents: Mapping[Path, bytes] | None = None,
 ) -> tuple[Settings | None, tuple[SettingsProblem, ...]]:
-    """Corrections serve the hints only: settings that needed one are never returned."""
+    """Merges the files and the environment, and returns (settings, no problems) or (``None``, all problems).
+
+    Corrections serve the hints only: settings that needed one are never returned.
+    """
     environment = os.environ if environment is None else environment
     drafts: dict[str, Draft] = {}
     problems: list[SettingsProblem] = []
@@ -177,7 +182,7 @@ def _check(
 
 
 def _is_about_its_line(problem: SettingsProblem) -> bool:
-    """False for a problem of a whole table, which is reported at the table's header."""
+    """Returns whether the problem is one setting's invalid value. A whole table's is reported at its header."""
     field, _ = field_at(tuple(part for part in (problem.key or "").split(".") if not part.isdigit()))
     return problem.code == "invalid-value" and field is not None and model_of(field) is None
 
@@ -185,11 +190,15 @@ def _is_about_its_line(problem: SettingsProblem) -> bool:
 def _check_values(
     drafts: Mapping[str, Draft], environment: Mapping[str, str], *, partial: bool
 ) -> tuple[Settings | None, list[SettingsProblem]]:
+    """Merges and validates the drafts. Returns the settings (``None`` if the model rejects them) and the problems.
+
+    With ``partial``, problems that another file could resolve are left out.
+    """
     merged = _Merged()
     for name, draft in drafts.items():
         merged.add_file(name, draft.text)
     settings = None
-    # These come first because _deduplicate keeps only the first error of a key.
+    # These come first because _deduplicate_errors keeps only the first error of a key.
     details = list(_paste_marks(merged.values, ()))
     try:
         settings = _validate(merged.values, environment)
@@ -201,7 +210,10 @@ def _check_values(
 
 
 def _per_dotted_key(detail: ErrorDetails) -> Iterator[ErrorDetails]:
-    """TOML reads unquoted ``ock.mmc.a`` and ``ock.mmc.b`` as one table ``ock``; each line needs its own hint."""
+    """Yields the error, or one error for each unquoted dotted key that it covers.
+
+    TOML reads unquoted ``ock.mmc.a`` and ``ock.mmc.b`` as one table ``ock``; each line needs its own hint.
+    """
     loc = detail["loc"]
     table = detail["input"]
     if isinstance(table, dict) and table and _entry_path(loc) != _key_path(loc):
@@ -212,7 +224,10 @@ def _per_dotted_key(detail: ErrorDetails) -> Iterator[ErrorDetails]:
 
 
 def _paste_marks(value: object, path: KeyPath) -> Iterator[ErrorDetails]:
-    """Names that look right and name nothing. Free text is exempt, and so are the directories that kvtierd creates."""
+    """Yields an error for each text in ``value`` that has curly quotes around it or an invisible character.
+
+    Such names look right and name nothing. Free text is exempt, and so are the directories that kvtierd creates.
+    """
     if isinstance(value, dict | list) and type_at(path) is not object:
         for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
             if key not in {"args", "env", "paths"}:
@@ -223,6 +238,7 @@ def _paste_marks(value: object, path: KeyPath) -> Iterator[ErrorDetails]:
 
 
 def _depends_on_other_files(detail: ErrorDetails) -> bool:
+    """Returns whether another file could resolve the error: a missing key, or a rule between several keys."""
     path = _key_path(detail["loc"])
     if detail["type"] == "missing":
         # Engines are merged by name; other lists are replaced whole.
@@ -232,7 +248,7 @@ def _depends_on_other_files(detail: ErrorDetails) -> bool:
 
 
 def _validate(values: dict[str, Any], environment: Mapping[str, str]) -> Settings:
-    """Validates the files' values, overridden by the environment."""
+    """Returns the settings from the files' values, overridden by the environment. Raises ``ValidationError``."""
     if has_overrides(environment):
         from kvtierd.settings.environment import environment_values
 
@@ -259,11 +275,12 @@ class _Merged:
         self._files: list[str] = []
 
     def add_file(self, name: str, text: str) -> None:
+        """Parses a file's TOML and merges it over the values so far, recording the file and line of each key."""
         self._files.append(name)
         self._merge((), self.values, tomllib.loads(text + "\n"), name, key_lines(text), ())
 
     def origin(self, path: KeyPath) -> tuple[str, int | None]:
-        """File and line of a key, or of the nearest parent that was written."""
+        """Returns the file and line of a key or its nearest written parent; else the first file and ``None``."""
         for end in range(len(path), 0, -1):
             if path[:end] in self._origin:
                 return self._origin[path[:end]]
@@ -278,7 +295,10 @@ class _Merged:
         lines: dict[KeyPath, int],
         file_path: KeyPath,
     ) -> None:
-        """Changes ``into`` in place. ``into_path`` counts engines over all files, and ``file_path`` within this one."""
+        """Merges ``new`` into ``into`` in place, and records the origin of each key.
+
+        ``into_path`` counts engines over all files, and ``file_path`` within this one.
+        """
         for key, value in new.items():
             target = (*into_path, key)
             source = (*file_path, key)
@@ -298,6 +318,7 @@ class _Merged:
                             self._merge((*target, index), {}, table, file, lines, (*source, index))
 
     def _merge_engines(self, into: Any, new: list[Any], file: str, lines: dict[KeyPath, int]) -> None:
+        """Merges each new engine into an earlier file's engine of the same name, or else appends it to ``into``."""
         if not isinstance(into, list):
             return
         for index, engine in enumerate(new):
@@ -318,7 +339,10 @@ class _Merged:
 
 
 def _read(file: Path, content: bytes | None) -> tuple[Draft | None, list[SettingsProblem]]:
-    """The file with its syntax corrected, if that is possible, and a problem for each line that needed it."""
+    """Returns the file with its syntax corrected in memory, and a problem for each line that needed it.
+
+    The draft is ``None`` if the file cannot be read or corrected. ``content``, if given, stands for the file's bytes.
+    """
     name = str(file)
     try:
         text = read_text(file, max_bytes=MAX_FILE_BYTES, content=content)
@@ -345,6 +369,7 @@ def _read(file: Path, content: bytes | None) -> tuple[Draft | None, list[Setting
 
 
 def _rewrite_hint(rewrite: Rewrite) -> str:
+    """Returns a hint with the rewrite's reason and corrected line. A line with a secret is not shown."""
     if rewrite.line is None:
         return rewrite.reason
     if mask_named_values(rewrite.line) != rewrite.line:  # problems reach logs and events
@@ -355,6 +380,7 @@ def _rewrite_hint(rewrite: Rewrite) -> str:
 
 
 def _unknown_environment(environment: Mapping[str, str]) -> list[SettingsProblem]:
+    """Returns a problem for each ``KVTIERD_*`` variable that names no section and is not reserved."""
     problems = []
     for name in sorted(environment):
         if not name.upper().startswith("KVTIERD_") or name in RESERVED_ENVIRONMENT:
@@ -386,13 +412,13 @@ def _deduplicate(errors: list[ErrorDetails]) -> list[ErrorDetails]:
 
 
 def _entry_path(loc: tuple[str | int, ...]) -> KeyPath:
-    """As ``_key_path``, with the entry of a table of free keys such as ``env``."""
+    """Returns ``_key_path``, but keeps the entry's name within a table of free keys such as ``env``."""
     path = _key_path(loc)
     return loc if type_at(path) is dict else path
 
 
 def _key_path(loc: tuple[str | int, ...]) -> KeyPath:
-    """pydantic's location without the names of union members and validators that it appends."""
+    """Returns pydantic's location without the names of union members and validators that it appends."""
     path: list[str | int] = []
     model: type[BaseModel] | None = Settings
     for part in loc:
@@ -407,6 +433,7 @@ def _key_path(loc: tuple[str | int, ...]) -> KeyPath:
 
 
 def _explain(detail: ErrorDetails, merged: _Merged, environment: Mapping[str, str]) -> SettingsProblem:
+    """Turns an error of pydantic into a problem with its origin, a message for operators and a hint."""
     path = _key_path(detail["loc"])
     field, parent = field_at(path)
     file, line = merged.origin(_entry_path(detail["loc"]))
@@ -444,11 +471,13 @@ def _explain(detail: ErrorDetails, merged: _Merged, environment: Mapping[str, st
 
 
 def _shown(detail: ErrorDetails) -> str:
+    """Returns the ``repr`` of the rejected value, cut to 60 characters."""
     shown = repr(detail["input"])
     return shown if len(shown) <= 60 else shown[:57] + "..."
 
 
 def _hint_for(field: FieldInfo | None, path: KeyPath) -> str:
+    """Returns the field's description and up to two examples in TOML; "" without a field."""
     if field is None:
         return ""
     parts = [field.description] if field.description else []
@@ -460,6 +489,7 @@ def _hint_for(field: FieldInfo | None, path: KeyPath) -> str:
 
 
 def _unknown_hint(key: str, parent: type[BaseModel] | None) -> str:
+    """Returns a hint that names a similar key, else the sections that have this key, else all valid keys."""
     valid_keys = set(parent.model_fields) if parent else set()
     near = _nearest(key, valid_keys)
     if near:
@@ -475,6 +505,7 @@ def _unknown_hint(key: str, parent: type[BaseModel] | None) -> str:
 
 
 def _nearest(key: str, known: frozenset[str] | set[str]) -> str:
+    """Returns "did you mean ...?" with the closest known name, or "" if none is close."""
     near = difflib.get_close_matches(key.replace("-", "_").lower(), sorted(known), n=1, cutoff=0.6)
     return f"did you mean {near[0]!r}?" if near else ""
 
@@ -492,7 +523,7 @@ def _toml(value: object) -> str:
 
 
 def _plain(detail: ErrorDetails) -> str:
-    """pydantic's sentence without its opening "Input should be"."""
+    """Returns pydantic's message in TOML's terms, with "must be" in place of "Input should be"."""
     if detail["type"] in {"dict_type", "model_type"}:
         return "must be a table"
     text = detail["msg"].replace("a valid tuple", "a list")

@@ -19,7 +19,7 @@ _PART = re.compile(r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'""")
 
 
 def key_lines(text: str) -> dict[Path, int]:
-    """Line numbers (from 1) of every table header and key, by path.
+    """Returns the line numbers (from 1) of every table header and key, by path.
 
     Array tables count: the second ``[[engine]]`` is ``("engine", 1)``. Keys inside inline tables are found at the
     line of the key that holds them.
@@ -28,7 +28,7 @@ def key_lines(text: str) -> dict[Path, int]:
 
 
 def context_after(text_lines: list[str]) -> tuple[Path, bool] | None:
-    """Where a following line belongs: ``(table, False)``, ``(open list, True)``, or ``None`` inside a string."""
+    """Returns where a next line belongs: ``(table, False)``, ``(open list, True)``, or ``None`` inside a string."""
     lines, table, scan = _scan(text_lines)
     if scan.in_string:
         return None
@@ -67,7 +67,7 @@ def _scan(text_lines: list[str]) -> tuple[dict[Path, int], Path, _ValueScan]:
 
 
 def line_of(lines: dict[Path, int], path: Path) -> int | None:
-    """The line of ``path``, or of its nearest parent that is written in the file."""
+    """Returns the line of ``path`` or of its nearest parent that is written in the file, else ``None``."""
     for end in range(len(path), 0, -1):
         if path[:end] in lines:
             return lines[path[:end]]
@@ -79,7 +79,7 @@ def _split(dotted: str) -> Path:
 
 
 def _resolve(parts: Path, latest_indexes: dict[Path, int]) -> Path:
-    """``[engine.args]`` belongs to the latest ``[[engine]]``."""
+    """Returns a header's path with list indexes inserted: ``[engine.args]`` belongs to the latest ``[[engine]]``."""
     path: Path = ()
     for position, part in enumerate(parts):
         path = (*path, part)
@@ -97,6 +97,7 @@ class _ValueScan:
 
     @property
     def open(self) -> bool:
+        """Whether a bracket or a multi-line string is still unclosed."""
         return self._depth > 0 or self.in_string
 
     @property
@@ -104,6 +105,7 @@ class _ValueScan:
         return len(self._quote) == 3
 
     def feed(self, text: str) -> None:
+        """Updates the bracket depth and the open quote with one more line of the value."""
         position = 0
         while position < len(text):
             rest = text[position : position + 3]

@@ -20,6 +20,7 @@ class ObserveTlsSettings(TlsSettings):
 
 
 def _listen_address(value: object) -> object:
+    """Returns the value, or raises ``ValueError`` for a text that is neither "off" nor a usable HOST:PORT."""
     if value == "off" or not isinstance(value, str):
         return value
     host, _, port = value.rpartition(":")

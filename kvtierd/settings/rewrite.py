@@ -29,7 +29,7 @@ _LOOK_ALIKES: Final = {
     ",": "\u3001",
     ".": "\u3002",
 }
-# Each character must map to exactly one: _Parser uses the same positions in the line and in its translation.
+# Each character must map to exactly one: _LineRewriter uses the same positions in the line and in its translation.
 _TO_ASCII: Final = {
     **{code: chr(code - 0xFEE0) for code in range(0xFF01, 0xFF5F)},  # full-width forms
     **{ord(other): sign for sign, others in _LOOK_ALIKES.items() for other in others},
@@ -53,7 +53,10 @@ _STRING: Final = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'""")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rewrite:
-    """``line`` replaces the mistyped one; empty: remove it; ``None``: unknown. ``reason`` may be empty."""
+    """The suggested correction of one line.
+
+    ``line`` replaces the mistyped one; empty: remove it; ``None``: no suggestion. ``reason`` may be empty.
+    """
 
     line: str | None
     reason: str
@@ -64,7 +67,10 @@ class _UnclearError(Exception):
 
 
 def rewrite_line(line: str, path: KeyPath, *, in_list: bool = False) -> Rewrite:
-    """The corrected line. ``path`` is the table that holds it, or with ``in_list`` the list that it continues."""
+    """Returns the suggested correction of a line, with its reasons.
+
+    ``path`` is the table that the line is in, or with ``in_list`` the list that it continues.
+    """
     if len(line) > MAX_LINE_CHARS:
         return Rewrite(None, "")
     parser = _Parser(_INVISIBLE.sub("", line))
@@ -79,13 +85,13 @@ def rewrite_line(line: str, path: KeyPath, *, in_list: bool = False) -> Rewrite:
 
 
 def without_paste_marks(text: str) -> str:
-    """A name or path without invisible characters, and without curly quotes or no-break spaces around it."""
+    """Returns a name or path without invisible characters, and without curly quotes or no-break spaces around it."""
     text = _INVISIBLE.sub("", text).strip("\u00a0\u202f\u3000")
     return text[1:-1] if re.fullmatch("[\u2018-\u201f].*[\u2018-\u201f]", text) else text
 
 
 def _literal(text: str) -> Any:
-    """The value of a TOML literal; ``None`` if it is none."""
+    """Returns the value of a TOML literal, or ``None`` if the text is not valid."""
     try:
         return tomllib.loads(f"value = {text}")["value"]
     except ValueError:
@@ -93,7 +99,7 @@ def _literal(text: str) -> Any:
 
 
 def _is_table_of_texts(table: KeyPath) -> bool:
-    """Whether the table takes any key with text as its value, as ``env`` does."""
+    """Returns whether the table takes any key with text as its value, as ``env`` does."""
     return type_at((*table, "*")) is str
 
 
@@ -106,7 +112,7 @@ def _quoted(text: str) -> str:
 class _Parser:
     """Reads the structure from an ASCII copy of the line, and text and comments from the line itself.
 
-    Both have the same length, so the position ``_at`` is valid in either. A method that is named for a part of the line
+    Both have the same length, so ``_position`` is valid in either. A method that rewrites a part of the line
     consumes that part and returns it as TOML. It adds to ``reasons`` what it corrected, or raises ``_UnclearError``.
     """
 
@@ -117,6 +123,7 @@ class _Parser:
         self.reasons: list[str] = []
 
     def line(self, path: KeyPath, *, in_list: bool) -> str:
+        """Returns the whole line as TOML, or "" if it should be removed. Raises ``_UnclearError``."""
         if re.fullmatch(r"\s*(```\w*|---|EOF)\s*", self._written):
             self.reasons.append("this line is not TOML")
             return ""
@@ -134,22 +141,26 @@ class _Parser:
         return f"{code}  {self._comment()}".strip()
 
     def _sees(self, pattern: str) -> re.Match[str] | None:
-        """Looks ahead, past blanks. Group 1 is what the pattern matched; the pattern's own groups begin at 2."""
+        """Matches the pattern at the current position, past blanks, without consuming anything.
+
+        Group 1 is what the pattern matched; the pattern's own groups begin at 2.
+        """
         return re.compile(rf"\s*+({pattern})").match(self._ascii, self._at)
 
     def _take(self, pattern: str) -> re.Match[str] | None:
-        """Like ``_sees``, and moves past the match."""
+        """Consumes blanks and the pattern, and returns the match; ``None``, without moving, if there is none."""
         if match := self._sees(pattern):
             self._at = match.end()
         return match
 
     def _need(self, pattern: str, advice: str = "") -> re.Match[str]:
-        """Like ``_take``, but without a match the line is unclear."""
+        """Consumes blanks and the pattern, and returns the match. Raises ``_UnclearError(advice)`` if there is none."""
         if match := self._take(pattern):
             return match
         raise _UnclearError(advice)
 
     def _comment(self) -> str:
+        """Returns the rest of the line as a # comment, or "" at its end. Raises ``_UnclearError`` for other text."""
         if self._take(r"[,;\\](?=\s*(?:$|#|//))"):
             self.reasons.append("a line ends without a comma, semicolon or backslash")
         # After a value, a semicolon with a later = separates two settings and begins no comment.
@@ -159,6 +170,7 @@ class _Parser:
         return f"#{self._written[self._at :]}" if mark else ""
 
     def _header(self) -> str:
+        """Consumes a table header, and returns it with the single or double brackets that the schema demands."""
         self._take(r"[\[\s]*")
         name, path = self._key(())
         self._take(r"[\]\s]*")
@@ -171,6 +183,7 @@ class _Parser:
         return f"[[{name}]]" if is_list else f"[{name}]"
 
     def _key(self, table: KeyPath) -> tuple[str, KeyPath]:
+        """Consumes a key, which may have dots, and returns it as TOML together with its full path."""
         start, end = self._need(_KEY).span(1)
         parts = []
         for match in re.compile(_KEY_PART).finditer(self._ascii, start, end):
@@ -185,6 +198,7 @@ class _Parser:
         return name, (*table, *parts)
 
     def _pair(self, table: KeyPath, *, nested: bool) -> str:
+        """Consumes a setting, a pasted option or an exported variable, and returns it as ``key = value``."""
         # Skips the dashes of a pasted option (--max-model-len 8192), or the "export" of a pasted variable.
         is_option = table[-1:] == ("args",) and self._take(r"-+(?=\w)")
         if is_option or self._take(r"export\s+(?=\w)"):
@@ -200,6 +214,7 @@ class _Parser:
         return f"{name} = {self._value(path, nested=nested)}"
 
     def _value(self, path: KeyPath, *, nested: bool) -> str:
+        """Consumes a value, and returns it as TOML for the type that the schema has at ``path``."""
         kind = type_at(path)
         if len(path) > MAX_DEPTH or self._sees("\"\"\"|'''"):
             raise _UnclearError
@@ -223,7 +238,7 @@ class _Parser:
         return self._string(path, end) if self._sees("[\"']") else self._word(path, end)
 
     def _items(self, path: KeyPath) -> str:
-        """The items of a list up to its closing bracket, or to the end of the line."""
+        """Consumes a list's items through its closing bracket or to the line's end, and returns that as TOML."""
         text = ""
         while not self._sees(r"$|#|//\s"):
             if self._take(r"[\])]"):
@@ -236,6 +251,7 @@ class _Parser:
         return text.rstrip()
 
     def _inline_table(self, path: KeyPath) -> str:
+        """Consumes the rest of a table after its opening brace, and returns the whole table as TOML."""
         pairs = []
         while not self._take(r"\}"):
             if self._sees("$|#"):
@@ -246,6 +262,7 @@ class _Parser:
         return "{ " + ", ".join(pairs) + " }"
 
     def _string(self, path: KeyPath, end: str) -> str:
+        """Consumes a quoted text, and returns it as a TOML string. Outside args and env, paste marks are removed."""
         quote = self._need(".")[1]
         valid = _STRING.match(self._written, self._at - 1)
         text = _literal(valid[0]) if valid and re.compile(end).match(self._ascii, valid.end()) else None
@@ -260,6 +277,7 @@ class _Parser:
         return _quoted(text)
 
     def _mistyped_string(self, quote: str, end: str) -> str:
+        """Consumes a text with curly, unequal, unescaped or unclosed quotes, and returns it without quotes."""
         self.reasons.append("text needs a pair of straight quotes")
         start = self._at
         # JSON whose own quotes are not escaped: "{"a": 1}".
@@ -276,6 +294,7 @@ class _Parser:
         return self._written[start : self._at]
 
     def _json(self, start: int, end: int) -> str:
+        """Returns this span of the line, or else of its ASCII copy, if it is JSON. Raises ``_UnclearError`` if not."""
         for text in (self._written[start:end], self._ascii[start:end]):
             try:
                 json.loads(text)
@@ -285,7 +304,7 @@ class _Parser:
         raise _UnclearError("check the quotes on this line")
 
     def _word(self, path: KeyPath, end: str) -> str:
-        """A value without quotes."""
+        """Consumes a value without quotes, and returns it as a TOML number, boolean or string."""
         match = self._need(rf"[^#,;\]}})].*?{end}", "the value is missing")
         word = match[1]
         kind = type_at(path)
@@ -307,6 +326,7 @@ class _Parser:
         return _quoted(word if word.isascii() else self._written[match.start(1) :][: len(word)])
 
     def _number_or_boolean(self, word: str, kind: type) -> str | None:
+        """Returns the word as a TOML literal, or ``None`` if it is text. Raises ``_UnclearError`` if it is ambiguous."""
         if _literal(word) is not None:
             return word
         if word in {"None", "null", "NULL", "nil"}:

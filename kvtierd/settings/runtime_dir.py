@@ -30,7 +30,7 @@ _PAIR = re.compile(r"""(?:^|[.{,])\s*["']?(\w+)["']?[\s=:]+(?:"([^"]*)|'([^']*)|
 
 
 def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
-    """The runtime directory that these settings intend; ``None`` if it cannot be determined."""
+    """Returns the runtime directory that these settings intend; ``None`` if it cannot be determined."""
     return find_directory(
         file, "runtime", DEFAULT_RUNTIME_DIRECTORY, environment.get("KVTIERD_PATHS__RUNTIME")
     )
@@ -39,7 +39,7 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
 def find_directory(
     file: Path, name: str, default: str, override: str | None, skipped: Collection[Path] = ()
 ) -> Path | None:
-    """The directory that these settings intend for a key of ``[paths]``; ``None`` if it cannot be determined.
+    """Returns the directory that these settings intend for a key of ``[paths]``; ``None`` if that is unclear.
 
     Reads line by line and accepts misspelled names. Falling back to the default because of a typo in this very key,
     or for a file that holds no settings at all, could send ``stop`` to another daemon. ``skipped`` drop-ins are taken
@@ -78,7 +78,7 @@ def find_directory(
 
 
 def find_node_value(file: Path, name: str, environment: Mapping[str, str]) -> str | None:
-    """The value that these settings intend for a key of ``[node]``, as far as it can be read."""
+    """Returns a value of ``[node]`` from the environment or the files, even invalid ones; ``None`` if not found."""
     value = None
     for path in (file, *drop_ins(file)):
         with contextlib.suppress(OSError), path.open(encoding="utf-8-sig", errors="replace") as stream:
@@ -88,6 +88,7 @@ def find_node_value(file: Path, name: str, environment: Mapping[str, str]) -> st
 
 
 def _node_values(lines: list[str], name: str) -> Iterator[str]:
+    """Yields each value in these lines for a key of ``[node]``, also if the key or header is misspelled."""
     section = ""
     for line in lines:
         if header := _HEADER.match(line):
@@ -102,7 +103,10 @@ def _node_values(lines: list[str], name: str) -> Iterator[str]:
 
 
 def record_validated(file: Path, runtime: Path) -> None:
-    """Records that these files are valid and lead to ``runtime``, if so. The record is a cache: failures are ignored."""
+    """Validates the settings, and writes their fingerprint into ``runtime`` if they are valid and name it.
+
+    The record is a cache: failures are ignored.
+    """
     from kvtierd.base.files import write_atomic
     from kvtierd.base.tasks import suppressed
     from kvtierd.settings.load import check_settings
@@ -115,7 +119,10 @@ def record_validated(file: Path, runtime: Path) -> None:
 
 
 def validated_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
-    """The runtime directory, if its daemon has validated exactly these files and nothing overrides them."""
+    """Returns the runtime directory if its daemon has validated exactly these files, else ``None``.
+
+    It is also ``None`` if the environment overrides any setting.
+    """
     with contextlib.suppress(OSError, ValueError):
         if not file.is_file() or has_overrides(environment):  # a pipe can be read only once
             return None
@@ -127,7 +134,10 @@ def validated_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | 
 
 
 def fingerprint_of(file: Path) -> str:
-    """Metadata only: a digest of the contents would let others test guesses of the secrets in them."""
+    """Returns the device, inode, size and change time of the file and each drop-in, a line for each.
+
+    A digest of the contents would let others test guesses of the secrets in them.
+    """
     stats = (path.stat() for path in (file, *drop_ins(file)))
     return "".join(f"{s.st_dev} {s.st_ino} {s.st_size} {s.st_ctime_ns}\n" for s in stats)
 

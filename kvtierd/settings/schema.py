@@ -13,7 +13,9 @@ from kvtierd.settings.model import Settings
 
 
 def type_at(path: KeyPath) -> type:
-    """``dict``, ``list``, ``str``, ``int``, ``float`` or ``bool``; ``object`` for an unknown key or a free value.
+    """Returns a setting's type: ``dict``, ``list``, ``str``, ``int``, ``float`` or ``bool``.
+
+    It is ``object`` for an unknown key or a free value.
 
     The index of a list of tables may be left out, as in a table header.
     """
@@ -37,6 +39,7 @@ def type_at(path: KeyPath) -> type:
 
 
 def _plain_type(annotation: Any) -> Any:
+    """Returns the type within ``Annotated`` or ``Literal``, or that of a union's last member other than ``None``."""
     origin = get_origin(annotation)
     members = get_args(annotation)
     if origin in {Union, types.UnionType}:
@@ -47,7 +50,7 @@ def _plain_type(annotation: Any) -> Any:
 
 
 def model_of(field: FieldInfo) -> type[BaseModel] | None:
-    """The model of a table, or of the tables in a list."""
+    """Returns the model of a table, or of the tables in a list; ``None`` for any other field."""
     annotation = field.annotation
     candidates = [annotation, *getattr(annotation, "__args__", ())]
     for candidate in candidates:
@@ -57,7 +60,7 @@ def model_of(field: FieldInfo) -> type[BaseModel] | None:
 
 
 def field_at(path: KeyPath) -> tuple[FieldInfo | None, type[BaseModel] | None]:
-    """The field at a path, and the model that should have the path's last key."""
+    """Returns the field at a path and the model that should have the path's last key; ``None`` where unknown."""
     model: type[BaseModel] | None = Settings
     parent: type[BaseModel] | None = Settings
     field: FieldInfo | None = None
