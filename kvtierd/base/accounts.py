@@ -25,7 +25,7 @@ class Account:
         name: For messages.
         owner: The uid and gid, for chown.
         ids: The uid, the gid and then the groups.
-        process: Keyword arguments for ``subprocess`` to run a child as this user.
+        popen_arguments: Keyword arguments for ``subprocess`` to run a child as this user.
     """
 
     def __init__(self, name: str, uid: int, gid: int, groups: list[int]) -> None:
@@ -36,7 +36,7 @@ class Account:
 
 
 def find_account(user: str) -> Account:
-    """The account with this name or number.
+    """Returns the account with this name or number.
 
     Raises:
         HostError: ``host.no-user``.
@@ -54,7 +54,7 @@ def find_account(user: str) -> Account:
 
 
 def file_owner(user: str | None) -> Account | None:
-    """The owner for the files of a unit of this user; ``None`` (no chown) for root, or if we are not root.
+    """Returns the owner for the files of this user's unit; ``None`` (no chown) for root, or if we are not root.
 
     Raises:
         HostError: ``host.no-user``.
@@ -64,7 +64,7 @@ def file_owner(user: str | None) -> Account | None:
 
 
 def runs_as(program: str, user: str | None = None) -> Account | None:
-    """The account to run a program as: the unit's user, else the first non-root owner along its path.
+    """Returns the account to run a program as: ``user``, else the first non-root owner along the program's path.
 
     ``None`` means the current user.
 
@@ -83,7 +83,7 @@ def runs_as(program: str, user: str | None = None) -> Account | None:
 
 
 def who_can_change(program: str) -> str:
-    """The first party other than root that can write to a program or a directory on its path; "" if none."""
+    """Returns who besides root can write to a program or a directory on its path, such as "user 7"; else ""."""
     for component in stat_components(program):
         if component.st_uid:
             return f"user {component.st_uid}"

@@ -57,7 +57,7 @@ class EventLog:
             )
 
     def add(self, severity: Severity, kind: str, message: str, *, unit: str = "") -> Event:
-        """Records an event and hands it to the followers; never blocks, never raises."""
+        """Stores, logs and returns a new event, and hands it to the followers; never blocks, never raises."""
         event = Event(self._next, self._now(), severity, kind, unit, message)
         self._next += 1
         self._events.append(event)
@@ -71,15 +71,15 @@ class EventLog:
         return event
 
     def damaged(self, text: str) -> None:
-        """Records that a stored file is unusable."""
+        """Adds a ``state.damaged`` warning, which says that a stored file is unusable."""
         self.add("warning", "state.damaged", text)
 
     def last(self, count: int = 0) -> list[Event]:
-        """The last ``count`` events, oldest first; 0: all that are kept."""
+        """Returns the last ``count`` events, oldest first; for 0, all that are kept."""
         return list(self._events)[-count:] if count else list(self._events)
 
     async def follow(self, count: int) -> AsyncIterator[Event]:
-        """The last ``count`` events, then new ones as they come."""
+        """Yields the last ``count`` events (0: all), then new events as they come."""
         queue: asyncio.Queue[Event] = asyncio.Queue(QUEUE_LIMIT)
         # No await between this and ``last``, so that no event is missed or delivered twice.
         self._followers.add(queue)

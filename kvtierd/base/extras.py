@@ -16,12 +16,12 @@ LOCAL_PLUGINS: Final = "/usr/local/lib/kvtierd/plugins"
 
 
 def is_packaged() -> bool:
-    """Whether this kvtierd comes from a .deb or an .rpm."""
+    """Returns whether this kvtierd comes from a .deb or an .rpm."""
     return sys.prefix == PACKAGE_PREFIX
 
 
 def pip_command(*arguments: str) -> str:
-    """The shell command that installs these requirements where this kvtierd finds them."""
+    """Returns the shell command that installs these requirements where this kvtierd finds them."""
     if is_packaged():
         pip = [f"{PACKAGE_PREFIX}/bin/python", "-Im", "pip"]
         return shlex.join([*pip, "install", "--no-deps", "--upgrade", "--target", LOCAL_PLUGINS, *arguments])
@@ -33,7 +33,7 @@ def pip_command(*arguments: str) -> str:
 
 
 def install_hint(*extras: str, plugin: str = "") -> str:
-    """One command that adds these extras and one of kvtierd's own plugins, such as ``refengine``."""
+    """Returns one command that adds these extras and one of kvtierd's own plugins, such as ``refengine``."""
     if is_packaged():
         if extras == ("stacks",):  # py-spy is in no package
             return pip_command(*_requirements(extras))
@@ -55,7 +55,10 @@ def install_hint(*extras: str, plugin: str = "") -> str:
 
 
 def _hint_without_source(extras: tuple[str, ...], plugin: str) -> str:
-    """For a source that cannot be used again. Libraries come from the index, but a plugin needs a checkout."""
+    """Returns the install command for when kvtierd's own source cannot be used again.
+
+    Libraries come from the index, but a plugin needs a checkout.
+    """
     requirements = _requirements(extras)
     if requirements and not plugin:
         return pip_command(*requirements)
@@ -66,7 +69,7 @@ def _hint_without_source(extras: tuple[str, ...], plugin: str) -> str:
 
 
 def _directory_hint(checkout: Path, extras: tuple[str, ...], plugin: str, *, editable: bool) -> str:
-    """For an installation from a local directory."""
+    """Returns the pip command that installs the extras and the plugin from a local directory."""
     arguments = ["--editable"] if editable else []
     arguments.append(_with_extras(str(checkout), extras))
     if plugin:
@@ -75,7 +78,7 @@ def _directory_hint(checkout: Path, extras: tuple[str, ...], plugin: str, *, edi
 
 
 def _url_hint(url: str, extras: tuple[str, ...], plugin: str) -> str:
-    """For an installation from an archive or a repository."""
+    """Returns the pip command that installs the extras and the plugin from an archive or a repository."""
     arguments = [f"{_with_extras('kvtierd', extras)} @ {url}"]
     if plugin:
         arguments.append(f"kvtierd-{plugin} @ {url}#subdirectory={_plugin_directory(plugin)}")
@@ -91,7 +94,7 @@ def _plugin_directory(plugin: str) -> str:
 
 
 def _package_hint(extras: tuple[str, ...], plugin: str) -> str:
-    """For an installation from a .deb or an .rpm. The file names are those of packaging/build.py."""
+    """Returns the apt or dnf command that installs the needed packages, as packaging/build.py names the files."""
     import platform
 
     machine = platform.machine()
@@ -114,6 +117,7 @@ def _package_hint(extras: tuple[str, ...], plugin: str) -> str:
 
 
 def _metadata(file: str) -> str:
+    """Returns the text of a file in kvtierd's distribution metadata; "" if the file is missing."""
     try:
         return importlib.metadata.distribution("kvtierd").read_text(file) or ""
     except importlib.metadata.PackageNotFoundError:
@@ -121,7 +125,7 @@ def _metadata(file: str) -> str:
 
 
 def _requirements(extras: tuple[str, ...]) -> list[str]:
-    """The libraries that these extras stand for."""
+    """Returns the libraries that these extras require, with their version specifiers."""
     from email import message_from_string
 
     from packaging.requirements import Requirement

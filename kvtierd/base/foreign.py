@@ -94,7 +94,7 @@ class DeadlineCalls:
         return _unwrap(outcome)
 
     async def ask(self, key: str, function: Callable[[], T], *, seconds: float) -> T:
-        """Like ``call``, without blocking the event loop."""
+        """Runs the function in a thread and awaits the result; like ``call``, without blocking the event loop."""
         import asyncio  # lazy: commands that only load plugins start faster without it
 
         loop = asyncio.get_running_loop()
@@ -119,6 +119,10 @@ class DeadlineCalls:
     def _start(
         self, key: str, function: Callable[[], T], deliver: Callable[[_CallResult[T]], None]
     ) -> _Worker:
+        """Runs the function in an idle or new worker, which passes the outcome to ``deliver``. Returns the worker.
+
+        Raises ``PluginError`` if an earlier call with this key still hangs.
+        """
         hung = self._hung.get(key)
         if hung is not None:
             if hung.is_alive():
@@ -143,17 +147,19 @@ class DeadlineCalls:
         return thread
 
     def _give_up(self, key: str, thread: _Worker, seconds: float) -> PluginError:
+        """Records the call as hung, tells the worker to end afterwards, and returns the timeout error."""
         thread.jobs.put(None)
         self._hung[key] = thread
         return PluginError(f"{key} has not come back within {seconds:g} s", code="plugin.hangs")
 
 
 def describe_exception(error: BaseException) -> str:
-    """An exception as a message, prefixed with its type unless it is a ``KvtierError``."""
+    """Returns the exception's message, prefixed with the type unless it is a ``KvtierError``."""
     return error.message if isinstance(error, KvtierError) else f"{type(error).__name__}: {error}"
 
 
 def _unwrap(outcome: _CallResult[T]) -> T:
+    """Returns the call's value or raises its exception. ``SystemExit`` and the like become ``RuntimeError``."""
     if outcome.error is None:
         return cast("T", outcome.value)
     if isinstance(outcome.error, Exception):

@@ -131,7 +131,7 @@ async def http_request(
 
 
 async def fetch_text(url: str, *, timeout_seconds: float = 2.0, keep: bool = False) -> str:
-    """The body of a 200 answer as text, undecodable bytes replaced: for metrics.
+    """Gets the URL and returns the body of a 200 answer as text, undecodable bytes replaced: for metrics.
 
     Raises:
         HttpError: No answer, or another status (``http.status``).
@@ -143,7 +143,7 @@ async def fetch_text(url: str, *, timeout_seconds: float = 2.0, keep: bool = Fal
 
 
 def tls_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
-    """A new client context with these files. Raises ``HttpError`` if one of them cannot be used."""
+    """Returns a new client context, which verifies nothing without a CA. Raises ``HttpError`` for an unusable file."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if not tls.ca:
@@ -164,7 +164,10 @@ def tls_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
 
 
 def _current_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
-    """The same object until a file changes, since only requests with the same context share a connection."""
+    """Returns the server's cached TLS context, or a new context once a certificate file has changed.
+
+    Only requests with the same context share a connection.
+    """
     try:
         stats = [Path(path).stat() for path in (tls.ca, tls.cert, tls.key) if path]
     except OSError:
@@ -186,7 +189,7 @@ def _cached_context(origin: str, tls: TlsFiles, _file_versions: object) -> ssl.S
 def _session_for_request(
     kept_session: aiohttp.ClientSession | None,
 ) -> contextlib.AbstractAsyncContextManager[aiohttp.ClientSession]:
-    """The kept session, which stays open, or a new one that is closed after the request."""
+    """Returns a context manager for the kept session, which stays open, or for a new session, which it closes."""
     if kept_session is None or kept_session.closed:  # a task may outlive the block of kept_connections
         return _new_session()
     return contextlib.nullcontext(kept_session)
@@ -204,6 +207,7 @@ def _new_session() -> aiohttp.ClientSession:
 
 
 def _checked(url: str, scheme: str) -> yarl.URL:
+    """Returns the parsed URL. Raises ``HttpError`` unless it is plain ASCII with this scheme and a host."""
     with contextlib.suppress(ValueError):  # a port that is no number, or too large
         plain = url.startswith(f"{scheme}://") and url.isascii() and url.isprintable() and " " not in url
         if plain and (parts := urlsplit(url)).hostname and parts.port != 0:
@@ -214,6 +218,7 @@ def _checked(url: str, scheme: str) -> yarl.URL:
 
 
 async def _read_body(response: aiohttp.ClientResponse, max_body_bytes: int) -> bytes:
+    """Returns the whole body. Raises ``ValueError`` if it exceeds ``max_body_bytes``."""
     body = bytearray()
     while (length := max(len(body), response.content_length or 0)) <= max_body_bytes:
         if not (block := await response.content.readany()):

@@ -8,7 +8,10 @@ _MFD_CLOEXEC = 1
 
 
 def memory_file(name: str) -> int:
-    """The descriptor of a new file. A Python that was built for an old C library, as conda's is, lacks the call."""
+    """Returns the descriptor of a new file from memfd_create(2).
+
+    A Python that was built for an old C library, as conda's is, lacks the call and uses ctypes.
+    """
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     import ctypes

@@ -23,7 +23,7 @@ _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def opener(path: str, flags: int) -> int:
-    """For ``open(..., opener=opener)``: regular files only, so that no pipe and no device is ever opened.
+    """Opens a regular file symlink-safely, for ``open(..., opener=opener)``. Refuses pipes and devices unopened.
 
     With ``O_NOFOLLOW`` the file itself must not be a link, whoever made it.
     """
@@ -38,12 +38,12 @@ def opener(path: str, flags: int) -> int:
 
 
 def strict_opener(path: str, flags: int) -> int:
-    """Like ``opener``, but refuses a symlink as the last component."""
+    """Opens a regular file as ``opener`` does, but refuses a symlink as the last component."""
     return opener(path, flags | os.O_NOFOLLOW)
 
 
 def stat_components(path: str) -> list[os.stat_result]:
-    """The ``stat`` of each existing component of a path, including the directories that symlinks pass through.
+    """Returns the ``stat`` of each existing component of a path, with the directories that symlinks pass through.
 
     A user's link in a sticky directory is listed itself, since the directory does not show who can replace it.
     """
@@ -54,7 +54,7 @@ def stat_components(path: str) -> list[os.stat_result]:
 
 
 def make_directory(path: str, owner: tuple[int, int] | None = None, mode: int | None = None) -> None:
-    """Creates a directory with its parents. An existing one keeps its content.
+    """Creates a directory with its parents, and sets owner and mode. An existing directory keeps its content.
 
     Args:
         path: The directory.
@@ -90,7 +90,7 @@ def hand_over(path: str, owner: tuple[int, int]) -> None:
 
 @contextlib.contextmanager
 def open_directory(path: str, *, make: bool = False) -> Iterator[int]:
-    """A descriptor of a directory, for ``dir_fd``; with ``make`` it and those above it are made where they are missing."""
+    """Yields a directory's descriptor, for ``dir_fd``. ``make`` creates the directory and missing parents."""
     path_fd = _walk(path, [], make=make)
     try:
         directory = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=path_fd)
@@ -103,7 +103,7 @@ def open_directory(path: str, *, make: bool = False) -> Iterator[int]:
 
 
 def entries_below(path: str, dir_fd: int | None = None) -> Iterator[tuple[str, int, os.stat_result]]:
-    """All that is below a directory, deepest first: its path from there, its directory's descriptor, and its ``lstat``.
+    """Yields the relative path, parent's descriptor and ``lstat`` of each entry below a directory, deepest first.
 
     Neither ``path`` nor anything below it is followed if it is a link, and what cannot be read is left out. ``os.fwalk``
     and ``shutil.rmtree`` open a name before they know what it is, so a pipe blocks them for ever on some versions of Python.
@@ -143,6 +143,7 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
     with contextlib.ExitStack() as opened:
 
         def enter(part: str, flags: int, directory: int | None) -> tuple[int, os.stat_result]:
+            """Returns the descriptor and ``stat`` of one component. The descriptor is closed when the walk ends."""
             descriptor = os.open(part, flags, dir_fd=directory)
             opened.callback(os.close, descriptor)
             return descriptor, os.fstat(descriptor)

@@ -17,12 +17,12 @@ _COLOUR: Final = re.compile(r"\x1b\[[0-9;:]{0,40}m")
 
 
 def readable(text: str) -> str:
-    """The text as one line, without colours. Control, invisible and bidi characters are escaped (``\\x1b``)."""
+    """Returns the text as one line without colours, with control, invisible and bidi characters escaped."""
     if text.isprintable():
         return text
     return _UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode(), _COLOUR.sub("", text))
 
 
 def readable_lines(text: str) -> str:
-    """Like ``readable``, but keeps line breaks."""
+    """Returns the text without colours and with unsafe characters escaped, but keeps line breaks."""
     return "\n".join(map(readable, text.split("\n")))

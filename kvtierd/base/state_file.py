@@ -71,14 +71,14 @@ class StateFormat:
         return 1 + len(self.migrations)
 
     def encode(self, content: Content) -> bytes:
-        """The bytes of a file with this content."""
+        """Returns the file's bytes: the content as JSON, with version number and checksum if the format has them."""
         if self.numbered or self.version > 1:
             content = {"version": self.version, **content}
         text = json.dumps(content, sort_keys=self.sealed)
         return (_sealed(text) if self.sealed else f"{text}\n").encode()
 
     def decode(self, data: bytes) -> Content:
-        """The content of these bytes, of the present version unless it is newer; without the version number.
+        """Returns the content without the version number, migrated to the present version unless it is newer.
 
         Raises:
             ValueError: it is no such file; the text says why.
@@ -109,7 +109,7 @@ class StateFile:
     Args:
         path: Where it is.
         kind: Its format.
-        say: Called once with each problem of the file.
+        on_problem: Called once with each problem of the file.
 
     Attributes:
         problem: What is wrong with it, and what follows; "" when nothing is.
@@ -125,7 +125,7 @@ class StateFile:
         self._is_damaged = False
 
     def read(self, parse: Callable[[Content], T]) -> T | None:
-        """The content as converted by ``parse``; ``None`` if there is no file.
+        """Returns the content as converted by ``parse``; ``None`` if there is no file.
 
         Raises:
             StateError: ``state.not-readable``; or ``state.damaged``, also when ``parse`` cannot use the content.
@@ -153,7 +153,7 @@ class StateFile:
             raise StateError(f"{self.path} cannot be used", why=why, code="state.damaged") from error
 
     def load(self, parse: Callable[[Content], T], default: T, *, if_damaged: T | None = None) -> T:
-        """Like ``read``, but reports errors through ``say`` and ``problem`` instead of raising.
+        """Returns the parsed content, and reports errors through ``on_problem`` and ``problem`` instead of raising.
 
         ``default`` is given when there is no file, and also for one that cannot be used unless there is ``if_damaged``.
         """
@@ -169,13 +169,13 @@ class StateFile:
         return default if loaded is None else loaded
 
     def write(self, content: Content) -> None:
-        """Replaces the file durably. On ``StateError`` the old content remains."""
+        """Replaces the file durably, after renaming a damaged file. On ``StateError`` the old content remains."""
         self._set_damaged_aside()
         write_atomic(self.path, self.kind.encode(content), mode=0o600)
         self.problem = ""
 
     def remove(self) -> None:
-        """Deletes the file if it exists. Raises ``StateError``."""
+        """Deletes the file if it exists; a damaged file is renamed instead. Raises ``StateError``."""
         self._set_damaged_aside()
         try:
             os.unlink(self.path)
@@ -186,6 +186,7 @@ class StateFile:
         self.problem = ""
 
     def _set_damaged_aside(self) -> None:
+        """Renames the file to ``NAME.damaged-DATE`` if the last read found it damaged. Errors are ignored."""
         if self._is_damaged:
             from pathlib import Path  # lazy, to keep the shims small
 
@@ -195,12 +196,12 @@ class StateFile:
 
 
 def as_stored(content: Content) -> Content:
-    """For ``StateFile.load``: the content itself."""
+    """Returns the content unchanged, as a parser for ``StateFile.load``."""
     return content
 
 
 def from_stored(kind: type[T], values: Mapping[str, Any]) -> T:
-    """A dataclass from stored values, without the fields that this release does not know."""
+    """Builds a dataclass from stored values, without the fields that this release does not know."""
     field_names = kind.__dataclass_fields__  # type: ignore[attr-defined]
     return kind(**{name: value for name, value in values.items() if name in field_names})
 

@@ -30,7 +30,10 @@ def context_with_system(system: object) -> contextvars.Context:
 
 
 def system_call(function: F) -> F:
-    """Marks a function of a module, which may be a coroutine function or a generator."""
+    """Wraps a function so that a simulated system in the context, if any, takes the call by the function's name.
+
+    The function belongs to a module, and may be a coroutine function or a generator.
+    """
 
     @functools.wraps(function)
     def call(*arguments: Any, **named: Any) -> Any:

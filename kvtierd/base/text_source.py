@@ -91,7 +91,7 @@ class TextSource:
         self.has_utf8 = False  # some text was clearly UTF-8, which changes the advice for a bad line
 
     def blocks(self) -> Iterator[bytes]:
-        """Reads the file once. Its start is checked to be text before anything is delivered."""
+        """Yields the decompressed blocks of the file, read once, after checking that the start is text."""
         blocks = self._stored_blocks()
         head = next(blocks, b"")
         self._compression = _compression_of(head)
@@ -108,7 +108,7 @@ class TextSource:
         yield from blocks
 
     def not_utf8(self, error: UnicodeDecodeError, first_line: int) -> TextFileError:
-        """The error for data that could not be decoded and that begins at line ``first_line``."""
+        """Returns the error, with advice on conversion, for undecodable data that begins at line ``first_line``."""
         data = bytes(error.object)
         line = first_line + data.count(b"\n", 0, error.start)
         start = data.rfind(b"\n", 0, error.start) + 1
@@ -121,7 +121,7 @@ class TextSource:
         return TextFileError(self._path, "encoding", "is not UTF-8 text", line=line, why=why, hint=hint)
 
     def _iconv(self, options: str) -> str:
-        """The command that converts this file or pipe to UTF-8."""
+        """Returns the shell command that converts this file or pipe to UTF-8."""
         path = self._path
         command = f"iconv {options} -t UTF-8"
         if not path.is_file() or path.parent in (Path("/dev"), Path("/dev/fd")):
@@ -135,6 +135,7 @@ class TextSource:
         return f"{command} > {shlex.quote(str(path.with_suffix(f'.utf8{path.suffix}')))}"
 
     def _stored_blocks(self) -> Iterator[bytes]:
+        """Yields the blocks before decompression, and reports progress. Raises ``TextFileError`` if reading fails."""
         path = self._path
         position = 0
         try:
@@ -148,7 +149,10 @@ class TextSource:
             raise unreadable_error(path, error) from None
 
     def _decompress(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
-        """Reads all frames. Small steps bound the output: gzip expands 1,000 times at most, zstd 32,000 times."""
+        """Yields the decompressed data of all frames. Raises ``TextFileError`` if the data is damaged or cut off.
+
+        Small steps bound the output: gzip expands 1,000 times at most, zstd 32,000 times.
+        """
         new_frame: Callable[[], Any]
         if self._compression == "zstd":
             zstandard = self._import_zstandard()
@@ -226,14 +230,14 @@ class TextSource:
 
 
 def is_clearly_utf8(valid: bytes) -> bool:
-    """Whether valid UTF-8 has characters that GBK or Latin-1 text is unlikely to form by chance."""
+    """Returns whether valid UTF-8 has characters that GBK or Latin-1 text is unlikely to form by chance."""
     # Two three-byte characters in a row, as in Chinese, or an accented Latin letter inside a word.
     pattern = rb"(?:[\xe2-\xef][\x80-\xbf]{2}){2}|[a-z]\xc3[\x80-\xbf][a-z]"
     return not valid.isascii() and re.search(pattern, valid) is not None
 
 
 def _likely_encoding(sample: bytes) -> str:
-    """The encoding to suggest. Chinese has pairs of high bytes; Western text has single ones among ASCII."""
+    """Returns the encoding to suggest. Chinese has pairs of high bytes; Western text has single ones among ASCII."""
     runs = re.findall(rb"[\x80-\xff]+", sample)
     # Two accented letters inside a Western word are not counted as a Chinese pair.
     in_words = len(re.findall(rb"[A-Za-z][\xdf-\xff]{2}[a-z]", sample))
@@ -248,7 +252,7 @@ def _likely_encoding(sample: bytes) -> str:
 
 
 def _compression_of(head: bytes) -> str:
-    """The program that has compressed a file with this start; empty for a plain file."""
+    """Returns "gzip" or "zstd" by the file's first bytes; empty for a plain file."""
     if head.startswith(b"\x1f\x8b"):
         return "gzip"
     if head.startswith((b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")):  # pzstd writes the second
@@ -257,7 +261,7 @@ def _compression_of(head: bytes) -> str:
 
 
 def slices(blocks: Iterator[bytes], max_bytes: int) -> Iterator[bytes]:
-    """The same bytes in pieces of at most ``max_bytes``."""
+    """Yields the same bytes in pieces of at most ``max_bytes``."""
     for block in blocks:
         for offset in range(0, len(block), max_bytes):
             yield block[offset : offset + max_bytes]

@@ -21,7 +21,7 @@ _PARTS: Final = {
 
 
 class CannReport:
-    """The first line of each kind. It is false while it is empty."""
+    """The first error number, meaning, message and category that CANN has printed. An empty report is false."""
 
     def __init__(self) -> None:
         self._parts: dict[str, str] = {}
@@ -30,7 +30,7 @@ class CannReport:
         return bool(self._parts)
 
     def read(self, text: str) -> bool:
-        """Takes a line without its logger's prefix, and says whether it is one of CANN's."""
+        """Stores the new parts of a line without logger prefix, and returns whether the line is CANN's."""
         is_of_cann = False
         for kind, pattern in _PARTS.items():
             if match := pattern.search(text):
@@ -39,13 +39,13 @@ class CannReport:
         return is_of_cann
 
     def completed_by(self, other: CannReport) -> CannReport:
-        """A report that takes from ``other`` what this one lacks."""
+        """Returns a new report with this report's parts, and the missing parts from ``other``."""
         report = CannReport()
         report._parts = other._parts | self._parts
         return report
 
     def added_to(self, error: str) -> str:
-        """The error's text, followed by what it does not say itself."""
+        """Returns ``error`` followed by ``CANN:`` and the parts of the report that the text lacks, if any."""
         parts = {kind: self._parts[kind].rstrip(".") for kind in _PARTS if kind in self._parts}
         if len(parts) > 1:
             parts.pop("category", None)  # each of the others says more

@@ -42,7 +42,7 @@ class Choice:
 def decide(
     wanted: Wanted, systemd_problem: str | None, shim_units: int, systemd_units: int
 ) -> tuple[Kind, str]:
-    """Selects the backend and the note for the operator. Pure.
+    """Returns the backend to use, and a note if running units keep the wanted backend from use. Pure.
 
     Args:
         wanted: The setting ``[daemon] backend``.
@@ -83,7 +83,7 @@ async def choose_backend(wanted: Wanted, runtime: Path, logs: Path) -> Choice:
     """Inspects this host and creates the backend.
 
     Raises:
-        UnitError: see ``decide``.
+        UnitError: see ``select_backend_kind``.
     """
     shims = await asyncio.to_thread(running_under_shims, runtime / "units")
     services = await asyncio.to_thread(pids_under_systemd, runtime)
@@ -99,7 +99,7 @@ async def choose_backend(wanted: Wanted, runtime: Path, logs: Path) -> Choice:
 
 
 def running_under_shims(units_directory: Path) -> int:
-    """How many units of shims are alive, by their records."""
+    """Returns the number of shim records whose main process is alive."""
     return sum(
         procfs.find_process(record["pid"], record["start_ticks"]) is not None
         for record in running_records(units_directory)
@@ -107,7 +107,7 @@ def running_under_shims(units_directory: Path) -> int:
 
 
 async def systemd_problem() -> str | None:
-    """Why units cannot be services of the system's systemd; ``None`` when they can."""
+    """Checks the host and asks systemd for its version; returns why systemd cannot run units, or ``None``."""
     if not await asyncio.to_thread(BOOTED.is_dir):
         return "process 1 of this host or container is not systemd"
     if os.geteuid() != 0:

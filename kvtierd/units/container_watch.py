@@ -33,7 +33,7 @@ class ContainerWatch:
     """The container of one run of a unit. Docker is asked in the background, so that a hung one delays nothing.
 
     Attributes:
-        task: What is in progress.
+        task: The search for the container, or the container's removal.
         problem: Why the unit still counts as running although its main process has ended; else ``None``.
     """
 
@@ -57,7 +57,11 @@ class ContainerWatch:
         return containers.remembered_pid(self._name, self._docker)
 
     async def corrected(self, process: UnitProcess) -> UnitProcess:
-        """The backend's run, but without its exit for as long as the container may still run."""
+        """Returns the backend's run, with the exit hidden for as long as the container may still run.
+
+        The first call for a live run starts the search for the container. The first call for an ended run starts the
+        container's removal, and waits briefly for that.
+        """
         if process.exit is None:
             if self.task is None:
                 self._begin(self._await_container())
@@ -69,7 +73,10 @@ class ContainerWatch:
         return process if self.problem is None else dataclasses.replace(process, exit=None, note="")
 
     def _begin(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """Replaces the task in progress. ``Supervisor.close`` cancels the last one, through ``Managed.tasks``."""
+        """Cancels the task in progress and returns a new task for ``work``, which calls ``on_change`` when done.
+
+        ``Supervisor.close`` cancels the last task, through ``ManagedUnit.tasks``.
+        """
         if self.task is not None:
             self.task.cancel()
         self.task = spawn(f"container of {self._spec.id}", work)
@@ -77,6 +84,7 @@ class ContainerWatch:
         return self.task
 
     async def _await_container(self) -> None:
+        """Polls docker until the container runs, then stores the pid and notes limits that docker ignores."""
         while True:
             await asyncio.sleep(AGAIN_SECONDS)
             with (
@@ -91,6 +99,7 @@ class ContainerWatch:
                     return
 
     async def _remove(self, end: ProcessExit) -> None:
+        """Removes a container that may have outlived its wrapper, with retries; ``problem`` is set meanwhile."""
         # A wrapper that ended by itself has seen its container end. That of 0.2.0 gave up on a hung docker.
         while end.code is None or self.first_pid():
             self.problem = self.problem or f"its wrapper has ended ({end.describe()}); stopping its container"
@@ -101,7 +110,7 @@ class ContainerWatch:
         self.problem = None
 
     async def _try_removal(self, end: ProcessExit) -> bool:
-        """Returns whether nothing is left to try; otherwise ``problem`` says why."""
+        """Stops and removes the container. Returns False, and sets ``problem``, if another try is needed."""
         try:
             await asyncio.to_thread(self._stop_and_remove, drain=not end.requested)
         except HostError as error:
@@ -114,6 +123,7 @@ class ContainerWatch:
         return True
 
     def _stop_and_remove(self, *, drain: bool) -> None:
+        """Removes the unit's container, if any; with ``drain``, after a graceful ``docker stop``. Blocking."""
         if (state := self._own_container()) is None:
             return
         docker = containers.docker_client(self._docker, self._spec.user)
@@ -124,10 +134,12 @@ class ContainerWatch:
         docker.remove(state.id)
 
     def _own_container(self) -> ContainerState | None:
+        """Asks docker for the container's state; ``None`` if the container is missing or has another owner."""
         state = containers.inspect_container(self._name, self._docker, self._spec.user)
         return state if state is not None and state.belongs_to(self._options.get("--owner")) else None
 
     def _discarded_limits(self, state: ContainerState) -> str:
+        """Returns a note on the memory and CPU limits that docker has not applied, or ""."""
         lost = [
             setting
             for option, field, setting in _LIMITS
@@ -138,11 +150,13 @@ class ContainerWatch:
         return f"docker does not enforce {' and '.join(lost)}: the host lacks the cgroup controller"
 
     def _pid_file(self) -> StateFile | None:
+        """Returns the state file for the container's pid; ``None`` if the wrapper has no ``--owner``."""
         owner = self._options.get("--owner")
         name = CONTAINER_PROCESS.name.replace("*", self._spec.id)
         return StateFile(Path(owner, name), CONTAINER_PROCESS) if owner else None
 
     def _store_pid(self, pid: int) -> None:
+        """Writes the container's pid and start time to a file for a later daemon. Write errors are ignored."""
         file = self._pid_file()
         stat = procfs.read_stat(pid)
         if file and stat:
@@ -150,7 +164,7 @@ class ContainerWatch:
                 file.write({"instance": self.instance, "pid": pid, "start_ticks": stat.start_ticks})
 
     def _stored_pid(self) -> int:
-        """The first process that an earlier daemon found for this run, if it lives; else 0."""
+        """Returns the container's pid that an earlier daemon stored for this run, if still alive; else 0."""
 
         def living(stored: dict[str, Any]) -> int:
             process = procfs.find_process(stored["pid"], stored["start_ticks"])

@@ -63,7 +63,10 @@ _REMEDIES: Final = (
 
 
 class Diagnosis(NamedTuple):
-    """``cause`` is a line of the output, or "" when none says anything. ``fatal``: a retry cannot help."""
+    """Why a run has ended.
+
+    ``cause`` is a line of the output, or "" when no line says anything. ``fatal``: a retry cannot help.
+    """
 
     cause: str
     fatal: bool
@@ -78,10 +81,10 @@ def diagnose(
     crash: str = "",
     may_quote_clients: bool = False,
 ) -> Diagnosis:
-    """Diagnoses an ended run.
+    """Returns the cause of a run's end and whether a retry is useless, from exit status and output.
 
     Args:
-        during_start: It was never ready.
+        during_start: The run was never ready.
         crash: The first error of the crash, if the engine has announced one. SGLang kills itself after a crash,
             so SIGKILL or SIGTERM then does not count as a kill from outside.
         may_quote_clients: A client may have written any line, so no line rules out another try. A lasting fault shows
@@ -119,6 +122,7 @@ def _diagnose_end(
     during_start: bool,
     crash: str,
 ) -> Diagnosis:
+    """Returns the diagnosis from fatal patterns, crash, output and exit status, without MemCache's first error."""
     if during_start and crash and any(pattern in crash for pattern in fatal_patterns):
         return Diagnosis(crash, fatal=True)
 
@@ -143,7 +147,7 @@ def _diagnose_end(
 
 
 def advice(spec: UnitSpec, reason: str, hint: str = "") -> str:
-    """Advice for a permanently failed unit; ``hint`` is the error's own remedy, if it has one."""
+    """Returns a remedy and the start command for a failed unit. ``hint`` is the error's own remedy, if any."""
     name = unit_name(spec.id)
     remedy = hint[:1].lower() + hint[1:].rstrip(".")
     if not remedy:
@@ -152,6 +156,7 @@ def advice(spec: UnitSpec, reason: str, hint: str = "") -> str:
 
 
 def _usual_remedy(name: str, reason: str) -> str:
+    """Returns the first known remedy whose pattern matches ``reason``, or else a pointer to the unit's logs."""
     own_words = _BACKGROUND.sub("", reason)
     for pattern, remedy in _REMEDIES:
         if pattern.search(own_words):
@@ -160,7 +165,10 @@ def _usual_remedy(name: str, reason: str) -> str:
 
 
 def _cannot_launch(spec: UnitSpec, end: ProcessExit, cause: str) -> bool:
-    """Exit statuses that mean the same for every driver: of a shell, argparse, and kvtierd's own launchers."""
+    """Returns whether the exit status is a permanent error of a shell, argparse or kvtierd's launchers.
+
+    These statuses mean the same for every driver.
+    """
     if end.code == _EXIT_USAGE:
         return _BAD_OPTION.search(cause) is not None
     if end.code == _EXIT_CANNOT_ENTER_NAMESPACE:
@@ -171,12 +179,13 @@ def _cannot_launch(spec: UnitSpec, end: ProcessExit, cause: str) -> bool:
 
 
 def _is_serious(line: str) -> bool:
+    """Returns whether the line's log level is an error or is missing."""
     level = _LEVEL.search(line)
     return level is None or not level["harmless"]
 
 
 def _prepared(output: Sequence[str]) -> list[str]:
-    """Without colours; a validation error of pydantic gets the field and the message from the lines below it."""
+    """Returns the lines without colours, and with field and message appended to each pydantic error heading."""
     lines = [COLOUR.sub("", line) for line in output]
     for index, line in enumerate(lines):
         if re.search(r"validation errors? for \w+$", line):
@@ -204,7 +213,10 @@ def _joined_validation_error(heading: str, lines_below: Sequence[str]) -> str:
 
 
 def _not_survived(lines: Sequence[str]) -> list[str]:
-    """The lines after which their process has logged nothing routine. An optional module may fail to load, for example."""
+    """Returns only the lines after which the same process has logged nothing routine.
+
+    A process survives some errors: an optional module may fail to load, for example.
+    """
     survivors = set()
     kept = []
     for line in reversed(lines):
@@ -225,7 +237,7 @@ class _Clue(NamedTuple):
 
 
 def _clues(output: Sequence[str], prepared: Sequence[str]) -> Iterator[_Clue]:
-    """One for each line, newest first."""
+    """Yields a clue for each line of the output, newest first."""
     readers = ErrorReaders()
     errors = [readers.of(line.process).read(line) for line in map(split_line, output)]
     for line, error in zip(reversed(prepared), reversed(errors), strict=True):
@@ -238,7 +250,10 @@ def _clues(output: Sequence[str], prepared: Sequence[str]) -> Iterator[_Clue]:
 
 
 def _newest_error(clues: Iterator[_Clue]) -> str:
-    """The cause of an end that was not announced. An error that only follows from another is the last choice."""
+    """Returns the text of the newest exception or abort, as the cause of an unannounced end; "" if none.
+
+    An error that only follows from another is the last choice.
+    """
     abort = ""
     last_choice = ""
     for clue in clues:
@@ -256,7 +271,10 @@ def _newest_error(clues: Iterator[_Clue]) -> str:
 
 
 def _error_of_dead_child(error: str, earlier: Iterator[_Clue]) -> str:
-    """If ``error`` only says that a child has died, the child's own error. The parent may notice minutes later."""
+    """Returns the child's own error if ``error`` only says that a child has died; else "".
+
+    Consumes ``earlier``. The parent may notice the death minutes later.
+    """
     if died := _CHILD_DIED.search(error):
         for clue in earlier:
             is_of_child = split_line(clue.line).process.endswith(f" pid={died['pid']})")
@@ -268,7 +286,7 @@ def _error_of_dead_child(error: str, earlier: Iterator[_Clue]) -> str:
 
 
 def _guess_cause(recent_lines: Sequence[str]) -> str:
-    """For output without an error: the newest complaint, or else the last line that says anything."""
+    """Returns the newest line with a word such as "failed", else the last informative line, else ""."""
     complaint = _newest(_COMPLAINT, recent_lines)
     if complaint:
         return complaint
@@ -277,6 +295,7 @@ def _guess_cause(recent_lines: Sequence[str]) -> str:
 
 
 def _newest_fatal(fatal_patterns: Sequence[str], lines: Sequence[str]) -> str | None:
+    """Returns an excerpt of the newest serious line that contains a fatal pattern, or ``None``."""
     for line in filter(_is_serious, reversed(lines)):
         for pattern in fatal_patterns:
             if pattern in line:
@@ -285,6 +304,7 @@ def _newest_fatal(fatal_patterns: Sequence[str], lines: Sequence[str]) -> str | 
 
 
 def _newest(pattern: re.Pattern[str], lines: Sequence[str]) -> str:
+    """Returns an excerpt of the newest serious line that matches and does not just refer back, or ""."""
     for line in filter(_is_serious, reversed(lines)):
         match = pattern.search(line)
         if match and not REFERS_BACK.search(line):
@@ -293,7 +313,7 @@ def _newest(pattern: re.Pattern[str], lines: Sequence[str]) -> str:
 
 
 def _excerpt(line: str, match: str) -> str:
-    """The line without its logger's prefix; of a long one the part around ``match``."""
+    """Returns the line without the logger's prefix; of a long line, the part around ``match``."""
     text = LOG_PREFIX.sub("", line).strip()
     start = max(0, text.find(match) - MAX_CAUSE_CHARS // 3) if len(text) > MAX_CAUSE_CHARS else 0
     return shortened(text[start:])

@@ -74,7 +74,10 @@ class UnitExecutor:
         self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
 
     async def execute(self, managed: Managed, action: Action) -> None:
-        """Carries out one action. An error goes to ``managed.failure``, which the next decision reads."""
+        """Starts, stops or kills the unit, and wakes the supervisor.
+
+        An error goes to ``managed.failure``, which the next decision reads.
+        """
         spec = managed.spec
         try:
             match action:
@@ -107,6 +110,7 @@ class UnitExecutor:
             self._wake.set()
 
     async def _prepared(self, managed: Managed, spec: UnitSpec) -> UnitSpec:
+        """Chooses the specification to start, saves it as ``started_spec``, and returns what ``prepare`` makes of it."""
         managed.preparing = spec
         try:
             if self._choose is not None:
@@ -133,7 +137,7 @@ class UnitExecutor:
         managed.set_status(planned, self._wall_clock())
 
     def follow_plan(self, managed: Managed) -> None:
-        """Applies changes that need no restart, such as timeouts, to a running unit."""
+        """Updates ``started_spec`` with the plan's changes that need no restart, such as timeouts."""
         spec = managed.spec
         process = managed.process
         # During an action ``process`` may still be the previous run, while ``started_spec`` is the next one's.
@@ -180,7 +184,9 @@ class UnitExecutor:
     async def _restart_in_place(
         self, managed: Managed, spec: UnitSpec, process: UnitProcess, reason: str
     ) -> None:
-        """Asks the process to replace its server. It succeeds, fails while the old server goes on, or does not answer.
+        """Asks the process to replace its server, and marks the unit ready, or degraded if the old server goes on.
+
+        Without an answer, the restart request is put back for a stop and a start.
 
         ``in_place_restarts`` is part of ``Managed.instance``. Whoever waits for a restart waits for that id to change,
         and then reads the status to learn how it went. So the status is set here, and not in the next pass.
@@ -220,10 +226,12 @@ class UnitExecutor:
         managed.in_place_restarts += 1
 
     def _set_restart_error(self, managed: Managed, spec: UnitSpec, error: str | None) -> None:
+        """Sets or clears (``None``) the unit's restart problem and the digest of the specification that failed."""
         managed.failed_restart_digest = spec.digest if error else ""
         self._problems.report(spec.id, "restart", error)
 
     def _set_started_spec(self, managed: Managed, spec: UnitSpec) -> None:
+        """Sets ``managed.started_spec``, and saves a changed specification to disk."""
         if spec != managed.started_spec:
             self._started.save(spec)
         managed.started_spec = spec

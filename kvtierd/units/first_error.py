@@ -44,7 +44,7 @@ class _Suspect(NamedTuple):
 
 
 class FirstError:
-    """Reads the output of one run of an engine."""
+    """Reads the output of one run of an engine, and keeps the errors that may have begun a crash."""
 
     def __init__(self) -> None:
         self._readers = ErrorReaders()
@@ -57,7 +57,7 @@ class FirstError:
         self._sign: _Sign | None = None
 
     def read(self, line: str, fatal: str | None) -> None:
-        """Takes the next line. ``fatal`` is what the engine's driver has found in it."""
+        """Updates the suspected errors from the next line. ``fatal`` is the fatal sign that the driver found there."""
         if self.is_complete:
             return
         if self._sign and self._first(ErrorRole.EXCEPTION, ErrorRole.ABORT):
@@ -87,7 +87,7 @@ class FirstError:
 
     @property
     def crash(self) -> Crash | None:
-        """What is known so far; ``None`` while the engine has not announced its end."""
+        """The crash's cause as far as known; ``None`` while the engine has not announced its end."""
         if not self._sign:
             return None
         if error := self._first(ErrorRole.EXCEPTION, ErrorRole.ABORT):
@@ -100,7 +100,7 @@ class FirstError:
         return Crash("; ".join(filter(None, parts)), of_device)
 
     def _hints(self, sign: _Sign) -> list[str]:
-        """What can be said without an error that is surely the cause."""
+        """Returns texts for a crash without a sure cause: CANN's report, the sign, a consequence, a doubtful error."""
         parts = [self._cann.added_to(""), sign.describe()]
         consequence = self._first(ErrorRole.CONSEQUENCE)
         if consequence and sign.text in consequence.message:
@@ -112,9 +112,11 @@ class FirstError:
         return parts
 
     def _first(self, *roles: ErrorRole) -> LoggedError | None:
+        """Returns the oldest suspected error that has one of these roles, or ``None``."""
         return next((error for error, _ in self._suspects.values() if error.role in roles), None)
 
     def _suspect(self, process: str, error: LoggedError) -> None:
+        """Stores the error as the suspect of its process and role, unless the earlier suspect must stay."""
         key = (process, error.role)
         if key in self._suspects:
             earlier = self._suspects[key].error
@@ -131,7 +133,10 @@ class FirstError:
         self._forget_at_routine_line = self._routine_lines + NEAR_LINES
 
     def _forget(self, process: str) -> None:
-        """The process has logged a routine line. An abort stays, because that line must be another's."""
+        """Drops the suspects of a process that logged a routine line, and all suspects after ``NEAR_LINES`` such lines.
+
+        The process's abort stays, because the line must then be another process's.
+        """
         for role in (ErrorRole.EXCEPTION, ErrorRole.CONSEQUENCE):
             if self._suspects.pop((process, role), None):
                 self._readers.of(process).end_error()
@@ -142,7 +147,10 @@ class FirstError:
             self._cann = CannReport()
 
     def _set_doubtful_aside(self, announcer: str) -> None:
-        """The process that announces the end has lived to do so, and the API server survives its requests' errors."""
+        """Removes the suspects that were probably survived, and keeps the last such exception as ``_doubtful``.
+
+        The process that announces the end has lived to do so, and the API server survives its requests' errors.
+        """
         for (process, role), suspect in list(self._suspects.items()):
             has_survived = process == announcer or process.lower().startswith("(apiserver")
             is_old = self._routine_lines - suspect.routine_lines_before > DOUBT_LINES
@@ -166,11 +174,14 @@ class _Sign:
 
     @property
     def is_first_news(self) -> bool:
-        """Whether it tells of something that came before every error, such as a worker that was killed."""
+        """Whether the sign reports something that came before every error, such as a killed worker."""
         return not (self._follows_error or self._is_heading or REFERS_BACK.search(self.text))
 
     def read(self, line: OutputLine, frame: SourceFrame | None, error: LoggedError | None) -> None:
-        """Takes its own line and all further ones, with what the reader of the line's process has made of it."""
+        """Tracks whether a traceback follows the sign, and that traceback's innermost frame.
+
+        Takes the sign's own line and all later lines, with the frame and error that the process's reader has found.
+        """
         if line.process != self._process or self._traceback_has_ended:
             return
         self._lines += 1
@@ -186,5 +197,5 @@ class _Sign:
             self._frame = frame
 
     def describe(self) -> str:
-        """Its text, with the innermost frame of a traceback that breaks off or ends in an unknown form."""
+        """Returns the sign's text, with the innermost frame of a traceback that breaks off or ends unrecognised."""
         return f"{self.text} {self._frame.describe()}" if self._frame else self.text

@@ -34,7 +34,7 @@ GUARD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 def guarded_argv(deadline_file: str, argv: tuple[str, ...]) -> tuple[str, ...]:
-    """The command line of a unit with its guard."""
+    """Returns the command line that runs ``argv`` under a lease guard."""
     import kvtierd
 
     root = os.path.dirname(os.path.dirname(os.path.abspath(kvtierd.__file__)))  # noqa: PTH100, PTH120
@@ -42,7 +42,10 @@ def guarded_argv(deadline_file: str, argv: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def main() -> NoReturn:
-    """Entry point: ``argv`` is the import root, the deadline's file and the unit's command."""
+    """Forks the guard and executes the unit's command, or exits with ``EXIT_NO_LEASE`` without a valid lease.
+
+    ``argv`` is the import root, the deadline's file and the unit's command.
+    """
     path, *command = sys.argv[2:]
     until = read_deadline(path)
     if until is None or until <= boottime_seconds():
@@ -63,7 +66,7 @@ def main() -> NoReturn:
 
 
 def watch(path: str, unit_pid: int, until: float, notify: str) -> None:
-    """The guard's main loop; returns when the unit has ended or has been killed.
+    """Polls the deadline file, feeds the watchdog, and kills the unit at the deadline. Returns once the unit ends.
 
     The unit is the guard's parent, so its process id cannot pass to another process while the guard lives.
     """

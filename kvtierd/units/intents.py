@@ -11,7 +11,7 @@ from kvtierd.errors import StateError
 
 
 class StopIntents:
-    """A small set of unit ids in a file.
+    """The ids of the units that the operator has stopped. Each change is saved to a file.
 
     Args:
         directory: Where the file lives; ``None`` keeps the set in memory only.
@@ -40,6 +40,7 @@ class StopIntents:
             self._save()
 
     def _save(self) -> None:
+        """Writes the set to the file, if there is a file. A failure sets ``problem`` and is not raised."""
         if self._file is None:
             return
         try:

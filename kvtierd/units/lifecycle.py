@@ -40,7 +40,7 @@ STOP_RETRY_SECONDS = 2.0
 NEVER_READY = "it cannot become ready"
 # The details of what a unit waits for, such as a state, are in brackets. They change without an event.
 _DETAILS = re.compile(r"\([^()]*\)")
-_VERDICT = re.compile(r"; (?:trying again cannot help|gave up after)")  # as ``_Pass.fail`` words it
+_VERDICT = re.compile(r"; (?:trying again cannot help|gave up after)")  # as ``record_failure`` words it
 
 
 def advance(spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> Transition:
@@ -49,7 +49,7 @@ def advance(spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> Transitio
 
 
 def restart_delay(policy: RestartPolicy, failures: int, random: float) -> float:
-    """The backoff in seconds after this many consecutive failures (1 or more)."""
+    """Returns the exponential backoff in seconds, with jitter, after this many consecutive failures (1 or more)."""
     try:
         base = min(policy.first_seconds * policy.factor ** (failures - 1), policy.longest_seconds)
     except OverflowError:
@@ -59,7 +59,7 @@ def restart_delay(policy: RestartPolicy, failures: int, random: float) -> float:
 
 
 def start_ends_at(readiness: Readiness, run_since: float, progress_at: float) -> float:
-    """When a start times out: the deadline counts from the last progress, up to an overall limit."""
+    """Returns when a start times out: the deadline counts from the last progress, up to an overall limit."""
     return min(
         max(run_since, progress_at) + readiness.deadline_seconds, run_since + readiness.longest_seconds
     )
@@ -79,6 +79,7 @@ class _Pass:
         self.events: list[LifecycleEvent] = []
 
     def run(self) -> Transition:
+        """Returns the unit's next transition. A busy unit keeps its status."""
         process = self.sample.process
         if self.sample.busy:
             return self.done()
@@ -89,6 +90,7 @@ class _Pass:
     # --- a living process ---
 
     def running(self, process: UnitProcess) -> Transition:
+        """Returns the transition for a live process: begins a requested stop or restart, or else goes by the state."""
         if process.instance != self.status.instance or self.status.ended:
             self.track_run(process)
         self.read_note(process)
@@ -128,12 +130,14 @@ class _Pass:
             self.emit("adopted", f"found running as process {process.pid}, adopted")
 
     def read_note(self, process: UnitProcess) -> None:
+        """Copies the backend's note to the status, and emits a warning for a new note."""
         if process.note and process.note != self.status.note:
             self.emit("note", process.note, "warning")
         if process.note != self.status.note:
             self.update(note=process.note)
 
     def compare_specification(self, process: UnitProcess) -> None:
+        """Sets ``stale`` to whether a wanted unit runs with outdated settings, and emits an event when that begins."""
         has_plan = bool(self.spec.argv)  # without a plan nothing can be compared
         changed = process.spec_digest != self.sample.spec_digest and not self.spec.accepts(
             process.spec_digest
@@ -145,6 +149,11 @@ class _Pass:
             self.update(stale=stale)
 
     def starting(self) -> Transition:
+        """Makes a starting unit ready once the probes have passed for the hold-off time.
+
+        Begins a stop after a port conflict, a fatal sign or the start's deadline; of an adopted run, only after the
+        deadline.
+        """
         readiness = self.run_spec.readiness
         probe = self.sample.probe
         now = self.sample.now
@@ -194,6 +203,7 @@ class _Pass:
         return f"not ready after {format_duration(took_seconds)}, and no progress for {deadline}"
 
     def become_ready(self) -> Transition:
+        """Ends the start, enters READY with an event, and goes on with ``handle_ready``."""
         took_seconds = self.sample.now - self.status.run_since
         self.update(in_start=False)
         self.enter(UnitState.READY, "")
@@ -201,6 +211,10 @@ class _Pass:
         return self.ready()
 
     def ready(self) -> Transition:
+        """Moves a started unit between READY and DEGRADED, or begins a stop once probes fail for the liveness time.
+
+        Resets the failure count after the unit has been ready for long enough.
+        """
         readiness = self.run_spec.readiness
         probe = self.sample.probe
         now = self.sample.now
@@ -233,7 +247,7 @@ class _Pass:
         return self.done()
 
     def current_problems(self) -> list[str]:
-        """All that is wrong with a running unit. A failed probe comes first."""
+        """Returns all that is wrong with a running unit. A failed probe comes first."""
         sample = self.sample
         problems = []
         if sample.probe is not None and not sample.probe.ok:
@@ -249,6 +263,7 @@ class _Pass:
     def begin_stop(
         self, cause: Cause, reason: str, *, hung: bool = False, saw_fatal_sign: bool = False
     ) -> Transition:
+        """Enters STOPPING with an event, and goes on with ``handle_stopping``."""
         self.update(
             cause=cause, stop_issued=False, retry_stop_at=None, hung=hung, saw_fatal_sign=saw_fatal_sign
         )
@@ -257,6 +272,7 @@ class _Pass:
         return self.stopping()
 
     def stopping(self) -> Transition:
+        """Issues the stop once nothing blocks it, and then kills the tree at intervals while the process lives."""
         now = self.sample.now
         status = self.status
         if self.sample.desired == "stop" and status.cause is not Cause.WANTED:
@@ -288,6 +304,7 @@ class _Pass:
     # --- no living process ---
 
     def not_running(self, process: UnitProcess | None) -> Transition:
+        """Records a new exit or a failed start, and then keeps the unit stopped or starts it when allowed."""
         if process is not None and process.exit is not None:
             if process.instance != self.status.instance:
                 self.track_ended_run(process, process.exit)
@@ -306,7 +323,10 @@ class _Pass:
         return self.maybe_start()
 
     def track_ended_run(self, process: UnitProcess, end: ProcessExit) -> None:
-        """Handles a run that had already ended when first sampled: very quickly, or while no daemon was running."""
+        """Records a run that had already ended when first sampled: very quickly, or while no daemon was running.
+
+        The exit counts as a failure unless an earlier daemon requested it.
+        """
         started_by_us = self.status.state is UnitState.STARTING
         self.update(instance=process.instance, ended=True, last_exit=end, stale=False, in_start=started_by_us)
         if started_by_us or not end.requested:
@@ -314,7 +334,7 @@ class _Pass:
             self.fail_with_exit(end, self.describe_end(process, end))
 
     def handle_end(self, process: UnitProcess, end: ProcessExit) -> None:
-        """Handles the exit of the tracked run."""
+        """Records the tracked run's exit as a failure, or enters STOPPED or PLANNED after a stop or restart request."""
         cause = self.status.cause if self.status.state is UnitState.STOPPING else None
         reason = self.status.reason
         self.update(
@@ -361,7 +381,10 @@ class _Pass:
         self.fail(reason, fatal=fatal)
 
     def fail(self, reason: str, *, fatal: bool = False, hint: str = "") -> None:
-        """Counts a failure and decides between another try and giving up."""
+        """Counts a failure, and enters BACKOFF, or FAILED if the failure is fatal or over the limit.
+
+        A unit that is to stop only gets an event.
+        """
         policy = self.spec.restart
         now = self.sample.now
         failures = self.status.failures + 1
@@ -382,12 +405,13 @@ class _Pass:
             self.emit("backoff", f"{reason}; next try in {format_duration(delay)}", "warning")
 
     def stay_stopped(self) -> Transition:
+        """Enters STOPPED, clears the failure count and the backoff, and returns a transition without action."""
         self.update(next_try_at=None, failures=0, after_failure=False, cause=None)
         self.enter(UnitState.STOPPED, self.status.reason if self.status.state is UnitState.STOPPED else "")
         return self.done()
 
     def consider_requests(self) -> None:
-        """An operator request clears failed and backoff; a changed specification clears failed."""
+        """Enters PLANNED from STOPPED, from FAILED or BACKOFF on request, and from FAILED after changed settings."""
         state = self.status.state
         start_requested = self.sample.start_requested or self.sample.restart_requested is not None
         if (
@@ -404,6 +428,7 @@ class _Pass:
             self.enter(UnitState.PLANNED, "wanted again")
 
     def maybe_start(self) -> Transition:
+        """Issues a start unless the unit has failed, is in backoff, or is blocked by a precondition or a port."""
         status = self.status
         if status.state is UnitState.FAILED:
             return self.done()
@@ -433,7 +458,7 @@ class _Pass:
         self.status = replace(self.status, **changes)  # type: ignore[arg-type]
 
     def enter(self, state: UnitState, reason: str, *, again: bool = False) -> None:
-        """``since`` is when the state began, so it stays when only the reason changes."""
+        """Sets the state and the reason. ``since`` is reset only if the state changes, or with ``again``."""
         if state is not self.status.state or again:
             self.update(state=state, since=self.sample.now)
         if reason != self.status.reason:
@@ -447,10 +472,10 @@ class _Pass:
 
 
 def without_advice(reason: str) -> str:
-    """The cause in the reason of a failed unit."""
+    """Returns the cause in a failed unit's reason, without the verdict and advice that follow."""
     return _VERDICT.split(reason)[0]
 
 
 def without_details(reason: str) -> str:
-    """The reason of a gate without the parts that change while the unit waits for the same thing."""
+    """Returns the reason without the parts in parentheses, which change while a unit waits for the same thing."""
     return _DETAILS.sub("", reason)

@@ -115,7 +115,10 @@ class Managed:
 
     @property
     def instance(self) -> str | None:
-        """Changes with every restart, also a failed one in place. ``process.instance`` changes only with the process."""
+        """The run's id plus the count of restarts in place, failed ones too; ``None`` without a process.
+
+        So this id changes with every restart, while ``process.instance`` changes only with the process.
+        """
         if self.process is None:
             return None
         return self.process.instance + (f"+{self.in_place_restarts}" if self.in_place_restarts else "")
@@ -135,7 +138,10 @@ class Managed:
         return started if differs else self.spec
 
     def spec_to_probe(self) -> UnitSpec:
-        """The specification whose probes apply. Without a plan there are none, since the unit could not be restarted."""
+        """Returns ``run_spec``, or the placeholder without probes while the unit has no plan.
+
+        A unit without a plan is not probed, since it could not be restarted.
+        """
         return self.run_spec if self.spec.argv else self.spec
 
     @property
@@ -145,20 +151,26 @@ class Managed:
 
     @property
     def settled(self) -> bool:
-        """Probes pass, the backend has no note and no failure count is about to expire: only an event changes it."""
+        """Whether only an event can change the unit: probes pass, with no port conflict, note or failure count."""
         passing = self.probe is not None and self.probe.ok and self.port_conflict is None
         followed = self.process is not None and not self.process.note
         return passing and followed and not self.status.failures
 
     def set_process(self, process: UnitProcess | None) -> None:
-        """Stores a sample. A backend does not know of restarts in place, so its digest may be out of date."""
+        """Stores the sampled run, with the digest of ``started_spec`` if the unit can restart in place.
+
+        A backend does not know of restarts in place, so the backend's digest may be out of date.
+        """
         started = self.started_spec
         if process is not None and started is not None and started.restarts_in_place:
             process = dataclasses.replace(process, spec_digest=started.digest)
         self.process = process
 
     def set_status(self, status: UnitStatus, now_unix_seconds: float) -> None:
-        """Sets the next status. An adopted state is dated from the start or exit of the process."""
+        """Stores the status, logs a new state, and dates that state in ``since_unix_seconds``.
+
+        An adopted state is dated from the start or exit of the process.
+        """
         self.log_state_change(status)
         before = self.status
         self.status = status
@@ -176,7 +188,7 @@ class Managed:
             self.since_unix_seconds = process.started_unix_seconds or now_unix_seconds
 
     def reset_port_conflict(self) -> None:
-        """Forces a new port check before a requested start."""
+        """Clears the port conflict of a unit that is down, which forces a new check before a requested start."""
         if self.port_conflict is not None and not self.running:
             self.port_conflict = None
             self.sampled = False
@@ -191,7 +203,7 @@ class Managed:
             self.probing = None
 
     def tasks(self) -> list[asyncio.Task[None]]:
-        """The tasks that work for this unit."""
+        """Returns the unit's sampling, action, probe and container tasks, as far as they exist."""
         tasks = [self.sampling, self.action, self.probing]
         if self.container is not None:
             tasks.append(self.container.task)
@@ -215,7 +227,7 @@ class Managed:
             )
 
     def log_gates(self, sample: UnitSample) -> None:
-        """Logs when a gate begins to hold the unit, holds it for another reason, or holds it no longer."""
+        """Logs when a precondition begins to block the unit's start or stop, changes its reason, or is met."""
         if sample.busy:
             return  # nothing was decided
         waits_to_stop = self.status.state is UnitState.STOPPING and not self.status.stop_issued
@@ -225,6 +237,7 @@ class Managed:
         self._log_gate("start", start_reason if waits_to_start else None)
 
     def _log_gate(self, gate: str, reason: str | None) -> None:
+        """Logs why the "start" or "stop" is blocked (``None``: it is not), unless only details have changed."""
         summary = None if reason is None else without_details(reason)
         if summary != self._logged_gates.get(gate):
             self._logged_gates[gate] = summary

@@ -73,7 +73,7 @@ def split_trailing_process(text: str) -> tuple[str, str]:
 
 
 def is_routine(line: str) -> bool:
-    """Whether the line shows that its process goes on with its work."""
+    """Returns whether the line shows normal work: an INFO or batch line that announces no shutdown."""
     if "INFO" not in line and " batch" not in line:
         return False
     first = _ROUTINE.search(line, 0, _LEVEL_WITHIN_CHARS)
@@ -83,7 +83,10 @@ def is_routine(line: str) -> bool:
 
 
 def shortened(text: str, max_chars: int = MAX_CAUSE_CHARS) -> str:
-    """The text, readable on a terminal. A long one is cut after a whole word: half a secret could not be masked."""
+    """Returns the text, cut to ``max_chars`` and escaped for a terminal.
+
+    The cut comes after a whole word: half a secret could not be masked.
+    """
     if len(text) > max_chars:
         # Four characters are left for " ...".
         beginning = text[: max_chars - 4]

@@ -16,13 +16,13 @@ from kvtierd.units.systemd.files import is_in_service, pids_under_systemd
 
 
 def owned_pids(runtime: Path) -> frozenset[int]:
-    """Process ids of all running units of the daemon with this runtime directory, whichever backend keeps them."""
+    """Returns the pids of all running units of the daemon with this runtime directory, under either backend."""
     services = [(unit_id, pid) for unit_id, pids in pids_under_systemd(runtime).items() for pid in pids]
     return pids_under_shims(runtime / "units") | _unit_pids(services)
 
 
 def is_owned(ancestry: Sequence[procfs.Stat], runtime: Path) -> bool:
-    """Whether a process belongs to one of our units, given the process followed by its ancestors. Does not block.
+    """Returns whether a process belongs to a unit, given the process followed by its ancestors. Does not block.
 
     Not for processes in a unit's container: only docker knows them, so ``owned_pids`` asks it.
     """
@@ -39,7 +39,7 @@ def is_owned(ancestry: Sequence[procfs.Stat], runtime: Path) -> bool:
 
 
 def running_records(units_directory: Path) -> Iterator[dict[str, Any]]:
-    """The shim records of units that may still be running; none if the directory is not readable."""
+    """Yields this boot's shim records that have no exit; nothing if the directory is not readable."""
     try:
         directories = [entry for entry in units_directory.iterdir() if entry.is_dir()]
     except OSError:
@@ -52,7 +52,7 @@ def running_records(units_directory: Path) -> Iterator[dict[str, Any]]:
 
 
 def pids_under_shims(units_directory: Path) -> frozenset[int]:
-    """The pids of all units that run under shims; empty if the records are not readable.
+    """Returns the pids of all units that run under shims; empty if the records are not readable.
 
     Processes in a unit's container count: they are no children of docker's client, but its ports are the unit's.
     A recorded number that another process has by now is not ours: start time and boot are compared.

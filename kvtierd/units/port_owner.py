@@ -37,7 +37,7 @@ class PortOwnerCheck:
     def conflict(
         self, spec: UnitSpec, pid: int | None, *, any_address: bool = False, running: RunningUnits = ()
     ) -> str | None:
-        """Which port is held by whom, and what to do; ``None`` when all are free or the unit's own.
+        """Returns a message on who else listens on a port of the unit; ``None`` if all are free or the unit's own.
 
         Args:
             spec: The unit.
@@ -60,6 +60,7 @@ class PortOwnerCheck:
 
 
 def _overlaps(listener: Listener, spec: UnitSpec) -> bool:
+    """Returns whether the listener overlaps the address at which its port is probed, by default 127.0.0.1."""
     host = "127.0.0.1"
     for probe in spec.readiness.probes:
         if isinstance(probe, TcpProbe) and probe.port == listener.port:
@@ -72,7 +73,7 @@ def _overlaps(listener: Listener, spec: UnitSpec) -> bool:
 def _find_conflict(
     spec: UnitSpec, pid: int | None, listeners: list[Listener], running: RunningUnits
 ) -> str | None:
-    """Describes the first listener that is not the unit's own.
+    """Returns a message on the first listener that is not the unit's own, or ``None``.
 
     ``pid`` is the unit's main process. ``root`` is the first process of its container, or ``pid`` without a container.
     """
@@ -130,7 +131,7 @@ def _holder_of(listener: Listener, processes: Sequence[procfs.Stat]) -> procfs.S
 def _is_wrapped_container(
     holder: procfs.Stat | None, script: procfs.Stat, members: procfs.ProcessTable
 ) -> bool:
-    """Whether a port's holder (``None``: not visible to this user) can be a container that the script started.
+    """Returns whether a port's holder (``None``: not visible) can be a container that the script started.
 
     The port was free before the start. The holder must not be older than the script, except dockerd, which binds published
     ports itself. And a container must be involved: the unit runs a container client, or the holder is part of a container.
@@ -153,7 +154,7 @@ def _is_container_client(pid: int) -> bool:
 
 
 def _unit_of(holder: procfs.Stat | None, running: RunningUnits, table: procfs.ProcessTable) -> str:
-    """The id of the running unit that the process belongs to, or ""."""
+    """Returns the id of the running unit that the process belongs to, or ""."""
     for spec, pid in running:
         if holder is not None and holder.pid in unit_processes(spec.id, root_pid(spec.argv, pid), table):
             return spec.id

@@ -53,7 +53,10 @@ class Prober:
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_PROBES)
 
     def start_if_due(self, managed: Managed) -> None:
-        """Starts a probe of a running unit when it is time for one."""
+        """Starts a probe task for a running unit if a probe is due. A unit without checks passes at once.
+
+        A new run discards the last result, and is due at once.
+        """
         process = managed.process
         if process is None or not process.running:
             return
@@ -68,14 +71,19 @@ class Prober:
             managed.probing = spawn(f"probe {managed.spec.id}", self._probe(managed, process))
 
     def next_due(self, managed: Managed) -> float | None:
-        """When the next probe is due, or ``None`` if none is scheduled."""
+        """Returns when the next probe is due, or ``None`` if none is scheduled."""
         waits = managed.running and managed.probing is None and managed.status.state in _PROBED_STATES
         return managed.next_probe_at if waits and self._has_checks(managed.spec_to_probe()) else None
 
     def _has_checks(self, spec: UnitSpec) -> bool:
+        """Returns whether the unit has probes, ports or an extra check."""
         return bool(spec.readiness.probes or spec.ports) or spec.kind in self._extra_checks
 
     async def _probe(self, managed: Managed, process: UnitProcess) -> None:
+        """Runs the probes, a due port check and the extra check, stores the results and schedules the next probe.
+
+        Wakes the supervisor if the outcome has changed or the unit is starting.
+        """
         spec = managed.spec_to_probe()
         readiness = spec.readiness
 
@@ -123,7 +131,10 @@ class Prober:
             self._wake()
 
     def _port_check_due(self, managed: Managed, result: ProbeResult) -> bool:
-        """Due periodically, and whenever the probes start to pass, since another process may be answering."""
+        """Returns whether the last port check is too old, or the probes have just begun to pass.
+
+        In that case another process may be answering.
+        """
         if result.ok and (managed.probe is None or not managed.probe.ok):
             return True
         ready = managed.status.state is UnitState.READY
@@ -131,7 +142,10 @@ class Prober:
         return age_seconds >= (PORT_CHECK_SECONDS if ready else PORT_CHECK_UNREADY_SECONDS)
 
     def _next_time(self, interval_seconds: float, *, starting: bool) -> float:
-        """Ready units are probed at aligned times, so that the loop wakes once for all of them."""
+        """Returns when to probe next: after the interval during a start, otherwise at the next aligned tick.
+
+        Aligned times let the loop wake once for all ready units.
+        """
         now = self._clock()
         if starting:
             return now + interval_seconds
@@ -141,6 +155,7 @@ class Prober:
 async def _run_check(
     check: ExtraCheck, spec: UnitSpec, process: UnitProcess, timeout_seconds: float
 ) -> ProbeResult:
+    """Runs an extra check, and turns the check's reason, timeout or exception into a failed result."""
     try:
         async with asyncio.timeout(timeout_seconds):
             reason = await check(spec, process)

@@ -56,7 +56,7 @@ async def run_probes(
 async def run_probe(
     probe: Probe, *, timeout_seconds: float, has_logged: HasLogged, keep: bool = False
 ) -> ProbeResult:
-    """Runs one probe; see ``run_probes``."""
+    """Runs one probe, and returns a timeout or any error as a failed result. For the arguments see ``run_probes``."""
     try:
         async with asyncio.timeout(timeout_seconds):
             match probe:
@@ -91,6 +91,7 @@ def _target(probe: Probe) -> str:
 
 
 async def _tcp(probe: TcpProbe) -> ProbeResult:
+    """Opens and closes a connection, and returns ``OK``. Raises ``OSError`` if that fails."""
     _, writer = await asyncio.open_connection(probe.address, probe.port)
     writer.close()
     return OK

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 
 class UnitProblems:
-    """At most one text for each unit and source. Every change sets ``wake``."""
+    """The problems of all units: at most one text for each unit and source. A reported change sets ``wake``."""
 
     def __init__(self, *, wake: asyncio.Event) -> None:
         self._wake = wake
@@ -35,15 +35,15 @@ class UnitProblems:
         self._wake.set()
 
     def of(self, unit_id: str) -> Mapping[str, str]:
-        """The unit's problems by source."""
+        """Returns the unit's problems by source."""
         return self._problems.get(unit_id, {})
 
     def has_outage(self, unit_id: str) -> bool:
-        """Whether a problem keeps the unit from serving requests."""
+        """Returns whether a problem keeps the unit from serving requests."""
         return not self._outage_sources.isdisjoint(self.of(unit_id))
 
     def has_own_event(self, unit_id: str, text: str) -> bool:
-        """Whether the text is a problem whose source reports it by an event itself."""
+        """Returns whether the text is a problem of the unit whose source emits its own event."""
         return any(self.of(unit_id).get(source) == text for source in self._sources_with_event)
 
     def forget(self, unit_id: str) -> None:

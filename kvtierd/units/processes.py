@@ -11,16 +11,16 @@ from kvtierd.units.systemd.files import is_in_service
 
 
 def root_pid(argv: Sequence[str], main_pid: int | None) -> int | None:
-    """The process that runs a unit's program: the first process of its container, or without one its main process.
+    """Returns the pid that runs a unit's program: the container's first process, or else ``main_pid``.
 
-    ``None`` when it is not running or docker does not answer.
+    ``None`` when the unit is not running or docker does not answer.
     """
     container = container_of(argv)
     return main_pid if container is None else container_pid(*container)
 
 
 def unit_processes(unit_id: str, root: int | None, table: procfs.ProcessTable) -> procfs.ProcessTable:
-    """The root process first, then its session, the unit's orphans and all their descendants; empty without a root."""
+    """Returns the root process, then its session, the unit's orphans and all descendants; empty without a root."""
     if root is None or root not in table:
         return {}
     # Orphans are reparented to the shim, which has no other children, or to systemd, and stay in the unit's cgroup.

@@ -21,7 +21,7 @@ _ACCESS: Final = re.compile(r"\b(GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS) \S+ HTT
 
 
 def informative_line(lines: Sequence[str]) -> str:
-    """The newest line that is no access log, nor empty, nor a mere separator; "" when there is none."""
+    """Returns the newest line that is no access log, blank or separator, escaped and cut; "" if there is none."""
     for line in reversed(lines):
         # A progress bar redraws itself with carriage returns.
         text = readable(line.rstrip("\r").rpartition("\r")[2]).strip()
@@ -31,7 +31,7 @@ def informative_line(lines: Sequence[str]) -> str:
 
 
 def has_worked(before: tuple[float, int], after: tuple[float, int], passed_seconds: float) -> bool:
-    """Whether two results of ``procfs.usage``, this long apart, show more than a process that only waits."""
+    """Returns whether CPU time or memory grew more between two usage samples than in a process that only waits."""
     worked_seconds = after[0] - before[0]
     grown_bytes = after[1] - before[1]
     return worked_seconds >= BUSY_SHARE * passed_seconds or grown_bytes >= GROWN_BYTES
@@ -42,7 +42,7 @@ class Progress:
 
     Attributes:
         line: The last informative line of the current run.
-        at: When it last made progress, in monotonic seconds.
+        at: When the unit last made progress, in monotonic seconds.
     """
 
     def __init__(self) -> None:

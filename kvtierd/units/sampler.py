@@ -57,6 +57,7 @@ class Sampler:
         self._explain_crash = explain_crash
 
     async def sample(self, managed: Managed) -> None:
+        """Stores the unit's run, output and, while it is down, port conflict. An error becomes a problem of the unit."""
         unit_id = managed.spec.id
         try:
             process = await self._backend.find(unit_id)
@@ -77,7 +78,10 @@ class Sampler:
         self._problems.report(unit_id, "backend", None)
 
     async def with_container(self, managed: Managed, process: UnitProcess | None) -> UnitProcess | None:
-        """A unit runs for as long as its container does."""
+        """Returns the run, without its exit for as long as the unit's container may still run.
+
+        Creates the ``ContainerWatch`` of a new run, and reports that watch's problem as an outage.
+        """
         spec = managed.started_spec or managed.spec
         if process is None or container_of(spec.argv) is None:
             return process
@@ -88,7 +92,7 @@ class Sampler:
         return process
 
     async def _held_port(self, managed: Managed) -> str | None:
-        """The port conflict that blocks the unit's start, if any."""
+        """Returns the port conflict that blocks the unit's start; ``None`` if there is none or no start is wanted."""
         start_requested = managed.start_requested or managed.restart_requested is not None
         given_up = managed.status.state is UnitState.FAILED and not start_requested
         if not managed.spec.ports or given_up or not self._wanted(managed):
@@ -104,6 +108,7 @@ class Sampler:
         )
 
     async def _read_lines(self, managed: Managed, process: UnitProcess | None) -> None:
+        """Stores the redacted output, crash cause and start progress of a run that is new, just ended or not ready."""
         if process is None:
             return
         run = (process.instance, not process.running)
@@ -132,6 +137,7 @@ class Sampler:
             await managed.progress.sample(container_pid or process.pid, self._clock())
 
     async def refresh_lines_of(self, managed: Managed) -> None:
+        """Reads the unit's last lines from the backend into ``managed.last_lines``, redacted."""
         asked_at = self._clock()
         managed.lines_at = asked_at
         lines = await _redacted(managed, await self._backend.tail(managed.spec.id, LINES_SHOWN))
@@ -141,6 +147,7 @@ class Sampler:
 
 
 def redactor_for(managed: Managed) -> Redactor:
+    """Returns a redactor for the secrets in the unit's planned and running command line and environment."""
     specs = (managed.spec, managed.run_spec)
     return Redactor(secret for spec in specs for secret in secrets_in((spec.argv, spec.env)))
 

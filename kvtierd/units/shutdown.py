@@ -15,7 +15,7 @@ if BOOTED.exists():  # now, since an upgrade may have replaced the files by the 
 
 
 async def is_shutting_down() -> bool:
-    """True during a poweroff or reboot; False also without a systemd that answers."""
+    """Returns whether the host is powering off or rebooting; False without a systemd that answers."""
     if not BOOTED.exists():
         return False
     from kvtierd.units.systemd.bus import MANAGER_PATH, SystemdBus, SystemdRefusedError

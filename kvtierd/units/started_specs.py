@@ -20,12 +20,12 @@ class StartedSpecs:
         self._warn = warn
 
     def load(self, unit_id: str) -> UnitSpec | None:
-        """What was saved for this unit."""
+        """Returns the unit's saved specification; ``None`` if the file is missing or damaged."""
         file = self._file(unit_id)
         return file.load(UnitSpec.from_stored, None) if file is not None else None
 
     def save(self, spec: UnitSpec) -> None:
-        """Replaces what was saved for this unit."""
+        """Replaces the unit's saved specification. A write error goes to ``warn``."""
         if (file := self._file(spec.id)) is not None:
             try:
                 file.write(spec.model_dump(mode="json"))

@@ -59,14 +59,14 @@ class Supervisor:
         backend: What runs the processes.
         clock: Monotonic seconds.
         rng: Spreads restart delays.
-        gate: The reason why a unit may not start yet, or ``None``.
+        start_precondition: Returns why a unit may not start yet, or ``None``.
         extra_checks: Further readiness and liveness checks by kind of unit: ``None`` if healthy, else the reason.
         on_event: Called with each event; must not block.
         state_dir: Where the operator's stops and the specifications of started units are kept; ``None``: nowhere.
         wall_clock: Unix seconds.
-        stop_gate: Why a unit that is no longer wanted should not get its stop signal yet, or ``None``.
+        stop_precondition: Returns why an unwanted unit should not get its stop signal yet, or ``None``.
         choose: Called first at each start, and returns the planned specification or an older one to start instead.
-        expected: Returns what ``choose`` is likely to return, for the start gate and the check of ports.
+        expected: Returns what ``choose`` is likely to return, for the start precondition and the check of ports.
         prepare: Called before each start of a unit, and returns what to start; ``None``: there is nothing to prepare.
         around_stop: Entered before each stop signal, and left when the unit has ended. A kill does not pass it.
         explain_crash: Called with an ended run and its last lines; returns the first error of its crash, or "".
@@ -142,9 +142,10 @@ class Supervisor:
     # --- public interface ---
 
     async def adopt(self) -> tuple[UnitProcess, ...]:
-        """Adopts the running and ended units of an earlier daemon. Call it once, before the first ``step``.
+        """Adopts the running and ended units of an earlier daemon, and returns the runs that are alive.
 
-        Units that the first plan does not name are stopped then. Until there is one they go on, and can be stopped.
+        Call it once, before the first ``step``. Units that the first plan does not name are stopped then. Until there
+        is a plan they go on, and can be stopped.
         """
         processes = tuple(await self._backend.list())
         for process in processes:
@@ -156,7 +157,10 @@ class Supervisor:
         return tuple(process for process in processes if process.running)
 
     async def step(self, desired: Sequence[UnitSpec] | None) -> None:
-        """One pass. Returns within about a second, whatever the units do. ``None``: there is no plan yet."""
+        """Runs one pass: samples all units, starts due probes and actions, and drops stopped units outside the plan.
+
+        Returns within about a second, whatever the units do. ``desired`` is ``None`` while there is no plan.
+        """
         self._unchanged = desired
         self._pass_at = self._clock()
         if desired is not None:
@@ -174,7 +178,7 @@ class Supervisor:
         self._report_intent_problem()
 
     async def step_if_needed(self, desired: Sequence[UnitSpec]) -> None:
-        """Like ``step``, but mostly just starts the due probes while all units are healthy and nothing has happened."""
+        """Runs ``step``, or only starts due probes if all units are ready, nothing has happened and no pass is due."""
         for managed in self._units.values():
             managed.collect()
         units = self._units.values()
@@ -204,14 +208,17 @@ class Supervisor:
         self._wake.clear()
 
     async def _wake_on_change(self) -> None:
-        """Outlasts a ``wait`` that times out, so that an idle round starts and cancels no task."""
+        """Waits until the backend reports a change, and then wakes the supervisor.
+
+        The task outlasts a ``wait`` that times out, so that an idle round starts and cancels no task.
+        """
         try:
             await self._backend.wait_change(WATCH_SECONDS)
         finally:
             self._wake.set()
 
     def views(self) -> tuple[UnitView, ...]:
-        """All units, in the plan's order; units that are being removed come last."""
+        """Returns the views of all units, in the plan's order; units that are being removed come last."""
         return tuple(self._views.view(managed) for managed in self._units.values())
 
     async def refresh_lines(self) -> None:
@@ -228,11 +235,11 @@ class Supervisor:
                 await asyncio.gather(*map(self._sampler.refresh_lines_of, outdated), return_exceptions=True)
 
     def states(self) -> list[UnitState]:
-        """The state of each unit; cheaper than ``views``."""
+        """Returns the state of each unit; cheaper than ``views``."""
         return [managed.status.state for managed in self._units.values()]
 
     def running_digests(self) -> dict[str, str]:
-        """Unit id -> the digest of the specification that its process was started with, for units that run."""
+        """Returns, by unit id, the digest of the specification that each running process was started with."""
         return {
             unit_id: unit.process.spec_digest
             for unit_id, unit in self._units.items()
@@ -240,7 +247,7 @@ class Supervisor:
         }
 
     def runs_other_spec(self, unit_id: str) -> bool:
-        """Whether the unit's process differs from the wanted one. ``UnitView.stale`` says so a step later."""
+        """Returns whether the unit's last run differs from the plan. ``UnitView.stale`` says so a step later."""
         unit = self._units[unit_id]
         return unit.process is not None and not unit.spec.accepts(unit.process.spec_digest)
 
@@ -256,17 +263,20 @@ class Supervisor:
         return digests
 
     def view(self, unit_id: str) -> UnitView | None:
-        """One unit; ``None`` when there is none of this id."""
+        """Returns the unit's view, or ``None`` for an unknown id."""
         managed = self._units.get(unit_id)
         return None if managed is None else self._views.view(managed)
 
     def instance(self, unit_id: str) -> str | None:
-        """The id of the unit's current or last run."""
+        """Returns the id of the unit's current or last run, or ``None`` if there is none."""
         managed = self._units.get(unit_id)
         return None if managed is None else managed.instance
 
     def running_spec(self, planned: UnitSpec) -> UnitSpec:
-        """The specification that the unit is running with. Use it, not the plan's, to talk to its process."""
+        """Returns the specification that the unit runs with; ``planned`` if the unit is down or that is unknown.
+
+        Use the result, not the plan's specification, to talk to the process.
+        """
         managed = self._units.get(planned.id)
         if managed is None or not managed.running:
             return planned
@@ -328,7 +338,7 @@ class Supervisor:
             self._wake.set()
 
     def is_suspended(self, unit_id: str) -> bool:
-        """Whether ``set_suspended`` keeps the unit stopped."""
+        """Returns whether ``set_suspended`` keeps the unit stopped."""
         return unit_id in self._units and bool(self._units[unit_id].suspended)
 
     async def kill_now(self, unit_id: str) -> None:
@@ -347,12 +357,12 @@ class Supervisor:
             self._wake.set()
 
     def excuse_probes(self, unit_id: str, seconds: float) -> None:
-        """Ignores a started unit's probes for so long, because it is known to be busy."""
+        """Ignores a started unit's probe results for ``seconds``, because the unit is known to be busy."""
         if unit_id in self._units:
             self._units[unit_id].excused_until = self._clock() + seconds
 
     def has_problem(self, unit_id: str, source: str) -> bool:
-        """Whether ``set_problem`` has degraded the unit for this source."""
+        """Returns whether the unit has a problem from this source."""
         return source in self._problems.of(unit_id)
 
     def set_problem(
@@ -374,6 +384,7 @@ class Supervisor:
     # --- one pass ---
 
     def _set_plan(self, desired: Sequence[UnitSpec]) -> None:
+        """Adds or updates the desired units in the plan's order, and marks all other units as not planned."""
         old = self._units
         self._units = {}
         for spec in desired:
@@ -386,6 +397,7 @@ class Supervisor:
             self._units[unit_id] = managed
 
     async def _sample_all(self) -> None:
+        """Starts a sample of each unit without an action or sample in progress, and waits up to a second for all."""
         for managed in self._units.values():
             managed.collect()
             # Not during an action: both store ``process``, and the sample's could be the older one.
@@ -399,7 +411,7 @@ class Supervisor:
             managed.collect()
 
     def _lifecycle_input(self, managed: Managed) -> UnitSample:
-        """Everything that the state machine needs to know about the unit now."""
+        """Returns all that the state machine needs to know about the unit now, with the preconditions evaluated."""
         spec = managed.spec
         process = managed.process
         desired_run = self._wanted(managed)
@@ -459,6 +471,7 @@ class Supervisor:
         )
 
     def _decide(self, managed: Managed) -> None:
+        """Runs the unit's state machine: stores the status, consumes requests, emits events and spawns the action."""
         spec = managed.spec
         sample = self._lifecycle_input(managed)
         step = advance(spec, managed.status, sample)
@@ -482,6 +495,7 @@ class Supervisor:
     # --- helpers ---
 
     def _running_units(self) -> list[tuple[UnitSpec, int]]:
+        """Returns the specification and main pid of each running unit."""
         return [
             (unit.run_spec, unit.process.pid)
             for unit in self._units.values()
@@ -489,6 +503,7 @@ class Supervisor:
         ]
 
     def _wanted(self, managed: Managed) -> bool:
+        """Returns whether the unit is in the plan, and is neither stopped on request nor suspended."""
         stopped = managed.stopped_for_now or bool(managed.suspended) or managed.spec.id in self._intents
         return managed.planned and not stopped
 
@@ -497,7 +512,10 @@ class Supervisor:
         return self._gate(spec, views) if spec.argv else "waiting for a plan, which says how it is started"
 
     def _still_used_by(self, unit_id: str) -> str | None:
-        """Why a stop must wait: dependent units stop first, since they would hang without their MetaService."""
+        """Returns a reason that names the unwanted dependent units that still run, or ``None``.
+
+        Dependent units stop first, since they would hang without their MetaService.
+        """
         users = [
             other.spec.id
             for other in self._units.values()
@@ -506,11 +524,12 @@ class Supervisor:
         return f"waiting for {', '.join(users)} to stop first" if users else None
 
     def _drop_if_gone(self, managed: Managed) -> None:
-        """Removes a stopped unit that is no longer in the plan."""
+        """Removes a stopped unit that has left the plan: from the backend first, and from here in a later pass."""
         if managed.action is not None or managed.running or managed.status.state is not UnitState.STOPPED:
             return
 
         async def forget() -> None:
+            """Deletes the backend's record, resets the unit's process and status, and wakes the supervisor."""
             with suppressed(f"forgetting {managed.spec.id}", UnitError):
                 await self._backend.forget(managed.spec.id)
             managed.process = None
@@ -528,6 +547,7 @@ class Supervisor:
             managed.action = spawn(f"forget {managed.spec.id}", forget())
 
     def _seconds_until_due(self) -> float:
+        """Returns the time until any unit's next retry, probe or deadline; infinite if nothing is scheduled."""
         now = self._clock()
         due: list[float] = [float("inf")]
         for managed in self._units.values():
@@ -549,6 +569,7 @@ class Supervisor:
         return max(0.0, min(due) - now)
 
     def _get(self, unit_id: str) -> Managed:
+        """Returns the unit. Raises ``UnitError`` (``unit.unknown``) if the plan has no such unit."""
         managed = self._units.get(unit_id)
         if managed is None or not managed.planned:
             unit_ids = ", ".join(unit.spec.id for unit in self._units.values() if unit.planned) or "none"
@@ -564,6 +585,7 @@ class Supervisor:
             self._on_event(UnitEvent(self._wall_clock(), unit_id, event.kind, event.message, event.severity))
 
     def _report_intent_problem(self) -> None:
+        """Emits a warning, once, when the file of the operator's stops has a new problem."""
         problem = self._intents.problem
         if problem != self._reported_intent_problem:
             self._reported_intent_problem = problem

@@ -65,7 +65,7 @@ class SourceFrame:
     statement: str = ""
 
     def add_source(self, text: str) -> None:
-        """Takes a line below the frame. Since 3.13, Python prints all lines of a statement."""
+        """Appends a source line to a short, unfinished statement. Since 3.13, Python prints all lines of a statement."""
         is_underline = not text.strip("^~ ")
         is_unfinished = not self.statement or self.statement.count("(") > self.statement.count(")")
         if is_unfinished and not is_underline and len(self.statement) < MAX_STATEMENT_CHARS:
@@ -77,6 +77,7 @@ class SourceFrame:
         return self.statement.partition(" ")[0] == "raise"
 
     def describe(self) -> str:
+        """Returns the quoted statement and the place; only the place for a ``raise`` or an unknown statement."""
         if not self.statement or self.raises:
             return f"({self.place})"
         statement = shortened(f"at `{self.statement}", MAX_STATEMENT_CHARS)
@@ -101,7 +102,7 @@ class LoggedError:
     cann: CannReport = dataclasses.field(default_factory=CannReport)
 
     def describe(self) -> str:
-        """One line, without CANN's report."""
+        """Returns the message with its frame and origin where they help, as one line without CANN's report."""
         text = shortened(self.message).rstrip(".:")
         says_little = len(text.split()) <= FEW_WORDS
         # CANN runs operators asynchronously, so its errors come up at some later statement.
@@ -134,7 +135,7 @@ class ProcessErrors:
         self._is_ignored = False
 
     def read(self, line: OutputLine) -> LoggedError | None:
-        """Returns the error that this line begins or adds to."""
+        """Parses the next line, and returns the error that the line begins or adds to, or ``None``."""
         if not line.text:
             return None
         self._count_line()
@@ -151,11 +152,12 @@ class ProcessErrors:
         return self._read_detail(line)
 
     def end_error(self) -> None:
-        """Further lines do not belong to the newest error."""
+        """Closes the newest error, so that further lines do not add to it."""
         self._error = None
         self._triton = None
 
     def _count_line(self) -> None:
+        """Counts a line, and closes the open traceback or error if that lies too many lines back."""
         self._lines_after_frame += 1
         if self._lines_after_frame > MAX_GAP_LINES:
             self._end_traceback()
@@ -170,6 +172,7 @@ class ProcessErrors:
         self._is_ignored = False
 
     def _read_heading(self, text: str) -> bool:
+        """Records what a heading says about the traceback below, and returns whether the text is a heading."""
         if text.startswith(_CHAINED):
             if self._error and self._error.role is not ErrorRole.NOISE:
                 self._origin = self._error.origin or self._error
@@ -185,6 +188,7 @@ class ProcessErrors:
         return True
 
     def _read_frame(self, line: OutputLine) -> bool:
+        """Updates ``frame`` from a ``File`` line or a source line, and returns whether the line is either."""
         if match := _FRAME.match(line.text):
             self.frame = SourceFrame(_place(match), line.indentation)
             # After a signal, Python lists the frames of every thread, the innermost first.
@@ -202,6 +206,7 @@ class ProcessErrors:
         return True
 
     def _read_triton_report(self, line: OutputLine) -> bool:
+        """Updates the newest error's message from a Triton report, and returns whether the line is part of one."""
         error = self._error
         if error is None or line.header not in {"", error.header}:
             return False
@@ -217,6 +222,7 @@ class ProcessErrors:
         return True
 
     def _read_exception(self, line: OutputLine) -> LoggedError:
+        """Ends the traceback, and returns the line's exception as the newest error."""
         is_harmless = self._is_ignored or line.level in _HARMLESS_LEVELS
         role = ErrorRole.NOISE if is_harmless else _role_of(line.text)
         error = LoggedError(line.text, role, line.header, self.frame, self._origin)
@@ -229,7 +235,10 @@ class ProcessErrors:
         return self._begin(error)
 
     def _read_abort(self, line: OutputLine) -> LoggedError:
-        """C++ names the type, then gives ``what()``, and then Python may report the signal."""
+        """Begins or continues a native abort, and returns that error.
+
+        C++ names the type, then gives ``what()``, and then Python may report the signal.
+        """
         error = self._error
         if error is None or error.role is not ErrorRole.ABORT:
             error = self._begin(LoggedError(line.text, ErrorRole.ABORT, line.header))
@@ -240,6 +249,7 @@ class ProcessErrors:
         return error
 
     def _begin(self, error: LoggedError) -> LoggedError:
+        """Makes ``error`` the newest error, to which later lines may add, and returns it."""
         self._error = error
         self._triton = None
         self._lines_after_error = 0
@@ -254,6 +264,10 @@ class ProcessErrors:
         return self._error is not None and self._detail_lines_left > 0 and line.header == self._error.header
 
     def _read_detail(self, line: OutputLine) -> LoggedError | None:
+        """Adds the line to the newest error's CANN report or message and returns that error; ``None`` if unrelated.
+
+        A line of another log record closes the error, except an abort.
+        """
         error = self._error
         if error is None:
             return None
@@ -278,6 +292,7 @@ class ErrorReaders:
         self._readers: dict[str, ProcessErrors] = {}
 
     def of(self, process: str) -> ProcessErrors:
+        """Returns the process's reader. A new process gets a new reader, and may evict the oldest."""
         if process not in self._readers:
             if len(self._readers) >= MAX_PROCESSES:
                 del self._readers[next(iter(self._readers))]
@@ -292,7 +307,7 @@ def _role_of(exception: str) -> ErrorRole:
 
 
 def _place(frame: re.Match[str]) -> str:
-    """For example "sched/scheduler.py:7 in step". The directory tells the many utils.py apart."""
+    """Returns text such as "sched/scheduler.py:7 in step". The directory tells the many utils.py apart."""
     file = "/".join(frame["path"].split("/")[-2:])
     function = f" in {frame['function']}" if frame["function"] else ""
     return shortened(f"{file}:{frame['line']}{function}")

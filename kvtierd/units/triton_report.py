@@ -29,7 +29,7 @@ def begins_triton_report(text: str) -> bool:
 
 
 class TritonReport:
-    """Reads the lines between Triton's two banners, and keeps the first of those that say most."""
+    """Reads the lines between Triton's two banners, and keeps the first of the most relevant lines."""
 
     def __init__(self, exception: str) -> None:
         self.is_complete = False
@@ -39,7 +39,7 @@ class TritonReport:
         self._relevance = _Relevance.NONE
 
     def read_line(self, text: str) -> None:
-        """Takes a line without its logger's prefix."""
+        """Updates the stage, the most relevant message and ``is_complete`` from a line without logger prefix."""
         if banner := _BANNER.search(text):
             self.is_complete = banner["edge"] == "END"
             # The compiler's output need not end with a line break.

@@ -84,10 +84,10 @@ class UnitSample:
         process_age_seconds: How long that run has been alive; only asked of adopted runs.
         probe: The newest result of this run's probes, or ``None`` when there is none yet.
         busy: An action on this unit is still being carried out; nothing new is decided then.
-        gate: Why the unit must not start yet, or ``None``.
+        start_blocker: Why the unit must not start yet, or ``None``.
         port_conflict: Which of its ports another process holds, or ``None``.
         run_spec: What ``process`` was started with; ``None``: the plan's specification.
-        stop_gate: Why it should not stop yet (others still use it), or ``None``.
+        stop_blocker: Why the unit should not stop yet (others still use it), or ``None``.
         problems: Things found wrong elsewhere; they degrade a ready unit.
         fatal_sign: A fatal error found in this run's output. It aborts a start, and degrades a ready unit:
             a serving unit is never stopped because of a log line.
@@ -139,7 +139,7 @@ class UnitStatus:
         instance: The run that is watched, alive or ended; its end is handled once.
         ended: That run's end has been handled.
         run_since: When this run was first seen: the readiness deadline counts from here, or from later progress.
-        holdoff_since: Since when all probes hold, while starting.
+        holdoff_since: Since when all probes pass, while starting.
         failing_since: Since when probes fail, once ready.
         failures: Consecutive unrequested exits.
         next_try_at: When backoff is over.

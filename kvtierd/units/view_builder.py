@@ -27,7 +27,7 @@ class ViewBuilder:
         self._clock = clock
 
     def view(self, managed: Managed) -> UnitView:
-        """Reuses the view of a ready unit without problems while all that it is built from stays the same."""
+        """Returns the unit's view. The view of a ready unit without problems is cached until an input changes."""
         if managed.status.state is not UnitState.READY or self._problems.of(managed.spec.id):
             return self._build_view(managed)
         # Whatever ``_build_view`` shows of a ready unit must be listed here, or its changes would not be seen.
@@ -82,11 +82,12 @@ class ViewBuilder:
         )
 
     def _overriding_problem(self, managed: Managed) -> str | None:
-        """The problem that is shown in place of the lifecycle's reason."""
+        """Returns the problem that is shown in place of the lifecycle's reason, or ``None``."""
         problems = self._problems.of(managed.spec.id)
         return next((problems[source] for source in _OVERRIDING_SOURCES if problems.get(source)), None)
 
     def _reason(self, managed: Managed) -> str:
+        """Returns an overriding problem, else why a stopped unit is stopped, else the lifecycle's reason."""
         problem = self._overriding_problem(managed)
         if problem is not None:
             return problem

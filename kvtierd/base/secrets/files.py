@@ -18,7 +18,7 @@ _LETTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz012345
 
 
 def new_secret() -> str:
-    """256 random bits as letters, digits, ``-`` and ``_``.
+    """Returns 256 random bits as letters, digits, ``-`` and ``_``.
 
     It begins with a letter: it must be mistaken neither for an option nor, in YAML, for a number.
     """
@@ -28,7 +28,7 @@ def new_secret() -> str:
 
 
 def read_secret(path: str) -> str:
-    """The secret in this file.
+    """Returns the secret in this file, which is the last word.
 
     Raises:
         OSError: it cannot be read, or is a link or no file at all.
@@ -41,7 +41,7 @@ def read_secret(path: str) -> str:
 
 
 def existing_secret(path: str, before: str, after: str) -> str | None:
-    """The secret of a file that consists of exactly ``before``, a secret and ``after``; else ``None``."""
+    """Returns the secret of a file that consists of exactly ``before``, a secret and ``after``; else ``None``."""
     try:
         text = _read(path)
     except (OSError, ValueError):
@@ -51,13 +51,14 @@ def existing_secret(path: str, before: str, after: str) -> str | None:
 
 
 def _is_secret(word: str) -> bool:
+    """Returns whether the word is long enough for a secret and has only the characters of a bearer token."""
     return len(word) >= MIN_SECRET_CHARS and set(word) <= _LETTERS
 
 
 def _read(path: str) -> str:
-    """The text of a real file that only its owner can use.
+    """Returns the text of a real file. Raises ``ValueError`` if others can use the file or it is too long.
 
-    It belongs to the user of a unit, who might put a link to somebody else's file in its place.
+    The file belongs to the user of a unit, who might put a link to somebody else's file in its place.
     """
     with open(path, "rb", buffering=0, opener=strict_opener) as stream:
         mode = stat.S_IMODE(os.fstat(stream.fileno()).st_mode)

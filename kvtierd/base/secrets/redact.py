@@ -35,7 +35,7 @@ class Redactor:
         self._known = re.compile("|".join(map(re.escape, words))) if words else None
 
     def __call__(self, value: T) -> T:
-        """``value`` with ``***`` in the place of each secret. In JSON values names and command lines are understood."""
+        """Returns ``value`` with ``***`` for each secret. In JSON values, names and command lines are understood."""
         return cast("T", _replaced(value, "", lambda _: MASK, self._text))
 
     def _text(self, text: str) -> str:
@@ -53,7 +53,7 @@ redact: Final = Redactor()
 
 
 def secrets_in(value: Any) -> set[str]:
-    """The secrets in JSON values, recognised by their key or option names."""
+    """Returns the secrets in JSON values, recognised by their field or option names."""
     secret_values = set()
 
     def note(secret: str) -> str:
@@ -65,7 +65,10 @@ def secrets_in(value: Any) -> set[str]:
 
 
 def _replaced(value: Any, name: str, map_secret: Callable[[str], str], map_text: Callable[[str], str]) -> Any:
-    """Maps the strings in ``value``; ``name`` is the enclosing key or option if it names a secret, else ""."""
+    """Returns a copy of a JSON value with ``map_secret`` applied to secrets and ``map_text`` to other strings.
+
+    ``name`` is the enclosing field or option if that names a secret, else "".
+    """
     if isinstance(value, Mapping):
         return {
             key: _replaced(inner, name or _if_secret(str(key)), map_secret, map_text)
@@ -81,7 +84,7 @@ def _replaced(value: Any, name: str, map_secret: Callable[[str], str], map_text:
 def _replaced_items(
     items: Iterable[Any], name: str, map_secret: Callable[[str], str], map_text: Callable[[str], str]
 ) -> list[Any]:
-    """``_replaced`` for a list, which may be a command line (``["--api-key", "A", "B"]``) or an environment."""
+    """Applies ``_map_strings`` to a list, which may be a command line (``["--api-key", "A"]``) or an environment."""
     secret_option = ""  # the option whose values are being read, if it names a secret
     replaced = []
     for item in items:
@@ -104,6 +107,7 @@ def _if_secret(name: str) -> str:
 
 
 def _mask_group(match: re.Match[str]) -> str:
+    """Returns the matched text with ``***`` in place of the group ``secret``."""
     # Every pattern in ``SECRET_FORMS`` must have this group.
     start, end = match.span("secret")
     return match.string[match.start() : start] + MASK + match.string[end : match.end()]

@@ -76,6 +76,7 @@ SECRET_FORMS: Final = (
 
 
 def _ending(pattern: str) -> re.Pattern[str]:
+    """Compiles a pattern that matches the last words of a name, before suffixes such as ``-2`` or ``-value``."""
     # API_KEY_2 and DB_PASSWORD_B64 are what API_KEY and DB_PASSWORD are.
     more = r"(?:-(?:\d+|b|base|value|hash|raw|plain|old|new))*"
     return re.compile(rf"(?:^|-)(?:{pattern}){more}$", re.VERBOSE)
@@ -93,7 +94,7 @@ _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+")
 
 
 def means_secret(name: str) -> bool:
-    """Whether the value of this key, variable, option or header is a secret."""
+    """Returns whether the value of this field, variable, option or header is a secret."""
     # Only the end of a name counts. Cutting it bounds the matching time and the size of the cache.
     return _means_secret(name[-100:])
 
@@ -111,12 +112,12 @@ def _words(name: str) -> str:
 
 
 def is_spaced(name: str) -> bool:
-    """Whether the name's value is several words, without quotes."""
+    """Returns whether the name's value is several words without quotes, as for ``Authorization``."""
     return _SPACED.search(_words(name)) is not None
 
 
 def is_harmless(name: str, value: str) -> bool:
-    """Whether this value is no secret, although its name means one."""
+    """Returns whether the value is no secret despite its name: empty, a boolean, a version, a count or the like."""
     if not value or _HARMLESS.fullmatch(value):
         return True
     if _COUNTED.fullmatch(name) and _COUNT.fullmatch(value):

@@ -80,7 +80,7 @@ class _Span(NamedTuple):
 
 
 def mask_named_values(text: str) -> str:
-    """``text`` with ``***`` in the place of each value after the name of a secret."""
+    """Returns ``text`` with ``***`` in the place of each value after the name of a secret."""
     parts = []
     copied_to = 0
     at = 0
@@ -94,7 +94,10 @@ def mask_named_values(text: str) -> str:
 
 
 def _values(text: str, named: re.Match[str]) -> tuple[int, str]:
-    """Where the last value after this name ends, and what is shown in their place."""
+    """Returns where the last value after this name ends, and the masked text that replaces the values.
+
+    For a harmless value, returns the value's start and "".
+    """
     at = named.end()
     name = named["name"]
     line_prefix = named["first"]
@@ -125,7 +128,7 @@ def _values(text: str, named: re.Match[str]) -> tuple[int, str]:
 
 
 def _list_at(text: str, named: re.Match[str], at: int) -> re.Match[str] | None:
-    """The list at ``at``, if it is the whole value."""
+    """Returns the match of a bracketed list at ``at`` if the list is the whole value; else ``None``."""
     list_match = _LIST.match(text, at)
     is_inside_quotes = named["outer"] and not named["shut"]
     if list_match and is_inside_quotes and _value(text, named, at).end > list_match.end():
@@ -134,7 +137,7 @@ def _list_at(text: str, named: re.Match[str], at: int) -> re.Match[str] | None:
 
 
 def _value(text: str, named: re.Match[str], at: int) -> _Span:
-    """The start and end of the value at ``at`` without its quotes, and its end with them."""
+    """Returns the start and end of the value at ``at`` without its quotes, and the end with them."""
     if named["outer"] and not (named["shut"] or named["item"]):
         end = _end(_up_to(named["outer"], rf"|[ \t]{OPTION}"), text, at)
         return _Span(at, end, end)
@@ -156,11 +159,12 @@ def _value(text: str, named: re.Match[str], at: int) -> _Span:
 
 
 def _up_to(quote: str, or_else: str = "") -> re.Pattern[str]:
-    """All up to this quote, or to the end of the line where it is missing."""
+    """Returns a pattern that matches up to this quote or ``or_else``, or to the line's end if both are missing."""
     flags = re.DOTALL if quote in {3 * "'", 3 * '"'} else re.NOFLAG
     return re.compile(rf"(?>(?:(?!{re.escape(quote)}{or_else})\\?.)*)", flags)
 
 
 def _end(pattern: re.Pattern[str], text: str, at: int) -> int:
+    """Returns where the pattern's match at ``at`` ends; ``at`` if there is no match."""
     match = pattern.match(text, at)
     return match.end() if match else at

@@ -40,7 +40,7 @@ from kvtierd.units.shim.link import (
 )
 from kvtierd.units.shim.log_reader import OutputFollower, decode_line, last_lines
 
-KILL_LIMIT_SECONDS = 15.0  # after SIGKILL; the keeper gives up waiting after 10
+KILL_LIMIT_SECONDS = 15.0  # after SIGKILL; the shim gives up waiting after 10
 FOLLOW_POLL_SECONDS = 0.2  # collects a busy log's lines into batches
 FOLLOW_IDLE_SECONDS = 30.0  # in case inotify misses a change, such as a replaced directory
 _NO_MEMORY_MAX = "memory_max is not enforced: without systemd a unit has no control group of its own"
@@ -163,7 +163,10 @@ class ShimBackend:
         raise UnitError(f"the shim of {unit_id} does not answer", code="unit.no-answer")
 
     async def find(self, unit_id: str) -> UnitProcess | None:
-        """The unit's current or last run. Cheap while its shim is followed."""
+        """Returns the unit's current or last run, or ``None``. Cheap while the shim is followed.
+
+        Otherwise subscribes to the shim, replaces a dead shim, or records an exit that nobody saw.
+        """
         live = self._live.get(unit_id)
         if live is None:
             async with self._lock(unit_id):
@@ -172,7 +175,7 @@ class ShimBackend:
         return None if live is None else to_process(live)
 
     async def list(self) -> list[UnitProcess]:
-        """All units that have a record. Records of runs that ended in an earlier boot are obsolete and removed."""
+        """Returns the runs of all units that have a record, and removes records of runs that ended in an earlier boot."""
         try:
             names = sorted(
                 entry.name for entry in self._units_dir.iterdir() if _UNIT_ID.fullmatch(entry.name)
@@ -208,7 +211,7 @@ class ShimBackend:
         self._live.pop(unit_id, None)
 
     async def tail(self, unit_id: str, lines: int = 20) -> builtins.list[str]:
-        """The last lines of the current or last run; from the shim's memory while its disk is full."""
+        """Returns the last lines of the current or last run; from the shim's memory while the disk is full."""
         record = self._latest_record(unit_id)
         if record is None:
             return []
@@ -226,7 +229,7 @@ class ShimBackend:
         return [decode_line(line) for line in raw_lines]
 
     async def logged(self, unit_id: str, text: str) -> bool:
-        """Whether the current run wrote this text. The shim looks for the texts of the specification's log probes."""
+        """Returns whether the current run wrote this text. The shim looks only for the texts of log probes."""
         if await self.find(unit_id) is None:
             return False
         record = self._latest_record(unit_id)
@@ -235,7 +238,7 @@ class ShimBackend:
     async def follow(
         self, unit_id: str, lines: int = 20, *, instance: str | None = None
     ) -> AsyncIterator[str]:
-        """The last lines (also of earlier runs unless ``instance`` names one), then new ones for ever."""
+        """Yields the last lines (of earlier runs too, unless ``instance`` is given), then new lines for ever."""
         since = None if instance is None else await self._log_start_of(unit_id, instance)
         follower = await asyncio.to_thread(OutputFollower, self._log_path(unit_id), lines, since)
         watch = FileWatch(self._log_path(unit_id))
@@ -257,7 +260,7 @@ class ShimBackend:
             follower.close()
 
     async def _log_start_of(self, unit_id: str, instance: str) -> tuple[int, int]:
-        """Inode and offset of the log where this run began."""
+        """Returns the log's inode and offset at the start of this run. Raises ``UnitError`` if no such run appears."""
         deadline = time.monotonic() + ANSWER_LIMIT_SECONDS
         while True:
             record = self._latest_record(unit_id)
@@ -289,11 +292,11 @@ class ShimBackend:
     # --- finding ---
 
     def _latest_record(self, unit_id: str) -> Record | None:
-        """The last status of a followed shim, or else the record on disk, which is not verified."""
+        """Returns the last status of a followed shim, or else the unverified record on disk, or ``None``."""
         return self._live.get(unit_id) or shim_record.read_record(str(self._directory(unit_id)))
 
     async def _refresh(self, unit_id: str) -> Record | None:
-        """Returns the unit's verified record; subscribes to its shim, or replaces a dead one."""
+        """Returns the unit's verified record, after following its shim, replacing a dead shim or recording a lost run."""
         directory = str(self._directory(unit_id))
         deadline = time.monotonic() + 2 * ANSWER_LIMIT_SECONDS
         while True:
@@ -330,7 +333,10 @@ class ShimBackend:
             await asyncio.sleep(0.02)
 
     async def _record_lost_run(self, unit_id: str, why: str) -> Record | None:
-        """Records an unobserved exit and kills leftover processes. ``None`` if another process holds the lock."""
+        """Records an unobserved exit, kills leftover processes and returns the record.
+
+        Returns ``None`` if another process holds the lock, or there is no record.
+        """
         directory = str(self._directory(unit_id))
         lock = shim_record.try_lock(directory)
         if lock < 0:
@@ -359,6 +365,7 @@ class ShimBackend:
 
     @staticmethod
     async def _kill_session(record: Record) -> builtins.list[procfs.Stat]:
+        """Kills the unit's session until it is empty or the time is up, and returns the processes first found."""
         deadline = time.monotonic() + KILL_LIMIT_SECONDS
         left_at_first: builtins.list[procfs.Stat] = []
         while time.monotonic() < deadline:
@@ -394,7 +401,7 @@ class ShimBackend:
     # --- talking to shims ---
 
     async def _follow_shim(self, unit_id: str) -> Record:
-        """Connects, takes the first status, and keeps ``_live`` up to date from then on."""
+        """Subscribes to the shim and returns the first status. While the unit runs, a task caches each later status."""
         reader, writer = await connect(self._directory(unit_id))
         try:
             writer.write(b'{"do": "follow"}\n')
@@ -415,6 +422,7 @@ class ShimBackend:
     async def _keep_following(
         self, unit_id: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
+        """Caches and announces each status from the shim, and drops the cache when the unit or the connection ends."""
         this_task = asyncio.current_task()
         try:
             while True:
@@ -441,6 +449,7 @@ class ShimBackend:
             follower.cancel()
 
     async def _launch(self, unit_id: str, request: dict[str, Any]) -> Record:
+        """Creates the directories, launches a shim with the request and the log options, and returns the record."""
         directory = self._directory(unit_id)
         for path in (self._units_dir, self._log_dir):
             with contextlib.suppress(OSError):  # the launcher reports what is really in the way
@@ -450,6 +459,7 @@ class ShimBackend:
         return await launch(self._python, directory, request)
 
     def _directory(self, unit_id: str) -> Path:
+        """Returns the unit's runtime directory. Raises ``UnitError`` for an invalid id."""
         if not _UNIT_ID.fullmatch(unit_id):
             raise UnitError(f"{unit_id!r} is not a unit's id", code="unit.unknown")
         return self._units_dir / unit_id

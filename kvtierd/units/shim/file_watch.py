@@ -15,7 +15,7 @@ _libc = ctypes.CDLL(None)
 
 
 class FileWatch:
-    """Use it in this order, so that no change is missed: ``arm``, read the file, ``wait``."""
+    """An inotify watch on one file. So that no change is missed, call ``arm``, read the file, then ``wait``."""
 
     def __init__(self, path: Path) -> None:
         self._path = os.fsencode(path)

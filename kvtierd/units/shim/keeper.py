@@ -1,4 +1,4 @@
-"""The main loop of a shim (the keeper): a small process that supervises one unit and outlives the daemon.
+"""The main loop of a shim: a small process that supervises one unit and outlives the daemon.
 
 It reaps the unit's main process and everything below it, writes the output to the log, answers on a unix socket,
 and records how the unit ended. ``kvtierd.units.shim.start`` starts the unit and then becomes this by exec.
@@ -70,11 +70,11 @@ class Client:
 
 
 class Keeper:
-    """All of the keeper's state. Times are monotonic seconds unless the name says unix."""
+    """The shim's state and event loop. Times are monotonic seconds unless the name says unix."""
 
     def __init__(self, record: dict[str, Any], options: dict[str, Any]) -> None:
         self.record = record
-        # False if this keeper replaces a killed one: it cannot reap the unit then, and polls /proc.
+        # False if this shim replaces a killed one: it cannot reap the unit then, and polls /proc.
         self.is_parent: bool = options["parent"]
         self.lock_fd: int = options["lock"]
         self.fifo: int = options["fifo"]
@@ -101,7 +101,7 @@ class Keeper:
         self.selector = selectors.DefaultSelector()
 
     def secrets(self) -> list[str]:
-        """Reads the secrets to mask in the output, from the files named in the record."""
+        """Returns the secrets to mask, from the files named in the record. An unreadable file adds a note."""
         secrets = []
         for path in self.record.get("secret_files", ()):
             try:
@@ -135,7 +135,7 @@ class Keeper:
         self.finish()
 
     def seconds_to_wait(self, now: float) -> float | None:
-        """The timeout for the next ``select``; ``None`` if nothing is scheduled."""
+        """Returns the timeout for the next ``select``; ``None`` if nothing is scheduled."""
         if self.phase == _Phase.KILLING:
             return max(0.0, self.next_kill_at - now)
         waits = [] if self.is_parent else [POLL_SECONDS]
@@ -146,7 +146,7 @@ class Keeper:
         return min(waits, default=None)
 
     def advance(self, now: float) -> None:
-        """Reaps ended processes and advances the phase."""
+        """Acts on SIGTERM and an expired lease, reaps ended processes, advances the phase and sends a due SIGKILL."""
         if self.got_sigterm:
             self.got_sigterm = False
             self.add_note("its shim was told to end by SIGTERM")
@@ -181,7 +181,7 @@ class Keeper:
             self.begin_killing(now, grace=0.0)
 
     def mark_end_requested(self) -> None:
-        """A request that arrives after the main process has ended does not turn its crash into a stop."""
+        """Marks the coming exit as requested, unless the main process has already ended: a crash stays a crash."""
         if self.main_exit is None:
             self.requested = True
 
@@ -235,7 +235,9 @@ class Keeper:
                     self.main_ended(code=None, signum=-code)
 
     def poll_adopted_unit(self, now: float) -> bool:
-        """For a unit that another shim started: True while any of its processes is alive."""
+        """Polls a unit that another shim started, records the main process's exit, and returns whether any process
+        lives.
+        """
         main = procfs.find_process(self.record["pid"], self.record["start_ticks"])
         if main is None or self.phase != _Phase.RUNNING or now >= self.next_scan_at:
             self.next_scan_at = now + SCAN_SECONDS
@@ -258,14 +260,14 @@ class Keeper:
         self.adopted_processes = alive
 
     def unit_processes(self) -> list[procfs.Stat]:
-        """All live processes of the unit."""
+        """Returns all live processes of the unit from /proc. For an adopted unit, updates ``adopted_processes``."""
         if self.is_parent:
             return procfs.descendants([os.getpid()], procfs.process_table())
         self.scan_adopted_unit()
         return list(self.adopted_processes.values())
 
     def main_ended(self, code: int | None, signum: int | None) -> None:
-        """Records the exit of the main process; ``advance`` handles the remaining ones."""
+        """Records the main process's exit and notifies the followers. ``advance`` handles the other processes."""
         self.main_exit = {
             "code": code,
             "signal": signum,
@@ -296,13 +298,13 @@ class Keeper:
             self.signal_main(signum)
 
     def on_own_sigterm(self, *_: object) -> None:
-        """Handles SIGTERM to the shim itself (host shutdown) by stopping the unit as specified."""
+        """Flags a SIGTERM to the shim itself (host shutdown), so that ``advance`` stops the unit as specified."""
         self.got_sigterm = True
 
     # --- output ---
 
     def read_output(self) -> None:
-        """Moves output to the log, a bounded amount each turn."""
+        """Moves a bounded amount of output to the log. Saves and announces the record when a watched text appears."""
         for _ in range(READS_PER_TURN):
             try:
                 data = os.read(self.fifo, READ_BYTES)
@@ -352,7 +354,7 @@ class Keeper:
 
     def read_rest(self) -> None:
         """Drains the remaining output after all writers have ended."""
-        # The keeper itself has the pipe open for writing, so no end of file comes. These turns read far more than the
+        # The shim itself has the pipe open for writing, so no end of file comes. These turns read far more than the
         # pipe holds (``start.PIPE_BYTES``).
         for _ in range(64):
             self.read_output()
@@ -360,7 +362,7 @@ class Keeper:
     # --- the socket ---
 
     def status(self) -> dict[str, Any]:
-        """The current record plus the in-memory state."""
+        """Returns the record plus the in-memory state, without ``last_lines``."""
         return self.record | {
             "exit": self.record["exit"] or (self.main_exit if self.phase == _Phase.ENDED else None),
             "phase": self.phase,
@@ -387,7 +389,10 @@ class Keeper:
         self.selector.register(link, selectors.EVENT_READ, lambda: self.receive(client))
 
     def receive(self, client: Client) -> None:
-        """Reads requests; a client that sends nonsense or too much is cut off."""
+        """Reads and serves a client's requests. Drops a client that has closed or sends too much.
+
+        A malformed request gets an error as its answer.
+        """
         try:
             data = client.link.recv(MAX_REQUEST_BYTES)
         except BlockingIOError:
@@ -406,6 +411,7 @@ class Keeper:
                 self.send(client, {"ok": False, "error": f"bad request: {error!r}"})
 
     def serve(self, client: Client, request: dict[str, Any]) -> None:
+        """Carries out and answers one request. A ``stop`` is answered only once the unit has ended or is stuck."""
         verb = request["do"]
         if verb == "status":
             self.send(client, {"ok": True, "status": self.status()})
@@ -433,7 +439,10 @@ class Keeper:
             self.send(client, {"ok": False, "error": f"unknown request {verb!r}"})
 
     def signal_all(self, signum: signal.Signals) -> None:
-        """The request ``kill``: every process at once. SIGKILL goes on until none is left."""
+        """Signals every process of the unit, for the request ``kill``. SIGKILL is repeated until none is left.
+
+        A terminating signal marks the exit as requested.
+        """
         if signum in TERMINATING_SIGNALS:
             self.mark_end_requested()
         if signum == signal.SIGKILL:
@@ -460,7 +469,7 @@ class Keeper:
                 self.send(client, message)
 
     def send(self, client: Client, message: dict[str, Any]) -> None:
-        """Messages are small; a client that does not read them is cut off instead of waited for."""
+        """Sends one JSON line. Messages are small, so a client that does not read is dropped, not waited for."""
         data = json.dumps(message).encode() + b"\n"
         try:
             sent = client.link.send(data)
@@ -470,7 +479,7 @@ class Keeper:
             self.drop(client)
 
     def drop(self, client: Client) -> None:
-        """Undoes ``accept``. A second call does nothing, since a closed socket's number is -1."""
+        """Unregisters and closes the connection. A second call does nothing, since a closed socket's number is -1."""
         registered = self.clients.pop(client.link.fileno(), None)
         if registered is not None:
             self.selector.unregister(client.link)
@@ -487,7 +496,10 @@ def drain(fd: int) -> None:
 
 
 def main() -> NoReturn:
-    """Entry point: ``argv`` is the import root (used by the boot line), the unit's id and the options as JSON."""
+    """Runs the shim for the record in the working directory, and exits when the unit has ended.
+
+    ``argv`` is the import root (used by the boot line), the unit's id and the options as JSON.
+    """
     options = json.loads(sys.argv[3])
     for name in ("lock", "listener", "fifo"):
         os.set_inheritable(options[name], False)

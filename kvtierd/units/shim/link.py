@@ -47,7 +47,7 @@ async def connect(directory: Path) -> tuple[asyncio.StreamReader, asyncio.Stream
 
 
 async def read_answer(reader: asyncio.StreamReader, limit_seconds: float | None) -> dict[str, Any]:
-    """The next answer on this connection."""
+    """Returns the next JSON answer. Raises ``NoAnswerError`` on a timeout, a disconnect or an invalid answer."""
     try:
         async with asyncio.timeout(limit_seconds):
             answer = json.loads(await reader.readline())
@@ -59,7 +59,7 @@ async def read_answer(reader: asyncio.StreamReader, limit_seconds: float | None)
 
 
 async def ask(directory: Path, request: dict[str, Any], limit_seconds: float) -> dict[str, Any]:
-    """One request and its answer, on a connection of its own."""
+    """Sends one request on a new connection and returns the answer. Raises ``NoAnswerError``."""
     reader, writer = await connect(directory)
     try:
         writer.write(json.dumps(request).encode() + b"\n")

@@ -66,7 +66,7 @@ class OutputLog:
         self._file_ends_line = True
 
     def position(self) -> tuple[int, int]:
-        """Inode and offset at which the next byte will be written; ``(0, 0)`` when the file cannot be opened."""
+        """Opens the file and returns the inode and offset of the next byte; ``(0, 0)`` if opening fails."""
         if not self._open():
             return 0, 0
         return os.fstat(self._fd).st_ino, self._size
@@ -94,13 +94,14 @@ class OutputLog:
         self._close()
 
     def recent_lines(self, count: int, longest: int = 2000) -> list[str]:
-        """The last lines from memory (32 KiB are kept), whether or not they reached the disk."""
+        """Returns the last lines from memory (32 KiB are kept), whether or not they reached the disk."""
         lines = self._recent.decode(errors="replace").splitlines()
         if len(self._recent) >= RECENT_BYTES:
             del lines[:1]  # it lacks its beginning, and may be the middle of a prompt
         return [line[:longest] for line in lines[-count:]] if count > 0 else []
 
     def _take(self, data: bytes) -> bool:
+        """Adds masked output to memory and file, rotating at a line's end. Returns whether a watched text appeared."""
         text_appeared = self._look_for_texts(data)
         line_was_open = self._line_bytes > 0
         self._recent = (self._recent + data)[-RECENT_BYTES:]
@@ -129,6 +130,7 @@ class OutputLog:
         return data[: len(data) - held]
 
     def _look_for_texts(self, data: bytes) -> bool:
+        """Moves the watched texts that the output contains to ``seen``, and returns whether there were any."""
         if not self._watch:
             return False
         window = self._overlap + data
@@ -141,7 +143,10 @@ class OutputLog:
         return bool(hits)
 
     def _split_long_line(self, data: bytes) -> bytes:
-        """``data`` is at most one longest line, so only the line that was begun before can become too long."""
+        """Returns the data with a newline where the open line gets too long, and tracks the open line's length.
+
+        ``data`` has at most ``MAX_LINE_BYTES``, so only the line that was begun before can become too long.
+        """
         free_bytes = MAX_LINE_BYTES - self._line_bytes
         first_newline = data.find(b"\n")
         first_line_bytes = len(data) if first_newline < 0 else first_newline
@@ -155,6 +160,7 @@ class OutputLog:
         return data
 
     def _append(self, data: bytes) -> None:
+        """Appends the data to the file, after a note on earlier losses, and counts unwritten bytes as dropped."""
         if not data:
             return
         written = 0
@@ -178,6 +184,7 @@ class OutputLog:
         return True
 
     def _write_out(self, data: bytes) -> int:
+        """Writes as much as possible and returns the number of bytes. An error is recorded, not raised."""
         written = 0
         try:
             while written < len(data):
@@ -190,6 +197,7 @@ class OutputLog:
         return written
 
     def _refused(self, error: OSError) -> None:
+        """Stores the error as the reason for dropping output, and schedules the next try."""
         self.dropping = error.strerror or str(error)
         self._retry_at = self._clock() + RETRY_SECONDS
 
@@ -213,6 +221,7 @@ class OutputLog:
             os.replace(source, target)  # noqa: PTH105
 
     def _open(self) -> bool:
+        """Opens the file if needed, and returns whether it is open. An error is recorded, not raised."""
         if self._fd >= 0:
             return True
         try:
@@ -232,7 +241,7 @@ class OutputLog:
 
 
 def _secret_prefix_bytes(data: bytes, secret: bytes) -> int:
-    """The length of the longest suffix of ``data`` that is a proper prefix of ``secret``."""
+    """Returns the length of the longest suffix of ``data`` that is a proper prefix of ``secret``."""
     for length in range(min(len(data), len(secret) - 1), 0, -1):
         if data.endswith(secret[:length]):
             return length

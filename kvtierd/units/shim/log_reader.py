@@ -48,7 +48,7 @@ class _Opened(NamedTuple):
 
 @contextlib.contextmanager
 def _log_files(path: Path) -> Iterator[list[_Opened]]:
-    """The log's open files, newest first. Those still in the list are closed when the block ends.
+    """Yields a list of the log's open files, newest first, and closes the files still listed at the block's end.
 
     A caller that wants to keep a file pops it from the list, and must then close it itself.
     """
@@ -109,7 +109,7 @@ def _last(lines: list[bytes], count: int) -> list[bytes]:
 
 
 def last_lines(path: Path, count: int, since: tuple[int, int] | None = None) -> list[bytes]:
-    """The last ``count`` lines without their ends, oldest first; fewer if they are very long.
+    """Returns the last ``count`` lines without line ends, oldest first; fewer if they are very long.
 
     Args:
         path: The current log file; rotated ones stand beside it.
@@ -148,7 +148,10 @@ class OutputFollower:
                 self._file.seek(newest.size_bytes)
 
     def read(self) -> list[bytes]:
-        """New complete lines without their ends, at most about 1 MiB of them; empty when there is nothing new."""
+        """Returns the initial lines, then up to about 1 MiB of new complete lines a call; empty if there are none.
+
+        The lines have no line ends. Updates ``at_end``.
+        """
         if self._first:
             existing_lines = self._first
             self._first = []
@@ -176,6 +179,7 @@ class OutputFollower:
         return (current.st_ino, current.st_size) == (os.fstat(self._file.fileno()).st_ino, self._file.tell())
 
     def _read_some(self) -> bytes:
+        """Returns the next unread bytes, following a rotation or truncation; empty if there is nothing new."""
         if self._file is None:  # there was no file at all, so all that there is now is new
             with _log_files(self._path) as files:
                 if files:
@@ -199,7 +203,7 @@ class OutputFollower:
         return self._file.read(FOLLOW_BYTES) or self._step_to_next(open_status.st_ino)
 
     def _step_to_next(self, inode: int) -> bytes:
-        """Goes on with the next newer file, or with the oldest if rotations have removed this one."""
+        """Switches to the next newer file, or to the oldest if ``inode`` was removed, and returns the first block."""
         with _log_files(self._path) as files:
             if not files:
                 return b""

@@ -6,10 +6,10 @@ stop_signal, stop_timeout_seconds}``.
 Answer: ``{"ok": true, "record": {...}}`` or ``{"ok": false, "code", "message", "hint"}``.
 
 Steps: take the unit's lock, leave the caller (fork, own session, fork), become the subreaper, start the unit's main
-process, write the record, answer, and turn into the keeper (``kvtierd.units.shim.keeper``) by exec. The keeper needs
+process, write the record, answer, and exec the shim's main loop (``kvtierd.units.shim.keeper``). That loop needs
 neither ``subprocess`` nor ``ctypes``, which saves 1.5 MB for each unit; children and subreaper survive an exec.
 
-With ``adopt`` nothing is started: a keeper is put beside a unit whose own one was killed.
+With ``adopt`` nothing is started: a new shim is put beside a unit whose shim was killed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ NO_SUBREAPER = (
 )
 TRANSIENT_ERRORS = frozenset({errno.EAGAIN, errno.ENOMEM, errno.ETXTBSY, errno.ENFILE})
 PIPE_BYTES = 256 * 1024
-LOCK_WAIT_SECONDS = 3.0  # a keeper that has written its unit's end lets go of the lock a moment later
+LOCK_WAIT_SECONDS = 3.0  # a shim that has written its unit's end lets go of the lock a moment later
 
 
 class StartRefused(Exception):  # noqa: N818
@@ -61,10 +61,10 @@ class StartRefused(Exception):  # noqa: N818
 
 
 def main() -> None:
-    """Entry point of the short-lived process."""
+    """Reads the request from stdin, locks the unit, starts a detached shim, and writes the answer to stdout."""
     request = json.loads(sys.stdin.buffer.read())
     try:
-        # The shim inherits the lock and holds it until ``Keeper.finish``.
+        # The shim inherits the lock and holds it until ``Shim.finish``.
         lock = lock_unit(request)
         answer = run_detached(request, lock)
     except StartRefused as refused:
@@ -80,7 +80,10 @@ def main() -> None:
 
 
 def lock_unit(request: dict[str, Any]) -> int:
-    """Takes the unit's lock and verifies that the unit is not running (for adoption: that it is)."""
+    """Takes the unit's lock and returns its descriptor.
+
+    Raises ``StartRefused`` if the unit has a shim or already runs; for an adoption, if it has a shim or does not run.
+    """
     directory = request["directory"]
     deadline = time.monotonic() + LOCK_WAIT_SECONDS
     while True:
@@ -109,7 +112,7 @@ def lock_unit(request: dict[str, Any]) -> int:
 
 
 def is_running(record: dict[str, Any]) -> bool:
-    """Whether the recorded main process is alive: same boot, same id, same start time."""
+    """Returns whether the recorded main process is alive: same boot, same pid, same start time."""
     if record["boot_id"] != procfs.boot_id():
         return False
     return procfs.find_process(record["pid"], record["start_ticks"]) is not None
@@ -143,7 +146,7 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
 
 
 def shim_died(directory: str) -> StartRefused:
-    """The error for a shim that gave no answer, with the last line of its error output."""
+    """Returns the error for a shim that gave no answer, with the last line of the shim's stderr."""
     path = f"{directory}/{shim_record.ERRORS}"
     why = "it was killed, or could not write its error output"
     with contextlib.suppress(OSError, IndexError), open(path, errors="replace", encoding="utf-8") as file:  # noqa: PTH123
@@ -152,7 +155,7 @@ def shim_died(directory: str) -> StartRefused:
 
 
 def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
-    """Sets up the detached process, responds, and executes the keeper."""
+    """Starts or adopts the unit, writes the answer to ``answer_fd``, and executes the main loop; exits on failure."""
     os.umask(0o077)
     os.chdir(
         request["directory"]
@@ -180,7 +183,7 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
     os.close(answer_fd)
     if not answer["ok"]:
         os._exit(0)
-    # The three descriptors pass through the exec to the keeper, which owns them from then on.
+    # The three descriptors pass through the exec to the main loop, which owns them from then on.
     options = {"lock": lock, "listener": listener, "fifo": fifo, "parent": not request["adopt"]}
     options |= {name: request[name] for name in ("log", "log_max_bytes", "log_keep")}
     for fd in (lock, listener, fifo):
@@ -221,7 +224,10 @@ def reset_signals_and_limits() -> None:
 
 
 def listen() -> int:
-    """The control socket, only for this user. Clients may connect from now on; the keeper will answer."""
+    """Returns the descriptor of a new listening socket that only this user can reach.
+
+    Clients may connect from now on; the main loop will answer.
+    """
     remove(shim_record.SOCKET)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     listener.bind(shim_record.SOCKET)
@@ -247,7 +253,7 @@ def open_fifo(*, keep_existing: bool) -> int:
 
 
 def adopted_record() -> Answer:
-    """The record of a unit whose shim was killed, with this process as its shim."""
+    """Rewrites and returns the record of a unit whose shim was killed, with this process as the shim."""
     record = shim_record.read_record(".")
     if record is None:
         raise StartRefused("unit.ended", "its record is gone")
@@ -257,17 +263,17 @@ def adopted_record() -> Answer:
     return record
 
 
-# Popen's finaliser collects a child that has ended already, and with it the exit status that the keeper wants.
+# Popen's finaliser collects a child that has ended already, and with it the exit status that the shim wants.
 _STARTED: list[subprocess.Popen[bytes]] = []
 
 
 def start_unit(request: dict[str, Any], fifo: int) -> Answer:
-    """Starts the main process and writes the record."""
+    """Checks the lease and the secrets, starts the main process, and writes and returns the record."""
     log = OutputLog(request["log"], request["log_max_bytes"], request["log_keep"])
     log_inode, log_offset = log.position()
     log.finish()
     refuse_without_lease(request["guard_file"])
-    read_secrets(request["secret_files"])  # what the keeper cannot hide must not be written
+    read_secrets(request["secret_files"])  # what the shim cannot hide must not be written
     names = (
         *("unit_id", "instance", "spec_digest", "watch", "secret_files", "guard_file"),
         *("stop_signal", "stop_timeout_seconds"),
@@ -293,7 +299,7 @@ def start_unit(request: dict[str, Any], fifo: int) -> Answer:
 
 
 def refuse_without_lease(guard_file: str) -> None:
-    """Refuses to start a guarded unit whose lease is missing or expired."""
+    """Raises ``StartRefused`` if a guarded unit's lease is missing or expired."""
     if not guard_file:
         return
     deadline = read_deadline(guard_file)
@@ -304,7 +310,7 @@ def refuse_without_lease(guard_file: str) -> None:
 
 
 def read_secrets(paths: list[str]) -> None:
-    """Makes sure that the unit's secrets can be read."""
+    """Raises ``StartRefused`` if one of the unit's secrets cannot be read."""
     for path in paths:
         try:
             read_secret(path)
@@ -318,7 +324,7 @@ def read_secrets(paths: list[str]) -> None:
 
 
 def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
-    """The unit's main process: leader of its own session, with exactly the given environment."""
+    """Starts the unit's command in a new session, with exactly the given environment and output to the pipe."""
     # ``ShimBackend.start`` has refused an empty command.
     argv = request["argv"]
     cwd = request["cwd"]
@@ -371,12 +377,12 @@ def inherited_scheduling(cpus: list[int], nice: int) -> Iterator[None]:
         yield
     finally:
         os.sched_setaffinity(0, own_cpus)
-        with contextlib.suppress(OSError):  # without root there is no way back up; the keeper needs little
+        with contextlib.suppress(OSError):  # without root there is no way back up; the shim needs little
             os.setpriority(os.PRIO_PROCESS, 0, own_nice)
 
 
 def user_arguments(user: str | None) -> dict[str, Any]:
-    """Popen's user, group and extra_groups for this user name or number; empty when nothing is to change."""
+    """Returns Popen's user, group and extra_groups for a user name or number; empty if nothing is to change."""
     if user is None:
         return {}
     try:
@@ -387,12 +393,12 @@ def user_arguments(user: str | None) -> dict[str, Any]:
 
 
 def shim_identity() -> dict[str, int]:
-    """The pid and start time of this process for the record; both survive an exec."""
+    """Returns the record's fields for the pid and start time of this process; both survive an exec."""
     return {"shim_pid": os.getpid(), "shim_start_ticks": start_ticks(os.getpid())}
 
 
 def start_ticks(pid: int) -> int:
-    """The start time of a process that exists (our own or an uncollected child)."""
+    """Returns the start time of this process or an unreaped child. Raises ``OSError`` for a missing process."""
     stat = procfs.read_stat(pid)
     if stat is None:
         raise OSError(errno.ESRCH, f"/proc/{pid}/stat cannot be read")

@@ -166,7 +166,10 @@ class SystemdBackend:
         await self._watch.signal(unit_id, "all", signum)
 
     async def find(self, unit_id: str) -> UnitProcess | None:
-        """The unit's current or last run. Asks systemd only when a signal said that something is new."""
+        """Returns the unit's current or last run, or ``None``, and records a new exit.
+
+        Asks systemd only when a signal said that something is new.
+        """
         service_name(unit_id)  # raises for an invalid id
         last_seen = self._watch.last_seen(unit_id)
         if last_seen is not None and self._watch.is_fresh(unit_id):
@@ -189,7 +192,7 @@ class SystemdBackend:
                 return await self._resolve_run(unit_id, properties, before)
 
     async def list(self) -> list[UnitProcess]:
-        """All units of this daemon that are loaded in systemd or have a recorded exit."""
+        """Returns the runs of all units of this daemon that are loaded in systemd or have a recorded exit."""
         names = {*await self._watch.list_units(), *self._records.ids()}
         processes = await asyncio.gather(*(self.find(name) for name in sorted(names)))
         return [process for process in processes if process is not None]
@@ -211,21 +214,21 @@ class SystemdBackend:
             self._watch.forget(unit_id)
 
     async def tail(self, unit_id: str, lines: int = 20) -> builtins.list[str]:
-        """The last lines of the current or last run."""
+        """Returns the last journal lines of the current or last run; empty for an unknown unit."""
         process = await self.find(unit_id)
         if process is not None and not process.running:
             return await journal.final_lines(process, service_name(unit_id), lines)
         return [] if process is None else await self._lines.tail(process.instance, lines)
 
     async def logged(self, unit_id: str, text: str) -> bool:
-        """Whether the current run wrote this text in one line."""
+        """Returns whether the current run wrote this text in one line."""
         process = await self.find(unit_id)
         return process is not None and await self._search.has(process.instance, text)
 
     async def follow(
         self, unit_id: str, lines: int = 20, *, instance: str | None = None
     ) -> AsyncIterator[str]:
-        """The last lines (also of earlier runs unless ``instance`` names one), then new ones for ever."""
+        """Yields the last lines (of earlier runs too, unless ``instance`` is given), then new lines for ever."""
         matches = journal.of_service(service_name(unit_id))
         if instance is not None:
             process = await self.find(unit_id)
@@ -256,7 +259,9 @@ class SystemdBackend:
     async def _resolve_run(
         self, unit_id: str, properties: Properties, before: Properties | None = None
     ) -> UnitProcess | None:
-        """Derives the run from its properties; an exit is recorded and the unit unloaded.
+        """Returns the run that the properties describe; ``None`` for a foreign or unknown unit.
+
+        Records a new exit. Of a unit that has "exited", kills leftover processes and unloads the service.
 
         ``before`` is what was last seen: a unit that somebody stopped with systemctl is not loaded any more.
         """
@@ -279,6 +284,7 @@ class SystemdBackend:
         return ended
 
     async def _record_lost_run(self, unit_id: str, before: Properties) -> UnitProcess | None:
+        """Records the exit of a run that systemd has unloaded, if new. Returns the last recorded run, or ``None``."""
         marker = marker_of(before, self._owner)
         last = self._records.ended(unit_id)
         instance = instance_of(before)
@@ -292,6 +298,7 @@ class SystemdBackend:
     async def _write_end(
         self, unit_id: str, properties: Properties, marker: Marker, killed_count: int, note: str = ""
     ) -> UnitProcess:
+        """Syncs the journal, stores the run's exit with a note, announces the change, and returns the ended run."""
         instance = instance_of(properties)
         requested = self._records.is_requested(unit_id, instance)
         await journal.synchronize()  # its last output must be readable once the exit is reported
@@ -309,7 +316,7 @@ class SystemdBackend:
         return process
 
     async def _wait_ended(self, unit_id: str, instance: str, seconds: float) -> UnitProcess | None:
-        """The ended run, or ``None`` when it still runs after this time."""
+        """Waits for the run to end or be replaced, and returns the unit's latest run; ``None`` on timeout."""
         deadline = time.monotonic() + seconds
         while True:
             self._watch.clear_signal()
@@ -330,7 +337,10 @@ class SystemdBackend:
     async def _start_job(
         self, unit_id: str, service: str, marker: Marker, properties: builtins.list[tuple[str, Any]]
     ) -> str:
-        """Submits the start job and returns its path; empty if the reply was lost but the unit exists."""
+        """Unloads an ended earlier run, submits the start job and returns the job's path.
+
+        The path is empty if the reply was lost but the unit exists. Raises ``UnitError`` for a running or foreign unit.
+        """
         deadline = time.monotonic() + UNLOAD_LIMIT_SECONDS
         while True:
             current = await self._watch.read(unit_id)
@@ -380,6 +390,7 @@ class SystemdBackend:
 
     @contextlib.asynccontextmanager
     async def _exclusive(self, unit_id: str) -> AsyncIterator[None]:
+        """Locks the unit against other tasks and other daemons for the block."""
         # ``find`` takes the two locks in the same order, so it must not be called inside this block.
         async with self._lock(unit_id), self._records.exclusive(unit_id, LOCK_LIMIT_SECONDS):
             yield
@@ -389,7 +400,7 @@ class SystemdBackend:
 
 
 async def _count_killed(instance: str) -> int:
-    """How many processes systemd had to kill after the main process of this run had ended, by what it logged."""
+    """Returns how many processes systemd killed after this run's main process ended, according to the journal."""
     entries = []
     with suppressed("counting killed processes", UnitError):
         entries = await journal.read(

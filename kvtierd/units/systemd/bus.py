@@ -81,7 +81,7 @@ class SystemdBus:
         return await self.call(MANAGER_PATH, MANAGER, member, signature, list(body), once=once)
 
     async def properties(self, path: str) -> dict[str, Any]:
-        """All properties of all interfaces of this object."""
+        """Returns all properties of all interfaces of this D-Bus object."""
         (properties,) = await self.call(path, "org.freedesktop.DBus.Properties", "GetAll", "s", [""])
         return dict(properties)
 
@@ -95,7 +95,7 @@ class SystemdBus:
         *,
         once: bool = False,
     ) -> list[Any]:
-        """Calls a method, retrying transient errors unless ``once`` is set.
+        """Calls a method and returns the reply's body, retrying transient errors unless ``once`` is set.
 
         Raises:
             SystemdRefusedError: systemd rejected the call.
@@ -176,11 +176,13 @@ class SystemdBus:
         return self._bus
 
     def _refuse_if_closed(self) -> None:
+        """Disconnects and raises ``UnitError`` if ``close`` was called."""
         if self._closed:
             self._drop()
             raise _no_bus("the backend is closed")
 
     async def _connect_now(self) -> None:
+        """Replaces the connection and subscribes to systemd's signals. Raises ``UnitError`` (``unit.no-bus``)."""
         self._drop()
         bus = None
         try:
@@ -215,6 +217,7 @@ class SystemdBus:
             )
 
     async def _keep_connected(self) -> None:
+        """Reconnects with backoff after each disconnect, and then calls ``on_gap``. Runs until cancelled."""
         backoff = FIRST_BACKOFF_SECONDS
         while True:
             reconnected = False
@@ -234,6 +237,7 @@ class SystemdBus:
                 backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
 
     async def _wait_for_disconnect(self) -> None:
+        """Waits until the open connection, if any, ends; then logs that, drops it and calls ``on_gap``."""
         bus = self._bus
         if bus is not None and bus.connected:
             with suppressed("the connection to the message bus", Exception):
@@ -262,6 +266,7 @@ class SystemdBus:
             raise _no_bus(f"the message bus refuses to pass on signals: {reply.body}")
 
     def _on_message(self, message: Message) -> None:
+        """Passes systemd's signals to ``on_signal``. If systemd's bus name changes, reports a gap and resubscribes."""
         if message.message_type is not MessageType.SIGNAL:
             return
         if message.sender == "org.freedesktop.DBus" and message.member == "NameOwnerChanged":
@@ -276,6 +281,7 @@ class SystemdBus:
             self._on_signal(message.path, message.member, list(unpack_variants(message.body)))
 
     async def _subscribe_again(self, bus: MessageBus) -> None:
+        """Subscribes to systemd's signals, ignoring errors, and then calls ``on_gap``."""
         with suppressed("subscribing to systemd", TimeoutError, OSError, EOFError, DBusError):
             async with asyncio.timeout(CALL_LIMIT_SECONDS):
                 await self._subscribe(bus)

@@ -16,7 +16,7 @@ CGROUPS = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"), Path("/sys/fs
 def pids_under_systemd(
     owner: Path, transient: Path = TRANSIENT, cgroups: Sequence[Path] = CGROUPS
 ) -> dict[str, frozenset[int]]:
-    """Process ids of each unit of this daemon that has any.
+    """Returns the pids in the cgroup of each unit of this daemon, by unit id; units without any are left out.
 
     Args:
         owner: The daemon's runtime directory; units of other daemons are left out.
@@ -34,7 +34,7 @@ def pids_under_systemd(
 
 
 def is_in_service(pid: int, unit_id: str = "") -> bool:
-    """Whether a process is in the cgroup of this unit; without ``unit_id``, of any unit of any kvtierd."""
+    """Returns whether a process is in the cgroup of this unit; without ``unit_id``, of any unit of any kvtierd."""
     group = unit_id + SUFFIX if unit_id else "kvtier-"
     with contextlib.suppress(OSError):
         return f"/{SLICE}/{group}" in Path(f"/proc/{pid}/cgroup").read_text()
@@ -42,6 +42,7 @@ def is_in_service(pid: int, unit_id: str = "") -> bool:
 
 
 def _owner_of(file: Path) -> str | None:
+    """Returns the daemon's runtime directory from the marker in a unit file; ``None`` without a marker."""
     with contextlib.suppress(OSError):
         for line in file.read_text(errors="replace").splitlines():
             if line.startswith("Description="):

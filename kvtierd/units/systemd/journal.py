@@ -53,13 +53,17 @@ class JournalEntry(NamedTuple):
     line_break: str = ""  # why journald has ended the entry; "" for a newline
 
     def is_after(self, other: JournalEntry) -> bool:
-        """Whether it was written later; journald numbers all entries (``i=`` in the cursor, of the series ``s=``)."""
+        """Returns whether this entry was written after ``other``, or belongs to another series.
+
+        journald numbers all entries (``i=`` in the cursor, of the series ``s=``).
+        """
         series, number = _place(self.cursor)
         other_series, other_number = _place(other.cursor)
         return series != other_series or number > other_number
 
 
 def _place(cursor: str) -> tuple[str, int]:
+    """Returns the cursor's series and sequence number; ``("", 0)`` for an invalid cursor."""
     fields = dict(part.partition("=")[::2] for part in cursor.split(";"))
     try:
         return fields.get("s", ""), int(fields.get("i", ""), 16)
@@ -68,7 +72,7 @@ def _place(cursor: str) -> tuple[str, int]:
 
 
 def parse_entry(line: bytes) -> JournalEntry | None:
-    """One line of ``journalctl --output=json``; ``None`` when it is none (cut short, no message)."""
+    """Parses one line of ``journalctl --output=json``; ``None`` if the line is cut short or has no message."""
     try:
         entry = json.loads(line)
         message = entry["MESSAGE"]
@@ -124,18 +128,18 @@ def _arguments(*more: str) -> list[str]:
 
 
 def of_run(instance: str) -> list[str]:
-    """Matches the output of one run."""
+    """Returns the journalctl matches for the output of one run."""
     return [f"_SYSTEMD_INVOCATION_ID={instance}", "_TRANSPORT=stdout"]
 
 
 def of_service(service: str) -> list[str]:
-    """Matches the output of all runs of a unit."""
+    """Returns the journalctl matches for the output of all runs of a unit."""
     return [f"_SYSTEMD_UNIT={service}", "_TRANSPORT=stdout"]
 
 
 @contextlib.asynccontextmanager
 async def _running(arguments: Sequence[str]) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Runs a child process and makes sure that it has ended on exit."""
+    """Yields a child process for this command line, and kills the child at the block's end if it still runs."""
     try:
         process = await asyncio.create_subprocess_exec(
             *arguments,
@@ -169,7 +173,7 @@ async def _running(arguments: Sequence[str]) -> AsyncIterator[asyncio.subprocess
 
 
 async def _entries(stream: asyncio.StreamReader) -> AsyncIterator[JournalEntry]:
-    """Entries until the child ends; one that is too long is left out."""
+    """Yields the entries until the stream ends, and skips entries that are invalid or too long."""
     while True:
         try:
             line = await stream.readuntil(b"\n")
@@ -184,7 +188,7 @@ async def _entries(stream: asyncio.StreamReader) -> AsyncIterator[JournalEntry]:
 
 
 async def read(arguments: Sequence[str], limit_seconds: float = READ_LIMIT_SECONDS) -> list[JournalEntry]:
-    """What journalctl finds now. Raises ``UnitError`` (``unit.journal``) when it takes too long."""
+    """Runs journalctl and returns the entries. Raises ``UnitError`` (``unit.journal``) if that takes too long."""
     entries: list[JournalEntry] = []
     try:
         async with asyncio.timeout(limit_seconds), _running(_arguments(*arguments)) as process:
@@ -201,7 +205,7 @@ async def read(arguments: Sequence[str], limit_seconds: float = READ_LIMIT_SECON
 
 
 async def last_lines(instance: str, count: int) -> list[JournalEntry]:
-    """The last lines of one run, oldest first."""
+    """Returns the last entries of one run, oldest first."""
     return await _read_last(of_run(instance), count, ContinuationMarker()) if count > 0 else []
 
 
@@ -211,7 +215,7 @@ async def _read_last(matches: Sequence[str], count: int, marker: ContinuationMar
 
 
 async def final_lines(process: UnitProcess, service: str, count: int) -> list[str]:
-    """The last lines of a run that has ended, oldest first.
+    """Returns the last lines of a run that has ended, oldest first.
 
     journald looks up a line's run when it reads the line, and finds none when the writer is gone by then. Such lines
     still have the id of the run's output stream, which any line of its main process or its service gives.
@@ -228,7 +232,10 @@ async def final_lines(process: UnitProcess, service: str, count: int) -> list[st
 
 
 def _written_since(entry: JournalEntry, process: UnitProcess) -> bool:
-    """Whether the entry is not one of an earlier run. ``t=`` in the cursor is its Unix time in microseconds."""
+    """Returns whether the entry has the run's id or, lacking an id, was written since the run started.
+
+    ``t=`` in the cursor is the entry's Unix time in microseconds.
+    """
     if entry.instance:
         return entry.instance == process.instance
     stamp = re.search(r";t=([0-9a-f]+)", entry.cursor)
@@ -236,11 +243,11 @@ def _written_since(entry: JournalEntry, process: UnitProcess) -> bool:
 
 
 async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
-    """The last lines that match, then new ones until the caller stops.
+    """Yields the last lines that match, then new lines until the caller stops.
 
     Args:
-        matches: :func:`of_run` or :func:`of_service`.
-        lines: How many of those that are there already.
+        matches: :func:`run_matches` or :func:`service_matches`.
+        lines: How many existing lines come first.
 
     Raises:
         UnitError: ``unit.journal`` when journalctl ends.
@@ -278,7 +285,7 @@ class TextSearch:
         self._cursors: dict[tuple[str, str], str] = {}
 
     async def has(self, instance: str, text: str) -> bool:
-        """Whether a line of this run contains the text."""
+        """Searches the run's unread lines, and returns whether any line so far contained the text."""
         key = (instance, text)
         if self._found.get(key):
             return True
@@ -316,7 +323,7 @@ class _Lines:
         self.cut = False
 
     def add(self, entry: JournalEntry) -> None:
-        """Adds a line unless it is known already."""
+        """Appends an entry unless it is known already, and drops the oldest entries beyond the limits."""
         if self.entries and not entry.is_after(self.entries[-1]):
             return
         self.entries.append(entry)
@@ -327,7 +334,7 @@ class _Lines:
             self.cut = True
 
     def put_before(self, older: Sequence[JournalEntry]) -> None:
-        """Prepends entries read from the journal to those received since."""
+        """Puts entries read from the journal before the entries received since, and marks the lines complete."""
         newer = list(self.entries)
         self.entries.clear()
         self.chars = 0
@@ -350,7 +357,7 @@ class LastLines:
         self._following: asyncio.Task[None] | None = None
 
     async def tail(self, instance: str, count: int) -> list[str]:
-        """The last lines of a run, oldest first."""
+        """Returns the last lines of a run, oldest first. The first call starts following the journal."""
         if count <= 0:
             return []
         if self._following is None:
@@ -375,6 +382,7 @@ class LastLines:
             self._following = None
 
     def _run(self, instance: str) -> _Lines:
+        """Returns the run's cached lines. A new run gets an empty cache, and may evict the oldest run."""
         run = self._runs.get(instance)
         if run is None:
             while len(self._runs) >= KEPT_RUNS:
@@ -383,6 +391,7 @@ class LastLines:
         return run
 
     async def _follow(self) -> None:
+        """Adds the slice's new entries to the caches of known runs for ever, restarting journalctl with backoff."""
         backoff = BACKOFF_SECONDS
         match = [f"_SYSTEMD_SLICE={self._slice}", "_TRANSPORT=stdout"]
         while True:

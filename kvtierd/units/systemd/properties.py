@@ -77,25 +77,25 @@ class Marker:
     token: str
 
     def text(self) -> str:
-        """For the unit's description, which ``systemctl`` shows and which outlives reloads of systemd."""
+        """Returns the marker as a unit description, which ``systemctl`` shows and which outlives reloads of systemd."""
         return f"kvtierd unit of {self.owner} (spec {self.digest}, start {self.token})"
 
 
 def read_marker(description: str) -> Marker | None:
-    """The marker of a description; ``None``: this unit is not kvtierd's."""
+    """Returns the marker in a unit's description; ``None`` if the unit is not kvtierd's."""
     match = _MARKER.fullmatch(description)
     return Marker(**match.groupdict()) if match else None
 
 
 def service_name(unit_id: str) -> str:
-    """``kvtier-engine-a`` -> ``kvtier-engine-a.service``. Raises ``UnitError`` (``unit.unknown``) for what is no id."""
+    """Returns the id with ``.service`` appended. Raises ``UnitError`` (``unit.unknown``) for an invalid id."""
     if not _UNIT_ID.fullmatch(unit_id):
         raise UnitError(f"{unit_id!r} is not a unit's id", code="unit.unknown")
     return unit_id + SUFFIX
 
 
 def object_path(service: str) -> str:
-    """The unit's D-Bus path: everything but letters and digits is written as ``_xx``, a leading digit too."""
+    """Returns the unit's D-Bus path: all but letters and digits is written as ``_xx``, a leading digit too."""
     escaped = ""
     for index, byte in enumerate(service.encode()):
         character = chr(byte)
@@ -113,7 +113,7 @@ def transient_properties(
     stop_signal: int,
     manager_variables: Collection[str] = (),
 ) -> list[tuple[str, Variant]]:
-    """The properties to pass to ``StartTransientUnit``.
+    """Returns the properties to pass to ``StartTransientUnit``.
 
     The environment can be read by every user of the host over D-Bus; a specification holds no secrets.
 
@@ -194,7 +194,7 @@ def transient_properties(
 
 
 def without_unknown(properties: list[tuple[str, Variant]], refusal: str) -> list[tuple[str, Variant]] | None:
-    """The properties to try next, if systemd has refused one that is optional."""
+    """Returns the properties without the optional property that systemd refused; ``None`` for any other refusal."""
     unknown = _UNKNOWN.search(refusal)
     if unknown is None or unknown[1] not in _OPTIONAL.intersection(name for name, _ in properties):
         return None
@@ -202,7 +202,7 @@ def without_unknown(properties: list[tuple[str, Variant]], refusal: str) -> list
 
 
 def _disk_access(spec: UnitSpec, user: str) -> list[tuple[str, Variant]]:
-    """Gives the user an entry in the access control list of each disk while the unit runs.
+    """Returns the properties that put the user in each disk's access control list while the unit runs.
 
     The group ``disk`` would open all disks, and udev may undo a chown. A bind mount would give the unit a mount namespace,
     which the Ascend driver takes for a container that owns every card.
@@ -218,7 +218,10 @@ def _disk_access(spec: UnitSpec, user: str) -> list[tuple[str, Variant]]:
 
 
 def _commands(commands: list[list[str]]) -> Variant:
-    """Runs each without the unit's library path, which may name directories of its user."""
+    """Returns an ``Exec*`` value that runs each command without the unit's environment and library path.
+
+    That path may name directories of the unit's user.
+    """
     from dbus_fast.signature import Variant
 
     loader = next(path for path in _LOADERS if Path(path).exists())
@@ -227,7 +230,10 @@ def _commands(commands: list[list[str]]) -> Variant:
 
 
 def _stop_order(spec: UnitSpec) -> dict[str, list[str]]:
-    """At a shutdown, systemd stops a unit before those that it is ``After``."""
+    """Returns the dependencies, by property name, that stop engines and gateways before the pool.
+
+    At a shutdown, systemd stops a unit before the units that it is ``After``.
+    """
     docker = ["docker.service", "containerd.service"] if container_of(spec.argv) else []
     if spec.kind in {"engine", "gateway"}:
         return {"Wants": [DRAINED_SLICE], "After": [DRAINED_SLICE, *docker], "Before": [SUPERVISED_SLICE]}
@@ -235,11 +241,12 @@ def _stop_order(spec: UnitSpec) -> dict[str, list[str]]:
 
 
 def _kept_for_the_guard(spec: UnitSpec) -> frozenset[str]:
+    """Returns the environment variables that the lease guard needs; empty for a unit without a guard."""
     return frozenset(GUARD_VARIABLES) if spec.guard_file is not None else frozenset()
 
 
 def cpu_mask(cpus: str) -> bytes:
-    """systemd's form of a CPU list: bit n of byte n // 8 is CPU n."""
+    """Returns a CPU list as systemd's bit mask: bit n % 8 of byte n // 8 is CPU n."""
     numbers = parse_cpu_list(cpus)
     # ``parse_cpu_list`` returns sorted numbers, and at least one.
     mask = bytearray(numbers[-1] // 8 + 1)
@@ -249,7 +256,7 @@ def cpu_mask(cpus: str) -> bytes:
 
 
 def marker_of(properties: Mapping[str, Any], owner: str) -> Marker | None:
-    """The marker if the unit exists and belongs to this daemon, even if systemd now rejects its settings."""
+    """Returns the marker of a loaded unit of this daemon, even if systemd now rejects its settings; else ``None``."""
     if not is_loaded(properties) or properties.get("Slice", SLICE) != SLICE:
         return None
     marker = read_marker(str(properties.get("Description", "")))
@@ -257,18 +264,18 @@ def marker_of(properties: Mapping[str, Any], owner: str) -> Marker | None:
 
 
 def is_loaded(properties: Mapping[str, Any]) -> bool:
-    """Whether systemd has anything under this name: a unit, or a file that would define one."""
+    """Returns whether systemd has anything under this name: a unit, or a file that would define one."""
     return str(properties.get("LoadState", "not-found")) != "not-found" and not is_leftover(properties)
 
 
 def is_leftover(properties: Mapping[str, Any]) -> bool:
-    """Whether this is a pinned transient unit without its file, which systemd has tried to load again."""
+    """Returns whether this is a pinned transient unit without its file, which systemd has tried to load again."""
     broken = properties.get("LoadState") == "bad-setting" and properties.get("ActiveState") == "inactive"
     return broken and bool(properties.get("Transient")) and not properties.get("FragmentPath")
 
 
 def has_ended(properties: Mapping[str, Any]) -> bool:
-    """Whether the main process is gone and systemd waits for nothing of the unit any more.
+    """Returns whether the main process is gone and systemd waits for nothing of the unit any more.
 
     "exited" can still have processes that the main process left behind.
     """
@@ -299,19 +306,19 @@ def process_of(
 
 
 def _memory_limit_ignored(properties: Mapping[str, Any]) -> bool:
-    """systemd accepts MemoryMax even without a memory controller, but then reports no usage."""
+    """Returns whether MemoryMax is set but no usage is reported, as on a host without a memory controller."""
     limit = properties.get("MemoryMax", UNLIMITED)
     used = properties.get("MemoryCurrent")
     return limit != UNLIMITED and used == UNLIMITED
 
 
 def instance_of(properties: Mapping[str, Any]) -> str:
-    """The run's InvocationID, 32 hexadecimal digits; empty when there was no run."""
+    """Returns the run's InvocationID as 32 hexadecimal digits; empty when there was no run."""
     return bytes(properties.get("InvocationID", b"")).hex()
 
 
 def exit_of(properties: Mapping[str, Any], *, now: float, requested: bool) -> ProcessExit:
-    """How the main process ended; unknown when systemd does not know it either."""
+    """Returns how the main process ended; without code and signal if systemd does not know."""
     code = int(properties.get("ExecMainCode", 0))
     status = int(properties.get("ExecMainStatus", 0))
     at = properties.get("ExecMainExitTimestamp", 0) / 1_000_000 or now
@@ -323,7 +330,10 @@ def exit_of(properties: Mapping[str, Any], *, now: float, requested: bool) -> Pr
 
 
 def setup_problem(properties: Mapping[str, Any]) -> tuple[str, bool] | None:
-    """Why the main process could not be set up, and whether that is permanent; ``None`` if it ran or this is unknown."""
+    """Returns why the main process could not be set up, and whether that is permanent.
+
+    Returns ``None`` if the process ran or this is unknown.
+    """
     status = int(properties.get("ExecMainStatus", 0))
     if int(properties.get("ExecMainCode", 0)) != _CLD_EXITED or status not in _SETUP_STATUSES:
         return None
@@ -333,7 +343,7 @@ def setup_problem(properties: Mapping[str, Any]) -> tuple[str, bool] | None:
 
 
 def program_of(spec: UnitSpec) -> str:
-    """The absolute path of ``argv[0]``, found as a shell would: in the unit's own PATH.
+    """Returns the absolute path of ``argv[0]``, found as a shell would: in the unit's own PATH.
 
     Raises:
         UnitError: ``unit.exec``

@@ -36,23 +36,22 @@ class UnitRecords:
         self._directory = directory
 
     def ids(self) -> list[str]:
-        """All units that have a record."""
+        """Returns the sorted ids of all units that have a record."""
         try:
             return sorted(path.stem for path in self._directory.iterdir() if path.suffix == ".json")
         except OSError:
             return []
 
     def read(self, unit_id: str) -> dict[str, Any] | None:
-        """The record; ``None`` if it is missing or invalid."""
+        """Returns the unit's record; ``None`` if it is missing or invalid."""
         return self._file(unit_id).load(_validated, None)
 
     def is_requested(self, unit_id: str, instance: str) -> bool:
-        """Whether we asked this run to end."""
         record = self.read(unit_id)
         return record is not None and record["instance"] == instance and bool(record.get("requested"))
 
     def ended(self, unit_id: str, instance: str | None = None) -> UnitProcess | None:
-        """The recorded end: of this run, or of whichever was last."""
+        """Returns the run whose exit is recorded; ``None`` if there is none, or ``instance`` names another run."""
         record = self.read(unit_id)
         if record is None or (instance is not None and record["instance"] != instance):
             return None
@@ -62,7 +61,7 @@ class UnitRecords:
         return None
 
     def write_request(self, unit_id: str, instance: str) -> None:
-        """Records that a stop of this run was requested. Raises ``StateError``."""
+        """Records that a stop of this run was requested, unless its exit is recorded. Raises ``StateError``."""
         if self.ended(unit_id, instance) is None:
             self._file(unit_id).write({"instance": instance, "requested": True})
 
@@ -81,7 +80,7 @@ class UnitRecords:
         """Locks the unit against changes by other daemons.
 
         Raises:
-            UnitError: ``unit.busy`` when somebody else does so all the time, ``unit.runtime-dir``.
+            UnitError: ``unit.busy`` if the lock is not free within the limit; ``unit.runtime-dir``.
         """
         path = self._directory / f"{unit_id}.lock"
         lock = -1
@@ -108,6 +107,7 @@ class UnitRecords:
 
 
 def _validated(record: dict[str, Any]) -> dict[str, Any]:
+    """Returns the record. Raises ``KeyError`` or ``TypeError`` unless ``instance`` is a string."""
     if not isinstance(record["instance"], str):
         raise TypeError("instance is no text")
     return record

@@ -55,11 +55,11 @@ class ServiceWatch:
     # --- reading ---
 
     def last_seen(self, unit_id: str) -> Properties | None:
-        """The cached properties, possibly stale; ``None`` if never read."""
+        """Returns the cached properties, possibly stale; ``None`` if never read."""
         return self._seen.get(unit_id)
 
     def is_fresh(self, unit_id: str) -> bool:
-        """Whether ``last_seen`` is current: the bus is connected and no signal has arrived since the read."""
+        """Returns whether ``last_seen`` is current: the bus is connected and no signal has arrived since the read."""
         return unit_id in self._seen and unit_id not in self._stale and self.bus.connected
 
     def forget(self, unit_id: str) -> None:
@@ -67,7 +67,7 @@ class ServiceWatch:
         self._seen.pop(unit_id, None)
 
     async def list_units(self) -> builtins.list[str]:
-        """The ids of all ``kvtier-*`` services, including those of other daemons."""
+        """Returns the ids of all ``kvtier-*`` services, including other daemons' services."""
         try:
             (units,) = await self.bus.manager("ListUnitsByPatterns", "asas", [], [f"kvtier-*{SUFFIX}"])
         except SystemdRefusedError as error:
@@ -75,7 +75,7 @@ class ServiceWatch:
         return [str(unit[0]).removesuffix(SUFFIX) for unit in units]
 
     async def read(self, unit_id: str, *, load: bool = False) -> Properties:
-        """The unit's properties, new from systemd, and kept up to date by signals; empty when it is not loaded.
+        """Fetches, caches and returns the unit's properties, and subscribes to changes; empty if it is not loaded.
 
         ``load``: look for a unit file too. Use sparingly: systemd unloads such a unit at once and broadcasts that.
         """
@@ -102,7 +102,7 @@ class ServiceWatch:
         return properties
 
     async def is_over(self, unit_id: str, properties: Properties) -> bool:
-        """Whether nothing of the run is left.
+        """Returns whether the run has ended, and notifies systemd if systemd still waits for an empty cgroup.
 
         With the older control groups (v1) in a container the kernel does not tell systemd that a group is empty, and it
         would wait for the time-out of a unit whose processes are all gone. So it is told here.
@@ -116,7 +116,7 @@ class ServiceWatch:
         return True
 
     async def processes(self, unit_id: str) -> builtins.list[tuple[int, str]]:
-        """Process ids and commands in the unit's control group."""
+        """Returns the pid and command of each process in the unit's cgroup; empty if the unit is gone."""
         try:
             (processes,) = await self.bus.manager("GetUnitProcesses", "s", service_name(unit_id))
         except SystemdRefusedError:  # gone
@@ -200,7 +200,10 @@ class ServiceWatch:
             await asyncio.sleep(0.005 if has_ended(properties) else 0.1)
 
     async def remove_definition(self, unit_id: str) -> None:
-        """Frees the name of a pinned unit: systemd has no call for that, but reuses a name whose file is gone."""
+        """Deletes a pinned unit's file and reloads systemd, which frees the unit's name.
+
+        systemd has no call for that, but reuses a name whose file is gone.
+        """
         file = TRANSIENT / service_name(unit_id)
         try:
             file.unlink(missing_ok=True)
@@ -215,7 +218,7 @@ class ServiceWatch:
         await self.read(unit_id)
 
     async def manager_variables(self) -> builtins.list[str]:
-        """Names in systemd's own environment, which it hands to every service."""
+        """Returns the names in systemd's own environment, which every service inherits."""
         try:
             (environment,) = await self.bus.call(
                 "/org/freedesktop/systemd1",
@@ -233,6 +236,7 @@ class ServiceWatch:
     # --- signals ---
 
     def _on_signal(self, path: str, member: str, body: builtins.list[Any]) -> None:
+        """Caches a watched unit's changed properties or job result, marks the unit stale and wakes the waiters."""
         if member == "PropertiesChanged":
             unit_id = self._units_of_paths.get(path)
             if unit_id is None:
@@ -258,12 +262,16 @@ class ServiceWatch:
         self.changed.set()
 
     def _on_gap(self) -> None:
+        """Marks all units stale and wakes the waiters, since signals may have been missed."""
         self._stale |= self._seen.keys()
         self._signalled.set()
         self.changed.set()
 
     def clear_signal(self) -> None:
-        """Call before reading, so that ``wait_signal`` does not miss a signal that arrives during the read."""
+        """Resets the event that ``wait_signal`` waits for.
+
+        Call it before reading, so that a signal that arrives during the read is not missed.
+        """
         self._signalled.clear()
 
     async def wait_signal(self, seconds: float) -> bool:
@@ -277,7 +285,7 @@ class ServiceWatch:
 
 
 def _has_job(properties: Properties) -> bool:
-    """``Job`` holds the id and the path of the unit's pending job; the id is 0 if there is none."""
+    """Returns whether the unit has a pending job. ``Job`` has the job's id, which is 0 for none, and path."""
     job_id, *_ = properties.get("Job", [0])
     return bool(job_id)
 
