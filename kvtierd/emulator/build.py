@@ -57,7 +57,7 @@ class EmulatedDriver:
         return self.home / "lib64"
 
     def env(self, base: Mapping[str, str] | None = None) -> dict[str, str]:
-        """The variables that a unit needs: ASCEND_HOME_PATH and LD_LIBRARY_PATH.
+        """Returns the variables that a unit needs: ASCEND_HOME_PATH and LD_LIBRARY_PATH.
 
         Args:
             base: The environment that they are added to. Only its LD_LIBRARY_PATH matters: it is kept, behind ours.
@@ -74,7 +74,7 @@ class EmulatedDriver:
 
 
 def locate_driver(cache_dir: Path) -> EmulatedDriver:
-    """Where the driver for this machine is, or will be: its directory is known before it is built."""
+    """Returns the driver for this machine in ``cache_dir``, without building it or checking that it exists."""
     return EmulatedDriver(cache_dir.absolute() / driver_directory_name(b"".join(map(_source, _SOURCE_NAMES))))
 
 
@@ -83,7 +83,7 @@ def _source(name: str) -> bytes:
 
 
 def ensure_driver(cache_dir: Path) -> EmulatedDriver:
-    """The emulated driver for this machine, built now if ``cache_dir`` does not hold it yet.
+    """Returns the emulated driver for this machine, and builds it first unless ``cache_dir`` has an intact copy.
 
     Raises:
         EmulatorError: No compiler (``emulator.no-compiler``), it failed (``emulator.compile``), or the
@@ -112,13 +112,16 @@ def ensure_driver(cache_dir: Path) -> EmulatedDriver:
 
 
 def driver_directory_name(source: bytes) -> str:
-    """The name under which the driver of this source is cached: everything that shapes the result is in it."""
+    """Returns the name of the driver's cache directory, from a hash of source and build options, and the machine."""
     recipe = "\0".join((*_FLAGS, *LIBRARY_NAMES, VERSION_INFO)).encode()
     return f"ascend-driver-{hashlib.sha256(source + recipe).hexdigest()[:16]}-{platform.machine()}"
 
 
 def _find_compiler() -> list[str]:
-    """The compiler's argv: $CC (which may hold options, as make allows) or the first of cc and gcc."""
+    """Returns the compiler's argv: $CC (which may have options, as make allows) or the first of cc and gcc.
+
+    Raises ``EmulatorError`` if there is none.
+    """
     named = os.environ.get("CC", "").strip()
     candidates = [shlex.split(named)] if named else [["cc"], ["gcc"]]
     for argv in candidates:
@@ -134,6 +137,7 @@ def _find_compiler() -> list[str]:
 
 
 def _compile(compiler: list[str], sources: Iterable[Path], library: Path) -> None:
+    """Compiles C sources into a shared library. Raises ``EmulatorError``."""
     # Before glibc 2.34, dlsym is in a library of its own.
     argv = [*compiler, *_FLAGS, "-o", str(library), *map(str, sources), "-ldl"]
     try:
@@ -165,6 +169,7 @@ def _compile(compiler: list[str], sources: Iterable[Path], library: Path) -> Non
 
 
 def _build_into(directory: Path, compiler: list[str]) -> None:
+    """Builds the driver in ``directory`` (libraries, version file and digest), and syncs it to disk."""
     libraries = directory / "lib64"
     libraries.mkdir()
     for name in _SOURCE_NAMES:
@@ -189,12 +194,16 @@ def _build_into(directory: Path, compiler: list[str]) -> None:
 
 
 def _libraries_digest(home: Path) -> str:
+    """Returns the SHA-256 of the driver's library and the redirect library, in hex."""
     libraries = (home / "lib64" / LIBRARY_NAMES[0], home / REDIRECT_LIBRARY)
     return hashlib.sha256(b"".join(library.read_bytes() for library in libraries)).hexdigest()
 
 
 def _is_whole(home: Path) -> bool:
-    """Whether the libraries are what was built: a power cut can leave them empty, and the pool would then hang."""
+    """Returns whether the libraries exist and match their saved digest.
+
+    A power cut can leave them empty, and the pool would then hang.
+    """
     try:
         return _libraries_digest(home) == (home / _DIGEST).read_text(encoding="ascii")
     except OSError:
@@ -202,7 +211,7 @@ def _is_whole(home: Path) -> bool:
 
 
 def _publish(building: Path, home: Path) -> None:
-    """Renames the finished directory to its name. When another process was faster, its result is as good."""
+    """Renames the finished directory to ``home``. If another process was faster, that result stays."""
     try:
         building.rename(home)
     except OSError:

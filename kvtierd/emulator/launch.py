@@ -53,7 +53,7 @@ def redirected_paths(root: Path) -> dict[str, Path]:
 
 
 def prepare(root: Path, ascend_home: Path) -> None:
-    """Makes the places that ``redirected_paths`` names.
+    """Creates the files and directories that ``redirected_paths`` names.
 
     Each launch does so. Where units run as other users, who may not write to ``root``, its owner has to do it first.
 
@@ -97,7 +97,10 @@ def prepare(root: Path, ascend_home: Path) -> None:
 
 
 def _write_install_info(path: Path, ascend_home: Path) -> None:
-    """Units start at the same time and write the same content: each renames a whole file into place."""
+    """Writes the ascend_install.info that names ``ascend_home``, unless the file has that content already.
+
+    Units start at the same time and write the same content: each renames a whole file into place.
+    """
     content = f"Driver_Install_Path_Param={ascend_home}\n"
     if path.is_file() and path.read_text(encoding="utf-8") == content:
         return
@@ -107,7 +110,10 @@ def _write_install_info(path: Path, ascend_home: Path) -> None:
 
 
 def _parse(argv: Sequence[str]) -> tuple[Path, list[str]]:
-    """``--root DIR [--] ARGV...``, by hand: argparse would double the time that every launch takes."""
+    """Returns the root and the command from ``--root DIR [--] ARGV...``. Raises ``UsageError``.
+
+    argparse would double the time that every launch takes.
+    """
     rest = list(argv)
     if len(rest) >= 2 and rest[0] == "--root":
         root = Path(rest[1])
@@ -123,7 +129,10 @@ def _parse(argv: Sequence[str]) -> tuple[Path, list[str]]:
 
 
 def _redirect_library(ascend_home: Path) -> Path:
-    """The library to preload. The loader would only warn of a missing one, and MemCache would use the host's paths."""
+    """Returns the library to preload, from this release's driver (built if needed) if ``ascend_home`` lacks it.
+
+    The loader would only warn of a missing library, and MemCache would use the host's paths.
+    """
     library = ascend_home / REDIRECT_LIBRARY
     if library.is_file():
         return library
@@ -139,6 +148,7 @@ def _with_redirection(env: Mapping[str, str], root: Path, library: Path) -> dict
     result = {"TMPDIR": str(short_link_for(root)), **env}
 
     def append(variable: str, entry: str) -> None:
+        """Sets a colon-separated variable in ``result`` to its value in ``env``, followed by ``entry``."""
         result[variable] = f"{env[variable]}:{entry}" if env.get(variable) else entry
 
     if " " in str(library):  # the loader splits LD_PRELOAD at spaces, but not its search path
@@ -169,7 +179,7 @@ def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
 
 
 def main() -> NoReturn:
-    """The command line: exits 77 when the emulation cannot be entered, 2 on a usage error."""
+    """Executes the command line's command in the emulation. Exits 77 if that fails, and 2 on a usage error."""
     try:
         root, command = _parse(sys.argv[1:])
         launch(root, command, os.environ)

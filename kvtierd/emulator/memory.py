@@ -28,21 +28,22 @@ _USED_BY = ".used-by-"
 
 
 def shm_dir_for(root: Path) -> Path:
-    """The path on the host that units launched with this root see as /dev/shm."""
+    """Returns the path on the host that units launched with this root see as /dev/shm."""
     return _name_for(root / MEMORY_OF if _shares_memory(root) else root)
 
 
 def _name_for(owner: Path) -> Path:
+    """Returns the path in /dev/shm that is named after a hash of ``owner``."""
     return SHM / f"kvtierd-emulation-{_digest(owner)}"
 
 
 def short_link_for(root: Path) -> Path:
-    """A path for a link into ``root`` that is short however deep ``root`` lies, and goes when the memory goes."""
+    """Returns a short path for a link into ``root``. It lies in ``shm_dir_for(root)``, and is removed with that."""
     return shm_dir_for(root) / f".{_digest(root)[:8]}"
 
 
 def share_memory(root: Path, cluster: str) -> None:
-    """Gives ``root`` the memory that this user's hosts of that cluster share, unless it has a link already."""
+    """Links ``root`` to the memory that this user's hosts of that cluster share, unless it has a link already."""
     with contextlib.suppress(OSError):  # ``prepare`` reports a root that cannot be used
         root.mkdir(parents=True, exist_ok=True)
         (root / MEMORY_OF).symlink_to(_CLUSTERS / str(os.geteuid()) / cluster)
@@ -73,7 +74,7 @@ def make_memory(root: Path, cache_dir: Path) -> None:
 
 
 def room_outside_shm_bytes(root: Path, cache_dir: Path) -> int | None:
-    """How large the pool's files may become, if they are or will be outside /dev/shm; else ``None``."""
+    """Returns how large the pool's files may become, if they are or will be outside /dev/shm; else ``None``."""
     name = shm_dir_for(root)
     place = _follow_own_link(name).parent if os.path.lexists(name) else _roomy_place(root, cache_dir)
     if place == SHM:
@@ -102,6 +103,7 @@ def cleanup(root: Path) -> None:
 
 
 def _remove(name: Path) -> None:
+    """Removes a directory tree or, for a link that ``make_memory`` has made, both the link and its target."""
     directory = _follow_own_link(name)
     remove_tree(str(directory))  # which leaves a stranger's link or pipe alone
     if directory != name:
@@ -124,7 +126,9 @@ def make_shared_directory(directory: Path) -> None:
 
 
 def _roomy_place(root: Path, cache_dir: Path) -> Path:
-    """The first place with ample room, or else the one with most.
+    """Returns the first of /dev/shm, ``root`` and ``cache_dir`` with ample room, or else the one with most.
+
+    For memory that hosts share, ``cache_dir`` comes before ``root``.
 
     /tmp is no candidate, because under systemd the daemon has another one than its units.
     """
@@ -134,7 +138,7 @@ def _roomy_place(root: Path, cache_dir: Path) -> Path:
 
 
 def _free_bytes(directory: Path) -> int:
-    """How much this user can write to a directory, which need not exist yet."""
+    """Returns how many bytes this user can write to a directory, which need not exist yet."""
     try:
         existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
         status = os.statvfs(existing)
@@ -144,7 +148,7 @@ def _free_bytes(directory: Path) -> int:
 
 
 def _follow_own_link(name: Path) -> Path:
-    """The target of a link that ``make_memory`` has made; else ``name``. Anybody can put a link into /dev/shm."""
+    """Returns the target of a link that ``make_memory`` has made, else ``name``. Anybody can put a link into /dev/shm."""
     try:
         # The owner is read first: nobody else can replace a link of ours in a sticky directory.
         trusted = _is_trusted(name.lstat())
@@ -159,15 +163,17 @@ def _is_trusted(status: os.stat_result) -> bool:
 
 
 def _shares_memory(root: Path) -> bool:
+    """Returns whether ``root`` has a link ``memory-of`` to memory that it shares with other hosts."""
     return (root / MEMORY_OF).is_symlink()
 
 
 def _user_mark(root: Path) -> Path | None:
-    """The entry in a cluster's memory that says that ``root`` uses it; ``None`` if its memory is not a cluster's."""
+    """Returns the path that marks a cluster's memory as used by ``root``; ``None`` if the memory is no cluster's."""
     if not (root / MEMORY_OF).resolve().is_relative_to(_CLUSTERS):
         return None
     return shm_dir_for(root) / f"{_USED_BY}{_digest(root)}"
 
 
 def _digest(path: Path) -> str:
+    """Returns 16 hex digits of the SHA-256 of the resolved path."""
     return hashlib.sha256(os.fsencode(path.resolve())).hexdigest()[:16]

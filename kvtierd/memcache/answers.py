@@ -111,11 +111,11 @@ class ClusterStatus(RestReply):
     unconnected_links: int = 0
 
     def rank(self, number: int) -> Rank | None:
-        """The member with this rank, if it is there."""
+        """Returns the member with this rank number, or ``None``."""
         return next((member for member in self.ranks if member.rank == number), None)
 
     def roles(self) -> dict[int, str]:
-        """Rank -> role: what to expect again after a restart of the MetaService."""
+        """Returns each member's role by rank, which is what to expect again after a restart of the MetaService."""
         return {member.rank: member.role for member in self.ranks}
 
 
@@ -170,25 +170,25 @@ _Reply = TypeVar("_Reply", bound=BaseModel)
 
 
 def parse_health(body: bytes) -> MetaHealth:
-    """Reads /health. Raises ``MemcacheError`` on anything else."""
+    """Parses the body of /health. Raises ``MemcacheError`` if it is invalid."""
     if body == b"OK":  # 1.0 says no more
         return MetaHealth(status="ok", service_ready=True)
     return _parse(MetaHealth, body, "/health")
 
 
 def parse_capacity(body: bytes) -> Capacity:
-    """Reads /api/v1/capacity/usage. Raises ``MemcacheError`` on anything else."""
+    """Parses the body of /api/v1/capacity/usage. Raises ``MemcacheError`` if it is invalid."""
     return _parse(Capacity, body, "/api/v1/capacity/usage")
 
 
 def parse_segments(body: bytes) -> tuple[Segment, ...]:
-    """Reads /api/v1/capacity/segment_remaining, by name. Raises ``MemcacheError`` on anything else."""
+    """Parses /api/v1/capacity/segment_remaining into segments sorted by name. Raises ``MemcacheError``."""
     segments = _parse(_SegmentList, body, "/api/v1/capacity/segment_remaining").segments
     return tuple(sorted(segments, key=lambda segment: segment.name))
 
 
 def parse_all_segments(body: bytes) -> tuple[Segment, ...]:
-    """Reads /get_all_segments of 1.0, by name. Raises ``MemcacheError`` on anything else."""
+    """Parses /get_all_segments of MemCache 1.0 into segments sorted by name. Raises ``MemcacheError``."""
     segments = (
         Segment(
             name=f"rank-{entry.rank}-{entry.medium.lower()}",
@@ -203,7 +203,7 @@ def parse_all_segments(body: bytes) -> tuple[Segment, ...]:
 
 
 def capacity_of(segments: Sequence[Segment]) -> Capacity:
-    """The sums of the segments, for a MetaService that does not report its capacity."""
+    """Returns the segments' sums by medium, for a MetaService that does not report its capacity."""
 
     def usage(medium: str) -> MediumUsage:
         of_medium = [segment for segment in segments if segment.medium == medium]
@@ -217,7 +217,7 @@ def capacity_of(segments: Sequence[Segment]) -> Capacity:
 
 
 def providers_of(segments: Sequence[Segment]) -> ClusterStatus:
-    """The ranks that own the segments, for a MetaService that does not list its ranks."""
+    """Returns a status with the segments' owners as active providers, for a MetaService that lists no ranks."""
     numbers = sorted(
         {segment.rank for segment in segments if segment.rank is not None and segment.total_bytes}
     )
@@ -226,7 +226,7 @@ def providers_of(segments: Sequence[Segment]) -> ClusterStatus:
 
 
 def parse_cluster_status(body: bytes) -> ClusterStatus:
-    """Reads /api/v1/mf/cluster_status, by rank. Raises ``MemcacheError`` on anything else."""
+    """Parses /api/v1/mf/cluster_status, with the members sorted by rank. Raises ``MemcacheError``."""
     answer = _parse(_ClusterReply, body, "/api/v1/mf/cluster_status")
     servers = [store.server for store in answer.stores if store.server is not None]
     world_sizes = [server.world_size for server in servers if server.world_size != _NO_WORLD_SIZE]
@@ -249,11 +249,12 @@ def parse_cluster_status(body: bytes) -> ClusterStatus:
 
 
 def parse_keys(body: bytes) -> tuple[str, ...]:
-    """Reads /get_all_keys: one key a line, in no order."""
+    """Parses the body of /get_all_keys: one key a line, in no order."""
     return tuple(line for line in body.decode(errors="replace").splitlines() if line)
 
 
 def _parse(kind: type[_Reply], body: bytes, path: str) -> _Reply:
+    """Parses a JSON body into the model ``kind``. Raises a ``MemcacheError`` that names ``path`` if it does not fit."""
     try:
         return kind.model_validate_json(body)
     except ValidationError as error:
@@ -261,6 +262,7 @@ def _parse(kind: type[_Reply], body: bytes, path: str) -> _Reply:
 
 
 def _response_error(body: bytes, path: str, error: ValidationError) -> MemcacheError:
+    """Returns the error for a body that failed validation: the MetaService's refusal, or the first invalid field."""
     try:
         failure = _Failure.model_validate_json(body)
     except ValidationError:

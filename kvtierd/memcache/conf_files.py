@@ -17,7 +17,10 @@ MAX_FILE_BYTES = 1024 * 1024
 
 
 def kind_of(file: Path, opener: Callable[[str, int], int] | None = None) -> str | None:
-    """The kind of a file as ``detect_kind`` tells it; by name if it is unreadable or a pipe, which reading empties."""
+    """Returns the kind of a configuration file as ``detect_kind`` tells it, or ``None``.
+
+    Only the name is used if the file is unreadable or a pipe, which reading empties.
+    """
     with suppressed(f"detecting the kind of {file}", OSError, KvtierError):
         if file.is_file():
             with open(file, "rb", opener=opener) as stream:
@@ -26,7 +29,7 @@ def kind_of(file: Path, opener: Callable[[str, int], int] | None = None) -> str 
 
 
 def path_info(path: str) -> PathInfo:
-    """Whether a path exists and whether it is a symbolic link, which MemCache rejects."""
+    """Returns whether a path exists, and its target if it is a symbolic link, which MemCache rejects."""
     try:
         file = Path(path)
         target = str(file.resolve()) if file.is_symlink() else None
@@ -44,13 +47,13 @@ def check_conf_file(
     a3: bool = False,
     opener: Callable[[str, int], int] | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """Everything that is wrong with a file, the file itself included.
+    """Reads a configuration file, and returns all problems of its content and its own path.
 
     Args:
         file: the file.
         kind: a result of ``kind_of``.
         version: the MemCache that will read it.
-        look: looks up the paths that it names; default: on this host.
+        look_up_path: looks up the paths that it names; default: on this host.
         a3: the host is an A3, where all sizes align to 1 GB.
         opener: opens the file, as for ``open``.
 

@@ -45,17 +45,17 @@ def key_of(entry: Entry) -> bytes:
 
 
 def writer_of(operation: int) -> int:
-    """The rank of the client that has numbered this operation."""
+    """Returns the rank of the client that has numbered this operation."""
     return operation >> 32
 
 
 def is_same_block(first: Entry, second: Entry) -> bool:
-    """Whether both name the same key at the same place."""
+    """Returns whether both entries name the same key at the same place."""
     return first[: PLACE.size] == second[: PLACE.size] and first[BLOB_BYTES:] == second[BLOB_BYTES:]
 
 
 def replayed_entries(register: bytes) -> list[Entry]:
-    """The part of a provider's list that one REGISTER request has."""
+    """Returns the entries of a provider's list that one REGISTER request carries."""
     registration = framing.parse_registration(register)
     if registration is None:
         raise FramingError("a registration of an unknown layout")
@@ -70,7 +70,7 @@ def replayed_entries(register: bytes) -> list[Entry]:
 
 
 def replicated_changes(replicate: bytes) -> list[tuple[int, Entry]]:
-    """The operations of a REPLICATE request, each with its entry."""
+    """Returns the (operation, entry) pairs of a REPLICATE request."""
     fields = _Fields(replicate)
     operations = fields.numbers("I")
     keys = fields.strings()
@@ -80,7 +80,7 @@ def replicated_changes(replicate: bytes) -> list[tuple[int, Entry]]:
 
 
 def replicate_request(sequence: int, changes: Sequence[tuple[int, Entry]]) -> bytes:
-    """The opposite of ``replicated_changes``."""
+    """Returns a REPLICATE request frame with these (operation, entry) pairs."""
     operations = _numbers("I", [operation for operation, _ in changes])
     keys = _keys([entry for _, entry in changes])
     blobs = _vector([entry[:BLOB_BYTES] for _, entry in changes])
@@ -88,7 +88,10 @@ def replicate_request(sequence: int, changes: Sequence[tuple[int, Entry]]) -> by
 
 
 def change_results(answer: bytes, change_count: int) -> tuple[int, ...] | None:
-    """The results of a REPLICATE request; ``None`` unless the provider has applied it. A made-up answer has none."""
+    """Returns each change's result from the answer to REPLICATE; ``None`` unless the provider has applied it.
+
+    A made-up answer has no results.
+    """
     fields = _Fields(answer)
     try:
         (result,) = struct.unpack("<i", fields.take(4))
@@ -99,18 +102,24 @@ def change_results(answer: bytes, change_count: int) -> tuple[int, ...] | None:
 
 
 def replicate_answer(sequence: int, results: Sequence[int]) -> bytes:
-    """The opposite of ``change_results``."""
+    """Returns a frame that answers REPLICATE with success and these results of its changes."""
     body = framing.body_start(_RESPONSE) + struct.pack("<i", framing.RESULT_OK) + _numbers("i", results)
     return framing.encode_frame(Opcode.REPLICATE, sequence, body)
 
 
 def unregister_request(sequence: int, rank: int, media: Sequence[int]) -> bytes:
-    """The request that takes a rank's segments and their keys out of the pool. Its layout is the same in all versions."""
+    """Returns the request frame that takes a rank's segments and their keys out of the pool.
+
+    Its layout is the same in all versions.
+    """
     return _request(Opcode.UNREGISTER, sequence, [struct.pack("<I", rank), _numbers("H", media)])
 
 
 def allocated(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
-    """What the answer to ALLOC or BATCH_ALLOC grants. A key that exists gets nothing, or layer-wise its own place."""
+    """Returns the memory that the answer to ALLOC or BATCH_ALLOC grants.
+
+    A key that exists gets nothing, or layer-wise its own place.
+    """
     if not framing.granted_keys(opcode, answer, framing.key_count(opcode, request)):
         return MemoryGrant([], 0)  # the answer to a call that has failed as a whole has other fields
     fields = _Fields(answer)
@@ -136,7 +145,10 @@ def allocated(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
 
 
 def without_ranks(opcode: int, sequence: int, answer: bytes, ranks: Container[int]) -> bytes:
-    """An answer that ``allocated`` has read, with an error for each key that lies in the memory of these ranks."""
+    """Returns an allocation's answer with an error for each key that lies in the memory of these ranks.
+
+    ``parse_grant`` must have accepted the answer. A single ALLOC always gets the error.
+    """
     if opcode == Opcode.ALLOC:
         return framing.error_answer(opcode, sequence, 1)
     fields = _Fields(answer)
@@ -156,7 +168,7 @@ def without_ranks(opcode: int, sequence: int, answer: bytes, ranks: Container[in
 
 
 def unwritten_part(grant: MemoryGrant, ranks: Container[int]) -> MemoryGrant:
-    """The entries in the memory of these ranks, but for keys that were readable before the grant."""
+    """Returns the part of a grant in the memory of these ranks, without keys that were readable before the grant."""
     entries = [entry for entry in grant.entries if _rank_of(entry) in ranks and entry[STATE_AT] != READABLE]
     return MemoryGrant(entries, grant.operation)
 
@@ -167,7 +179,7 @@ def _rank_of(entry: Entry) -> int:
 
 
 def copy_targets(opcode: int, request: bytes) -> list[Entry]:
-    """Where BLOB_COPY or BATCH_BLOB_COPY has a provider write, as when it reads blocks from its SSD."""
+    """Returns the entries to which BLOB_COPY or BATCH_BLOB_COPY has a provider write, as from its SSD."""
     fields = _Fields(request)
     if opcode == Opcode.BLOB_COPY:
         keys = [fields.string()]
@@ -182,12 +194,12 @@ def copy_targets(opcode: int, request: bytes) -> list[Entry]:
 
 
 def has_copied(answer: bytes, key_count: int) -> bool:
-    """Whether a provider reports success for every key of a BATCH_BLOB_COPY."""
+    """Returns whether a provider reports success for every key of a BATCH_BLOB_COPY."""
     return answer.endswith(_numbers("i", [framing.RESULT_OK] * key_count))
 
 
 def ended_writes(update: bytes) -> list[tuple[int, bytes, int, bool]]:
-    """The rank, key and operation of each write whose end a BATCH_UPDATE request reports, and whether it is complete."""
+    """Returns (rank, key, operation, succeeded) for each write to memory whose end a BATCH_UPDATE request reports."""
     fields = _Fields(update)
     actions = fields.numbers("B")
     keys = fields.strings()
@@ -204,7 +216,10 @@ def ended_writes(update: bytes) -> list[tuple[int, bytes, int, bool]]:
 
 
 def without_effect_on(update: bytes, keys: Container[bytes]) -> bytes:
-    """A BATCH_UPDATE request that names no existing rank for these keys. Its answer keeps a result for each."""
+    """Returns the BATCH_UPDATE request with a nonexistent rank for these keys, so that it does not affect them.
+
+    The answer still has a result for each key.
+    """
     fields = _Fields(update)
     fields.numbers("B")
     reported_keys = fields.strings()
@@ -217,7 +232,7 @@ def without_effect_on(update: bytes, keys: Container[bytes]) -> bytes:
 
 
 def failed_write_request(sequence: int, grant: MemoryGrant) -> bytes:
-    """The BATCH_UPDATE request after which the MetaService forgets these keys and frees their memory."""
+    """Returns the BATCH_UPDATE request after which the MetaService forgets a grant's keys and frees their memory."""
     places = [PLACE.unpack_from(entry) for entry in grant.entries]
     actions = _numbers("B", [_WRITE_FAILED] * len(places))
     ranks = _numbers("I", [rank for _, _, rank, _ in places])
@@ -236,6 +251,7 @@ class _Fields:
         self.at = at
 
     def take(self, size_bytes: int) -> bytes:
+        """Returns the next ``size_bytes`` bytes and advances. Raises ``FramingError`` if the frame ends before."""
         start = self.at
         self.at = end = start + size_bytes
         if end > len(self._frame):
@@ -243,6 +259,7 @@ class _Fields:
         return self._frame[start:end]
 
     def count(self) -> int:
+        """Reads the 64-bit length of a vector."""
         return int.from_bytes(self.take(_COUNT.size), "little")
 
     def string(self) -> bytes:
@@ -265,16 +282,18 @@ class _Fields:
         return strings
 
     def blobs(self) -> list[bytes]:
+        """Reads a vector of blob descriptions, each of ``BLOB_BYTES``."""
         data = self.take(self.count() * BLOB_BYTES)
         return [data[start : start + BLOB_BYTES] for start in range(0, len(data), BLOB_BYTES)]
 
     def numbers(self, kind: str) -> tuple[int, ...]:
+        """Reads a vector of integers whose ``struct`` format character is ``kind``."""
         count = self.count()
         data = self.take(count * struct.calcsize(kind))
         return struct.unpack(f"<{count}{kind}", data)
 
     def end(self, *vectors: Sequence[object]) -> None:
-        """Checks that nothing follows, and that these vectors are equally long."""
+        """Raises ``FramingError`` unless the whole frame has been read and these vectors are equally long."""
         if self.at != len(self._frame) or len(set(map(len, vectors))) > 1:
             raise FramingError("the frame has other fields than expected")
 
@@ -284,10 +303,12 @@ def _vector(items: Sequence[bytes]) -> bytes:
 
 
 def _numbers(kind: str, numbers: Sequence[int]) -> bytes:
+    """Returns a vector of integers whose ``struct`` format character is ``kind``, with its 64-bit length first."""
     return struct.pack(f"<Q{len(numbers)}{kind}", len(numbers), *numbers)
 
 
 def _keys(entries: Iterable[Entry]) -> bytes:
+    """Returns the entries' keys as a vector of length-prefixed strings."""
     return _vector([_LENGTH.pack(len(key)) + key for key in map(key_of, entries)])
 
 

@@ -54,7 +54,7 @@ class Call(threading.Thread):
         self.result: int | None = None
 
     def run(self) -> None:
-        """Makes the call. An exception counts as a refusal."""
+        """Makes the call and stores its result. An exception is logged, and gives the result -1."""
         try:
             self.result = self._function(*self._arguments)
         except Exception as error:  # noqa: BLE001 - whatever the extension module raises
@@ -63,12 +63,15 @@ class Call(threading.Thread):
 
 
 def log(text: str) -> None:
-    """One line for the operator, on stderr."""
+    """Prints one line for the operator on stderr."""
     print(f"kvtierd-pool: {text}", file=sys.stderr, flush=True)
 
 
 def stop_requested(seconds: float) -> bool:
-    """Waits up to ``seconds`` for a stop signal. SIGHUP is swallowed: there is nothing to reload."""
+    """Waits up to ``seconds`` for a stop signal, and returns whether one came.
+
+    SIGHUP is swallowed: there is nothing to reload.
+    """
     deadline = time.monotonic() + seconds
     while True:
         left = deadline - time.monotonic()
@@ -80,7 +83,7 @@ def stop_requested(seconds: float) -> bool:
 
 
 def leave_other_owners_of_disks() -> None:
-    """Takes a mount namespace of its own, with the same mounts.
+    """Moves the process into a mount namespace of its own, with the same mounts. A failure is only logged.
 
     UBS IO takes all processes of one namespace for owners of the same disks, and would refuse a second holder.
     """
@@ -90,7 +93,7 @@ def leave_other_owners_of_disks() -> None:
 
 
 def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
-    """Joins the pool. None when it worked, else the exit status."""
+    """Joins the pool and prints the ready line. Returns ``None`` on success, else the exit status."""
     started = time.monotonic()
     call = Call(store.init, device)
     call.start()
@@ -116,7 +119,7 @@ def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
 
 
 def leave_pool(store: Any, deadline_seconds: float) -> int:
-    """Closes the LocalService: its segment leaves the pool. The exit status."""
+    """Closes the LocalService, whose segment leaves the pool. Returns 0, or ``EXIT_UNCLEAN`` after the deadline."""
     try:  # the C function behind close(), which itself keeps the interpreter lock past any deadline
         call = Call(ctypes.CDLL(inspect.getfile(type(store))).mmc_uninit)
     except (OSError, TypeError, AttributeError):
@@ -130,7 +133,7 @@ def leave_pool(store: Any, deadline_seconds: float) -> int:
 
 
 def main() -> int:
-    """Runs until a stop signal; returns the exit status."""
+    """Joins the pool, stays until a stop signal, leaves, and returns the exit status."""
     parser = argparse.ArgumentParser(description="Hold DRAM for the MemCache pool.")
     parser.add_argument("--device", type=int, required=True, help="the die this pool holder belongs to")
     parser.add_argument("--init-deadline", type=float, default=60.0, metavar="SECONDS")

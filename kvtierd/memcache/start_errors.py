@@ -31,7 +31,7 @@ class FirstMemcacheError(NamedTuple):
     remedy: str = ""
 
     def describe(self) -> str:
-        """Returns all that is known, in one line."""
+        """Returns one line that quotes the error, with its cause and remedy if they are known."""
         quotation = f"MemCache's first error: {self.line}"
         return f"{self.cause} ({quotation}); {self.remedy}" if self.cause else quotation
 
@@ -134,7 +134,7 @@ def find_start_error(lines: Iterable[str]) -> FirstMemcacheError | None:
 
 
 def read_start_error(line: str) -> FirstMemcacheError | None:
-    """Returns the error of MemCache in one line of output, if there is one."""
+    """Returns MemCache's error in one line of output, with cause and remedy if known; ``None`` for other lines."""
     if "ERROR" not in line and "_hybrid" not in line:  # every line of an engine comes here
         return None
     match = _NATIVE_ERROR.search(line) or _IMPORT_ERROR.search(line)

@@ -14,7 +14,10 @@ _NAME = re.compile(r"ptracer_\d+\.dat")
 
 
 def prune_traces(emulation_root: str | None) -> None:
-    """Keeps the traces written last. The process id in a name may be a container's, so it does not tell who has ended."""
+    """Deletes all of MemFabric's trace files but the newest ``KEPT_TRACES``, and ignores errors.
+
+    The process id in a name may be a container's, so it does not tell who has ended.
+    """
     logs = "/var/log" if emulation_root is None else f"{emulation_root}/log"
     with contextlib.suppress(OSError), open_directory(f"{logs}/memfabric_hybrid") as directory:
         written = {}

@@ -34,11 +34,11 @@ class CounterIncrease(NamedTuple):
     increase: Mapping[str, float]
 
     def rate(self, name: str) -> float | None:
-        """The increase per second, if known."""
+        """Returns a counter's increase per second, or ``None`` if unknown."""
         return self.increase[name] / self.seconds if name in self.increase else None
 
     def whole(self, name: str) -> int | None:
-        """The increase as an integer, if known."""
+        """Returns a counter's increase as an integer, or ``None`` if unknown."""
         return round(self.increase[name]) if name in self.increase else None
 
 
@@ -50,14 +50,17 @@ class _Reading:
 
 @dataclasses.dataclass(slots=True)
 class _RunningTotal:
-    """``raw`` is the highest value of the current instance; ``before`` is the reading before an inferred restart."""
+    """One counter's total across restarts of its source.
+
+    ``raw`` is the highest value of the current instance; ``before`` is the reading before an inferred restart.
+    """
 
     raw: float
     total: float = 0.0
     before: _Reading | None = None
 
     def take(self, raw: float, *, restarted: bool) -> str:
-        """Records a value. Returns what is wrong with it, or ""."""
+        """Adds a raw value's increase to the total, allowing for restarts. Returns what is odd about the value, or ""."""
         if restarted:
             self.total += raw
             self.raw = raw
@@ -84,14 +87,14 @@ class _RunningTotal:
 
 
 class Counters:
-    """The counters of one source, by name. ``over`` accepts the lengths in ``windows_seconds``."""
+    """The counters of one source, by name. ``increase_over`` accepts the lengths in ``windows_seconds``."""
 
     def __init__(self, windows_seconds: tuple[int, ...] = WINDOWS_SECONDS) -> None:
         self._counters: dict[str, _RunningTotal] = {}
         self._instance: str | None = None
         self._at_seconds = self._began_seconds = -math.inf
         self._rings = {window: _Ring(window) for window in windows_seconds}
-        # The points in the rings refer to this mapping. Replace it: a change in place would alter their history.
+        # The points in the rings refer to this mapping. Replace it: a change in place would alter old samples.
         self._totals: dict[str, float] = {}
         self._valid_values: dict[str, object] | None = None  # the last sample, unless it was flagged
         self._late: set[str] = set()  # lazy counters that count as zero in the samples before their first
@@ -109,7 +112,7 @@ class Counters:
         return None if self._at_seconds == -math.inf else self._at_seconds
 
     def total(self, name: str) -> int | None:
-        """The increase since the counter's first sample; ``None`` if it had none."""
+        """Returns the increase since the counter's first sample; ``None`` if it had none."""
         counter = self._counters.get(name)
         return None if counter is None else round(counter.total)
 
@@ -186,14 +189,16 @@ class Counters:
         return increase
 
     def _add_point(self) -> None:
+        """Adds the present totals to the samples of every window."""
         point = _Point(self._at_seconds, self._totals)
         for ring in self._rings.values():
             ring.add(point)
 
     def over(self, window_seconds: int, now_seconds: float) -> CounterIncrease | None:
-        """What happened in the last ``window_seconds``; ``None``: the window is not full yet, or the source went silent.
+        """Returns the counters' increase in the last ``window_seconds``.
 
-        A counter that was not known at both ends is not in it.
+        Returns ``None`` if the window is not full yet, or the source went silent. A counter that was not known at both
+        ends of the window is left out.
         """
         ring = self._rings[window_seconds]
         ends = ring.ends(now_seconds)
@@ -211,6 +216,7 @@ class Counters:
         return CounterIncrease(last.at_seconds - first.at_seconds, increase)
 
     def _flag(self, name: str, what: str) -> None:
+        """Counts an implausible value and adds its description to ``flags``, which keeps the newest 64."""
         self.flagged += 1
         text = f"{name[:80]}: {what}"
         self._flags.pop(text, None)
@@ -234,6 +240,7 @@ class _Ring:
         self._last: _Point | None = None
 
     def add(self, point: _Point) -> None:
+        """Records the newest point, stores it if it is far enough from the last, and drops points that are too old."""
         self._last = point
         # Accept a slightly early sample: timers jitter.
         if not self._points or point.at_seconds - self._points[-1].at_seconds >= 0.9 * self._spacing:
@@ -243,6 +250,7 @@ class _Ring:
             self._points.popleft()
 
     def ends(self, now_seconds: float) -> tuple[_Point, _Point] | None:
+        """Returns the points at both ends of the window; ``None`` if they are stale, or span too little or too much."""
         last = self._last
         if last is None or not 0 <= now_seconds - last.at_seconds <= self._window / 2:
             return None
@@ -254,7 +262,7 @@ class _Ring:
 
 
 def _count(value: object) -> tuple[float, str]:
-    """A value as a count, or what is wrong with it."""
+    """Returns ``(count, "")`` for a valid count, else ``(0.0, problem)``."""
     if type(value) is int and 0 <= value <= MAX_COUNT:  # nearly always
         return float(value), ""
     if isinstance(value, bool) or not isinstance(value, int | float):

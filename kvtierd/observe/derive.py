@@ -1,4 +1,4 @@
-"""PURE: derives snapshots from a series of samples, keeping the history that rates need. Reads no clock.
+"""PURE: derives snapshots from a series of samples, keeping the earlier ones that rates need. Reads no clock.
 
 Hit rates come from token counters, not from the rates that engines log. An implausible value, such as more hits than
 lookups, becomes unknown and is listed in ``Snapshot.problems``.
@@ -157,6 +157,8 @@ class SnapshotBuilder:
 
 
 class _UnitHistory:
+    """One engine's counters and latest observation."""
+
     def __init__(self) -> None:
         self._counters = Counters()
         self._hit_at_seconds: dict[Tier, float] = {}
@@ -164,7 +166,7 @@ class _UnitHistory:
         self._newest: EngineObservation | None = None
 
     def take(self, sample: EngineSample) -> int | None:
-        """Records a new observation. Returns the tokens hit since the previous one, if known."""
+        """Records a new observation, and returns the tokens hit since the last; ``None`` if unknown or not new."""
         observation = sample.observation
         at_seconds = sample.engine.at_seconds
         if observation is None or at_seconds is None or at_seconds == self._counters.at_seconds:
@@ -188,6 +190,7 @@ class _UnitHistory:
         return round(sum(hits.values())) if hits else None
 
     def snapshot(self, engine: EngineSnapshot, now_seconds: float, problems: list[str]) -> EngineSnapshot:
+        """Returns ``engine`` with its derived figures filled in, and appends implausible values to ``problems``."""
         counters = self._counters
         problems += [f"{engine.unit}: {flag}" for flag in counters.flags]
         changes = {}
@@ -237,19 +240,28 @@ class _UnitHistory:
 
 @functools.lru_cache(maxsize=1024)
 def _bucket_name(kind: str, bound: float) -> str:
-    """Cached, so that all stored samples share one string. ``_buckets`` reads the bound back from the name."""
+    """Returns the counter name of a histogram bucket: ``kind`` followed by the bound.
+
+    Cached, so that all stored samples share one string. ``_bucket_increases`` reads the bound back from the name.
+    """
     return f"{kind}{bound!r}"
 
 
 class _AllocationFailures:
-    """MemCache's counter includes puts of keys that exist. So failures are counted in its log, while that can be read."""
+    """Counts the allocations that failed for lack of space.
+
+    MemCache's counter includes puts of keys that exist. So failures are counted in its log, while that can be read.
+    """
 
     def __init__(self, log: MetaLogCounts | None) -> None:
         self._logged = log.failed_allocations if log else 0
         self._refused = self._failed = 0.0
 
     def correct(self, counters: Mapping[str, float], log: MetaLogCounts | None) -> Mapping[str, float]:
-        """MemCache's own count becomes ``refused_allocations``."""
+        """Updates the count of real failures, and returns the counters with it as ``failed_allocations``.
+
+        MemCache's own count becomes ``refused_allocations``.
+        """
         refused = counters.get("failed_allocations", math.nan)
         if not math.isfinite(refused):
             return counters
@@ -264,6 +276,8 @@ class _AllocationFailures:
 
 
 class _PoolHistory:
+    """The MetaService's counters and latest figures."""
+
     def __init__(self) -> None:
         self._counters = Counters()
         self._log = Counters()
@@ -276,11 +290,15 @@ class _PoolHistory:
         self._failures = _AllocationFailures(None)
 
     def snapshot(self, sample: PoolSample, now_seconds: float, problems: list[str]) -> PoolSnapshot | None:
+        """Records a sample, and returns the pool's snapshot; ``None`` if no MetaService runs.
+
+        Appends implausible values to ``problems``.
+        """
         if sample.log is not None:
             self._log.take(now_seconds, "log", {_LOG_EVICTED: sample.log.evicted_keys})
         if sample.instance is None:
             return None
-        # The counters outlive an instance: they add up across its restarts. Its other history does not.
+        # The counters outlive an instance: they add up across its restarts. Its other state does not.
         if sample.instance != self._instance:
             self._instance = sample.instance
             self._answered = False
@@ -310,6 +328,7 @@ class _PoolHistory:
         return self._ssd.apply(pool, metrics, self._counters, now_seconds)
 
     def _build(self, sample: PoolSample, now_seconds: float) -> PoolSnapshot:
+        """Returns the pool's snapshot without the SSD tier, and keeps it for when the MetaService does not answer."""
         state = sample.state
         metrics = sample.metrics
         last = self._last
@@ -358,6 +377,7 @@ class _PoolHistory:
         return snapshot
 
     def _windows(self, now_seconds: float, capacity: int | None, mean: float | None) -> dict[int, PoolWindow]:
+        """Returns the pool's evictions, allocations and lookups for each full window, by its length in seconds."""
         windows = {}
         for window in WINDOWS_SECONDS:
             change = self._counters.over(window, now_seconds)
@@ -384,6 +404,7 @@ class _PoolHistory:
 
 
 def _token_counters(observation: EngineObservation) -> dict[str, int | None]:
+    """Returns the tokens looked up and hit in each tier, under names such as "L1_query" and "L1_hit"."""
     return {
         "L1_query": observation.l1_query_tokens,
         "L1_hit": observation.l1_hit_tokens,
@@ -395,14 +416,17 @@ def _token_counters(observation: EngineObservation) -> dict[str, int | None]:
 
 
 def _since_start(observation: EngineObservation) -> dict[Tier, TierWindow]:
-    """The engine's own counters, validated like a window. Only the windows report problems, to avoid duplicates."""
+    """Returns the engine's own token counters by tier, validated like a window.
+
+    Only the windows report problems, to avoid duplicates.
+    """
     counters = _token_counters(observation)
     valid = {name: count for name, count in counters.items() if count is not None and 0 <= count <= MAX_COUNT}
     return _tiers(CounterIncrease(math.inf, valid), unit="", problems=[])
 
 
 def _tiers(change: CounterIncrease, unit: str, problems: list[str]) -> dict[Tier, TierWindow]:
-    """Token counts of the tiers that have any; implausible hit counts are dropped and added to ``problems``."""
+    """Returns the token counts of the tiers that have any; implausible hits are dropped and added to ``problems``."""
     by_tier: dict[Tier, TierWindow] = {}
     for tier in TIERS:
         queries = change.whole(f"{tier}_query")
@@ -420,6 +444,7 @@ def _tiers(change: CounterIncrease, unit: str, problems: list[str]) -> dict[Tier
 
 
 def _sum_windows(engines: Sequence[EngineSnapshot]) -> dict[int, dict[Tier, TierWindow]]:
+    """Returns the sums of all engines' token counts, by window length and tier."""
     sums: dict[int, dict[Tier, TierWindow]] = {}
     for window in WINDOWS_SECONDS:
         for tier in TIERS:
@@ -429,6 +454,7 @@ def _sum_windows(engines: Sequence[EngineSnapshot]) -> dict[int, dict[Tier, Tier
 
 
 def _segments(state: PoolState, owners: Mapping[int, tuple[str, str]]) -> Iterable[SegmentSnapshot]:
+    """Yields a snapshot of each segment, with the node and unit that own it if known."""
     for segment in state.segments:
         rank = segment.rank
         node, unit = owners.get(rank, ("", "")) if rank is not None else ("", "")
@@ -438,6 +464,7 @@ def _segments(state: PoolState, owners: Mapping[int, tuple[str, str]]) -> Iterab
 
 
 def _buckets(change: CounterIncrease | None, prefix: str) -> dict[float, float]:
+    """Returns the increase of each bucket of the histogram ``prefix``, by upper bound; empty without ``change``."""
     if change is None:
         return {}
     return {
@@ -448,4 +475,5 @@ def _buckets(change: CounterIncrease | None, prefix: str) -> dict[float, float]:
 
 
 def _valid_ratio(value: float | None) -> float | None:
+    """Returns the value if it is between 0 and 1, else ``None``."""
     return value if value is not None and 0 <= value <= 1 else None

@@ -57,7 +57,10 @@ def read_host(
 
 
 def _hugepages(view: HostView) -> tuple[NumaSnapshot, ...]:
-    """By NUMA node where the kernel has such; else all of the host under node 0. Nodes without any are left out."""
+    """Returns the total and free bytes of hugepages for each NUMA node that has any.
+
+    If the kernel lists none by node, all of the host's count as node 0.
+    """
     snapshots = [
         NumaSnapshot(
             node.node,
@@ -75,6 +78,7 @@ def _hugepages(view: HostView) -> tuple[NumaSnapshot, ...]:
 
 
 def _free_bytes(path: str) -> int | None:
+    """Returns the available space of the file system at ``path``; ``None`` if it cannot be read."""
     try:
         file_system = os.statvfs(path)
     except OSError:
@@ -111,6 +115,7 @@ class NpuWatch:
         await self._job.close()
 
     async def _poll(self, now_seconds: float) -> None:
+        """Runs npu-smi, stores the listing or the problem, and schedules the next poll, later after a failure."""
         try:
             npus, problems, _, fault = await read_npus(self._view, timeout_seconds=self._timeout_seconds)
         except Exception as error:

@@ -84,7 +84,7 @@ class MetaMetrics:
 
 
 def read_meta_metrics(text: str) -> MetaMetrics:
-    """Reads one scrape.
+    """Parses the body of one scrape.
 
     Args:
         text: The body, in Prometheus' text format.
@@ -127,6 +127,10 @@ def read_meta_metrics(text: str) -> MetaMetrics:
 
 
 def _read_disks(text: str, problems: list[str]) -> SsdSnapshot | None:
+    """Returns the SSDs' total capacity and use, and the failed disks by rank; ``None`` if no disk is reported.
+
+    Appends invalid values to ``problems``.
+    """
     by_rank: dict[str, dict[int, int]] = {name: {} for name in _DISKS}
     for name, labels, value in _samples(only_samples(text, _DISKS), problems):
         rank = labels.get("rank", "")[:9]
@@ -138,7 +142,7 @@ def _read_disks(text: str, problems: list[str]) -> SsdSnapshot | None:
 
 
 def _samples(lines: str, problems: list[str]) -> Iterable[tuple[str, Mapping[str, str], float]]:
-    """A malformed line loses only itself."""
+    """Yields the name, labels and value of each line. A malformed line is skipped and added to ``problems``."""
     for line in lines.splitlines():
         try:
             yield parse_sample(line)
@@ -149,6 +153,7 @@ def _samples(lines: str, problems: list[str]) -> Iterable[tuple[str, Mapping[str
 def _set_usage(
     usages: dict[str, MemoryUsage], key: str | None, name: str, field: str, value: float, problems: list[str]
 ) -> None:
+    """Sets ``field`` of a medium's entry in ``usages`` to the metric's value, and adds any fault to ``problems``."""
     if not key:
         problems.append(f"{name} has no medium label")
         return
@@ -161,6 +166,7 @@ def _set_usage(
 
 
 def _valid_count(name: str, value: float, problems: list[str]) -> int | None:
+    """Returns the value as an integer, or adds a problem and returns ``None`` if it is no valid count."""
     if not math.isfinite(value) or value < 0 or value >= 2**63:
         problems.append(f"{name} is {value:g}")
         return None

@@ -169,7 +169,7 @@ class Observer:
         return self.snapshot
 
     def current(self) -> Snapshot:
-        """A snapshot of the latest samples, without I/O. It works between steps and before the first."""
+        """Returns a new snapshot of the latest samples, without I/O. It works between steps and before the first."""
         now = self._clock()
         master, is_master = self._read_source("cluster", self._sources.cluster, ("", False))
         return self._builder.take(
@@ -200,6 +200,7 @@ class Observer:
         self._log.close()
 
     def _read_source(self, what: str, source: Callable[[], _T], default: _T) -> _T:
+        """Returns the result of ``source``, or ``default`` if it raises, and sets or clears ``problems[name]``."""
         try:
             answer = source()
         except Exception as error:  # a failing source leaves only its own part unknown
@@ -211,6 +212,7 @@ class Observer:
         return answer
 
     def _collect_faults(self) -> None:
+        """Updates ``problems`` with the last error of each poll and of the log reader."""
         for name, poll in self._polls.items():
             if poll.fault:
                 self.problems[name] = poll.fault
@@ -220,6 +222,10 @@ class Observer:
             self.problems["log"] = self._log.problem
 
     def _pool_sample(self, now: float) -> PoolSample | None:
+        """Returns the pool's sample with the latest metrics and log counts; ``None`` if another node has the pool.
+
+        Records when a new REST response was first seen, and discards the metrics of a previous instance.
+        """
         pool = self._read_source("pool", self._sources.pool, None)
         self._meta.select(pool)
         if pool is None:
@@ -240,6 +246,7 @@ class Observer:
         )
 
     async def _poll_host(self, node: str) -> None:
+        """Reads the host's memory in a thread, and stores the result for later snapshots."""
         at_seconds = self._clock()
         self._host = await asyncio.to_thread(
             read_host,
@@ -251,6 +258,7 @@ class Observer:
         )
 
     def _host_now(self) -> HostSnapshot | None:
+        """Returns the last reading of the host with the present holders, shares, NPUs and room; ``None`` before any."""
         host = self._host
         if host is None:
             return None
@@ -277,13 +285,14 @@ class _Poller:
         self.job = Job(f"polling {name}")
 
     def start_if_due(self, now_seconds: float, poll: Callable[[], Awaitable[None]]) -> list[Job]:
-        """Starts the poll if it is due; returns its job if it did."""
+        """Starts the poll if it is due and not running. Returns a list with the started job, or an empty list."""
         if now_seconds < self._next_seconds or not self.job.start(self._run, poll):
             return []
         self._next_seconds = next_tick(now_seconds, self._interval_seconds)
         return [self.job]
 
     async def _run(self, poll: Callable[[], Awaitable[None]]) -> None:
+        """Runs the poll and sets or clears ``fault``. A ``KvtierError`` is logged; other errors are raised again."""
         try:
             await poll()
         except Exception as error:
@@ -307,7 +316,7 @@ class _MetaScraper:
         self._parsed: MetaMetrics | None = None
 
     def select(self, pool: PoolSample | None) -> None:
-        """Discards the metrics if the instance has changed."""
+        """Records the MetaService's instance id, and discards the metrics if the id has changed."""
         instance = pool.instance if pool is not None else None
         if instance != self._instance:
             self._instance = instance
@@ -316,6 +325,7 @@ class _MetaScraper:
             self.problem = ""
 
     async def poll(self, client: MetaClient, clock: Callable[[], float]) -> None:
+        """Scrapes the MetaService, and stores the metrics or the problem unless the instance has changed meanwhile."""
         instance = self._instance
         try:
             text = await client.metrics_text()
@@ -347,16 +357,19 @@ class _MetaLogReader:
         self._follower: LogFollower | None = None
 
     async def poll(self, path: Path | None, now_seconds: float) -> None:
+        """Reads the log's new lines into ``counts``, in a thread."""
         # ``_Poller`` runs one poll at a time, so two reads never overlap. Cancelling a poll does not stop its thread.
         await asyncio.to_thread(self._read, path, now_seconds)
 
     def close(self) -> None:
+        """Saves the position and closes the log."""
         if self._follower is not None:
             self._save(0.0, at_once=True)
             self._follower.close()
             self._follower = None
 
     def _read(self, path: Path | None, now_seconds: float) -> None:
+        """Adds the log's new lines to ``counts`` and saves the position, after switching files if ``path`` has changed."""
         if path != self._path:
             self.close()
             self._path = path

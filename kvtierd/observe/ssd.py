@@ -16,7 +16,7 @@ from kvtierd.quantities import HOUR_SECONDS
 
 
 class SsdHistory:
-    """Follows one instance of the MetaService."""
+    """The recent counts of stored keys of one MetaService instance, from which the SSD tier's losses are derived."""
 
     def __init__(self) -> None:
         self._stored_keys: int | None = None
@@ -27,7 +27,10 @@ class SsdHistory:
     def apply(
         self, pool: PoolSnapshot, metrics: MetaMetrics, counters: Counters, now_seconds: float
     ) -> PoolSnapshot:
-        """Returns ``pool`` with its SSD tier; its windows count as evicted only what left both media."""
+        """Records the count of stored keys, and returns ``pool`` with its SSD tier.
+
+        The result's windows count as evicted only what left both media.
+        """
         assert metrics.ssd is not None
         self._record(pool)
         totals = {name: count for name, count in metrics.counters.items() if 0 <= count <= MAX_COUNT}
@@ -51,6 +54,7 @@ class SsdHistory:
         return dataclasses.replace(pool, ssd=ssd, mean_value_bytes=mean_bytes, windows=windows)
 
     def _record(self, pool: PoolSnapshot) -> None:
+        """Records the rise or fall of the count of stored keys, except for a fall by more than half."""
         if pool.stored_keys is None or pool.metrics_at_seconds is None:
             return
         before = self._stored_keys
@@ -61,7 +65,7 @@ class SsdHistory:
 
 
 def _lost_keys_per_second(change: CounterIncrease, moves: CounterIncrease | None) -> float | None:
-    """Keys written, less the growth of the pool."""
+    """Returns the rate of keys written, less the growth of the pool; ``None`` if either is unknown."""
     allocations = change.rate("allocations")
     # Unlike "failed_allocations", this includes the puts of keys that exist, which write nothing either.
     failed = change.rate("refused_allocations")
@@ -72,7 +76,7 @@ def _lost_keys_per_second(change: CounterIncrease, moves: CounterIncrease | None
 
 
 def bytes_of_keys(keys: float | None, mean_bytes: float | None) -> float | None:
-    """The size of so many values, if known. Zero keys have zero bytes even when the mean size is unknown."""
+    """Returns ``keys`` times the mean size, or ``None`` if unknown. Zero keys have zero bytes even without a mean."""
     if keys == 0:
         return 0.0
     if keys is None or mean_bytes is None:
@@ -83,6 +87,7 @@ def bytes_of_keys(keys: float | None, mean_bytes: float | None) -> float | None:
 def _with_evictions(
     window: PoolWindow, keys: float | None, mean_bytes: float | None, capacity_bytes: int
 ) -> PoolWindow:
+    """Returns the window with its eviction rates and turnovers computed from this rate of lost keys."""
     evicted = bytes_of_keys(keys, mean_bytes)
     return dataclasses.replace(
         window,
@@ -93,10 +98,12 @@ def _with_evictions(
 
 
 def _hit_rate(counts: Mapping[str, float]) -> float | None:
+    """Returns the share of the keys missing in DRAM that an SSD had; ``None`` if unknown."""
     not_found = max(0.0, counts.get("looked_up_keys", 0) - counts.get("found_keys", 0))
     misses = not_found + counts.get("missed_get_keys", 0)
     return _ratio(counts.get("ssd_hits"), counts.get("ssd_hits", 0) + misses)
 
 
 def _ratio(part: float | None, whole: float | None) -> float | None:
+    """Returns ``part / whole``; ``None`` if either is unknown or ``whole`` is 0."""
     return part / whole if part is not None and whole else None

@@ -26,7 +26,7 @@ class PoolClient:
     """A unit that has finished starting and uses the pool, with one process or several.
 
     Attributes:
-        instance: Its run.
+        instance: The id of the unit's present run.
         holder: It is a pool holder, not an engine.
         follows: It can be redirected to another master; if not, it is not waited for.
         linked: It has its links with the MetaService; ``None``: that cannot be seen.
@@ -93,7 +93,7 @@ def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -
 
 @dataclasses.dataclass(slots=True)
 class ClientRecovery:
-    """The clients as of the last ``step``.
+    """Which of this node's clients are connected, awaited or overdue, as of the last ``step``.
 
     Attributes:
         settled_epoch: The last epoch in which all were back; kept over restarts of the daemon.
@@ -113,7 +113,10 @@ class ClientRecovery:
     _already_unlinked: frozenset[tuple[str, str | None]] = frozenset()
 
     def connected(self, unit: str, instance: str | None) -> bool | None:
-        """Whether this run is registered; ``None`` when that cannot be seen, or the pool cannot be joined."""
+        """Returns whether this run of a unit is registered with the MetaService.
+
+        Returns ``None`` if that cannot be seen, or the pool cannot be joined.
+        """
         client = self.clients.get(unit)
         if client is None or client.instance != instance or not self.meta.open:
             return None
@@ -130,7 +133,10 @@ class ClientRecovery:
         *,
         expects_fenced: bool = True,
     ) -> None:
-        """Updates the clients' records with a new sample. ``expects_fenced``: a fenced engine may be restarted."""
+        """Stores a new sample, and updates ``awaited``, ``overdue``, ``generation`` and ``settled_epoch``.
+
+        With ``expects_fenced``, a fenced engine is expected back too, so that it becomes overdue and may be restarted.
+        """
         before = self.meta
         self.meta = meta
         self.clients = clients

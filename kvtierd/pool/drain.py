@@ -81,7 +81,7 @@ class PoolDrains:
         self._waiting = Job("wait for the pool's loads")
 
     def cancel(self) -> None:
-        """Leaves the drains under way to expire."""
+        """Cancels the background tasks, which leaves the drains under way to expire."""
         self._background.cancel()
         self._waiting.cancel()
 
@@ -94,7 +94,7 @@ class PoolDrains:
 
     @contextlib.asynccontextmanager
     async def at_master(self, action: str) -> AsyncIterator[bool]:
-        """Drains around an action on this node's MetaService. Gives false if the endpoint cannot."""
+        """Keeps the pool drained during an action on this node's MetaService. Yields whether the drain worked."""
         status = await self._status()
         if status is None or status.drains is None:
             yield False
@@ -108,7 +108,7 @@ class PoolDrains:
 
     @contextlib.asynccontextmanager
     async def while_leaving(self, spec: UnitSpec, unattended_seconds: float) -> AsyncIterator[bool]:
-        """Drains around an action that takes this unit out of the pool, if a load could fail. Gives whether it drains.
+        """Keeps the pool drained while a unit leaves it, if a load could fail. Yields whether a drain was needed.
 
         ``unattended_seconds`` is how long the action can go on after this daemon's death, as a stop does.
         """
@@ -146,7 +146,10 @@ class PoolDrains:
             await self._end(led, drained)
 
     async def before_shutdown(self) -> None:
-        """Drains for a shutdown of the host, in which the units stop after this daemon has ended."""
+        """Drains the pool for a shutdown of the host, in which the units stop after this daemon has ended.
+
+        Does nothing if this node has neither providers nor the MetaService.
+        """
         status = await self._status()
         providers = _providers(status.clients) if status is not None else []
         if not providers and not self._runs_meta:
@@ -162,7 +165,10 @@ class PoolDrains:
             await self._ask(DrainStep.END_LATER, drain, [self._master])
 
     def _lead(self, action: str, drain: PoolDrain, nodes: Collection[str]) -> _LedDrain:
-        """Starts to renew a drain that is about to begin. Each node has its own task, so a silent one delays no other."""
+        """Registers and returns a drain that is about to begin, and starts to renew it at ``nodes``.
+
+        Each node has its own task, so a silent node delays no other.
+        """
         led = _LedDrain(action, drain)
         for name in nodes:
             led.renewals[name] = self._background.start("renew a drain", self._renew(led, name))
@@ -170,6 +176,7 @@ class PoolDrains:
         return led
 
     async def _renew(self, led: _LedDrain, node: str) -> None:
+        """Renews the drain at one node every ``RENEW_SECONDS`` until the drain is over."""
         while not led.is_over.is_set():
             try:
                 async with asyncio.timeout(RENEW_SECONDS):
@@ -180,7 +187,10 @@ class PoolDrains:
     async def _begin_and_wait(
         self, drain: PoolDrain, nodes: Collection[str], pid: int | None = None
     ) -> list[str]:
-        """Returns the nodes that have drained. All begin first, so one that is out of reach costs little time."""
+        """Begins the drain at ``nodes``, waits for their loads, and returns the nodes that have drained.
+
+        All begin first, so a node that is out of reach costs little time. A failure at the master adds a warning event.
+        """
         problems = await self._ask(DrainStep.BEGIN, drain, nodes)
         problems |= await self._ask(DrainStep.WAIT, drain, [n for n in nodes if n not in problems], pid)
         if self._master in problems:
@@ -192,10 +202,12 @@ class PoolDrains:
         return [name for name in nodes if name not in problems]
 
     async def _wait_until_forgotten(self, drain: PoolDrain) -> None:
+        """Waits until the MetaService has dropped the drain's ranks, or for a second if that cannot be checked."""
         if not drain.ranks or await self._ask(DrainStep.FORGET, drain, [self._master]):
             await asyncio.sleep(UNSEEN_FORGET_SECONDS)
 
     async def _end(self, led: _LedDrain, drained: Collection[str]) -> None:
+        """Stops the renewals, and ends the drain at the ``drained`` nodes and, in the background, at the others."""
         led.is_over.set()
         # A node that has not answered in time may have begun all the same. Nothing waits for it again.
         if silent := [name for name in led.renewals if name not in drained]:
@@ -203,12 +215,16 @@ class PoolDrains:
         await self._end_at(led, drained)
 
     async def _end_at(self, led: _LedDrain, nodes: Collection[str]) -> None:
+        """Waits for the renewal tasks of ``nodes`` to finish, then asks these nodes to end the drain."""
         # A renewal that arrived after the end would begin the drain again.
         await asyncio.gather(*(led.renewals[name] for name in nodes), return_exceptions=True)
         await self._ask(DrainStep.END, led.drain, nodes)
 
     async def _end_when_clients_are_back(self, led: _LedDrain, drained: Collection[str]) -> None:
-        """A lookup on another node may lead to a load on this one, which fails while its client has no link."""
+        """Ends the drain once its ranks are dropped and the new endpoint's clients are back, or after a deadline.
+
+        A lookup on another node may lead to a load on this one, which fails while its client has no link.
+        """
         try:
             await self._wait_until_forgotten(led.drain)
             await self._wait_for_endpoint(
@@ -221,13 +237,14 @@ class PoolDrains:
     async def _wait_for_endpoint(
         self, condition: Callable[[EndpointStatus | None], bool], seconds: float
     ) -> None:
+        """Polls the endpoint's status until ``condition`` is true or ``seconds`` have passed, which is no error."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not condition(await self._status()):  # noqa: ASYNC110 - the endpoint must be asked
                     await asyncio.sleep(POLL_SECONDS)
 
     async def _leaving_ranks(self, spec: UnitSpec) -> tuple[int, ...] | None:
-        """The ranks whose memory leaves with the unit: empty if they are not known, ``None`` if it needs no drain."""
+        """Returns the ranks whose memory leaves with the unit: empty if unknown, ``None`` if no drain is needed."""
         if spec.kind in {"meta", "gateway"} or self._endpoint() is None:
             return None
         status = await self._status()
@@ -249,10 +266,11 @@ class PoolDrains:
     async def _ask(
         self, step: DrainStep, drain: PoolDrain, nodes: Collection[str], pid: int | None = None
     ) -> dict[str, str]:
-        """Has these nodes take the step, all at once. Returns the problem of each that has not."""
+        """Asks ``nodes`` to take a step, all at once. Returns the problem of each node that failed, by name."""
         problems = {}
 
         async def ask(name: str) -> None:
+            """Has one node take the step, and records a failure in ``problems``."""
             try:
                 if name == self._node.name:
                     await self.take(step, drain, pid)
@@ -268,7 +286,10 @@ class PoolDrains:
     # -- every node's part
 
     async def take(self, step: str, drain: PoolDrain, pid: int | None = None) -> None:
-        """Takes one step. ``pid`` is the process that leaves, if it is on this node. Raises ``KvtierError``."""
+        """Takes one ``DrainStep`` on this node.
+
+        ``pid`` is the process that leaves, if it is on this node. Raises ``KvtierError``.
+        """
         endpoint = self._endpoint()
         if endpoint is None:
             raise ClusterError("it has no endpoint", code="cluster.not-fit")
@@ -294,10 +315,12 @@ class PoolDrains:
                 raise ClusterError("the step is not known", code="cluster.not-fit")
 
     async def _end_when_forgotten(self, drain: PoolDrain) -> None:
+        """Ends the drain on this node once the MetaService has dropped its ranks, or the drain's time is over."""
         await self._wait_for_ranks_to_leave(drain.ranks, min(MAX_DRAIN_SECONDS, drain.seconds))
         await self._ask(DrainStep.END, drain, [self._node.name])
 
     async def _wait_for_ranks_to_leave(self, ranks: Collection[int], seconds: float) -> None:
+        """Waits until the local MetaService has no memory of ``ranks``. A timeout only adds a warning event."""
         try:
             async with asyncio.timeout(seconds):
                 while await self._may_have_memory_of(ranks):  # noqa: ASYNC110 - the MetaService must be asked
@@ -311,6 +334,10 @@ class PoolDrains:
             )
 
     async def _may_have_memory_of(self, ranks: Collection[int]) -> bool:
+        """Queries the local MetaService, and returns whether it has memory of any of ``ranks`` or does not answer.
+
+        Returns false if no MetaService runs here.
+        """
         keeper = self._keeper()
         if keeper is None or not self._runs_meta:
             return False
@@ -318,9 +345,11 @@ class PoolDrains:
         return pool is None or any(s.rank in ranks and s.total_bytes for s in pool.segments)
 
     async def _knows_drains(self, endpoint: EndpointControl) -> bool:
+        """Asks the endpoint, and returns whether its release knows ``begin_drain``."""
         return EndpointStatus.model_validate(await endpoint.status()).drains is not None
 
     async def _status(self) -> EndpointStatus | None:
+        """Returns the endpoint's present status; ``None`` if there is no endpoint or no answer."""
         endpoint = self._endpoint()
         with suppressed("ask the endpoint before a drain", KvtierError):
             if endpoint is not None:
@@ -329,7 +358,7 @@ class PoolDrains:
 
     @property
     def _master(self) -> str:
-        """The master's name; this node's if it knows of none."""
+        """The master's name, or this node's name if no master is known."""
         membership = self._node.membership
         return membership.master if membership.clustered and membership.master else self._node.name
 
@@ -340,12 +369,16 @@ class PoolDrains:
 
 
 def _new_drain(seconds: float, ranks: tuple[int, ...] = ()) -> PoolDrain:
+    """Returns a drain with a random name that expires after ``seconds``, or ``MAX_DRAIN_SECONDS`` at most."""
     return PoolDrain(secrets.token_hex(8), min(seconds, MAX_DRAIN_SECONDS), ranks)
 
 
 @contextlib.asynccontextmanager
 async def _own_connection(endpoint: EndpointControl) -> AsyncIterator[EndpointControl]:
-    """For a command that takes seconds. On the shared connection it would hold up a change of master."""
+    """Yields a new control connection to the endpoint, and closes it afterwards.
+
+    On the shared connection, a command that takes seconds would delay a change of master.
+    """
     control = EndpointControl(endpoint.path)
     try:
         yield control
@@ -354,12 +387,16 @@ async def _own_connection(endpoint: EndpointControl) -> AsyncIterator[EndpointCo
 
 
 async def _wait_drained(endpoint: EndpointControl) -> None:
+    """Waits, on a separate connection, until the endpoint reports that the pool is drained."""
     async with _own_connection(endpoint) as control:
         await control.wait_drained()
 
 
 def _providers(clients: Sequence[EndpointClient]) -> list[EndpointClient]:
-    """Those whose memory is in the pool. That of a fenced one has left already, so its restart does not wait."""
+    """Returns the clients whose memory is in the pool: connected providers that are not fenced.
+
+    A fenced provider's memory has left already, so its restart does not wait.
+    """
     return [client for client in clients if client.provider and client.connected and not client.fenced]
 
 
@@ -368,7 +405,7 @@ def _ranks(clients: Sequence[EndpointClient]) -> tuple[int, ...]:
 
 
 def clients_of(spec: UnitSpec, pid: int | None, clients: Sequence[EndpointClient]) -> list[EndpointClient]:
-    """Those that are processes of this unit. Blocking."""
+    """Returns the endpoint's clients that are processes of this unit. Blocks."""
     root = root_pid(spec.argv, pid)
     table = ancestry_table(filter(None, [root, *(client.pid for client in clients)]))
     processes = unit_processes(spec.id, root, table)

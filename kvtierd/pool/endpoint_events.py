@@ -33,7 +33,7 @@ class EndpointEvents:
 
     @property
     def unlinked_pids(self) -> list[int]:
-        """The members of the pool that have had no link to the MetaService for a while, although they could."""
+        """The pids of the pool's members that could reach the MetaService, but have had no link for a while."""
         before = monotonic_seconds() - UNLINKED_SECONDS
         return sorted(pid for pid, since in self._unlinked_since_seconds.items() if since <= before)
 
@@ -46,6 +46,7 @@ class EndpointEvents:
         )
 
     def report(self, status: EndpointStatus) -> None:
+        """Records a new status, and adds events for the failures that the endpoint has counted since the last."""
         before = self._last
         self._last = status
         self._time_unlinked_clients(status)
@@ -85,6 +86,7 @@ class EndpointEvents:
         self._unlinked_since_seconds = {pid: self._unlinked_since_seconds.get(pid, now) for pid in pids}
 
     def _report_gate(self, before: GateStatus, gate: GateStatus) -> None:
+        """Adds events for dropped blocks, refused saves, and a reuse gate that has turned itself off or filled up."""
         self._discarded_keys += gate.discarded_keys - before.discarded_keys
         if self._discarded_keys and not gate.replaying:
             remedy = "" if gate.on else "; until it is restarted, it loses its blocks whenever it reconnects"
@@ -109,6 +111,7 @@ class EndpointEvents:
             )
 
     def _report_refusals(self, new_refusals: int) -> None:
+        """Records newly refused saves, and adds a warning event with their count at most once a minute."""
         now = monotonic_seconds()
         if new_refusals > 0:
             if now > self._last_refusal_seconds + REFUSAL_GAP_SECONDS:

@@ -1,4 +1,4 @@
-"""Words what keeps the endpoint from storing or finding blocks, although the pool is up.
+"""Describes what keeps the endpoint from storing or finding blocks, although the pool is up.
 
 The master publishes its problems to the other nodes, so their texts have no figure that changes with each sample.
 """
@@ -20,7 +20,7 @@ SAVES_PAUSED = (
 def endpoint_problems(
     status: EndpointStatus, drain_actions: Sequence[str], *, refuses_saves: bool
 ) -> list[str]:
-    """Returns the problems for ``kvtierctl status``.
+    """Returns the problems for ``kvtierctl status``: a long drain, and a gate that is off or refuses saves.
 
     Args:
         status: The endpoint's last answer.
@@ -49,7 +49,7 @@ def endpoint_problems(
 
 
 def endpoint_notes(status: EndpointStatus, drain_actions: Sequence[str]) -> list[str]:
-    """Returns what ends by itself, and is no problem yet."""
+    """Returns notes on states that end by themselves and are no problem yet: a short drain, outdated key lists."""
     notes = []
     if status.drains and status.draining_seconds < LONG_DRAIN_SECONDS:
         notes.append(f"lookups miss for now: {_describe_drain(drain_actions)}")

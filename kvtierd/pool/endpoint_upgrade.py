@@ -30,6 +30,7 @@ def describe_outdated_endpoint(
 
 
 def _describe_restart_cost(status: EndpointStatus, plan: NodePlan, *, keeps_keys: bool) -> str:
+    """Returns a clause that says what a restart of the endpoint would do to this node's blocks and units."""
     if status.target is None:
         return "wait until the cluster has a master, since the cost depends on this node's role"
     is_follower = "peer" in status.target

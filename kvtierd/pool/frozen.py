@@ -23,7 +23,7 @@ MAX_STEP_SECONDS = 4.0  # a longer gap between two rounds may have been a pause 
 
 @dataclasses.dataclass(slots=True)
 class _Run:
-    """What was seen of one instance of a unit."""
+    """The processor time of one instance of a unit, and for how long it has not run or not answered."""
 
     used_nanoseconds: list[int | None] = dataclasses.field(default_factory=list)
     still_seconds: float = 0.0
@@ -31,6 +31,7 @@ class _Run:
     restart: Restart | None = None
 
     def why_frozen(self) -> str | None:
+        """Returns a reason if the unit has not run or not answered for too long, else ``None``."""
         if self.still_seconds >= FROZEN_SECONDS:
             return f"it is frozen: it has not run for {FROZEN_SECONDS:g} s or more"
         if self.mute_seconds >= MUTE_SECONDS:
@@ -39,7 +40,10 @@ class _Run:
 
 
 class FreezeWatch:
-    """A replacement counts against the budgets of ``[policy]``, and a pause holds it back."""
+    """Requests the restart of a frozen endpoint or pool holder.
+
+    The restart counts against the budgets of ``[policy]``, and a pause defers it.
+    """
 
     def __init__(self, node: Node, pool: PoolLink) -> None:
         self._node = node
@@ -48,6 +52,7 @@ class FreezeWatch:
         self._round_seconds = monotonic_seconds()
 
     def round(self) -> None:
+        """Samples the processor time of the endpoint and the pool holders, and requests the restart of frozen units."""
         now = monotonic_seconds()
         step_seconds = min(now - self._round_seconds, MAX_STEP_SECONDS)
         self._round_seconds = now
@@ -60,6 +65,7 @@ class FreezeWatch:
         self._runs = runs
 
     def _sample(self, view: UnitView, run: _Run, step_seconds: float) -> None:
+        """Reads the unit's processor time, and advances or resets the timers in ``run`` for being still and mute."""
         pids = self._pids_of(view)
         used_nanoseconds = [processor_nanoseconds(pid) for pid in sorted(pids)]
         is_still = any(used_nanoseconds) and used_nanoseconds == run.used_nanoseconds
@@ -69,6 +75,9 @@ class FreezeWatch:
         run.mute_seconds = run.mute_seconds + step_seconds if is_mute else 0.0
 
     def _pids_of(self, view: UnitView) -> Collection[int]:
+        """Returns the endpoint's pid or a holder's client pids; empty until the unit has started, or without an
+        endpoint.
+        """
         if not view.started or view.pid is None or self._pool.endpoint is None:
             return ()
         if view.kind == "endpoint":
@@ -78,6 +87,7 @@ class FreezeWatch:
         return client.pids if client is not None and client.instance == view.instance else ()
 
     def _report(self, view: UnitView, run: _Run) -> None:
+        """Sets the problem and queues the restart of a frozen unit, and withdraws both once the unit runs again."""
         why = run.why_frozen()
         self._node.supervisor.set_problem(view.id, "frozen", why, outage=True)
         if why is not None and run.restart is None:

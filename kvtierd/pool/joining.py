@@ -5,7 +5,7 @@ no role and no link to the MetaService. If that connection breaks, MemCache 1.3.
 is there. So planned actions wait for joining ranks.
 
 If one is cut off all the same, the endpoint does not let it reconnect, and a pool holder is restarted at once. Behind an
-older endpoint it reconnects, and erases the role of rank 0; one cut mends that when the rank has left (see ``machine``).
+older endpoint it reconnects, and erases the role of rank 0; one cut mends that once it has left (see ``state_machine``).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ CUT_OFF = "its connection broke while it joined the pool, so MemCache would reje
 
 
 class JoinWait:
-    """Holds back the planned actions that would cut off a joining rank, each for ``MAX_JOIN_SECONDS`` at most."""
+    """Defers the planned actions that would cut off a joining rank, each for ``MAX_JOIN_SECONDS`` at most."""
 
     def __init__(self, node: Node, pool: PoolLink) -> None:
         self._node = node
@@ -42,7 +42,11 @@ class JoinWait:
         self._held_since_seconds: dict[Restart, float] = {}
 
     def why_not_restart(self, restart: Restart) -> str | None:
-        """Why this restart waits. An automatic one never does, since it mends a unit that has stopped working."""
+        """Returns why a restart of the MetaService or the endpoint must wait for joining ranks, or ``None``.
+
+        The first deferral starts the restart's time limit and adds an event. An automatic restart never waits, since it
+        mends a unit that has stopped working.
+        """
         if restart.automatic or restart.unit not in {META_ID, ENDPOINT_ID}:
             return None
         why = self._why_wait(is_endpoint=restart.unit == ENDPOINT_ID)
@@ -56,7 +60,7 @@ class JoinWait:
         return why if now < self._held_since_seconds[restart] + MAX_JOIN_SECONDS else None
 
     async def before_switchover(self, limit_seconds: float) -> bool:
-        """Waits until no rank joins, or the time is over. Returns whether it has waited."""
+        """Waits until no rank is joining, or the time is over. Returns whether any rank was joining."""
         if self._pool.keeper is not None:
             await self._pool.keeper.fetch_pool()  # a rank may have come since the last sample
         why = self._why_wait()
@@ -72,10 +76,12 @@ class JoinWait:
         self._node.events.add("info", "tier.waits-for-join", message, unit=unit)
 
     def _why_wait(self, *, is_endpoint: bool = False) -> str | None:
+        """Returns a reason that names the joining ranks or processes, or ``None`` if there are none."""
         joiners = self._joiners(is_endpoint=is_endpoint)
         return f"it would break off the join of {listed(joiners)} to the pool" if joiners else None
 
     def _joiners(self, *, is_endpoint: bool) -> list[str]:
+        """Returns the ranks or processes whose join a stop of the local MetaService or endpoint would break off."""
         membership = self._node.membership
         if membership.clustered and not membership.is_master:
             # A follower's endpoint carries only this node's clients, and its MetaService none.
@@ -92,12 +98,12 @@ class JoinWait:
 
 
 def has_unknown_role(ranks: Mapping[int, PoolRank] | None) -> bool:
-    """Whether the role of a rank is unknown. No join succeeds meanwhile."""
+    """Returns whether the role of any rank is unknown. No join succeeds meanwhile."""
     return any(rank.role == UNKNOWN_ROLE for rank in (ranks or {}).values())
 
 
 async def cut_off_holders(node: Node, plan: NodePlan, status: EndpointStatus | None) -> list[UnitView]:
-    """The pool holders that lost their connection while they joined."""
+    """Returns the starting pool holders that lost their connection while they joined."""
     joiners = [client for client in status.clients if client.broken_join] if status is not None else []
     if not joiners:
         return []

@@ -1,4 +1,4 @@
-"""The I/O around ``TierMachine``: queries the MetaService, executes the machine's actions and saves its state."""
+"""The I/O around ``PoolStateMachine``: queries the MetaService, executes the actions and saves the state."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _REMOVAL_METRIC = re.compile(r"^(memcache_\w*(?:evict|remove|unmount)\S*) (\S+)"
 
 
 class Endpoint(Protocol):
-    """What the keeper needs of the endpoint's control client."""
+    """What the pool controller needs of the endpoint's control client."""
 
     async def status(self) -> Mapping[str, Any]:
         """Returns the endpoint's status."""
@@ -63,7 +63,7 @@ class Endpoint(Protocol):
         ...
 
     async def unmount(self, rank: int) -> bool:
-        """Has the MetaService drop this rank's segment, unless it has a provider."""
+        """Has the MetaService drop this rank's segment. Returns false, and drops nothing, if the rank has a provider."""
         ...
 
     async def cut(self) -> object:
@@ -85,7 +85,10 @@ async def _mode_of(endpoint: Endpoint) -> str | None:
 
 
 class TierKeeper:
-    """Runs the tier's state machine. One instance per MetaService configuration; ``close`` it before replacing it."""
+    """Runs the pool's state machine.
+
+    There is one controller for each MetaService configuration; ``close`` it before replacing it.
+    """
 
     def __init__(
         self,
@@ -138,7 +141,7 @@ class TierKeeper:
 
     @property
     def view(self) -> TierView:
-        """The tier's state after the last step."""
+        """The pool's state after the last step."""
         return self._machine.view
 
     @property
@@ -148,7 +151,7 @@ class TierKeeper:
 
     @property
     def has_quiesced(self) -> bool:
-        """Whether it has ever asked the endpoint for a quiesce."""
+        """Whether this controller has ever asked the endpoint for a quiesce."""
         return self._quiesces_begun > 0
 
     @property
@@ -157,7 +160,7 @@ class TierKeeper:
         return self._machine.doubt
 
     def forget_doubt(self) -> None:
-        """Call it when another master has opened the pool."""
+        """Clears the suspicion of wrong blocks and saves the state. Call it when another master has opened the pool."""
         if self._machine.doubt:
             self._machine.doubt = ""
             self._save()
@@ -174,7 +177,7 @@ class TierKeeper:
             self._machine.restore(state)
 
     async def fetch_pool(self) -> PoolState | None:
-        """The pool as the MetaService describes it now; ``None`` when it does not answer in time."""
+        """Queries the MetaService, stores the answer in ``pool`` and returns it; ``None`` if none comes in time."""
         pool = None
         with suppressed("ask the MetaService for the pool's state", KvtierError):
             pool = await self._client.pool_state()
@@ -182,7 +185,7 @@ class TierKeeper:
         return self.pool
 
     async def step(self, sample: TierInputs) -> None:
-        """Passes one sample to the machine, executes its actions and saves its state."""
+        """Passes one sample to the state machine, executes the actions, reports a change and saves the state."""
         for action in self._machine.step(sample):
             has_succeeded = await self._execute(action, sample)
             if action == Action.UNMOUNT and not has_succeeded:
@@ -191,7 +194,10 @@ class TierKeeper:
         self._save()
 
     def drop_orphaned_segments(self, pool: PoolState) -> None:
-        """Does so in the background; ``endpoint.unmount`` says why."""
+        """Starts to unmount the empty segments of lost providers in the background, if the pool is serving.
+
+        ``endpoint.unmount`` says why.
+        """
         ranks = set(orphaned_segments(pool))
         self._unmounted_ranks &= ranks
         ranks -= self._unmounted_ranks
@@ -199,11 +205,15 @@ class TierKeeper:
             self._unmounting.start(self._unmount_empty, self._endpoint, sorted(ranks))
 
     async def _unmount_empty(self, endpoint: Endpoint, ranks: Sequence[int]) -> None:
+        """Unmounts these ranks' segments and remembers which were dropped. A ``KvtierError`` is suppressed."""
         with suppressed("drop the memory of a lost provider", KvtierError):  # tried again at the next sample
             self._unmounted_ranks |= await self._unmount(endpoint, ranks)
 
     async def _unmount(self, endpoint: Endpoint, ranks: Sequence[int]) -> set[int]:
-        """Has the MetaService drop these ranks' segments and keys. Returns the ranks that had no provider."""
+        """Has the MetaService drop the segments and keys of the ranks that have no provider, and returns those ranks.
+
+        Adds an event for each dropped rank.
+        """
         unmounted = set()
         for rank in ranks:
             if await endpoint.unmount(rank):
@@ -213,7 +223,10 @@ class TierKeeper:
         return unmounted
 
     async def wait_for_no_removals(self) -> dict[str, str] | None:
-        """The MetaService's counts of evictions and removals, once they stand still; ``None`` if they do not soon."""
+        """Waits until the MetaService's counts of evictions and removals stand still, and returns them by metric.
+
+        Returns ``None`` if they do not stand still within a few seconds.
+        """
         counts = await self._removals()
         for _ in range(NO_REMOVAL_TRIES):
             await asyncio.sleep(NO_REMOVAL_SECONDS)
@@ -224,6 +237,7 @@ class TierKeeper:
         return None
 
     async def _removals(self) -> dict[str, str] | None:
+        """Returns the metrics of evictions, removals and unmounts; ``None`` during an eviction or without an answer."""
         with suppressed("read the MetaService's counts of removals", KvtierError):
             counts = dict(_REMOVAL_METRIC.findall(await self._client.metrics_text()))
             if counts.get("memcache_evict_running") == "0":
@@ -231,10 +245,10 @@ class TierKeeper:
         return None
 
     async def quiesce(self, removals: dict[str, str] | None = None) -> bool:
-        """Lets loads and saves end and holds new requests, before a planned action. False: it did not get quiet.
+        """Lets loads and saves end and holds new requests, before a planned action. Returns whether that worked.
 
         A provider that has not heard of a removal would replay a key whose memory was reused, so replication is
-        waited for in full unless ``removals``, from ``wait_for_no_removals``, still hold afterwards.
+        waited for in full unless ``removals``, from ``wait_for_no_removals``, are unchanged afterwards.
         """
         if self._endpoint is None:
             return False
@@ -280,9 +294,9 @@ class TierKeeper:
                     await self._endpoint.serve()
 
     async def _wait_for_ssds(self, *, quiet: bool) -> None:
-        """Raises ``MemcacheError`` if a block may still be on its way to an SSD of any node.
+        """Waits for writes to SSDs to end. Raises ``MemcacheError`` if a block may still be on its way on any node.
 
-        It would outlive the purge, and be read in place of its key's next value.
+        Such a block would outlive the purge, and be read in place of its key's next value.
         """
         written_blocks = await self._flushed()
         if written_blocks is None:
@@ -300,13 +314,14 @@ class TierKeeper:
             )
 
     async def _flushed(self) -> int | None:
-        """How many blocks this MetaService has written to SSDs; ``None`` if it does not answer."""
+        """Returns how many blocks this MetaService has written to SSDs; ``None`` if it does not answer."""
         count = None
         with suppressed("read the MetaService's count of writes to SSDs", KvtierError):
             count = sum(map(int, _FLUSH_METRIC.findall(await self._patient_client.metrics_text())))
         return count  # noqa: RET504 - the block may end early
 
     async def _wait_for_flushes(self) -> bool:
+        """Waits until the count of blocks written to SSDs stands still, and returns whether it did in time."""
         count = await self._flushed()
         for _ in range(FLUSH_TRIES):
             await asyncio.sleep(FLUSH_QUIET_SECONDS)
@@ -317,7 +332,10 @@ class TierKeeper:
         return False
 
     async def _forget_keys(self, *, keys_can_return: bool) -> bool:
-        """Has the endpoint keep the present keys out of later replays, and returns whether it does."""
+        """Has the endpoint keep the present keys out of later replays, and returns whether it does.
+
+        Raises ``MemcacheError`` if the command fails and ``keys_can_return``.
+        """
         if self._endpoint is None:
             return False
         try:
@@ -336,6 +354,7 @@ class TierKeeper:
         return True
 
     async def _remove_all(self, *, keys_can_return: bool) -> float:
+        """Has the endpoint forget and the MetaService remove all keys, records when, and returns the seconds taken."""
         started = monotonic_seconds()
         is_recovering = self.view.phase == "recovering"
         keys_are_forgotten = await self._forget_keys(keys_can_return=keys_can_return)
@@ -346,9 +365,11 @@ class TierKeeper:
         return self.purged_seconds - started
 
     async def _is_closed(self) -> bool:
+        """Asks the endpoint, and returns whether its mode is "recover" or "quiesce"."""
         return self._endpoint is not None and await _mode_of(self._endpoint) in {"recover", "quiesce"}
 
     async def _run_purge_client(self) -> None:
+        """Runs the process that tells MemCache to remove all keys. Raises ``MemcacheError`` if it fails."""
         # podman cannot work in the daemon's sandbox.
         run = functools.partial(run_outside, self._host) if self._in_container else self._host.runner.run
         argv = (*self._purge_argv, "--deadline", f"{PURGE_CALL_SECONDS:g}")
@@ -365,7 +386,7 @@ class TierKeeper:
             )
 
     async def close(self) -> None:
-        """Ends the work that is under way."""
+        """Cancels the unmounting and the purge that run in the background, and waits for their end."""
         await self._unmounting.close()
         if self._purge_task is not None:
             self._purge_task.cancel()
@@ -373,6 +394,10 @@ class TierKeeper:
                 await self._purge_task
 
     async def _execute(self, action: Action, sample: TierInputs) -> bool:
+        """Executes an action of the state machine, a purge in the background.
+
+        A failure adds a warning event and returns false.
+        """
         try:
             if action == Action.PURGE:
                 # This replaces no running task: the machine asks for no other purge until ``purge_ended``. ``close``
@@ -394,6 +419,7 @@ class TierKeeper:
         return True
 
     async def _command_endpoint(self, endpoint: Endpoint, action: Action) -> None:
+        """Sends the endpoint the command for an action. A cut also adds a warning event."""
         if action == Action.SERVE:
             await endpoint.serve()
         elif action == Action.RECOVER:
@@ -407,6 +433,7 @@ class TierKeeper:
             await endpoint.cut()
 
     async def _purge_and_report(self, why: str | None) -> None:
+        """Purges the pool, reports the outcome to the state machine and in an event, and calls the purge callback."""
         doubt = self.doubt  # the purge's end clears it
         try:
             seconds = await self.purge()
@@ -424,6 +451,7 @@ class TierKeeper:
         self._purge_ended()
 
     def _report_change(self, now_seconds: float) -> None:
+        """Adds an event if the pool's state or ``purge_due`` has changed, except briefly while a client joins."""
         before = self._reported_view
         now = self._machine.view
         joining = (before.state, now.state, now.phase) == ("joinable", "pool_ready", "serving")
@@ -437,6 +465,7 @@ class TierKeeper:
         self._reported_view = now
 
     def _save(self) -> None:
+        """Writes the state machine's state to its file if it has changed. A failure is suppressed."""
         state = self._machine.save()
         if state == self._saved:
             return

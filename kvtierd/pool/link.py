@@ -1,4 +1,4 @@
-"""The daemon's connection to the pool: the tier keeper, the endpoint and the state of this node's clients."""
+"""The daemon's connection to the pool: the pool controller, the endpoint and the state of this node's clients."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ UNREACHED_SECONDS = 10.0  # a shorter gap comes with every restart of the MetaSe
 
 
 class PoolLink:
-    """Other components read its attributes; only its own methods change them.
+    """The daemon's access to the pool. Other components read the attributes; only the methods change them.
 
     Attributes:
-        keeper: Runs the pool's state machine; ``None`` while the plan has no MetaService.
+        controller: Runs the pool's state machine; ``None`` while the plan has no MetaService.
         endpoint: Sends commands to the local endpoint; ``None`` if clients connect directly.
         status: The endpoint's answer at the last ``refresh``; ``None`` if it gave none.
         recovery: Which of this node's clients are connected.
@@ -48,7 +48,7 @@ class PoolLink:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._keeper_config: object = None  # what ``keeper`` and ``endpoint`` were built from
+        self._keeper_config: object = None  # what ``controller`` and ``endpoint`` were built from
         self._endpoint_peers: tuple[PeerSettings, ...] = ()  # at the last reload that needs no retry
         self.keeper: TierKeeper | None = None
         self.endpoint: EndpointControl | None = None
@@ -64,7 +64,7 @@ class PoolLink:
         self.clean_stop_instance: str | None = None
 
     async def follow_plan(self) -> None:
-        """Makes keeper and endpoint client for the plan in force. They are kept if the plan changes nothing for them."""
+        """Creates the controller and the endpoint's client for the plan in force, unless the present ones still fit."""
         node = self._node
         plan = self._node.plan
         settings = self._node.settings
@@ -84,11 +84,11 @@ class PoolLink:
             settings.meta.env,
         )
         if self.keeper is not None and config == self._keeper_config:
-            # A new keeper would take holders that are stopped on purpose for lost ones, and wait for them.
+            # A new controller would take holders that are stopped on purpose for lost ones, and wait for them.
             self.keeper.expect(expected)
             return
         await self.close()
-        # No await from here on: other tasks must not see the keeper missing, or not yet restored.
+        # No await from here on: other tasks must not see the controller missing, or not yet restored.
         self.keeper = self.endpoint = self.status = None
         self._keeper_config = config
         if plan.meta is None or meta is None:
@@ -113,15 +113,22 @@ class PoolLink:
         self.keeper.restore()
 
     async def close(self) -> None:
+        """Cancels the controller's background work."""
         if self.keeper is not None:
             await self.keeper.close()
 
     async def ask_status(self) -> EndpointStatus | None:
-        """Asks the endpoint now; ``None`` if there is none. Raises ``EndpointError`` if it does not answer."""
+        """Returns the endpoint's present status; ``None`` without an endpoint.
+
+        Raises ``EndpointError`` if the endpoint does not answer.
+        """
         return None if self.endpoint is None else EndpointStatus.model_validate(await self.endpoint.status())
 
     async def refresh(self) -> None:
-        """Asks the endpoint for its status and stores the answer in ``status``."""
+        """Asks the endpoint for its status and stores the answer, or ``None``, in ``status``.
+
+        Also adds events for newly counted failures, and has the endpoint reload its peers if they have changed.
+        """
         status = None
         with suppressed("ask the endpoint for its status", KvtierError):
             status = await self.ask_status()
@@ -171,7 +178,7 @@ class PoolLink:
             self._endpoint_peers = peers
 
     async def quiesce(self, unit_id: str) -> None:
-        """Lets the pool's clients finish if this unit is the MetaService, so that its stop is a clean one."""
+        """Quiesces the pool if this unit is the running MetaService, and on success records its stop as clean."""
         view = self._node.view(unit_id)
         if view is None or not view.pid or view.kind != "meta" or self.keeper is None:
             return
@@ -202,7 +209,10 @@ class PoolLink:
         return seconds
 
     def _keys_outlive_endpoint(self) -> bool:
-        """Whether a new endpoint accepts the providers' lists of keys. Without the reuse gate it normally discards them."""
+        """Returns whether a new endpoint accepts the providers' lists of keys.
+
+        Without the reuse gate it normally discards them.
+        """
         plan = self._node.plan
         settings = self._node.settings
         if plan is None or not settings.pool.purge_on_unclean:
@@ -210,7 +220,7 @@ class PoolLink:
         return why_no_gate(settings, plan.memcache_version) is None
 
     def notes(self) -> list[str]:
-        """Reports a pause of saves, a drain, and an endpoint whose last answer came from another release."""
+        """Returns status notes on a pause of saves, a drain, outdated key lists and an endpoint of another release."""
         plan = self._node.plan
         notes = [SAVES_PAUSED] if self.saves_paused else []
         if self.status is None or plan is None:
@@ -222,7 +232,7 @@ class PoolLink:
         return [*notes, note] if note else notes
 
     def why_crash_purges(self) -> str | None:
-        """Why this node keeps the pool from outliving a crash of the MetaService, as the master or as a follower."""
+        """Returns why this node, master or follower, makes a crash of the MetaService empty the pool, or ``None``."""
         plan = self._node.plan
         if plan is None:
             return "no plan is in force"
@@ -237,7 +247,7 @@ class PoolLink:
 
     @property
     def tier(self) -> TierView:
-        """The pool's last known state: the keeper's on the master, and what the master reports on other nodes."""
+        """The pool's last known state: the controller's on the master, and what the master reports on other nodes."""
         node = self._node
         if node.membership.clustered and not node.membership.is_master:
             return self._masters_tier()
@@ -261,14 +271,14 @@ class PoolLink:
         return exists and self.tier.state != "joinable"
 
     def has_stopped_dialling(self, unit: str) -> bool:
-        """Whether a process of the unit could reconnect to the MetaService, and has not done so for a while."""
+        """Returns whether a process of the unit could reconnect to the MetaService, but has not for a while."""
         client = self.recovery.clients.get(unit)
         if client is None or self.status is None:
             return False
         return not client.pids.isdisjoint(self._endpoint_events.unlinked_pids)
 
     def problems(self, views: Sequence[UnitView]) -> list[str]:
-        """Says why the pool does not work in full, and what only an operator can do about it."""
+        """Returns why the pool does not work in full, with the remedies that only an operator can apply."""
         problems = self._readiness_problems(views) + self.endpoint_problems()
         if self.keeper is not None:
             problems += self.stuck_segments.problems()
@@ -283,7 +293,10 @@ class PoolLink:
         return problems
 
     def endpoint_problems(self) -> list[str]:
-        """Says what keeps this node's endpoint from storing or finding blocks. On the master that affects all nodes."""
+        """Returns what keeps this node's endpoint from storing or finding blocks.
+
+        On the master that affects all nodes.
+        """
         if self.status is None:
             return []
         refuses_saves = self._endpoint_events.refuses_saves
@@ -298,18 +311,20 @@ class PoolLink:
 
     @property
     def _other_masters_view(self) -> ClusterView | None:
+        """The view that another node has published as the master; ``None`` unless this node is a follower."""
         membership = self._node.membership
         is_follower = membership.clustered and not membership.is_master
         view = membership.view if is_follower else None
         return view if view is not None and view.master != membership.name else None
 
     def _has_operator_stopped_meta(self, views: Sequence[UnitView]) -> bool:
-        """Whether the MetaService is stopped while other units run, and not because another node is the master."""
+        """Returns whether the MetaService is stopped while other units run, and not because of another master."""
         is_stopped = any(view.kind == "meta" and view.state is UnitState.STOPPED for view in views)
         others_run = any(view.started for view in views if view.kind != "gateway")
         return is_stopped and others_run and not self._node.supervisor.is_suspended(META_ID)
 
     def _readiness_problems(self, views: Sequence[UnitView]) -> list[str]:
+        """Returns why the pool accepts no clients or is not reached; empty if an operator stopped the MetaService."""
         if self._has_operator_stopped_meta(views):
             return []  # ``report.partly_stopped`` names that cause and its command
         if not self.is_unready:
@@ -326,6 +341,7 @@ class PoolLink:
         return problems + self._reach_problems()
 
     def _reach_problems(self) -> list[str]:
+        """Returns one problem if the endpoint reports that it does not reach the MetaService, else an empty list."""
         if self.status is None or self.status.reachable:
             return []
         problem = (
@@ -335,6 +351,7 @@ class PoolLink:
         return [problem]
 
     def _masters_tier(self) -> TierView:
+        """Returns the pool's state as the master has published it; "down" if no master is known."""
         membership = self._node.membership
         view = membership.view
         if view is None or not membership.master:
@@ -344,7 +361,7 @@ class PoolLink:
 
 
 def _masters_reason(view: ClusterView) -> str:
-    """Why the master's pool accepts no clients."""
+    """Returns why the master's pool accepts no clients, or a hint if the master has sent no reason."""
     if view.tier_progress:
         return view.tier_progress
     if view.tier_reason:
@@ -353,7 +370,7 @@ def _masters_reason(view: ClusterView) -> str:
 
 
 def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:
-    """The command that purges the pool, with the MetaService's interpreter and in its emulation or container.
+    """Returns the command that purges the pool, with the MetaService's interpreter, emulation or container.
 
     A MetaService from the run package has no interpreter: then ``[meta] python`` is used, or the daemon's own.
     """

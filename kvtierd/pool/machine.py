@@ -1,4 +1,4 @@
-"""The state machine that recovers the tier after a MetaService restart. Pure: samples in, actions out.
+"""The state machine that recovers the pool after a MetaService restart. Pure: samples in, actions out.
 
 A survivor is a client process that was connected to the previous MetaService instance.
 
@@ -51,7 +51,7 @@ LOST_MEMBER_REMEDY = (
 
 
 class Action(enum.StrEnum):
-    """What the keeper is to do. All but the last two are commands to the endpoint."""
+    """What the controller is to do. All but the last two are commands to the endpoint."""
 
     RECOVER = "recover"
     SERVE = "serve"
@@ -74,7 +74,7 @@ _DESCRIPTIONS: dict[State, str] = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TierInputs:
-    """One sample of the tier.
+    """One sample of the MetaService, the endpoint and the clients.
 
     Attributes:
         now_seconds: A monotonic clock.
@@ -136,7 +136,7 @@ class TierInputs:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TierView:
-    """The tier's state, with the reasons why it has not reached the next one."""
+    """The pool's state, with the reasons why it has not reached the next state."""
 
     state: State = "down"
     reasons: tuple[str, ...] = ("not sampled yet",)
@@ -145,7 +145,7 @@ class TierView:
     progress: str = ""  # of a replay or a long purge; it is the only reason then
 
     def describe(self) -> str:
-        """The state and its reasons, for events and status."""
+        """Returns the state and its reasons as one line, for events and status."""
         text = _DESCRIPTIONS.get(self.state, f"the pool is {self.state}")  # a newer master may publish others
         return text + (f": {'; '.join(self.reasons)}" if self.reasons else "")
 
@@ -164,6 +164,7 @@ class _ReplayProgress:
         self._total: int | None = None
 
     def note(self, sample: TierInputs) -> None:
+        """Counts the keys replayed since the last sample, and updates ``is_under_way``."""
         now = sample.now_seconds
         if not sample.endpoint_is_due:
             added = 0 if self._total is None else sample.replayed_keys - self._total
@@ -176,6 +177,7 @@ class _ReplayProgress:
         )
 
     def _advance(self, keys: int, now: float) -> None:
+        """Adds replayed keys to the count, which begins anew after ``SURVIVORS_SECONDS`` without any."""
         if now >= self.advanced_seconds + SURVIVORS_SECONDS:
             self.keys = 0
             self._began_seconds = now
@@ -184,7 +186,10 @@ class _ReplayProgress:
 
 
 class TierMachine:
-    """Call ``step`` with each sample, execute the actions it returns, and call ``purge_ended`` after a purge."""
+    """Decides when the pool is closed, purged and opened.
+
+    Call ``step`` with each sample, execute the actions that it returns, and call ``record_purge_end`` after a purge.
+    """
 
     def __init__(self, expected: ExpectedPool, *, purge_on_unclean: bool) -> None:
         self.expected = expected
@@ -212,7 +217,7 @@ class TierMachine:
     # -- saved state
 
     def save(self) -> dict[str, Any]:
-        """The state as JSON values, for the next daemon."""
+        """Returns the state as JSON values, for the next daemon."""
         saved = {
             "instance": self._instance,
             "purge_due": self._purge_due,
@@ -222,7 +227,7 @@ class TierMachine:
         return saved | {"doubt": self.doubt} if self.doubt else saved
 
     def restore(self, saved: dict[str, Any]) -> Self:
-        """Restores what ``save`` returned; invalid values count as an unclean stop."""
+        """Restores what ``dump_state`` returned, and returns ``self``. Invalid values count as an unclean stop."""
         try:
             self._instance = saved["instance"]
             self._purge_due = bool(saved["purge_due"])
@@ -240,7 +245,7 @@ class TierMachine:
     # -- transitions
 
     def step(self, sample: TierInputs) -> tuple[Action, ...]:
-        """Processes one sample and returns the actions to execute, in order."""
+        """Processes one sample, updates ``view``, and returns the actions to execute, in order."""
         self._replay.note(sample)
         self.doubt = sample.doubt or self.doubt
         self._purge_due |= bool(self.doubt)
@@ -279,7 +284,7 @@ class TierMachine:
         return actions
 
     def purge_ended(self, *, ok: bool, now_seconds: float) -> None:
-        """The purge that ``step`` asked for has ended. One that failed is asked for again after a pause."""
+        """Records the outcome of the purge that ``step`` asked for. A failed purge is asked for again after a pause."""
         purged = self._purging
         self._purging = None
         # If the MetaService was replaced during the purge, its survivors may replay wrong keys after it.
@@ -291,6 +296,7 @@ class TierMachine:
             self._next_purge_seconds = now_seconds + PURGE_PAUSE_SECONDS
 
     def _new_instance(self, sample: TierInputs) -> None:
+        """Records a new instance of the MetaService, and begins a recovery unless this is a plain first start."""
         first = self._instance is None and self._phase == "fresh"
         # Only now: ``first`` depends on the previous instance.
         self._instance = sample.instance
@@ -303,6 +309,10 @@ class TierMachine:
         self._begin_recovery(sample, unclean=died and not sample.handed_over and not first_in_cluster)
 
     def _begin_recovery(self, sample: TierInputs, *, unclean: bool) -> None:
+        """Enters the phase "recovering" and restarts the wait for survivors.
+
+        With ``unclean`` a purge becomes due, unless ``purge_on_unclean`` is off.
+        """
         self._phase = "recovering"
         self._since_seconds = sample.now_seconds
         self._replay.keys = 0
@@ -314,6 +324,7 @@ class TierMachine:
             self._purge_due = True
 
     def _recover(self, sample: TierInputs, pool: PoolState) -> tuple[Action, ...]:
+        """Advances a recovery and returns its actions: wait for survivors, purge or keep the blocks, then open."""
         actions: list[Action] = []
         if self._purge_due and sample.endpoint_mode == "serve":
             actions.append(Action.RECOVER)
@@ -345,6 +356,7 @@ class TierMachine:
         return (*actions, *self._open(sample, restarted=True))
 
     def _serve(self, sample: TierInputs, pool: PoolState) -> tuple[Action, ...]:
+        """Updates the members of a serving pool, and returns the actions that mend lost roles and open the endpoint."""
         cuts = self._recover_roles(sample, pool)
         if self._phase == "recovering":
             return tuple(cuts)
@@ -352,11 +364,12 @@ class TierMachine:
         return (*cuts, *self._open(sample))
 
     def _learn_members(self, pool: PoolState) -> None:
+        """Records the ranks and roles that the next recovery waits for, unless a role is unknown."""
         if not unknown_roles(pool.cluster):
             self._members = pool.cluster.roles()
 
     def _open(self, sample: TierInputs, *, restarted: bool = False) -> tuple[Action, ...]:
-        """The actions that open the endpoint to all clients and requests.
+        """Returns the actions that open the endpoint to all clients and requests, after unmounting orphaned ranks.
 
         A quiesce is deliberate, so it is ended only after the restart that it prepared, or if its daemon is gone.
         """
@@ -373,6 +386,10 @@ class TierMachine:
         return tuple(actions)
 
     def _recover_roles(self, sample: TierInputs, pool: PoolState) -> list[Action]:
+        """Updates the timers of unknown roles, and counts and returns a ``CUT`` if one is due for a lost role.
+
+        Behind an endpoint from before 0.4.0, the cut also begins a recovery with a purge.
+        """
         now = sample.now_seconds
         unknown = unknown_roles(pool.cluster)
         # A replay can delay the reports, and a cut would make it begin again.
@@ -399,13 +416,13 @@ class TierMachine:
         return [Action.CUT]
 
     def _overdue_roles(self, sample: TierInputs, seconds: float = UNKNOWN_ROLE_SECONDS) -> list[int]:
-        """The ranks whose role has been unknown for so long."""
+        """Returns the ranks whose role has been unknown for at least ``seconds``."""
         return [
             rank for rank, at in self._unknown_since_seconds.items() if sample.now_seconds - at >= seconds
         ]
 
     def _lost_roles(self, sample: TierInputs, pool: PoolState) -> list[int]:
-        """The ranks that had a role, and whose report of it is overdue."""
+        """Returns the ranks that had a role, and whose role report is overdue."""
         overdue = self._overdue_roles(sample)
         if sample.endpoint_mode is None:
             return overdue  # nothing tells which had joined, and nothing can be cut
@@ -418,6 +435,7 @@ class TierMachine:
     # -- the reported state
 
     def _update_view(self, sample: TierInputs, pool: PoolState) -> None:
+        """Sets ``view`` to the state that the pool has reached, with the reasons why it is not further."""
         if self._replay.is_under_way:
             self.view = self._replay_view(sample)
             return
@@ -445,6 +463,7 @@ class TierMachine:
             self.view = self._make_view("pool_ready", tuple(reasons))
 
     def _explain_unknown_roles(self, sample: TierInputs, pool: PoolState) -> list[str]:
+        """Returns the view's reasons for overdue roles: broken joins, failed cuts, and the operator's remedy."""
         lost = self._lost_roles(sample, pool)
         cuts_have_failed = any(self._cuts[rank] >= MAX_CUTS for rank in lost)
         reasons = [
@@ -474,11 +493,13 @@ class TierMachine:
         return self._purge_due and not self._may_keep
 
     def _replay_view(self, sample: TierInputs) -> TierView:
+        """Returns a view that says how many keys the providers have replayed so far."""
         return self._busy_view(
             sample, f"its providers are replaying their keys: {self._replay.keys:,} so far"
         )
 
     def _busy_view(self, sample: TierInputs, progress: str) -> TierView:
+        """Returns a view with ``progress`` as its reason: "meta_up", or "down" while the MetaService is starting."""
         # A MetaService that is still starting stays down, or the state would go back when the work ends.
         is_starting = self.view.state == "down" and not sample.meta_up
         view = self._make_view("down" if is_starting else "meta_up", (progress,))

@@ -20,7 +20,7 @@ COMPACT_SECONDS = 60.0
 
 
 class PoolMemory:
-    """A start condition for pool holders, and a check after each start of the units that hold the pool.
+    """A precondition for the start of pool holders, and a check after each start of the pool's providers.
 
     Attributes:
         note: Says that the running pool is not in its hugepages, or "".
@@ -35,13 +35,14 @@ class PoolMemory:
         self._compacted_for: set[tuple[str, str | None]] = set()
         self._wait_until = 0.0
         self._others_bytes: int | None = None  # the least use of hugepages that was seen
-        # The providers' instances at the last comparison; ``note`` holds until one of them changes.
+        # The providers' instances at the last comparison; ``note`` stays until one of them changes.
         self._checked: list[str | None] = []
 
     def why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Why a holder may not start yet. One compaction serves all holders that are down when it begins.
+        """Starts to compact memory if a pool holder needs that, and returns why the holder must wait, or ``None``.
 
-        Engines get none: it empties the page cache, which has their weights.
+        One compaction serves all holders that are down when it begins. Engines get none: it empties the page cache,
+        which has their weights.
         """
         plan = self._node.plan
         if spec.kind != "pool" or plan is None or plan.pool.protocol != FABRIC_PROTOCOL:
@@ -59,11 +60,15 @@ class PoolMemory:
         return "waits until memory is compacted" if monotonic_seconds() < self._wait_until else None
 
     async def _compact(self) -> None:
+        """Has the kernel compact the host's memory, and adds a warning event if that fails."""
         if missed := await asyncio.to_thread(self._files.compact_memory, SYNC_SECONDS):
             self._node.events.add("warning", "memory.not-compacted", f"the pool may not fit: {missed}")
 
     def round(self, plan: NodePlan) -> None:
-        """Once all providers have joined, compares the hugepages that they took with the pool's size."""
+        """Compares the hugepages that the providers took with the pool's size, once all providers have joined.
+
+        A shortfall sets ``note`` and adds a warning event.
+        """
         node = self._node
         in_engines = plan.pool.placement == "engine"
         providers = [u.id for u in plan.units if u.kind == "pool" or (in_engines and u.uses_pool)]

@@ -1,6 +1,6 @@
 """The MetaService's readiness check: it must report itself healthy and listen at the configured addresses.
 
-MemCache ignores misspelt keys and binds defaults, and an answer on the metrics port may come from somebody else.
+MemCache ignores misspelt conf keys and binds defaults, and an answer on the metrics port may come from somebody else.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ async def check_meta(
     container: tuple[str, str] | None = None,
     tls: MemcacheTls | None = None,
 ) -> str | None:
-    """``None`` when the process is a ready MetaService, else the reason why not.
+    """Returns ``None`` if the process is a healthy MetaService at the expected addresses, else the reason why not.
 
     Args:
         metrics_url: Where its HTTP service should be.
@@ -54,5 +54,5 @@ async def check_meta(
 
 
 def tls_files(tls: MemcacheTls | None) -> TlsFiles | None:
-    """The client certificate files for the MetaService's HTTP service; ``None`` without TLS."""
+    """Returns the client certificate files for the MetaService's HTTP service; ``None`` without TLS."""
     return TlsFiles(**tls.http.model_dump()) if tls is not None and tls.http is not None else None

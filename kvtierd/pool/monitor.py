@@ -1,4 +1,4 @@
-"""Samples the MetaService, the endpoint and the peers' facts, and passes them to the tier keeper."""
+"""Samples the MetaService, the endpoint and the peers' facts, and passes them to the pool controller."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ BUSY_SECONDS = 5.0  # longer than the time until the next sample
 
 
 class TierMonitor:
-    """Drives the tier keeper on the master; on other nodes it only refreshes the endpoint's status."""
+    """Drives the pool controller on the master; on other nodes it only refreshes the endpoint's status."""
 
     def __init__(self, node: Node, pool: PoolLink, mastership: Mastership) -> None:
         self._node = node
@@ -35,28 +35,29 @@ class TierMonitor:
 
     @property
     def healthy(self) -> bool:
-        """The pool accepts clients, and so does the local endpoint."""
+        """Whether the pool, if any, and the local endpoint accept clients."""
         return not self._pool.is_unready and self.endpoint_is_open
 
     @property
     def endpoint_is_open(self) -> bool:
-        """In a cluster: the local endpoint admits all clients and requests. No answer counts as open."""
+        """Whether the local endpoint admits all clients and requests; true outside a cluster or without an answer."""
         return not self._node.membership.clustered or self._pool.status is None or self._pool.status.is_open
 
     async def round(self, *, steady: bool) -> None:
-        """Takes a sample: in every round, or less often in steady state."""
+        """Samples the pool and steps its controller; with ``steady``, only every ``STEADY_SECONDS``."""
         if steady and monotonic_seconds() < self._next_seconds:
             return
         self._next_seconds = next_tick(monotonic_seconds(), STEADY_SECONDS)
         await self._sample()
 
     def _clients_may_be_alive(self) -> bool:
+        """Returns whether a local pool holder or engine runs; always true in a cluster or without an endpoint."""
         if self._pool.endpoint is None or self._node.membership.clustered:
             return True  # there may be clients on other nodes, which only the MetaService knows
         return any(view.kind in {"pool", "engine"} and view.pid for view in self._node.supervisor.views())
 
     def _joined_ranks(self) -> frozenset[int]:
-        """The ranks with a link to the MetaService through any node's endpoint, and those of the peers' started units."""
+        """Returns the ranks that are linked through any node's endpoint, and the ranks of the peers' started units."""
         ranks = set(self._pool.status.linked_ranks if self._pool.status is not None else ())
         for facts in self._node.membership.peer_facts(self._node.settings.policy.stale).values():
             ranks.update(facts.linked_ranks)
@@ -64,7 +65,7 @@ class TierMonitor:
         return frozenset(ranks)
 
     def _why_purge(self) -> str | None:
-        """Why the blocks cannot be kept after a crash; ``None`` if the reuse gate vouches for them."""
+        """Returns why the blocks cannot be kept after a crash; ``None`` if the reuse gate vouches for them."""
         if why := self._pool.why_crash_purges() or self._mastership.remote_clients.why_crash_purges():
             return why
         status = self._pool.status
@@ -75,6 +76,10 @@ class TierMonitor:
     def _follow_lost_segments(
         self, pool: PoolState | None, gate: GateStatus | None, *, is_serving: bool
     ) -> None:
+        """Tells ``StuckSegments`` which segments have no provider, which may queue a restart of the MetaService.
+
+        None count unless the pool is serving and the gate is on.
+        """
         # Only a gate that is on sees every provider's link.
         if not is_serving or gate is None or not gate.on or gate.ranks is None:
             self._pool.stuck_segments.update((), monotonic_seconds())
@@ -82,6 +87,10 @@ class TierMonitor:
             self._pool.stuck_segments.update(segments_without_provider(pool, gate.ranks), monotonic_seconds())
 
     async def _sample(self) -> None:
+        """Queries the MetaService and the endpoint, steps the controller, and deals with lost ranks and segments.
+
+        A follower only refreshes the endpoint's status, and forgets its doubt once the master has opened the pool.
+        """
         node = self._node
         link = self._pool
         keeper = self._pool.keeper
@@ -95,7 +104,7 @@ class TierMonitor:
             view = membership.view
             if view is not None and view.master != membership.name and view.served_life:
                 keeper.forget_doubt()  # the heartbeats have told that master of it, which has purged
-            return  # only the master manages the tier
+            return  # only the master manages the pool
         meta = node.view(META_ID)
         instance = meta.instance if meta is not None and meta.pid is not None else None
         # Without a MetaService, ``sleep(0)`` stands in for the query and makes ``pool`` None.
@@ -162,6 +171,7 @@ class TierMonitor:
 
 
 def _orphaned_ranks(pool: PoolState | None, gate: GateStatus | None) -> tuple[int, ...]:
+    """Returns the ranks that have no provider but may have keys in the MetaService; empty if unknown."""
     if pool is None or gate is None or gate.ranks is None:
         return ()
     # A gate that is off may not understand the registrations of this MemCache.

@@ -31,7 +31,7 @@ STALE = (
 
 
 class RankRelease:
-    """Holds back the start of a provider until the pool's clients have released the unused ranks.
+    """Defers the start of a provider until the pool's clients have released the unused ranks.
 
     All units that are down when a release begins may start after it. Another release is needed once the pool's providers
     have changed.
@@ -47,7 +47,7 @@ class RankRelease:
         self._error = ""
 
     def why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Returns why the unit may not start yet, and starts to release unused ranks if that is due."""
+        """Starts to release unused ranks if that is due, and returns why the unit may not start yet, or ``None``."""
         plan = self._node.plan
         if plan is None or not _needs_release(self._pool, plan, spec):
             return None
@@ -64,6 +64,7 @@ class RankRelease:
         return f"waits until the pool's clients have released unused ranks{self._error}"
 
     async def _release(self, plan: NodePlan) -> None:
+        """Has the clients unmap all unused ranks, and records any error. Takes at least ``VACANT_SECONDS``."""
         # The master's RankWatch must see a rank vacant, or it would not notice that its provider is a new one.
         error, _ = await asyncio.gather(_try_release(plan), asyncio.sleep(VACANT_SECONDS))
         self._error = f" ({error})" if error else ""
@@ -72,7 +73,7 @@ class RankRelease:
 
 
 class RankWatch:
-    """Follows the ranks on the master, for what the start condition cannot reach: foreign providers and absent clients."""
+    """Follows the ranks on the master, for what ``RankRelease`` cannot reach: foreign providers and absent clients."""
 
     def __init__(self, node: Node, pool: PoolLink) -> None:
         self._node = node
@@ -88,7 +89,7 @@ class RankWatch:
         self._purges = Background()
 
     def sample(self, plan: NodePlan, pool: PoolState, *, recovering: bool) -> None:
-        """Records the state of the pool.
+        """Records the ranks of a pool without an endpoint, releases vacant ranks, and purges if a stale client is back.
 
         ``recovering`` means that a MetaService's survivors are reconnecting, during which no new client is started.
         """
@@ -128,9 +129,11 @@ class RankWatch:
             self._job.start(self._release, plan, vacant, present)
 
     async def _release(self, plan: NodePlan, vacant: set[int], present: set[int]) -> None:
+        """Has the clients unmap the ``vacant`` ranks, and on success records which ranks were ``present``."""
         self._released_for = None if await _try_release(plan, vacant) else present
 
     async def _purge(self, keeper: TierKeeper) -> None:
+        """Purges the pool, and adds an event for the success or the failure."""
         try:
             await keeper.purge()
             self._node.events.add("warning", "tier.purged", "the pool was emptied of possibly wrong bytes")
@@ -150,17 +153,19 @@ async def release_before_attach(pool: PoolLink, plan: NodePlan, spec: UnitSpec) 
 
 
 def _needs_release(pool: PoolLink, plan: NodePlan, spec: UnitSpec) -> bool:
+    """Returns whether unused ranks must be released before this unit joins, as for a provider without an endpoint."""
     return plan.pool.is_provider(spec) and _is_direct(pool, plan)
 
 
 def _is_direct(pool: PoolLink, plan: NodePlan) -> bool:
+    """Returns whether clients connect without an endpoint, to a MemCache that can release ranks (1.3 or later)."""
     # Before 1.3 the config store has another protocol, and no message that releases a rank.
     known_store = resolve_version(plan.memcache_version, assume=str(V1_3)) >= V1_3
     return known_store and pool.endpoint is None and plan.meta is not None
 
 
 async def _try_release(plan: NodePlan, only: Collection[int] = ()) -> str:
-    """Has the pool's clients unmap all unused ranks. Returns why that failed, or an empty string."""
+    """Has the pool's clients unmap all unused ranks, or ``only`` these. Returns why that failed, or ""."""
     # Every path to this function has passed ``_is_direct``, which checks it.
     assert plan.meta is not None
     url = plan.meta.client_config_store_url

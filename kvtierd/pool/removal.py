@@ -21,14 +21,19 @@ MAX_PASSES = 3  # that leave keys although nobody adds any
 
 
 class _Counts(NamedTuple):
-    """``None`` for what the MetaService has not said. Each request of a replay counts as a mount."""
+    """The MetaService's stored keys and mount requests; ``None`` if unknown.
+
+    Each request of a replay counts as a mount.
+    """
 
     keys: int | None
     mounts: int | None
 
 
 class KeyRemoval:
-    """``remove_all`` makes one call of MemCache, and ``is_closed`` says whether all writes are held back.
+    """Removes all keys from the MetaService.
+
+    ``remove_all`` makes one call of MemCache, and ``is_closed`` says whether the endpoint keeps all writes out.
 
     ``instance`` returns the id of the MetaService that runs now.
 
@@ -50,7 +55,7 @@ class KeyRemoval:
         self.keys_left: int | None = None
 
     async def run(self, *, replays_may_go_on: bool) -> None:
-        """Returns when the pool is empty. Raises ``MemcacheError``.
+        """Removes all keys, and returns when the pool is empty. Raises ``MemcacheError``.
 
         ``replays_may_go_on``: providers are reconnecting, and no endpoint keeps their keys out.
         """
@@ -63,6 +68,7 @@ class KeyRemoval:
             self.keys_left = None
 
     async def _repeat_until_empty(self, *, replays_may_go_on: bool) -> None:
+        """Repeats the removal until no old keys are left. Raises ``MemcacheError`` if ``MAX_PASSES`` leave some."""
         passes = 0
         while passes < MAX_PASSES:
             before = await self._counts()
@@ -85,6 +91,10 @@ class KeyRemoval:
         raise _failure(f"the pool still has keys after {MAX_PASSES} purges")
 
     async def _remove_with_progress(self, keys: int | None) -> None:
+        """Calls ``remove_all`` once, and keeps ``keys_left`` up to date meanwhile.
+
+        Raises ``MemcacheError`` if the removal fails or stalls, or the MetaService restarts.
+        """
         loop = asyncio.get_running_loop()
         removing = asyncio.ensure_future(self._remove_all())
         progress_at = loop.time()
@@ -109,6 +119,7 @@ class KeyRemoval:
             await asyncio.gather(removing, return_exceptions=True)
 
     async def _counts(self) -> _Counts:
+        """Returns the counts of keys and mounts from the MetaService's metrics; both ``None`` without an answer."""
         text = ""
         with suppressed("count the pool's keys", KvtierError):
             text = await self._client.metrics_text()
@@ -116,6 +127,7 @@ class KeyRemoval:
 
 
 def _metric(text: str, name: str) -> int | None:
+    """Returns the value of ``memcache_<name>`` in a metrics text, or ``None`` if it is absent."""
     line = re.search(rf"^memcache_{name} (\d+)", text, re.MULTILINE)
     return int(line[1]) if line else None
 

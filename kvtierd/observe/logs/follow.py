@@ -39,7 +39,7 @@ class Position(NamedTuple):
 
     @classmethod
     def from_json(cls, value: Any) -> Self | None:
-        """The inverse of ``to_json``; ``None`` for invalid input."""
+        """Returns the position that ``to_json`` has encoded; ``None`` for invalid input."""
         try:
             inode, offset, length, checksum, inside = (int(value[name]) for name in _FIELDS)
         except (TypeError, KeyError, ValueError, OverflowError):
@@ -91,7 +91,7 @@ class LogFollower:
             )
 
     def read(self) -> bytes:
-        """New complete lines, each with its newline, about 256 KiB of them at most; empty when there is nothing new.
+        """Returns new complete lines, each with its newline, about 256 KiB at most; empty when there is nothing new.
 
         Raises nothing: what is wrong is in ``problem``.
         """
@@ -110,7 +110,7 @@ class LogFollower:
 
     @property
     def position(self) -> Position | None:
-        """Up to where lines were handed out; ``None`` while there is no file."""
+        """The position up to which ``read`` has returned lines; ``None`` while there is no file."""
         if self._open is None:
             return None
         return Position(
@@ -130,6 +130,7 @@ class LogFollower:
     # -- lines
 
     def _lines_of(self, data: bytes) -> bytes:
+        """Returns the lines that ``data`` completes, with overlong lines truncated, and buffers the unfinished rest."""
         if self._skipping_long_line:
             _, end, data = data.partition(b"\n")
             if not end:
@@ -149,6 +150,7 @@ class LogFollower:
         return lines
 
     def _truncate_long_lines(self, lines: bytes) -> bytes:
+        """Returns the lines, each cut to ``MAX_LINE_BYTES``, and counts the truncated lines in ``cut_lines``."""
         parts: list[bytes] = []
         copied_until = at = 0
         while at + MAX_LINE_BYTES < len(lines):
@@ -165,7 +167,10 @@ class LogFollower:
     # -- files
 
     def _read_some(self) -> bytes | None:
-        """The next bytes, or ``None`` if there are none. Empty bytes mean that it moved on to an empty file: read again."""
+        """Returns the log's next bytes, following truncation and rotation; ``None`` if there are none.
+
+        Empty bytes mean that the follower has moved on to an empty file: read again.
+        """
         opened = self._open
         if opened is None:
             opened = self._open = self._try_open(self._path)
@@ -202,7 +207,10 @@ class LogFollower:
         return None
 
     def _switch_to(self, following: _OpenLog) -> bytes:
-        """Switches to the next file, terminating the previous file's last line if necessary."""
+        """Closes the open file, switches to ``following``, and returns that file's first block.
+
+        Returns a newline instead if the previous file's last line is unfinished.
+        """
         assert self._open is not None
         os.close(self._open.descriptor)
         self._open = following
@@ -210,11 +218,13 @@ class LogFollower:
 
     @staticmethod
     def _first_of(opened: _OpenLog) -> bytes:
+        """Returns up to ``BLOCK_BYTES`` from the file's offset, and advances the offset."""
         data = os.pread(opened.descriptor, BLOCK_BYTES, opened.offset)
         opened.offset += len(data)
         return data
 
     def _is_current(self, opened: _OpenLog) -> bool:
+        """Returns whether the followed path still names this file, or names no file for the moment."""
         try:
             file_stat = self._path.stat()
         except FileNotFoundError:  # between the rename and the first byte of the next
@@ -222,7 +232,10 @@ class LogFollower:
         return (file_stat.st_dev, file_stat.st_ino) == (opened.device, opened.inode)
 
     def _newer_than(self, opened: _OpenLog) -> list[_OpenLog]:
-        """The files newer than this one, oldest last; only the current file if this one was deleted."""
+        """Opens and returns the files that are newer than ``opened``, oldest last.
+
+        If ``opened`` was deleted, returns only the current file, and counts a gap if there are rotated files.
+        """
         newer: list[_OpenLog] = []
         for path in (self._path, *_rotated(self._path)):
             file = self._try_open(path)
@@ -239,6 +252,10 @@ class LogFollower:
         return newer[:1]
 
     def _resume_at(self, position: Position) -> None:
+        """Opens the file that ``position`` refers to at the saved offset, even if it was rotated, and the newer files.
+
+        If that file is gone, counts a gap and opens the current file.
+        """
         newer: list[_OpenLog] = []
         for path in (self._path, *_rotated(self._path)):
             file = self._try_open(path)
@@ -262,6 +279,7 @@ class LogFollower:
         self._open = newer[0] if newer else None
 
     def _try_open(self, path: Path) -> _OpenLog | None:
+        """Opens a log file, or returns ``None``. An error other than a missing file is stored in ``problem``."""
         try:
             return _OpenLog(opener(str(path), os.O_RDONLY | os.O_CLOEXEC))
         except FileNotFoundError:
@@ -284,12 +302,13 @@ class _OpenLog:
         self._take_mark()
 
     def matches(self, mark: tuple[int, int]) -> bool:
+        """Returns whether the file's first bytes have the length and checksum in ``mark``."""
         length_bytes, _ = mark
         head = os.pread(self.descriptor, length_bytes, 0)
         return (len(head), zlib.crc32(head)) == mark
 
     def is_same(self) -> bool:
-        """Whether the fingerprint still matches; extends it as the file grows."""
+        """Returns whether the file still begins as before, and if so extends a short fingerprint."""
         if not self.matches(self.mark):
             return False
         length_bytes, _ = self.mark
@@ -298,16 +317,18 @@ class _OpenLog:
         return True
 
     def rewind(self) -> None:
+        """Resets the offset to 0, and takes a new fingerprint."""
         self.offset = 0
         self._take_mark()
 
     def _take_mark(self) -> None:
+        """Sets ``mark`` to the length and checksum of the file's first bytes."""
         head = os.pread(self.descriptor, _MARK_BYTES, 0)
         self.mark = (len(head), zlib.crc32(head))
 
 
 def _rotated(path: Path) -> list[Path]:
-    """The rotated files that are there, newest first, at most 100."""
+    """Returns the existing rotated files of a log, newest first, at most 100."""
     form = re.compile(
         rf"{re.escape(path.stem)}\.(\d{{1,4}}){re.escape(path.suffix)}|{re.escape(path.name)}\.(\d{{1,4}})"
     )
@@ -332,11 +353,11 @@ class PositionStore:
         self.problem = self._file.problem
 
     def get(self, path: Path) -> Position | None:
-        """Where this file was read up to."""
+        """Returns the saved position of a log file, or ``None``."""
         return Position.from_json(self._saved.get(str(path)))
 
     def save(self, followers: dict[Path, LogFollower], now_seconds: float, *, at_once: bool = False) -> None:
-        """Writes where these followers are, if it is time and something has changed."""
+        """Writes the followers' positions if they have changed: at most every 30 s, unless ``at_once`` is set."""
         if now_seconds < self._next_seconds and not at_once:
             return
         self._next_seconds = now_seconds + SAVE_SECONDS

@@ -31,7 +31,10 @@ class ProcessCache:
     async def find(
         self, units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[EndpointClient]
     ) -> list[tuple[UnitView, int | None, set[int]]]:
-        """Returns the same as ``_find_processes``, from a cache. A result that lacks a unit's processes is not cached."""
+        """Returns (view, root pid, pids) for each unit, from the cache while units and clients are unchanged.
+
+        A result in which a unit has no processes is not reused.
+        """
         inputs = (units, [row.pid for row in rows])
         if inputs != self._inputs or not all(processes for _, _, processes in self._processes):
             self._processes = await asyncio.to_thread(_find_processes, units, rows)
@@ -71,13 +74,17 @@ async def find_clients(
 def _find_processes(
     units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[EndpointClient]
 ) -> list[tuple[UnitView, int | None, set[int]]]:
-    """Each unit with its root process, and its processes among the endpoint's clients and their ancestors."""
+    """Returns (view, root pid, pids) for each pair of a unit's view and argv.
+
+    Only the roots, the endpoint's clients (``rows``) and their ancestors are searched for a unit's pids.
+    """
     roots = [(view, root_pid(argv, view.pid)) for view, argv in units]
     table = ancestry_table(filter(None, [*(root for _, root in roots), *(row.pid for row in rows)]))
     return [(view, root, set(unit_processes(view.id, root, table))) for view, root in roots]
 
 
 def _by_endpoint(client: PoolClient, pids: set[int], rows: Sequence[EndpointClient]) -> PoolClient:
+    """Returns the client with link state, pids, fencing and ranks from the endpoint's joined rows for ``pids``."""
     unit_rows = [row for row in rows if row.pid in pids and row.joined]
     return dataclasses.replace(
         client,
@@ -89,6 +96,10 @@ def _by_endpoint(client: PoolClient, pids: set[int], rows: Sequence[EndpointClie
 
 
 async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolClient:
+    """Returns the client with ``linked`` set from its sockets to the master, and ``follows`` from the plan.
+
+    A client that ``direct`` does not list is returned unchanged.
+    """
     means = next((c.means for c in direct.clients if c.unit == client.unit), None)
     if means is None:
         return client
@@ -101,7 +112,10 @@ async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolC
 
 
 async def _logged_rank(node: Node, pool: PoolLink, holder: PoolClient) -> Mapping[int, bool]:
-    """The rank that the pool holder logged when it joined; a client keeps its rank when it reconnects."""
+    """Returns ``{rank: True}`` for the rank that a pool holder logged when it joined, or ``{}`` if none is found.
+
+    The last sample of the same run is reused, since a client keeps its rank when it reconnects.
+    """
     last_sample = pool.recovery.clients.get(holder.unit)
     if last_sample is not None and last_sample.instance == holder.instance:
         return last_sample.ranks

@@ -43,7 +43,7 @@ class ClientWatcher:
         self._error = ""
 
     def round(self, plan: NodePlan) -> None:
-        """Starts a sample in the background if one is due."""
+        """Starts to sample the pool's clients in the background, if that is due or the MetaService has changed."""
         if self._sampling.busy:
             return
         recovery = self._pool.recovery
@@ -55,7 +55,7 @@ class ClientWatcher:
             self._sampling.start(self.sample, plan, meta, now)
 
     def meta_service_state(self) -> MetaServiceState:
-        """The state of the master's MetaService; it counts as down while the local endpoint does not reach it."""
+        """Returns the state of the master's MetaService, which counts as down until the local endpoint reaches it."""
         meta = self._mastership.meta_service()
         status = self._pool.status
         if self._pool.endpoint is None:
@@ -74,7 +74,11 @@ class ClientWatcher:
         )
 
     async def sample(self, plan: NodePlan, meta: MetaServiceState, now_seconds: float) -> None:
-        """Takes one sample, then updates restart requests and unit problems."""
+        """Samples the clients into ``PoolLink.recovery``, and updates restart requests and unit problems.
+
+        Also saves the settled epoch, and tells the endpoint which processes recompute after a failed load. If the
+        clients cannot be listed, their state becomes unknown and a warning event is added.
+        """
         node = self._node
         recovery = self._pool.recovery
         try:
@@ -118,7 +122,7 @@ class ClientWatcher:
         await self._name_recomputing(plan, clients.values())
 
     async def _name_recomputing(self, plan: NodePlan, clients: Iterable[PoolClient]) -> None:
-        """Tells the endpoint which processes survive a failed load, if it knows otherwise."""
+        """Tells the endpoint which processes recompute after a failed load, if the endpoint's list differs."""
         supervisor = self._node.supervisor
         endpoint = self._pool.endpoint
         status = self._pool.status
@@ -137,18 +141,23 @@ class ClientWatcher:
                 await endpoint.set_recomputing(sorted(pids))
 
     def _restart_cut_off(self, view: UnitView) -> None:
+        """Queues a restart of a pool holder whose join was cut off, unless one is pending for this run."""
         # An earlier request is pending until a run of the holder is ready, but stops no further run.
         last_request = self._requests.get(view.id)
         if last_request is None or not last_request.pending or last_request.is_fulfilled_by(view):
             self._requests[view.id] = self._node.queue_restart(Restart(view.id, "recovery", CUT_OFF))
 
     def _request_restart(self, unit: str, client: PoolClient | None, why: str | None) -> None:
+        """Queues a restart of an overdue client, or withdraws the request if ``why`` or ``client`` is ``None``.
+
+        An engine is restarted only while the pool is open. Adds an error event if a restarted engine still has no link.
+        """
         node = self._node
         last_request = self._requests.get(unit)
         if client is None or why is None or not (self._pool.recovery.meta.open or client.holder):
             node.restarts.withdraw(unit, "recovery", "it is not overdue any more")
         elif last_request is None or not last_request.pending:
-            # No budget holds back a holder without memory, which serves nobody, nor a client that follows by restart.
+            # No budget defers a holder without memory, which serves nobody, nor a client that follows by restart.
             budgeted = client.follows and not client.holder
             cause = "" if client.fenced and client.holder else DISCONNECTED
             self._requests[unit] = node.queue_restart(

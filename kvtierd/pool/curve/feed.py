@@ -63,7 +63,7 @@ class CurveFeed:
         self._problem = ""
 
     def current(self) -> PoolCurve | None:
-        """The curve, or the reason why there is none; ``None`` without a pool."""
+        """Returns the latest curve, or an empty curve with the reason for that; ``None`` without a pool."""
         link = self._link
         if link.keeper is None:
             return None
@@ -116,10 +116,15 @@ class CurveFeed:
             self.job.start(self._work, take=take)
 
     def _drop_model(self) -> None:
+        """Discards the model, and resets the curve to "little-traffic"."""
         self._model = None
         self._curve = PoolCurve("little-traffic")
 
     async def _work(self, *, take: bool) -> None:
+        """Samples the access log if ``take`` is set, repeatedly while it fills fast, and predicts if that is due.
+
+        After an error, drops the model and sleeps for ``IDLE_SECONDS``.
+        """
         succeeded = False
         with surviving("predict hit rates"):
             while take and await self._take() >= BUSY_BYTES:
@@ -133,7 +138,10 @@ class CurveFeed:
             await asyncio.sleep(IDLE_SECONDS)
 
     async def _take(self) -> int:
-        """Samples the log and delivers the sample; returns the bytes read. The model notices what gets lost."""
+        """Samples the unread part of the access log, and queues the sample here or sends it to the master.
+
+        Returns the bytes read, or 0 after an error. The model notices samples that get lost.
+        """
         node = self._node
         self._taken_seconds = monotonic_seconds()
         if self._link.endpoint is None:
@@ -159,10 +167,12 @@ class CurveFeed:
         return unread_bytes
 
     def _receive(self, accesses: list[KeyAccess], level: int) -> None:
+        """Queues accesses for the model, and raises the sampling level to ``level``, or higher if too many wait."""
         self._received += accesses
         self._level = thin_out(self._received, max(self._level, level))
 
     async def _report(self, accesses: list[KeyAccess], level: int) -> None:
+        """Sends sampled accesses to the master, if there is a link, and adopts the sampling level in the answer."""
         membership = self._node.membership
         # ``asked_level`` is the level that the master last asked for; ``level`` is higher if the sample was thinned.
         asked_level = self._level
@@ -184,6 +194,7 @@ class CurveFeed:
         return monotonic_seconds() - self._predicted_seconds >= (PREDICT_SECONDS if changed else IDLE_SECONDS)
 
     async def _predict(self) -> None:
+        """Feeds the queued accesses to the model and stores the new curve and sampling level, if that is due."""
         if self._pool is None or not self._prediction_is_due():
             return
         self._predicted_seconds = monotonic_seconds()
@@ -205,4 +216,5 @@ class CurveFeed:
 
 
 def _inputs(pool: PoolSnapshot) -> object:
+    """Returns the figures of the pool whose change makes a new prediction due."""
     return pool.capacity_bytes, pool.evict_high_percent, pool.totals.get("looked_up_keys")

@@ -61,6 +61,7 @@ class _Tally:
         self.counts: dict[str, float] = collections.defaultdict(float)
 
     def add(self, other: _Tally, weight: float = 1.0) -> _Tally:
+        """Adds ``weight`` times the counts of ``other`` to this tally, and returns this tally."""
         # This takes every attribute, so each must be a defaultdict of counts.
         for name, mine in vars(self).items():
             for key, count in getattr(other, name).items():
@@ -68,14 +69,20 @@ class _Tally:
         return self
 
     def hit_rates(self, missing: float, sizes: Sequence[Sequence[float]]) -> list[float]:
-        """The mean hit rate over each set of sizes."""
+        """Returns the mean hit rate over each set of pool sizes.
+
+        ``missing`` is the number of hits that the sample lacks.
+        """
         hits = _distribution(self.depths, missing).hits
         references = max(self.counts["references"] + missing, 1.0)
         return [min(1.0, sum(map(hits, size_set)) / len(size_set) / references) for size_set in sizes]
 
 
 class CurveModel:
-    """``add`` queues the accesses of all nodes, ``predict`` applies them. ``level`` is the one to sample at."""
+    """Predicts hit rates by pool size from the sampled accesses of all nodes.
+
+    ``add`` queues accesses, and ``predict`` applies them. ``level`` is the sampling level that the nodes should use.
+    """
 
     def __init__(self, now_seconds: float) -> None:
         self.level = 0
@@ -91,14 +98,15 @@ class CurveModel:
         self._clear_counts()
 
     def add(self, accesses: Sequence[KeyAccess], level: int) -> None:
+        """Queues accesses for ``predict``, and raises the sampling level to ``level``, or higher if too many wait."""
         self._lookups += sum(access.amount for access in accesses if access.kind == AccessKind.ALL_LOOKUPS)
         self.queued += accesses
         self.level = thin_out(self.queued, max(self.level, level))
 
     def predict(self, pool: PoolSnapshot, now_seconds: float, *, delay_seconds: float = 0.0) -> PoolCurve:
-        """Predicts hit rates by pool size.
+        """Applies the queued accesses, and returns the hit rates by pool size, or an empty curve with a reason.
 
-        Accesses are held for ``delay_seconds``, so that late ones are still applied in the order of their times.
+        Accesses stay queued for ``delay_seconds``, so that late ones are still applied in the order of their times.
         """
         if not pool.capacity_bytes:
             self.queued.clear()
@@ -139,6 +147,7 @@ class CurveModel:
         self._all_loads *= weight
 
     def _apply(self, accesses: Sequence[KeyAccess], pool: PoolSnapshot) -> None:
+        """Runs the accesses through the LRU stack and tallies them, compacting the stack when needed."""
         for _, kind, key, amount in accesses:
             # ``sizes`` grows with every use of a key, whereas ``slots`` has one entry a key. ``FACTORS`` ascends, so
             # the stack is cut at the largest pool that the curve shows.
@@ -158,6 +167,7 @@ class CurveModel:
                 self._looked_up = {}
 
     def _use(self, key: int, size_bytes: int, pool: PoolSnapshot, *, loaded: bool) -> None:
+        """Moves a key to the top of the stack, and tallies a reference unless another rank has just made it."""
         tally = self._groups[key % GROUPS]
         weight = 1 << self.level
         tally.counts["loads"] += loaded * weight
@@ -178,6 +188,7 @@ class CurveModel:
         tally.counts["sampled"] += 1
 
     def _compact(self, max_bytes: float) -> None:
+        """Drops keys that are not sampled or lie below ``max_bytes``, raising the level until ``MAX_KEYS`` fit."""
         while True:
             self._stack.compact(key_limit(self.level), max_bytes / (1 << self.level))
             if len(self._stack.slots) <= MAX_KEYS or self.level >= MAX_LEVEL:
@@ -187,12 +198,12 @@ class CurveModel:
         self._looked_up = {key: depth for key, depth in self._looked_up.items() if key in self._stack.slots}
 
     def _is_partial(self, pool: PoolSnapshot, now_seconds: float) -> bool:
-        """Whether the MetaService has lately counted lookups that no node has delivered."""
+        """Records the lookup counts, and returns whether the MetaService has lately counted undelivered lookups."""
         history = self._coverage
         if (counted := pool.totals.get("looked_up_keys")) is None:
             return False
         history.append(_LookupCounts(now_seconds, counted, self._lookups))
-        # The entry just added is never too old, so the history cannot become empty.
+        # The entry just added is never too old, so the deque cannot become empty.
         while history[0].at_seconds < now_seconds - COVERAGE_SECONDS:
             history.popleft()
         oldest = history[0]
@@ -205,6 +216,7 @@ class CurveModel:
         return expected >= MIN_REFERENCES and delivered < MIN_COVERAGE * expected
 
     def _curve(self, pool: PoolSnapshot) -> PoolCurve | None:
+        """Returns the curve from the tallies, or ``None`` if the sample is too small or too uncertain."""
         whole = _Tally()
         for group in self._groups:
             whole.add(group)
@@ -222,7 +234,7 @@ class CurveModel:
         sizes = {factor: [factor * capacity_bytes * fill for fill in fills] for factor in factors}
 
         def missing(tally: _Tally, share: float) -> float:
-            """The hits that the sample lacks, judged by its ``share`` of all loads; negative if it has too many."""
+            """Returns the hits that a tally lacks, judged by its ``share`` of all loads; negative for a surplus."""
             hits_per_load = counts["hits"] / counts["loads"] if counts["loads"] else 1.0
             return (self._all_loads * share - tally.counts["loads"]) * hits_per_load if self.level else 0.0
 
@@ -251,11 +263,13 @@ class CurveModel:
 
 
 def _bucket(depth_bytes: int) -> int:
+    """Returns the index of the logarithmic bucket for a stack depth."""
     # The scale is logarithmic: bucket b ends at ``2 ** (b / _BUCKETS_PER_OCTAVE)`` bytes.
     return math.ceil(math.log2(depth_bytes or 1) * _BUCKETS_PER_OCTAVE)
 
 
 def _distribution(counts: Mapping[int, float], missing: float = 0.0) -> DepthDistribution:
+    """Converts counts by depth bucket to a cumulative distribution over depths in bytes."""
     # Each bucket's lower edge is added, so that its count is not spread over the empty buckets below it.
     edges = sorted({*counts, *(bucket - 1 for bucket in counts)})
     return DepthDistribution(

@@ -50,7 +50,10 @@ class DirectClients:
 
     @property
     def target(self) -> ClientsTarget | None:
-        """The master that clients point at; its name is empty if a reload wrote files that point elsewhere."""
+        """The epoch and master that direct clients point at; ``None`` without direct clients.
+
+        The master's name is empty if a reload wrote files that point elsewhere.
+        """
         if self.plan is None:
             return None
         return ClientsTarget(self._epoch, self._master if self.plan.master == self._master else "")
@@ -62,11 +65,14 @@ class DirectClients:
 
     @property
     def missing(self) -> int:
-        """Clients that are expected to come back by themselves and have not."""
+        """How many direct clients are expected to reconnect by themselves and have not done so yet."""
         return len(self._recovery.awaited) if self.plan is not None else 0
 
     def gate(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
-        """Returns why no client may start now: it would connect to the wrong MetaService, or take a survivor's rank."""
+        """Returns why no direct client may start now, or ``None``.
+
+        A client that starts too early would connect to the wrong MetaService, or take a survivor's rank.
+        """
         target = self.target
         if target is None:
             return None
@@ -77,7 +83,7 @@ class DirectClients:
         return None if is_open else "waits until the existing clients of the MetaService are back"
 
     async def point(self, epoch: int, master: str) -> None:
-        """Points this node's clients at a master: files first, then the alias.
+        """Points this node's clients at a master: rewrites their files, then the alias, and saves the new plan.
 
         Raises:
             KvtierError: it failed and must be retried; completed steps are not undone.
@@ -107,6 +113,7 @@ class DirectClients:
         )
 
     async def _point_alias(self, direct: DirectPlan, address: str) -> None:
+        """Maps the master's alias, if any, to ``address`` in the hosts files of the host and the clients' containers."""
         if not direct.alias:
             return
         await asyncio.to_thread(point_alias, direct.alias, address, path=self._hosts_file)
@@ -118,6 +125,7 @@ class DirectClients:
                 await asyncio.to_thread(point_alias, direct.alias, address, path=file, in_place=True)
 
     def _container(self, unit_id: str) -> tuple[str, str] | None:
+        """Returns the container's name and docker program, or ``None`` unless the unit is running in a container."""
         plan = self._node.plan
         view = self._node.view(unit_id)
         unit = plan.unit(unit_id) if plan is not None else None
@@ -125,7 +133,7 @@ class DirectClients:
 
 
 def pool_ranks(pool: PoolState | None) -> tuple[PoolRank, ...]:
-    """The pool's members for the other nodes, by rank; none if the MetaService does not list them all."""
+    """Returns the pool's members as published to other nodes; empty if the MetaService does not list them all."""
     if pool is None or pool.cluster.providers_only:
         return ()
     memory_bytes: dict[int, int] = {}

@@ -14,15 +14,15 @@ class Phase(enum.Enum):
 
 
 class Handover:
-    """Others read its attributes; only its methods change them.
+    """This node's state in a switchover. Other classes read the attributes; only the methods change them.
 
-    The successor calls ``permit``, then ``prepared`` if its MetaService comes up, then ``end_permit``. A permit that
+    The successor calls ``begin_permit``, ``record_prepared`` if its MetaService comes up, and ``end_permit``. A permit that
     merely runs out leaves the phase as it is, so compare ``permit_until_seconds`` with the clock.
 
-    The old master calls ``begin``, then ``meta_ended`` if it learns of the end early, ``failed`` on any error (even
-    before ``begin``), and always ``end``. Without ``end`` its MetaService stays stopped, also after ``failed``.
+    The old master calls ``begin``, ``record_meta_end`` if it learns of the end early, ``record_failure`` on any error (even
+    before ``begin``), and always ``end``. Without ``end`` its MetaService stays stopped, also after a failure.
 
-    Nothing here checks the order or keeps two switchovers apart: ``permit`` and ``begin`` overwrite the phase.
+    Nothing here checks the order or keeps two switchovers apart: ``begin_permit`` and ``begin`` overwrite the phase.
 
     Attributes:
         permit_until_seconds: When the successor's permit ends; 0 without one.
@@ -46,10 +46,11 @@ class Handover:
         return self.phase is Phase.HANDING_OVER
 
     def saw_other_master(self, epoch: int) -> None:
+        """Stores another master's epoch as ``previous_epoch``."""
         self.previous_epoch = epoch
 
     def permit(self, until_seconds: float) -> None:
-        """Records that the master has chosen this node as its successor."""
+        """Records that this node is the chosen successor, and may run its MetaService until ``until_seconds``."""
         self.phase = Phase.PERMITTED
         self.permit_until_seconds = until_seconds
 

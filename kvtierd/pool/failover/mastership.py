@@ -63,7 +63,7 @@ class Mastership:
     Attributes:
         clients: This node's clients, where they have no endpoint.
         remote_clients: The recovery state of the other nodes' clients.
-        handover: This node's part in a switchover.
+        switchover_state: This node's part in a switchover.
     """
 
     def __init__(self, node: Node, pool: PoolLink) -> None:
@@ -89,7 +89,11 @@ class Mastership:
         return self._membership.is_master or boottime_seconds() < self.handover.permit_until_seconds
 
     async def round(self) -> None:
-        """Executes the reconcile actions that are due. A failure becomes an event and is retried in the next round."""
+        """Brings the MetaService, the endpoint and the clients in line with the cluster's master, by ``reconcile``.
+
+        Also updates whether this node may be elected. A failure becomes an event and is retried in the next round. Does
+        nothing outside a cluster.
+        """
         if not self._membership.clustered:
             return  # no lease to enforce, and the plan gives the endpoint its target
         self._follow_leadership()
@@ -105,7 +109,10 @@ class Mastership:
         self._report_problem("")
 
     async def take_over(self) -> None:
-        """Does the new master's urgent part of a switchover; the next round does the rest. Raises ``KvtierError``."""
+        """Gives the guard the new master's lease, and points the endpoint at this node. Raises ``KvtierError``.
+
+        That is the new master's urgent part of a switchover; the next round does the rest.
+        """
         leadership = self._membership.leadership
         self._follow_leadership()
         try:
@@ -120,6 +127,7 @@ class Mastership:
         self._membership.coordinator.set_eligible(not why, why)
 
     def _why_unfit(self) -> str:
+        """Returns why this node cannot be the master, or ""."""
         node = self._node
         meta = node.view(META_ID)
         if node.paused is not None:
@@ -184,7 +192,10 @@ class Mastership:
             self.handover.prepared(meta.instance)
 
     async def _wait_until_electable(self, master: str) -> None:
-        """Keeps the master from stepping down for a node that cannot campaign. Raises ``ClusterError``."""
+        """Sleeps until this node may stand for election. Raises ``ClusterError`` if that would take too long.
+
+        This keeps the master from stepping down for a node that cannot campaign.
+        """
         coordinator = self._membership.coordinator
         if not isinstance(coordinator, LeaseCoordinator) or self._membership.is_master:
             return
@@ -199,7 +210,7 @@ class Mastership:
         await asyncio.sleep(wait_seconds)
 
     async def extend_lease(self) -> None:
-        """Before a planned stop of the daemon: lets the MetaService run until the next daemon has started.
+        """Extends the master's lease before a planned stop, so that the MetaService runs until the next daemon starts.
 
         Not when the MetaService ends too: the other nodes would only wait longer. Not in mode etcd: after etcd has
         lost its keys a successor waits for the usual lease only. Call it while coordinator and network still run.
@@ -263,7 +274,7 @@ class Mastership:
     # -- this node's clients
 
     def meta_service(self) -> MetaServiceState:
-        """The state of the master's MetaService: observed on the master, from its view on other nodes."""
+        """Returns the state of the master's MetaService: as observed on the master, as published on other nodes."""
         epoch, up, is_open = self._master_state()
         view = self._membership.view
         keeper = self._pool.keeper
@@ -281,7 +292,7 @@ class Mastership:
         return MetaServiceState(epoch, up, is_open, None if ranks is None else {r.rank: r for r in ranks})
 
     def client_gate(self) -> str | None:
-        """Why a pool holder or engine may not connect to the master yet; ``None`` if it may."""
+        """Returns why a pool holder or engine may not connect to the master yet; ``None`` if it may."""
         if not self._membership.clustered:
             # A standalone node's units are ordered after the local MetaService.
             is_standalone = self._membership.cluster.mode == "standalone"
@@ -294,7 +305,7 @@ class Mastership:
         return self.clients.gate(epoch, up=up, is_open=is_open)
 
     def _master_state(self) -> tuple[int, bool, bool]:
-        """The master's epoch, whether its MetaService answers, and whether new clients may join."""
+        """Returns the master's epoch, whether its MetaService answers, and whether new clients may join."""
         if not self._membership.clustered:
             keeper = self._pool.keeper
             up = keeper is not None and keeper.pool is not None and keeper.view.state != "down"
@@ -313,7 +324,10 @@ class Mastership:
         return view.epoch, up, up and bool(view.served_life)
 
     def due_in_seconds(self) -> float:
-        """The time until a new master may start its MetaService; no event wakes the loop for that."""
+        """Returns how long this node, as a new master, must wait to start its MetaService; else ``FOREVER``.
+
+        No event wakes the daemon's loop at that time.
+        """
         leadership = self._membership.leadership
         wait_seconds = leadership.serve_after_seconds - boottime_seconds()
         return wait_seconds if leadership.role == "master" and wait_seconds > 0 else FOREVER
@@ -321,7 +335,10 @@ class Mastership:
     # -- reconcile inputs
 
     def _follow_meta_crashes(self) -> None:
-        """Keeps the reason of a crash through the next start, during which the unit's view no longer has it."""
+        """Records why the MetaService has crashed, and clears the reason once the unit is ready or stopped.
+
+        During the next start, the unit's view no longer has the reason.
+        """
         meta = self._node.view(META_ID)
         if meta is None or meta.state in {UnitState.READY, UnitState.STOPPED}:
             self._meta_crash = None
@@ -329,6 +346,7 @@ class Mastership:
             self._meta_crash = meta.reason
 
     def _meta_sample(self) -> MetaSample:
+        """Returns whether the local MetaService runs, is ready, or is down after a crash, for ``reconcile``."""
         meta = self._node.view(META_ID)
         if (
             meta is not None
@@ -368,7 +386,7 @@ class Mastership:
         )
 
     def _follow_leadership(self) -> None:
-        """Follows a change of leadership and adds its event.
+        """Records the present leadership for the heartbeat, and adds an event if role, epoch or master has changed.
 
         It ends a new master's permit and resets a former master's deadline, so it comes before ``reconcile``.
         """
@@ -438,7 +456,7 @@ class Mastership:
                 self._publish(action)
 
     def _write_deadline(self, until_seconds: float) -> bool:
-        """Gives the guard the end of the lease. Returns false if the MetaService has no guard."""
+        """Writes the end of the lease to the guard's file. Returns false if the MetaService has no guard."""
         plan = self._node.plan
         meta = plan.unit(META_ID) if plan is not None else None
         if meta is None or not meta.guard_file:
@@ -461,11 +479,16 @@ class Mastership:
         await self._node.supervisor.kill_now(META_ID)
 
     def _disarm(self) -> None:
+        """Sets the guard's deadline to 0, in memory and in the lease file if that exists."""
         self._armed_until_seconds = 0.0
         if Path(self._lease_file).exists():
             write_deadline(self._lease_file, 0.0)
 
     async def point_endpoint(self, epoch: int, target: str) -> None:
+        """Has the local endpoint, if any, relay to the MetaService of the node named ``target``.
+
+        Then refreshes the endpoint's status, wakes the daemon's loop and adds an event.
+        """
         node = self._node
         if self._pool.endpoint is None or node.plan is None or node.plan.meta is None:
             return
@@ -484,6 +507,7 @@ class Mastership:
         node.events.add("info", "cluster.endpoint", f"the endpoint relays to {target}, epoch {epoch}")
 
     def _publish(self, action: Publish) -> None:
+        """Publishes this master's addresses and the pool's state to the peers."""
         plan = self._node.plan
         leadership = self._membership.leadership
         if plan is None or plan.meta is None:
@@ -514,6 +538,7 @@ class Mastership:
         )
 
     def _tier_reason(self, published_state: str) -> str:
+        """Returns the one-line reason to publish with the pool's state; "" if the pool is joinable."""
         keeper = self._pool.keeper
         if keeper is None or published_state == "joinable":
             return ""
@@ -523,10 +548,11 @@ class Mastership:
         meta = self._node.view(META_ID)
         is_stopped = meta is not None and meta.state is UnitState.STOPPED
         if keeper.view.state != published_state and not is_stopped:
-            return "the MetaService has only just started"  # the keeper's reasons are from before that
+            return "the MetaService has only just started"  # the controller's reasons are older
         return one_line("; ".join(keeper.view.reasons))
 
     def _report_problem(self, text: str) -> None:
+        """Adds an error event unless ``text`` repeats the last problem. An empty text clears the problem."""
         if text and text != self._problem:
             self._node.events.add("error", "cluster.trouble", text)
         self._problem = text

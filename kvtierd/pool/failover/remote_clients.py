@@ -15,7 +15,7 @@ FRESH_SECONDS = 3.0  # the survivors of a peer that has been silent for longer a
 
 
 class RemoteClients:
-    """Tells the master's tier keeper what it must know of the other nodes before it allows reads."""
+    """Tells the master's pool controller what it must know of the other nodes before it allows reads."""
 
     def __init__(self, node: Node, pool: PoolLink, clients: DirectClients, handover: Handover) -> None:
         self._node = node
@@ -55,7 +55,10 @@ class RemoteClients:
         return self._clients.plan is not None and self._membership.leadership.epoch != 1
 
     def why_crash_purges(self) -> str | None:
-        """Why another node keeps the pool from outliving a crash. What a lost node has last said still counts."""
+        """Returns why another node keeps the pool's blocks from outliving a crash, or ``None``.
+
+        What a lost node has last said still counts.
+        """
         if not self._membership.clustered:
             return None
         for peer in self._node.membership.cluster.nodes:
@@ -71,7 +74,7 @@ class RemoteClients:
         return None
 
     def survivors_missing(self) -> int:
-        """How many survivors on reachable nodes have not reconnected.
+        """Returns how many survivors on reachable nodes have not reconnected.
 
         A node whose endpoint has not reached this MetaService yet counts as one.
         """

@@ -45,7 +45,7 @@ MEMCACHE_VERSION = "1.3."  # whose registration and replication the steps rely o
 
 
 class Step(enum.StrEnum):
-    """The steps that are described above. The values are sent to peers."""
+    """The steps of a switchover, which the module's docstring describes. The values are sent to peers."""
 
     CHECK = "check"
     PRECONNECT = "preconnect"
@@ -107,7 +107,7 @@ class Switchover:
         return await self._clean_instance() == instance
 
     async def _move_clients(self, *, clean: bool) -> None:
-        """Turns all endpoints to the successor, and ends their hold."""
+        """Points all endpoints at the successor, and ends their hold; held calls are served only if all was clean."""
         await self._step(Step.FOLLOW, self._everyone)
         if clean and self._in_step:
             await self._step(Step.SERVE, self._everyone)
@@ -115,16 +115,18 @@ class Switchover:
             await self._release()
 
     async def _release(self) -> None:
+        """Sends the step ``release`` to all nodes if any peer takes part, even after a failed step."""
         # Without peers no hold was begun. ``_call`` is used because ``_step`` does nothing after a failure.
         if self._peers:
             await self._call(Step.RELEASE, self._everyone)
 
     @property
     def _everyone(self) -> list[str]:
+        """The names of the peers that take part, and of this node."""
         return [*self._peers, self._network.node]
 
     async def _clean_instance(self) -> str | None:
-        """Returns the MetaService's instance id if it runs and no purge is due.
+        """Returns the MetaService's instance id if it runs, is reachable and needs no purge; else ``None``.
 
         That nothing is in flight is not enough, since a pool is quiet after a crash too.
         """
@@ -173,7 +175,7 @@ class Switchover:
         return await keeper.quiesce(removals if self._in_step else None)
 
     async def _reachable_pool_peers(self) -> list[str]:
-        """The other nodes that answer now and have a part in the pool, which a witness has not."""
+        """Sends heartbeats, and returns the peers that answer and have a part in the pool, unlike a witness."""
         reached = await self._network.send_heartbeats(self._network.links)
         peers = []
         for name in sorted(reached):
@@ -183,7 +185,7 @@ class Switchover:
         return peers
 
     async def _find_server(self) -> psutil.Process | None:
-        """The MetaService's process, if it can be killed directly."""
+        """Returns the MetaService's process if it can be killed directly, else ``None``."""
         plan = self._node.plan
         meta = self._node.view(META_ID)
         if plan is None or plan.meta is None or meta is None or meta.pid is None:
@@ -202,13 +204,16 @@ class Switchover:
             await wait_until(self._meta_has_exited, KILL_SECONDS, POLL_SECONDS)
 
     async def _confirm_end_early(self, meta_pid: int) -> bool:
-        """Returns whether the MetaService has certainly ended. Held calls then need not wait for the supervisor."""
+        """Kills the MetaService's process directly if known, or else waits until the endpoint sees it end.
+
+        Returns whether the MetaService has certainly ended. Held calls then need not wait for the supervisor.
+        """
         endpoint = self._pool.endpoint
         if endpoint is None:
             return False
         confirmed = False
         with suppressed("confirm the end of the MetaService", KvtierError, psutil.AccessDenied):
-            # The pids differ if the MetaService has restarted since _find_server.
+            # The pids differ if the MetaService has restarted since ``_find_meta_process``.
             if self._server is not None and self._server.pid == meta_pid:
                 # Once the signal is certainly sent, the 30 ms until the process is gone need no waiting for.
                 with contextlib.suppress(psutil.NoSuchProcess):
@@ -223,7 +228,10 @@ class Switchover:
         return meta is None or meta.pid is None
 
     async def _step(self, step: Step, names: Sequence[str]) -> bool:
-        """Takes the step unless one has failed before. Returns whether all have succeeded."""
+        """Has these nodes take a step, unless an earlier step failed. Returns whether all steps have succeeded.
+
+        The first failure adds an event.
+        """
         if not self._in_step:
             return False
         problems = await self._call(step, names)
@@ -240,6 +248,7 @@ class Switchover:
         """Asks these nodes to take the step, all at once, and returns the problems that they report."""
 
         async def call(name: str) -> str:
+            """Has one node take the step, and returns its problem, or ""."""
             try:
                 if name == self._network.node:
                     await self._steps.take(name, self._epoch, step, self._successor)
@@ -256,7 +265,7 @@ class Switchover:
 
 
 class SwitchoverSteps:
-    """Every node's side, the old master's included."""
+    """Takes the steps of a switchover on this node. Every node does so, the old master included."""
 
     def __init__(self, node: Node, pool: PoolLink, mastership: Mastership) -> None:
         self._node = node
@@ -267,7 +276,10 @@ class SwitchoverSteps:
         self._hold_ended = asyncio.Event()
 
     async def delay_round(self) -> None:
-        """Keeps the daemon's loop from competing with the steps, but not so long that a lease could lapse."""
+        """Waits for a switchover's hold to end, if there is one, for ``MAX_ROUND_DELAY_SECONDS`` at most.
+
+        This keeps the daemon's loop from competing with the steps, but not so long that a lease could lapse.
+        """
         if monotonic_seconds() < self._hold_until_seconds:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(MAX_ROUND_DELAY_SECONDS):
@@ -304,7 +316,7 @@ class SwitchoverSteps:
                 raise ClusterError("the step is not known", code="cluster.not-fit")
 
     def _may_lead(self, sender: str, epoch: int, step: str) -> bool:
-        """Whether ``sender`` may ask for this step."""
+        """Returns whether ``sender`` is the master or, for the steps after ``hold``, began the present hold."""
         if step in {Step.CHECK, Step.PRECONNECT, Step.HOLD}:
             return self._node.membership.knows_as_master(sender, epoch)
         # The later steps run alongside the hand-over, so this node may know the successor as the master
@@ -312,7 +324,10 @@ class SwitchoverSteps:
         return self._leader == (sender, epoch) and monotonic_seconds() < self._hold_until_seconds
 
     async def _check(self, endpoint: EndpointControl, *, runs_meta: bool) -> None:
-        """Raises ``KvtierError`` unless this node's calls can be held."""
+        """Ends any earlier hold, and starts the endpoint's relay processes if a MetaService runs here.
+
+        Raises ``KvtierError`` unless this node's calls can be held.
+        """
         await endpoint.release(serve=False)  # an older endpoint refuses the command
         status = await self._pool.ask_status()
         if status is not None and any(client.layerwise and client.connected for client in status.clients):
@@ -321,7 +336,7 @@ class SwitchoverSteps:
             await endpoint.start_relays()
 
     def _has_new_master(self, old_epoch: int) -> bool:
-        """Whether a later epoch has begun: under another node, or under this one, which may serve by now."""
+        """Returns whether a later epoch has begun: under another node, or under this node, which may serve by now."""
         membership = self._node.membership
         leadership = membership.leadership
         view = membership.view
@@ -346,7 +361,7 @@ class SwitchoverSteps:
         await endpoint.wait_registered()
 
     def _may_serve(self) -> bool:
-        """Whether this node may release held calls.
+        """Returns whether held calls may be served: always on a follower, on the new master if the pool is clean.
 
         The new master decides whether the pool is clean, since the other nodes' calls pass its endpoint.
         """
@@ -359,7 +374,7 @@ class SwitchoverSteps:
 
 
 def _server_process(pid: int, url: str) -> psutil.Process | None:
-    """The process if it listens at ``url`` itself, unlike docker's client or a wrapper."""
+    """Returns the process if it listens at ``url`` itself, unlike docker's client or a wrapper; else ``None``."""
     inodes = socket_inodes(pid) or ()
     if any(
         listener.inode in inodes and url.endswith(f":{listener.port}") for listener in listeners_on(ALL_PORTS)

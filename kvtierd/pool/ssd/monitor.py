@@ -33,7 +33,10 @@ CLUSTER_POLL_SECONDS = 60.0
 
 
 class SsdMonitor:
-    """Does its I/O in one background task at a time, so that a slow disk never blocks the daemon's loop."""
+    """Checks the pool holders' disks, and turns off the disks that fail.
+
+    The I/O runs in one background task at a time, so that a slow disk never blocks the daemon's loop.
+    """
 
     def __init__(
         self,
@@ -59,9 +62,9 @@ class SsdMonitor:
         self._error = ""
 
     def why_not_start(self, spec: UnitSpec) -> str | None:
-        """Returns why a unit must wait. Its disks are checked just before every start, since UBS IO overwrites them.
+        """Requests a check of the unit's disks if one is due, and returns why the unit must wait, or ``None``.
 
-        Asking marks the unit as starting, which orders that check.
+        The disks are checked just before every start, since UBS IO overwrites them.
         """
         if not spec.disks:
             return None
@@ -76,7 +79,7 @@ class SsdMonitor:
         return f"waits for the check of {', '.join(spec.disks)}"
 
     def round(self) -> None:
-        """Starts the disk checks that are due, in the background."""
+        """Counts the holders' crashes, and starts the due check of disks or SSD thresholds in the background."""
         node = self._node
         now = self._now()
         disks = self._disks()
@@ -95,16 +98,19 @@ class SsdMonitor:
             self.job.start(self._check)
 
     def _disks(self, unit: str | None = None) -> list[SsdDisk]:
+        """Returns the plan's active disks: those of ``unit``, or all."""
         plan = self._node.plan
         return [d for d in plan.ssd.active if unit in (None, d.unit)] if plan and plan.ssd else []
 
     def _next_start(self, unit: str) -> object:
+        """Returns an opaque value that identifies the unit's next start with its present disks."""
         view = self._node.view(unit)
         # This value is only compared. It changes with the unit's disks and with each run, so a check serves one
         # start.
         return self._disks(unit), view and (view.instance, view.restarts)
 
     def _count_crash(self, unit: str) -> None:
+        """Records the crash of a unit that is in backoff, and marks its disks as failed at ``MAX_CRASHES`` in an hour."""
         view = self._node.view(unit)
         now = self._now()
         # Without a MetaService it would fail without its disks too.
@@ -121,6 +127,7 @@ class SsdMonitor:
         self._poll_at = now
 
     async def _check(self) -> None:
+        """Checks that starting units may overwrite their disks and no disk has vanished, and turns off failed disks."""
         for unit in tuple(self._starting):
             # Taken before the awaits: if the unit's disks or its run change meanwhile, this check does not count.
             start = self._next_start(unit)
@@ -137,12 +144,14 @@ class SsdMonitor:
             await self._turn_off(dict(self._failed))
 
     async def _why_not_overwrite(self, disk: SsdDisk) -> str | None:
+        """Inspects the disk, and returns why a holder must not overwrite it, or ``None``."""
         inspected = await inspect_disk(self._node.access.view, disk.path, self._node.settings.paths.state)
         if error := refusal(inspected):
             return error.message
         return None if inspected.identity == disk.identity else f"{disk.path} is another disk now"
 
     async def _turn_off(self, failed: dict[str, str]) -> None:
+        """Takes the failed disks (name -> reason) out of the plan. An error adds an event and schedules a retry."""
         try:
             await self._applier.adjust(lambda adjusted: adjusted.without_ssds(failed))
         except KvtierError as error:
@@ -160,7 +169,7 @@ class SsdMonitor:
         self._node.supervisor.wake()
 
     async def _follow_cluster(self) -> None:
-        """Gives a master without disks the SSD thresholds once its MetaService has written to those of other nodes."""
+        """Gives a master without disks the SSD thresholds while its MetaService counts writes to other nodes' disks."""
         node = self._node
         pool = self._snapshot().pool
         if pool is None or "flushed_bytes" not in pool.totals:

@@ -89,11 +89,15 @@ def release(view: HostView, name: str, state_dir: str, configured: tuple[str, ..
 
 
 def _with_openers(view: HostView, disk: Disk) -> Disk:
+    """Returns a copy of the disk whose ``used_by`` also names the processes that have it open."""
     return disk.model_copy(update={"used_by": (*disk.used_by, *disks.openers(view, disk.name))})
 
 
 async def _erase(view: HostView, disk: Disk) -> None:
+    """Wipes the signatures, first bytes and partitions of a disk. Raises ``OSError``."""
+
     async def run(program: str, *words: str) -> None:
+        """Runs a system program, and raises ``OSError`` if it fails."""
         argv = [disks.system_program(view, program), *words]
         result = await view.runner.run(argv, timeout_seconds=ERASE_SECONDS)
         if not result.ok:

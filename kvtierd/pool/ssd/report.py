@@ -7,7 +7,7 @@ from kvtierd.quantities import format_duration, format_size
 
 
 def tier_figures(snapshot: Snapshot) -> SsdSnapshot:
-    """The tier's figures. They are unknown except on a master whose MetaService answers."""
+    """Returns the SSD tier's figures, which are all unknown except on a master whose MetaService answers."""
     pool = snapshot.pool
     if pool is None or pool.ssd is None or pool.hung_seconds or pool.problem:
         return SsdSnapshot()
@@ -32,6 +32,7 @@ def ssd_problems(snapshot: Snapshot) -> list[str]:
 
 
 def _problem(disk: DiskSnapshot) -> str:
+    """Returns the problem and remedy of a failing, unreadable or hot disk, or ""."""
     if disk.healthy is False:
         return f"fails its SMART check{f' ({disk.complaints})' if disk.complaints else ''}; replace it"
     if disk.smart_up is False:
@@ -42,12 +43,12 @@ def _problem(disk: DiskSnapshot) -> str:
 
 
 def disk_summary(disk: DiskSnapshot) -> str:
-    """A disk's writes, wear and complaints in one line."""
+    """Returns a disk's writes, wear and complaints in one line."""
     return "; ".join(filter(None, (_writes_and_wear(disk), disk.complaints)))
 
 
 def tier_state(snapshot: Snapshot) -> tuple[str, str]:
-    """The tier's state, and the reason for it."""
+    """Returns the SSD tier's state ("ready", "degraded", "down" or "unknown") and the reason for it."""
     ssd = tier_figures(snapshot)
     faults = [f"{disk.name} is off" for disk in snapshot.disks if disk.off]
     all_off = len(faults) == len(snapshot.disks) and not snapshot.peers and snapshot.is_master
@@ -63,6 +64,7 @@ def tier_state(snapshot: Snapshot) -> tuple[str, str]:
 
 
 def _writes_and_wear(disk: DiskSnapshot) -> str:
+    """Returns a line with the disk's daily writes, wear and remaining life, or why the disk is off."""
     if disk.off:
         return f"off: {disk.off}"
     writes = "writes a day are not known yet"

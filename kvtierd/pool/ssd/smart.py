@@ -64,7 +64,10 @@ async def read_health(view: HostView, path: str, seconds: float = SMARTCTL_SECON
 
 
 def parse_health(report: dict[str, Any]) -> DiskHealth:
-    """The figures of an NVMe, SATA or SAS disk. A SAS disk's count of bytes written may have been reset: it is not used."""
+    """Returns the figures of an NVMe, SATA or SAS disk from smartctl's JSON report.
+
+    A SAS disk's count of bytes written may have been reset, so it is not used.
+    """
     nvme = report.get("nvme_smart_health_information_log", {})
     if nvme:
         wear = nvme.get("percentage_used")
@@ -88,7 +91,10 @@ def parse_health(report: dict[str, Any]) -> DiskHealth:
 
 
 def _verdict(report: dict[str, Any]) -> DiskHealth:
-    """Tells a failure from a temperature and other warnings; smartctl's ``passed`` is false for any of them."""
+    """Returns a ``DiskHealth`` with only ``passed``, ``temperature_ok`` and ``warnings`` set.
+
+    It tells a failure from a temperature and other warnings; smartctl's own ``passed`` is false for any of them.
+    """
     # The positional argument of each ``DiskHealth`` below is its first field, ``passed``.
     status = report.get("smart_status", {})
     if (passed := status.get("passed")) is None:
@@ -117,6 +123,7 @@ def _attributes(report: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _ata_figures(report: dict[str, Any]) -> tuple[int | None, int | None]:
+    """Returns a SATA disk's used endurance in percent and its bytes written; ``None`` for what is unknown."""
     pages = report.get("ata_device_statistics", {}).get("pages", ())
     statistics = {row["name"]: row.get("value") for page in pages for row in page.get("table", ())}
     # For a model that smartctl does not know, the names are defaults and say nothing of meaning or unit.

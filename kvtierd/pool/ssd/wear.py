@@ -29,6 +29,8 @@ class _WriteCount(NamedTuple):
 
 
 class _DiskHistory:
+    """One disk's latest SMART reading, and a day of its write counts."""
+
     def __init__(self) -> None:
         self.health = DiskHealth()
         self.health_due_seconds = -math.inf
@@ -40,7 +42,10 @@ class _DiskHistory:
         self._points: collections.deque[_WriteCount] = collections.deque()
 
     def take_health(self, now_seconds: float, health: DiskHealth) -> None:
-        """A disk that no longer gives a verdict keeps its last figures and a failure, but does not count as well."""
+        """Stores a SMART reading, and schedules the next: in an hour, or sooner after a bad result.
+
+        A disk that no longer gives a verdict keeps its last figures and a failure, but does not count as healthy.
+        """
         if health.passed is not None:
             self.smart_up = True
         elif self.smart_up is not None:
@@ -56,6 +61,7 @@ class _DiskHistory:
         self.health_due_seconds = now_seconds + (RECHECK_SECONDS if bad else HOUR_SECONDS)
 
     def take(self, now_seconds: float, written: int | None) -> None:
+        """Records the kernel's write counter and updates ``bytes_per_day``. A missing or lower count starts anew."""
         points = self._points
         if written is None or written < (self.written_bytes or 0):  # the device was gone
             points.clear()
@@ -75,13 +81,14 @@ class _DiskHistory:
 
 
 class DiskWatch:
-    """Keeps a day of history for each disk in use. A disk that is off is not touched."""
+    """Keeps a day of samples for each disk in use. A disk that is off is not touched."""
 
     def __init__(self, view: HostView) -> None:
         self._view = view
         self._histories: dict[SsdDisk, _DiskHistory] = {}
 
     async def poll(self, disks: Sequence[SsdDisk], now_seconds: float) -> None:
+        """Reads the write counter of each disk in use, runs smartctl where that is due, and forgets other disks."""
         self._histories = {d: self._histories.get(d) or _DiskHistory() for d in disks if not d.off}
         for disk, history in self._histories.items():
             history.take(now_seconds, await asyncio.to_thread(written_bytes, self._view, disk.path))
@@ -90,6 +97,7 @@ class DiskWatch:
                 history.take_health(now_seconds, await read_health(self._view, disk.path))
 
     def snapshot(self, disk: SsdDisk) -> DiskSnapshot:
+        """Returns a disk's writes, health and remaining life as of the last poll."""
         history = self._histories.get(disk) or _DiskHistory()
         # The partitions of a drive wear it together.
         drive_bytes_per_day = sum(
@@ -115,5 +123,6 @@ class DiskWatch:
 
 
 def _drive(disk: SsdDisk) -> str:
+    """Returns the identity of the whole drive, also for a partition."""
     # A partition's identity is its drive's, followed by "@" and a suffix.
     return disk.identity.rsplit("@", 1)[0]
