@@ -28,7 +28,7 @@ from kvtierd.node.assembly import read_inventory
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.inventory import Disk
-from kvtierd.plan.model import HugepagePlan
+from kvtierd.plan.model import HugepagePlan, NodePlan, PoolPlan
 from kvtierd.policy.recorded import snapshot_line
 from kvtierd.rollout.good_settings import GoodSettings, SettingsHistory
 from kvtierd.settings import Settings
@@ -47,6 +47,7 @@ from tests.compat.settings_keys import LEAST
 from tests.support import scenes
 from tests.support.fake_kernel import FakeKernel
 from tests.support.fake_openai import FakeOpenAi, serving
+from tests.support.mocks import mock_of
 from tests.support.ports import free_port
 
 ROOT = Path(__file__).parents[2]
@@ -216,7 +217,12 @@ def _look_at_hosts(directory: Path, note: Note) -> None:
     settings = directory / "kvtierd.toml"
     settings.write_text(f'[paths]\nstate = "{directory}"\n[pool]\ndram = "1GiB"\n')
     kernel = FakeKernel(directory / "kernel")
-    plan = mock.Mock(refusals=(), hugepages=HugepagePlan(pages=5), pool=mock.Mock(dram_bytes_per_provider=1))
+    plan = mock_of(
+        NodePlan,
+        refusals=(),
+        hugepages=HugepagePlan(pages=5),
+        pool=mock_of(PoolPlan, dram_bytes_per_provider=1),
+    )
     with (
         mock.patch("kvtierd.node.carry_out.HugepageFiles", return_value=kernel),
         mock.patch("kvtierd.host.view.HostView", functools.partial(HostView, kernel.root)),

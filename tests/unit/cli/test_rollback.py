@@ -38,6 +38,7 @@ from kvtierd.rollout.revision import Contents, Revision
 from kvtierd.rollout.settings_keeper import SettingsKeeper
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
+from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, make_applier, unit_spec
 from tests.unit.node.apply_lab import emulated_node, write_settings
 
@@ -62,7 +63,7 @@ class Lab:
         self.changes = ChangeHistory()
         self.applier = make_applier(node)
         self.keeper = SettingsKeeper(node, self.changes)
-        handlers = handlers_of(HistoryVerbs(node, self.keeper, self.applier, mock.Mock(ClientVerdicts))) | {
+        handlers = handlers_of(HistoryVerbs(node, self.keeper, self.applier, mock_of(ClientVerdicts))) | {
             "Reload": lambda restart_changed, retired_names: self.applier.reload(restart_changed),
             "Status": pb.StatusReply,
         }
@@ -260,11 +261,11 @@ async def test_what_proves_settings(lab):
 async def test_a_bad_verdict_lasts_until_a_good_one(lab):
     await lab.apply(80)
     change = lab.keeper.history.change
-    await HistoryVerbs(lab.node, lab.keeper, lab.applier, mock.Mock(ClientVerdicts)).report_verdict(
+    await HistoryVerbs(lab.node, lab.keeper, lab.applier, mock_of(ClientVerdicts)).report_verdict(
         change, bad=True
     )
     lab.keeper = SettingsKeeper(lab.node, lab.changes)  # the next daemon
-    verbs = HistoryVerbs(lab.node, lab.keeper, lab.applier, mock.Mock(ClientVerdicts))
+    verbs = HistoryVerbs(lab.node, lab.keeper, lab.applier, mock_of(ClientVerdicts))
     lab.drop_in.write_text("# a comment makes them no better\n")
     await lab.apply()
     assert lab.ids == [1]

@@ -8,10 +8,12 @@ from kvtierd.base.deadline import WaitLimit
 from kvtierd.cli import main
 from kvtierd.cli.workload import verify
 from kvtierd.cli.workload.verify import _show
+from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.engine import TierTokens
 from kvtierd.workload.verify.proof import Proof
 from kvtierd.workload.verify.verdict import Fault, VerifyStep
+from tests.support.mocks import mock_of
 
 
 @pytest.mark.parametrize(
@@ -46,7 +48,8 @@ def test_wait_knows_an_engine_by_every_name_of_its_unit(name, polls, monkeypatch
         return pb.StatusReply(units=[meta, engine])
 
     connect = mock.MagicMock()
-    asked = connect.return_value.__enter__.return_value.status
+    client = connect.return_value.__enter__.return_value = mock_of(ControlClient)
+    asked = client.status
     asked.side_effect = map(status, ["planned", "starting", "ready"])
     monkeypatch.setattr(verify, "connect", connect)
     monkeypatch.setattr(verify, "time", mock.Mock(monotonic=lambda: 0.0))

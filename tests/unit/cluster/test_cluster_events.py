@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvtierd.base.events import Event, EventLog
 from kvtierd.cluster.events import MISSING, ClusterEvents
+from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
+from tests.support.mocks import mock_of
 
 
 class Link:
@@ -34,7 +35,7 @@ def world(directory: Path) -> tuple[ClusterEvents, EventLog, Link]:
     clock = iter([10.0, 30.0, 50.0, 70.0])
     own = EventLog(directory, now=lambda: next(clock))
     link = Link()
-    network: Any = SimpleNamespace(node="a", links={"b": link}, link=lambda _: link)
+    network: Any = mock_of(PeerNetwork, node="a", links={"b": link}, link=lambda _: link)
     return ClusterEvents(network, own), own, link
 
 

@@ -1,22 +1,25 @@
 """What a node says about a voter that it has lost and a master that it does not hear of, with real peers."""
 
-from types import SimpleNamespace
-
 import pytest
 
+from kvtierd.cluster.certificates.tls import PeerTls
+from kvtierd.cluster.coordination import Coordination
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
 from kvtierd.cluster.peers.facts import Farewell
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
 from kvtierd.settings import Settings
+from tests.support.mocks import mock_of
 from tests.unit.cluster.peer_lab import Lab, running
 
 
 def membership_of(node):
     settings = Settings(pool={"dram": 1 << 30}, cluster=node.network.settings)
     membership = Membership(lambda: settings, lambda: node.name)
-    security = SimpleNamespace(problem="", own=None, validity_problems=list)
-    membership.join(SimpleNamespace(coordinator=node.coordinator, network=node.network, security=security))
+    security = mock_of(PeerTls, problem="", own=None, validity_problems=list)
+    membership.join(
+        mock_of(Coordination, coordinator=node.coordinator, network=node.network, security=security)
+    )
     return membership
 
 

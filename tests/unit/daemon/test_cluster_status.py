@@ -1,18 +1,20 @@
 """A node's summary, and how the summaries of all nodes are collected from real peers."""
 
 import asyncio
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from kvtierd.cluster.peers import heartbeat
+from kvtierd.cluster.peers.leader_cache import LeaderCache
+from kvtierd.cluster.peers.link import HeartbeatReply, PeerLink
 from kvtierd.cluster.peers.wire import MAX_PROBLEMS, checked_summary
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.daemon.verbs import cluster_status
 from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.model import PoolPlan
 from kvtierd.plan.shares import EngineShare
+from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, make_node
 from tests.unit.cluster.peer_lab import Lab, running
 from tests.unit.daemon.summary_lab import verbs_of
@@ -77,13 +79,17 @@ async def test_hundreds_of_silent_peers_neither_delay_the_answer_nor_hide_the_on
         await asyncio.Event().wait()
 
     links = {
-        f"n{n}": SimpleNamespace(problem="no answer", hello=mock.AsyncMock(side_effect=never))
+        f"n{n}": mock_of(PeerLink, problem="no answer", hello=mock.AsyncMock(side_effect=never))
         for n in range(500)
     }
-    links["alive"] = SimpleNamespace(
-        problem="", hello=mock.AsyncMock(return_value=mock.Mock(summary="its summary"))
+    links["alive"] = mock_of(
+        PeerLink,
+        problem="",
+        hello=mock.AsyncMock(return_value=mock_of(HeartbeatReply, summary="its summary")),
     )
-    sender = heartbeat.Heartbeat("lab", links, mock.Mock(newest=None), lambda: heartbeat.NodeFacts("a"))
+    sender = heartbeat.Heartbeat(
+        "lab", links, mock_of(LeaderCache, newest=None), lambda: heartbeat.NodeFacts("a")
+    )
     assert await sender.ask_summaries(0.2) == {"alive": "its summary"}
     assert sum(link.hello.call_count for link in links.values()) == heartbeat.MAX_CONCURRENT + 1
 

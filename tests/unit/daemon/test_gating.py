@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import dataclasses
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.daemon.gates import Gates
+from kvtierd.doctor.starting import StartChecks
 from kvtierd.node.carry_out import HugepageState
 from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.state import Node, PlanState
 from kvtierd.plan.model import PoolPlan, UnitSpec
 from kvtierd.pool.client_recovery import MetaServiceState
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierView
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     change_plan,
     make_node,
@@ -41,7 +44,7 @@ def unit(kind: str, **more: Any) -> UnitSpec:
 
 
 def gates_of(node, keeper=None, checks=None, **mastership):
-    role = SimpleNamespace(**{"may_run_meta": True, "client_gate": lambda: None} | mastership)
+    role = mock_of(Mastership, **{"may_run_meta": True, "client_gate": lambda: None} | mastership)
     return Gates(node, make_pool(node, keeper), role, None, checks or StubChecks(None), PoolFit(node, None))
 
 
@@ -56,9 +59,9 @@ def test_when_all_is_well_everything_may_start(node: Node, kind: str) -> None:
         (unit("meta"), {"plan_state": PlanState.NOT_TRIED}, "settings are planned"),
         (unit("pool"), {"hugepages": HugepageState(problem="too few\nmore")}, "too few (kvtierctl reload"),
         (unit("engine", after=("kvtier-pool-0",)), {}, "waits for kvtier-pool-0 (not there)"),
-        (unit("engine"), {"keeper": SimpleNamespace(view=TierView(state="pool_ready", phase="serving", reasons=("x",)))},
+        (unit("engine"), {"keeper": mock_of(TierKeeper,view=TierView(state="pool_ready", phase="serving", reasons=("x",)))},
          "waits for the pool: x"),
-        (unit("pool"), {"keeper": SimpleNamespace(view=TierView(state="joinable", phase="recovering", reasons=()))},
+        (unit("pool"), {"keeper": mock_of(TierKeeper,view=TierView(state="joinable", phase="recovering", reasons=()))},
          "are back"),
     ],
 )  # fmt: skip
@@ -121,7 +124,7 @@ def test_no_holder_starts_before_the_cut_that_brings_a_role_back(node, role, why
 def test_a_start_is_blocked_only_by_what_needs_an_operator(node: Node) -> None:
     def is_blocked(failed_check: bool = False, **fields: Any) -> bool:
         node.supervisor.show("kvtier-pool-0", **{"state": "planned"} | fields)
-        checks = SimpleNamespace(blocks=lambda *_: failed_check)
+        checks = mock_of(StartChecks, blocks=lambda *_: failed_check)
         return gates_of(node, checks=checks).is_blocked(node.view("kvtier-pool-0"))
 
     assert not is_blocked()

@@ -7,9 +7,7 @@ import json
 import socket
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -23,10 +21,16 @@ from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.daemon.report import Decisions
 from kvtierd.daemon.status import StatusCollector, plan_problems
 from kvtierd.daemon.verbs.service import NodeVerbs
+from kvtierd.engines.keys import KeyKeeper
+from kvtierd.engines.whole import MultiHostEngines
+from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.settings_watch import SettingsWatch
+from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.rollout.restart_record import RestartRecord
+from kvtierd.traffic.monitor import TrafficMonitor
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_messages,
     join_cluster,
@@ -62,13 +66,13 @@ class ServerDriver:
             node=self.node,
             table=table,
             pool=make_pool(self.node),
-            keys=mock.Mock(),
-            gateway=SimpleNamespace(status=lambda: None),
-            observer=SimpleNamespace(current=lambda: Snapshot(0.0, "")),
+            keys=mock_of(KeyKeeper),
+            gateway=mock_of(GatewayMembership, status=lambda: None),
+            observer=mock_of(Observer, current=lambda: Snapshot(0.0, "")),
             restart_record=RestartRecord(self.node, print),
             settings_watch=SettingsWatch(self.node),
-            multi_host=SimpleNamespace(others=lambda _: {}),
-            traffic=SimpleNamespace(table=list, outages=list),
+            multi_host=mock_of(MultiHostEngines, others=lambda _: {}),
+            traffic=mock_of(TrafficMonitor, table=list, outages=list),
             decisions=Decisions,
             is_blocked=lambda _: False,
         )

@@ -1,7 +1,6 @@
 """Restarts carried out: the drain, what may happen during it, and what the requester hears."""
 
 import asyncio
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -13,6 +12,7 @@ from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.restart_queue import Restart
 from kvtierd.policy.actions import NodeActions
 from kvtierd.policy.proposals import Proposal, RestartUnit
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, make_node, make_pool
 from tests.support.scheduler_lab import SchedulerLab
 
@@ -36,7 +36,7 @@ async def one_round(node, during_drain=lambda: None):
         return Drained(1.0, 0)
 
     await asyncio.sleep(0)
-    restarter = make_restarter(node, SimpleNamespace(drain=drain_only))
+    restarter = make_restarter(node, mock_of(GatewayMembership, drain=drain_only))
     restarter.round(None)
     await asyncio.gather(*restarter._tasks._tasks)
     return node.supervisor.restarted

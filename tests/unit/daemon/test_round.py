@@ -15,6 +15,7 @@ from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.membership import Membership
 from kvtierd.cluster.peers.facts import Incident, NodeFacts
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.drain import Drained
 from kvtierd.gateway.workers import Confirmation
 from kvtierd.node.restart_queue import Restart, Wait
@@ -30,6 +31,7 @@ from kvtierd.settings.copies import load_and_copy
 from kvtierd.workload.demo import free_ports
 from tests.support.fake_kernel import MIB2, FakeKernel
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, unit_spec
 from tests.support.waiting import until
 from tests.unit.daemon.round_lab import FOLLOWER, IDLE_SECONDS, open_labs
@@ -224,7 +226,7 @@ async def test_no_unit_starts_while_a_switchover_holds_the_calls(make_lab, monke
     lab.plan(HOLDER, ENGINE, master="b")
 
     async def take(step):
-        with mock.patch.object(lab.daemon.parts.pool, "endpoint", mock.AsyncMock()):
+        with mock.patch.object(lab.daemon.parts.pool, "endpoint", mock_of(EndpointControl)):
             await lab.daemon.parts.switchover.take("b", 1, step, "a")
 
     await take(switchover.Step.HOLD)

@@ -7,9 +7,11 @@ import pytest
 
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.daemon.notify import ServiceManager
+from kvtierd.daemon.wiring import Wiring
 from kvtierd.errors import SettingsError
 from kvtierd.node.witness import is_witness
 from kvtierd.settings import load_settings
+from tests.support.mocks import mock_of
 from tests.support.waiting import PATIENCE_SECONDS
 
 
@@ -68,7 +70,7 @@ async def test_a_reload_by_signal_is_told_from_begin_to_end_even_when_it_fails(m
         assert manager_socket.recv(200).startswith(b"RELOADING=1\nMONOTONIC_USEC=")  # before anything is done
         raise SettingsError("broken settings")
 
-    daemon.parts = mock.Mock(reload=reload)
+    daemon.parts = mock_of(Wiring, reload=reload)
     await daemon._reload_by_signal(ServiceManager())
     assert manager_socket.recv(200) == b"READY=1"
 
@@ -97,7 +99,7 @@ def test_pings_follow_the_watchdog_and_not_the_rounds(manager_socket, monkeypatc
 @pytest.mark.parametrize("is_supervised", [True, False])
 async def test_only_a_round_whose_supervision_works_pings(manager_socket, monkeypatch, is_supervised):
     monkeypatch.setattr("kvtierd.daemon.loop.BUSY_ROUND_SECONDS", 0)
-    daemon = mock.Mock(round=mock.AsyncMock(return_value=is_supervised), _pause_seconds=lambda: 60)
+    daemon = mock_of(NodeDaemon, round=mock.AsyncMock(return_value=is_supervised), _pause_seconds=lambda: 60)
     daemon.parts.stopping = asyncio.Event()
     daemon.node.supervisor.wait = mock.AsyncMock(side_effect=lambda _: daemon.parts.stopping.set())
     service = ServiceManager()

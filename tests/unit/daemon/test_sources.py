@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.daemon.export.families import metric_families
 from kvtierd.daemon.sources import NodeSources
 from kvtierd.engines.monitor import EngineMonitor
@@ -27,8 +27,10 @@ from kvtierd.plan.model import EngineTalk, HttpCall, HugepagePlan, PoolPlan
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.client_recovery import MetaServiceState, PoolClient
 from kvtierd.pool.curve.feed import CurveFeed
+from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierView
 from tests.support.full_snapshot import full
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     META_ADDRESS,
     change_plan,
@@ -72,7 +74,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 
 @pytest.fixture
 def link(node):
-    return make_pool(node, SimpleNamespace(pool="the pool"))
+    return make_pool(node, mock_of(TierKeeper, pool="the pool"))
 
 
 @pytest.fixture
@@ -104,8 +106,8 @@ def join(node: Node, *, is_master: bool = True) -> None:
 
 
 def peer(node: Node, name: str, *, age: float = 1.0, **facts: Any) -> None:
-    node.membership.network.links[name] = SimpleNamespace(
-        facts=NodeFacts(name, **facts), facts_at_seconds=NOW - age
+    node.membership.network.links[name] = mock_of(
+        PeerLink, facts=NodeFacts(name, **facts), facts_at_seconds=NOW - age
     )
 
 
@@ -267,7 +269,7 @@ async def test_the_master_knows_the_others_memory_and_its_age(node: Node, source
     peer(node, "b", age=700.0, memory=HostMemory(9 * GIB, 64 * GIB, 4 * GIB, GIB, ("kvtier-pool-added-0",)))
     peer(node, "c", memory=HostMemory(9 * GIB, 0, 4 * GIB, None))
     peer(node, "d")
-    node.membership.network.links["e"] = SimpleNamespace(facts=None, facts_at_seconds=None)
+    node.membership.network.links["e"] = mock_of(PeerLink, facts=None, facts_at_seconds=None)
     b, c = sources.peers()
     assert b == HostSnapshot(
         "b", NOW - 700.0, 9 * GIB, 64 * GIB, 4 * GIB, holders=("kvtier-pool-added-0",), room_bytes=GIB

@@ -15,10 +15,11 @@ from kvtierd.daemon import loop
 from kvtierd.daemon.notify import configure_logging
 from kvtierd.daemon.status import MAX_FAILING_TASKS
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.link import PoolLink
 from kvtierd.settings import Settings
+from kvtierd.units.backend import UnitBackend
 from kvtierd.units.choice import Choice
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 
 SECRET = "hunter2hunter2"
 
@@ -41,8 +42,7 @@ def log_lines(monkeypatch):
 async def daemon(tmp_path, monkeypatch):
     monkeypatch.setattr(tasks, "_failures", {})
     paths = dict.fromkeys(("state", "runtime", "logs"), str(tmp_path))
-    backend = mock.Mock()
-    backend.name = "shim"
+    backend = mock_of(UnitBackend, name="shim")
     settings = Settings(pool={"dram": 1 << 30}, paths=paths)
     daemon = loop.NodeDaemon(tmp_path / "kvtierd.toml", settings, Choice(backend, ""))
     yield daemon
@@ -106,7 +106,7 @@ async def test_endless_work_has_recovered_once_it_has_run_for_a_while(monkeypatc
 async def test_failing_work_of_the_endpoint_is_a_problem_too(daemon, monkeypatch):
     failure = {"name": "admitting a client", "count": 3, "error": "ValueError: broken", "at_seconds": 1.0}
     endpoint = EndpointStatus.model_validate({"failing_tasks": [failure]})
-    monkeypatch.setattr(PoolLink, "status", property(lambda _: endpoint), raising=False)
+    monkeypatch.setattr(daemon.parts.pool, "status", endpoint)
     assert await task_problems(daemon) == [InOrder("admitting a client", "3 times", "logs endpoint")]
 
 

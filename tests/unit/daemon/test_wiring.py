@@ -6,15 +6,20 @@ import pytest
 
 from kvtierd.cluster.coordination import Coordination
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
+from kvtierd.cluster.peers.leader_cache import LeaderCache
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.control.handlers import SERVICE
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.errors import ActionError
 from kvtierd.node.restart_queue import Restart, Wait
 from kvtierd.plan.model import NodePlan
+from kvtierd.policy.controller import PolicyController
 from kvtierd.settings import Settings
+from kvtierd.units.backend import UnitBackend
 from kvtierd.units.choice import Choice
 from tests.support.mentions import raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import join_cluster
 
 PLAN = NodePlan(node="a", master="a", series="emulated")
@@ -25,7 +30,7 @@ CLUSTER = {"mode": "static", "master": "a", "peers": PEERS}
 def make_daemon(directory, **sections):
     paths = dict.fromkeys(("state", "runtime", "logs"), str(directory))
     settings = Settings(pool={"dram": 1 << 30}, paths=paths, **sections)
-    return NodeDaemon(directory / "kvtierd.toml", settings, Choice(mock.Mock(), ""))
+    return NodeDaemon(directory / "kvtierd.toml", settings, Choice(mock_of(UnitBackend), ""))
 
 
 @pytest.fixture
@@ -76,7 +81,7 @@ async def test_the_facts_for_peers_include_the_memory_once_the_policy_runs(tmp_p
     daemon.node.put_plan(PLAN)
     await daemon.parts.observe()
     assert daemon.parts.facts().memory is None
-    daemon.parts.controller = mock.Mock(add_facts=lambda facts: facts)
+    daemon.parts.controller = mock_of(PolicyController, add_facts=lambda facts: facts)
     while daemon.parts.facts().memory is None:  # the host's files are read in a thread
         await daemon.parts.observe()
     assert daemon.parts.facts().memory.available_bytes > 0
@@ -95,8 +100,10 @@ async def test_the_facts_for_peers_include_the_memory_once_the_policy_runs(tmp_p
 def test_l3_is_ready_only_while_the_master_confirms_it(tmp_path, master, age_seconds, problem, state):
     daemon = make_daemon(tmp_path, cluster=CLUSTER)
     daemon.node.put_plan(PLAN)
-    cache = mock.Mock(newest=ClusterView(1, master, tier_state="joinable"), age_seconds=lambda: age_seconds)
-    links = {"b": mock.Mock(problem=problem, facts=None)}
+    cache = mock_of(
+        LeaderCache, newest=ClusterView(1, master, tier_state="joinable"), age_seconds=lambda: age_seconds
+    )
+    links = {"b": mock_of(PeerLink, problem=problem, facts=None)}
     join_cluster(daemon.node, LeadershipState("follower", 1, master), leader_cache=cache, links=links)
     tiers = daemon.parts.status.read().tiers
     assert [tier.state for tier in tiers if tier.name == "L3"] == [state]

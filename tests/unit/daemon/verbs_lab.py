@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, PeerContact
-from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.errors import ClusterError
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.failover.handover import Handover
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.failover.switchover import SwitchoverSteps
 from kvtierd.pool.machine import TierView
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_kinds,
     join_cluster,
@@ -48,8 +51,12 @@ class FakeCluster:
         self.node = make_node(directory, META_ID)
         set_settings(self.node, cluster=cluster)
         links = {
-            n: SimpleNamespace(
-                facts=f, clock=SimpleNamespace(seconds=0.25), events=self.peer_events, is_stopped=False
+            n: mock_of(
+                PeerLink,
+                facts=f,
+                clock=mock_of(ClockOffset, seconds=0.25),
+                events=self.peer_events,
+                is_stopped=False,
             )
             for n, f in self.facts.items()
         }
@@ -72,12 +79,13 @@ class FakeCluster:
             )
         self.pool = None  # as the keeper has last seen it
         self.handover, self.link = Handover(), make_pool(self.node, keeper=self)
-        mastership = SimpleNamespace(
+        mastership = mock_of(
+            Mastership,
             handover=self.handover,
             kill_meta=self.kill_meta,
             update_fitness=lambda: self.calls.append("judged"),
         )
-        self.verbs = ClusterVerbs(self.node, self.link, mastership, mock.AsyncMock())
+        self.verbs = ClusterVerbs(self.node, self.link, mastership, mock_of(SwitchoverSteps))
 
     def age_seconds(self) -> float:
         return 0.5

@@ -4,7 +4,6 @@ import asyncio
 import random
 import stat
 import time
-from types import SimpleNamespace
 
 import pytest
 from kvtierd_sglang.plugin import SglangDriver
@@ -19,12 +18,14 @@ from kvtierd.engines.output import CRASH_SECONDS, LineObserver
 from kvtierd.engines.output_parser import MAX_ERRORS, OutputParser
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.link import PoolLink
 from kvtierd.pool.machine import TierView
 from kvtierd.units.backend import ProcessExit
 from kvtierd.units.client_text import LOG_TAG, Continuation, without_client_text
 from kvtierd.units.shim.log import MAX_LINE_BYTES, OutputLog
 from kvtierd.units.shim.log_reader import decode_line, last_lines
 from kvtierd.workload.sizing.log_lines import plain_lines, writer_of
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, unit_spec
 from tests.support.waiting import until
 
@@ -282,7 +283,7 @@ class WatchedPool:
         self.node = make_node(directory, *engines)
         self.peers = {"b": NodeFacts("b", ranks=(OwnRank(2, "engine-c"),))}
         self.node.membership.peer_facts = lambda _max_age_seconds: self.peers
-        self.pool = SimpleNamespace(tier=TierView(), status=EndpointStatus(meta_instance="1", drains=0))
+        self.pool = mock_of(PoolLink, tier=TierView(), status=EndpointStatus(meta_instance="1", drains=0))
         self.incidents = []
         self.evidence = LoadEvidence(self.node, self.pool, lambda: self.incidents)
         self.now_seconds = 0.0

@@ -1,7 +1,6 @@
 """Partners change their keys together. A prefill and a decode engine run on one node, each with a copy of the model."""
 
 import asyncio
-import types
 from unittest import mock
 
 import pytest
@@ -12,6 +11,8 @@ from kvtierd.engines import keys
 from kvtierd.engines.load_check import LoadCheck
 from kvtierd.node.identities import Identities, WeightsIdentity
 from kvtierd.plan.model import IDENTITY_MARK, KeyPlan
+from kvtierd.plugins import PluginSet
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, set_settings, unit_spec
 
 pytestmark = pytest.mark.usefixtures("weights_read_in_process")
@@ -30,13 +31,15 @@ class Partners:
             unit_spec(unit, argv=(IDENTITY_MARK,), kv_keys=KeyPlan(weights=(str(file.parent),)))
             for unit, file in self.files.items()
         ]
-        self.node = make_node(directory, *specs, plugins=types.SimpleNamespace(drivers={}))
+        self.node = make_node(directory, *specs, plugins=mock_of(PluginSet, drivers={}))
         roles = {"p": "prefill", "d": "decode", "other": "both"}
         set_settings(
             self.node, engine=[{"name": n, "plugin": "x", "model": "/m", "role": r} for n, r in roles.items()]
         )
         self.store = Identities(directory, print)
-        self.keeper = keys.KeyKeeper(self.node, self.store, mock.create_autospec(LoadCheck, instance=True))
+        self.keeper = keys.KeyKeeper(
+            self.node, self.store, mock.create_autospec(LoadCheck, instance=True, spec_set=True)
+        )
         self.supervisor = self.node.supervisor
         self.identities = {}
 

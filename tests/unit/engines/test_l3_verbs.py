@@ -12,10 +12,11 @@ from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import UnitError
 from kvtierd.node.detached import DetachedEngines
 from kvtierd.node.identities import Identities
-from kvtierd.plan.model import EngineTalk, HttpCall, PoolPlan, UnitSpec
+from kvtierd.plan.model import EngineTalk, HttpCall, MetaAddress, PoolPlan, UnitSpec
 from kvtierd.units.unit_state import UnitState
 from kvtierd.workload.demo import free_ports
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     change_plan,
     event_kinds,
@@ -94,7 +95,7 @@ async def test_it_stays_off_while_other_clients_may_still_use_its_former_memory(
     change_plan(
         node,
         pool=PoolPlan(placement="engine", providers=1, world_size=2),
-        meta=types.SimpleNamespace(client_config_store_url=f"tcp://127.0.0.1:{closed}"),
+        meta=mock_of(MetaAddress, client_config_store_url=f"tcp://127.0.0.1:{closed}"),
     )
     await control(node).switch("e", on=False, wait_seconds=5)
     with pytest.raises(UnitError, match="release the former memory"):

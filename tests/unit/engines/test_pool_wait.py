@@ -7,8 +7,10 @@ import pytest
 from kvtierd.engines.pool_wait import PoolWait
 from kvtierd.plan.model import SsdPlan
 from kvtierd.plan.units import ENDPOINT_ID
+from kvtierd.plugins import PluginSet
 from kvtierd.pool.client_recovery import PoolClient
 from kvtierd.pool.endpoint_status import EndpointStatus
+from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, make_node, make_pool, set_settings, unit_spec
 
 ENGINE = unit_spec("kvtier-engine-e", argv=("serve", "--pool", "x", "--fast"), uses_pool=True, plugin="p")
@@ -18,7 +20,7 @@ class Rig:
     why, now = "no pool", 0.0
 
     def __init__(self, directory, **driver):
-        plugins = SimpleNamespace(drivers={"p": SimpleNamespace(**driver)})
+        plugins = mock_of(PluginSet, drivers={"p": SimpleNamespace(**driver)})
         self.node = make_node(directory, ENGINE, ENDPOINT_ID, plugins=plugins)
         self.node.supervisor.show(ENGINE.id, "planned", pid=None)
         self.pool = make_pool(self.node, status=EndpointStatus())

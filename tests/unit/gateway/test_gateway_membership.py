@@ -2,18 +2,20 @@
 
 import itertools
 import json
-import types
 from unittest import mock
 
 import pytest
 
 from kvtierd.base import tasks
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.gateway import local as local_gateway
 from kvtierd.gateway import membership as gateway
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.gateway.workers import EngineEntry, WorkerReport
 from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.gateway import GatewayPlan, Worker, WorkerState
+from kvtierd.plugins import PluginSet
+from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, event_kinds, event_messages, make_node, set_settings
 from tests.support.scheduler_lab import SchedulerLab
 from tests.support.waiting import until
@@ -35,7 +37,7 @@ class NodeBehindGateway:
         self.new_daemon()
 
     def new_daemon(self):
-        plugins = types.SimpleNamespace(gateways={"smg": SmgDriver()}, drivers={})
+        plugins = mock_of(PluginSet, gateways={"smg": SmgDriver()}, drivers={})
         self.node = make_node(self.file.parent, A, B, GATEWAY, plugins=plugins)
         self.gateway = gateway.GatewayMembership(self.node, lambda _: "")
         self.scheduler = SchedulerLab(self.node, self.gateway).scheduler
@@ -173,7 +175,7 @@ async def test_a_node_without_a_gateway_learns_how_many_engines_all_nodes_have(l
     workers = {unit: Worker(id=f"b/{unit}", url="http://far:1", served_name="code") for unit in (A, B)}
     plan = GatewayPlan(driver="smg", nodes=("a",), workers=workers)
     far.plan = far.plan.model_copy(update={"node": "b", "gateway": plan})
-    far.membership.network.links["a"] = types.SimpleNamespace(report_workers=report_workers)
+    far.membership.network.links["a"] = mock_of(PeerLink, report_workers=report_workers)
     follower = gateway.GatewayMembership(far, lambda _: "")
     follower.round()
     await until(lambda: follower.status().workers[0].state == "in")

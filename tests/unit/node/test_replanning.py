@@ -9,11 +9,13 @@ import pytest
 from kvtierd.base import tasks
 from kvtierd.cli.hugepages import HugepagesAction, hugepages
 from kvtierd.errors import KvtierError
+from kvtierd.host.hugepages import Hugepages
 from kvtierd.node import apply as applier
 from kvtierd.node import host_plan
 from kvtierd.node.assembly import read_inventory
 from kvtierd.node.carry_out import HugepageState, last_plan
 from kvtierd.node.replanning import CARD_WAIT_SECONDS, Replanner
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     make_applier,
     node_from_file,
@@ -171,7 +173,7 @@ async def test_it_also_prepares_the_emulation_of_the_stored_one(host, monkeypatc
 def test_the_boot_service_goes_by_the_last_plan_too(host, monkeypatch):
     asyncio.run(host.boot(WHOLE))
     host.inventory = NO_CARDS
-    keeper = mock.Mock()
+    keeper = mock_of(Hugepages)
     keeper.reserve.return_value.text.return_value = ""
     monkeypatch.setattr("kvtierd.node.carry_out.hugepage_manager", lambda *_: keeper)
     hugepages(HugepagesAction.RESERVE, host.file)

@@ -19,10 +19,12 @@ from kvtierd.base.events import EventLog
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.checks import CheckContext
 from kvtierd.doctor.registry import all_checks
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import HostError, KvtierError, MemcacheError
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import ExpectedPool
+from kvtierd.memcache.rest import MetaClient
 from kvtierd.node.assembly import inventory_of_this_host
 from kvtierd.node.carry_out import make_directories, sync_files
 from kvtierd.node.open_programs import writable_program_warnings
@@ -32,6 +34,7 @@ from kvtierd.plugins import load_plugins
 from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierMachine
 from kvtierd.settings import Settings
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_applier
 from tests.support.waiting import PATIENCE_SECONDS
 from tests.unit.node.apply_lab import emulated_node, write_settings
@@ -351,7 +354,8 @@ async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: 
 
     node.access.view.runner = SimpleNamespace(run=run)
     keeper = applier._on_plan.__self__.keeper
-    keeper._endpoint = keeper.removal._client = mock.AsyncMock(**{"metrics_text.return_value": ""})
+    keeper._endpoint = mock_of(EndpointControl)
+    keeper.removal._client = mock_of(MetaClient, metrics_text=mock.AsyncMock(return_value=""))
     await keeper.purge()
     assert seen == [USER]
 

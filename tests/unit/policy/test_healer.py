@@ -3,16 +3,21 @@
 import asyncio
 import dataclasses
 import time
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from kvtierd.base.events import Event
-from kvtierd.cluster.peers.facts import EngineKeys, NodeFacts
+from kvtierd.cluster.leadership import ClusterView
+from kvtierd.cluster.membership import Membership
+from kvtierd.cluster.peers.facts import ClockOffset, EngineKeys, NodeFacts
+from kvtierd.cluster.peers.link import PeerLink
+from kvtierd.cluster.peers.network import PeerNetwork
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.state import EndpointState
 from kvtierd.engines.failed_loads import FailedLoads
+from kvtierd.engines.keys import KeyKeeper
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.scraper import EngineScraper, TimedObservation
 from kvtierd.node.restart_queue import Restart
@@ -25,7 +30,9 @@ from kvtierd.policy.healing.replaced_weights import ReplacedWeights
 from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import WRONG_BLOCKS, Purge
 from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierView
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, make_node, make_pool, set_settings, unit_spec
 from tests.support.scheduler_lab import SchedulerLab
 
@@ -41,20 +48,22 @@ class HealingNode:
         self.node = make_node(directory, *specs, unit_spec(HOLDER), group="g")
         self.node.supervisor.change(HOLDER, group=None)
         self.status = {"quarantined": False}
-        endpoint = mock.AsyncMock()
+        endpoint = mock_of(EndpointControl)
         endpoint.status.side_effect = lambda: self.status
         endpoint.quarantine.side_effect = lambda on: self.status.update(quarantined=on)
         monkeypatch.setattr("kvtierd.policy.healing.quarantine.EndpointControl", lambda _: endpoint)
-        keeper = SimpleNamespace(view=TierView("joinable", (), "serving"), purge_began_seconds=0.0)
+        keeper = mock_of(TierKeeper, view=TierView("joinable", (), "serving"), purge_began_seconds=0.0)
         self.pool = make_pool(self.node, keeper, endpoint)
         self.start_daemon()
 
     def start_daemon(self):
         self.loads = FailedLoads(400)
         self.decider = Decider(self.node.settings.policy)
-        keys = SimpleNamespace(own=(EngineKeys(A, "w"), EngineKeys(B, "w")))
+        keys = mock_of(KeyKeeper, own=(EngineKeys(A, "w"), EngineKeys(B, "w")))
         self.scraper = EngineScraper(mock.AsyncMock())
-        replaced = ReplacedWeights(self.node, self.scraper, mock.create_autospec(L3Control, instance=True))
+        replaced = ReplacedWeights(
+            self.node, self.scraper, mock.create_autospec(L3Control, instance=True, spec_set=True)
+        )
         self.healer = Healer(
             self.node, self.pool, keys, self.loads, replaced, lambda: self.decider.why_held_back(WRONG_BLOCKS)
         )
@@ -198,19 +207,21 @@ async def test_a_follower_ends_an_unconfirmed_load_after_the_masters_purge(lab, 
     monkeypatch.setattr("kvtierd.policy.healing.unconfirmed.MASTER_POLL_SECONDS", 0.0)
     clock_offset_seconds = 3600.0
     events = []
-    master = SimpleNamespace(
+    master = mock_of(
+        PeerLink,
         facts=NodeFacts("m", members_run=True, engine_keys=(EngineKeys("engine-c", "w"),)),
-        clock=SimpleNamespace(seconds=clock_offset_seconds),
+        clock=mock_of(ClockOffset, seconds=clock_offset_seconds),
         events=mock.AsyncMock(return_value=events),
     )
-    lab.node.membership = SimpleNamespace(
+    lab.node.membership = mock_of(
+        Membership,
         name="a",
         master="m",
         clustered=True,
         is_master=False,
-        view=SimpleNamespace(tier_state="joinable"),
+        view=mock_of(ClusterView, tier_state="joinable"),
         peer_facts=lambda _max_age_seconds: {"m": master.facts},
-        network=SimpleNamespace(links={"m": master}, link={"m": master}.get),
+        network=mock_of(PeerNetwork, links={"m": master}, link={"m": master}.get),
     )
 
     async def purge_on_master():
@@ -320,9 +331,9 @@ def test_a_quarantine_outlasts_a_recovery_and_the_endpoint():
     second.restore(first.to_save(), 0.0, 0.0)
     second.recover()
     second.serve()
-    assert second.link_mode is Mode.RECOVER
+    assert second.mode is Mode.RECOVER
     second.set_quarantine(on=False)
-    assert second.link_mode is Mode.SERVE
+    assert second.mode is Mode.SERVE
 
 
 async def test_an_engine_with_replaced_weights_is_never_restarted_and_holds_the_quarantine(lab):

@@ -10,15 +10,19 @@ from typing import Any
 import pytest
 
 from kvtierd.cluster.leadership import LeadershipState
+from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import ActionError, ClusterError, UnitError
+from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.carry_out import HugepageState
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.plan.model import PoolPlan
 from kvtierd.policy import actions as actions_module
 from kvtierd.policy.actions import NodeActions
 from kvtierd.policy.interface import UnitCondition
+from kvtierd.pool.link import PoolLink
 from tests.support.act_lab import use_loop_clock
 from tests.support.mentions import raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     change_plan,
     join_cluster,
@@ -47,9 +51,9 @@ class FakeServices:
         self.go_on.set()
         self.actions = NodeActions(
             self.node,
-            SimpleNamespace(adjust=self._adjust),  # type: ignore[arg-type]
-            SimpleNamespace(purge=self._purge),
-            SimpleNamespace(switch=self._l3),
+            mock_of(SettingsApplier, adjust=self._adjust),
+            mock_of(PoolLink, purge=self._purge),
+            mock_of(L3Control, switch=self._l3),
             lambda: None,
         )
 

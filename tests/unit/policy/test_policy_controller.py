@@ -18,6 +18,8 @@ from kvtierd.base import tasks
 from kvtierd.base.state_formats import DECIDER
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.leader_cache import LeaderCache
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError
 from kvtierd.node.restart_queue import Restart
@@ -32,6 +34,7 @@ from kvtierd.policy.proposals import DetachL3, Proposal, RestartUnit
 from kvtierd.policy.recorded import read_line
 from tests.support.act_lab import GIB, FakeActions, fault, proposal, use_loop_clock
 from tests.support.mentions import InOrder, raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_messages,
     join_cluster,
@@ -77,7 +80,7 @@ class ControllerDriver:
         self.controller = self.begin()
 
     def follow(self, master: str) -> None:
-        cache = SimpleNamespace(newest=ClusterView(3, master) if master else None)
+        cache = mock_of(LeaderCache, newest=ClusterView(3, master) if master else None)
         join_cluster(
             self.node,
             LeadershipState("follower", 3, master),
@@ -448,9 +451,11 @@ async def test_nodes_hear_what_others_disturb_and_keep_out_of_it(
     assert driver.controller.add_facts(NodeFacts("a")).busy_groups == ("g",)
     links = driver.node.membership.network.links
     now = controller_module.boottime_seconds()
-    links["b"] = SimpleNamespace(facts=NodeFacts("b", busy_groups=("h",)), facts_at_seconds=now - 1)
-    links["c"] = SimpleNamespace(facts=NodeFacts("c", busy_groups=("long ago",)), facts_at_seconds=now - 100)
-    links["d"] = SimpleNamespace(facts=None, facts_at_seconds=None)
+    links["b"] = mock_of(PeerLink, facts=NodeFacts("b", busy_groups=("h",)), facts_at_seconds=now - 1)
+    links["c"] = mock_of(
+        PeerLink, facts=NodeFacts("c", busy_groups=("long ago",)), facts_at_seconds=now - 100
+    )
+    links["d"] = mock_of(PeerLink, facts=None, facts_at_seconds=None)
     assert driver.controller._busy_peer_groups() == {"h"}
 
 

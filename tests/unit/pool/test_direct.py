@@ -8,14 +8,13 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.errors import HostError
-from kvtierd.memcache.answers import parse_cluster_status
+from kvtierd.memcache.answers import Segment, parse_cluster_status
 from kvtierd.memcache.health import PoolState
 from kvtierd.node.carry_out import last_plan
 from kvtierd.node.state import Node
@@ -30,6 +29,7 @@ from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.settings.section import RunnerSettings
 from tests.support.hosts_file import address_of
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     make_node,
     make_pool,
@@ -201,7 +201,7 @@ def test_the_pool_s_members_for_the_others() -> None:
             ]}}}]}
         ).encode()
     )  # fmt: skip
-    segment: Any = SimpleNamespace(rank=0, total_bytes=64)
+    segment: Any = mock_of(Segment, rank=0, total_bytes=64)
     pool = PoolState(capacity=None, segments=(segment, segment), cluster=cluster)  # type: ignore[arg-type]
     assert pool_ranks(pool) == (PoolRank(0, "provider", True, 128), PoolRank(1, "proxy", False, 0))
     assert pool_ranks(None) == ()

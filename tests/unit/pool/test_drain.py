@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
-from types import SimpleNamespace
 
 import pytest
 
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.peers.facts import PoolDrain
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.errors import ClusterError, EndpointError, UnitError
+from kvtierd.memcache.answers import Segment
 from kvtierd.plan.units import META_ID
 from kvtierd.pool import drain
 from kvtierd.pool.client_recovery import MetaServiceState
@@ -19,6 +20,7 @@ from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.endpoint_events import EndpointEvents
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.machine import TierView
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, join_cluster, make_node, make_pool, unit_spec
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -44,7 +46,7 @@ class Lab:
         self.pool = make_pool(self.node, keeper=self, endpoint=self)
 
     def follow_b(self):
-        links = {name: SimpleNamespace(drain_pool=functools.partial(self.at_peer, name)) for name in "bc"}
+        links = {name: mock_of(PeerLink, drain_pool=functools.partial(self.at_peer, name)) for name in "bc"}
         join_cluster(self.node, LeadershipState("follower", 4, "b"), links=links)
 
     async def at_peer(self, name, step, *_):
@@ -185,7 +187,7 @@ async def test_no_renewal_arrives_after_the_end(lab):
 
 @pytest.mark.parametrize("forgets", [True, False])
 async def test_lookups_miss_while_the_metaservice_has_the_memory_up_to_a_deadline(lab, forgets):
-    lab.segments = [SimpleNamespace(rank=rank, total_bytes=1) for rank in (1, 3)]
+    lab.segments = [mock_of(Segment, rank=rank, total_bytes=1) for rank in (1, 3)]
     await lab.pool.drains.take("end-later", PoolDrain("x", 10.0, (3,)))
     await asyncio.sleep(5)
     assert lab.steps["a"] == []

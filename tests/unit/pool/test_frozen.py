@@ -2,13 +2,14 @@
 
 import os
 import time
-from types import SimpleNamespace
 
 import pytest
 
 from kvtierd.pool import frozen
-from kvtierd.pool.client_recovery import PoolClient
+from kvtierd.pool.client_recovery import ClientRecovery, PoolClient
+from kvtierd.pool.link import PoolLink
 from kvtierd.units.procfs import processor_nanoseconds
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node
 
 ENDPOINT = "kvtier-endpoint-main"
@@ -25,8 +26,10 @@ class FreezeLab:
         self.node = make_node(directory)
         self.node.supervisor.show(ENDPOINT, pid=PIDS[ENDPOINT])
         self.node.supervisor.show(HOLDER, pid=1)  # docker's client, which never runs
-        recovery = SimpleNamespace(clients={HOLDER: PoolClient(HOLDER, "1", pids=frozenset({PIDS[HOLDER]}))})
-        self.pool = SimpleNamespace(endpoint=object(), status=object(), recovery=recovery)
+        recovery = mock_of(
+            ClientRecovery, clients={HOLDER: PoolClient(HOLDER, "1", pids=frozenset({PIDS[HOLDER]}))}
+        )
+        self.pool = mock_of(PoolLink, endpoint=object(), status=object(), recovery=recovery)
         self.watch = frozen.FreezeWatch(self.node, self.pool)
 
     def run(self, seconds, *, but=()):

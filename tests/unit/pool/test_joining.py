@@ -2,20 +2,21 @@
 
 import asyncio
 import os
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
 
 from kvtierd.cluster.leadership import LeadershipState, PoolRank
 from kvtierd.memcache.answers import ClusterStatus, Rank
-from kvtierd.memcache.health import MAX_JOIN_SECONDS
+from kvtierd.memcache.health import MAX_JOIN_SECONDS, PoolState
 from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.pool import joining
 from kvtierd.pool.client_recovery import MetaServiceState, PoolClient, why_disconnected
 from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.keeper import TierKeeper
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, join_cluster, make_node, make_pool
 from tests.support.scheduler_lab import SchedulerLab
 
@@ -29,14 +30,14 @@ class JoinLab:
     def __init__(self, directory):
         self.node = make_node(directory, META_ID, ENDPOINT_ID, HOLDER)
         self.pool = make_pool(
-            self.node, SimpleNamespace(fetch_pool=AsyncMock()), status=EndpointStatus(clients=[JOINER])
+            self.node, mock_of(TierKeeper, fetch_pool=AsyncMock()), status=EndpointStatus(clients=[JOINER])
         )
         self.wait = joining.JoinWait(self.node, self.pool)
         self.show({0: "provider"})
 
     def show(self, roles):
         ranks = [Rank(rank=number, role=role, state="RANK_ACTIVE") for number, role in roles.items()]
-        self.pool.keeper.pool = SimpleNamespace(cluster=ClusterStatus(ranks=ranks, alive={0, 1}))
+        self.pool.keeper.pool = mock_of(PoolState, cluster=ClusterStatus(ranks=ranks, alive={0, 1}))
 
     def waiting_units(self, requester="operator"):
         units = (META_ID, ENDPOINT_ID, HOLDER)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,11 +21,13 @@ from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.reconcile import ClientsTarget, Publish
 from kvtierd.pool.failover.remote_clients import RemoteClients
+from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.machine import TierView
 from kvtierd.pool.monitor import TierMonitor
 from kvtierd.settings import Settings
 from kvtierd.units.guard_file import read_deadline, write_deadline
 from tests.support.mentions import InOrder, raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_kinds,
     make_node,
@@ -366,7 +367,7 @@ def settings_digest(settings):
 
 async def test_a_follower_learns_why_the_masters_pool_is_not_ready(tmp_path: Path) -> None:
     master = FakeCluster(tmp_path)
-    master.pool.keeper = SimpleNamespace(view=TierView("meta_up", ("the pool has\nno DRAM",)), pool=None)
+    master.pool.keeper = mock_of(TierKeeper, view=TierView("meta_up", ("the pool has\nno DRAM",)), pool=None)
     master.mastership._publish(Publish(4, "meta_up", ""))
     _, view = master.told.calls[-1]
     follower = FakeCluster(tmp_path, LeadershipState("follower", 4, "a"))
@@ -378,7 +379,7 @@ async def test_a_follower_learns_why_the_masters_pool_is_not_ready(tmp_path: Pat
 
 async def test_a_follower_learns_why_the_masters_meta_service_keeps_crashing(tmp_path: Path) -> None:
     master = FakeCluster(tmp_path)
-    master.pool.keeper = SimpleNamespace(view=TierView("down", ("it does not answer",)), pool=None)
+    master.pool.keeper = mock_of(TierKeeper, view=TierView("down", ("it does not answer",)), pool=None)
     follower = FakeCluster(tmp_path, LeadershipState("follower", 4, "a"))
 
     async def tier_at_follower(state, *, reachable=False, **unit):

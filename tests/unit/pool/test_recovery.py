@@ -4,7 +4,6 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +13,8 @@ from kvtierd.pool.client_recovery import MetaServiceState, PoolClient
 from kvtierd.pool.clients.find import find_clients
 from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.failover.mastership import Mastership
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_kinds,
     make_node,
@@ -116,7 +117,7 @@ def test_the_meta_service_is_up_when_the_endpoint_reaches_it(tmp_path, changes, 
     backend = {"reachable": True, "life": "x"}
     status = {"epoch": 4, "mode": "serve", "admission": "all", "backend": backend} | changes
     link = make_pool(node, endpoint=object(), status=EndpointStatus.model_validate(status))
-    mastership = SimpleNamespace(meta_service=lambda: MetaServiceState(4, True, True, RANKS))
+    mastership = mock_of(Mastership, meta_service=lambda: MetaServiceState(4, True, True, RANKS))
     assert ClientWatcher(node, link, mastership).meta_service_state() == expected
 
 

@@ -1,14 +1,15 @@
 """Disks that are missing, change or crash their holder, with the real planner and a scripted disk."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from kvtierd.errors import PlanError
+from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
 from kvtierd.plan.inventory import Disk
+from kvtierd.pool.link import PoolLink
 from kvtierd.pool.machine import TierView
 from kvtierd.pool.ssd.monitor import SsdMonitor
 from tests.support.mentions import raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, make_applier, node_from_file
 from tests.unit.node.apply_lab import meta_conf, on_disk, write_settings
 
@@ -30,7 +31,7 @@ class Rig:
         self.applier = make_applier(self.node)
         await self.applier.reload(False)
         self.node.supervisor.show(HOLDER, "planned", pid=None)
-        self.pool = SimpleNamespace(tier=TierView())
+        self.pool = mock_of(PoolLink, tier=TierView())
         self.monitor = SsdMonitor(
             self.node, self.applier, self.pool, lambda: self.snapshot, now=lambda: self.now
         )
@@ -123,6 +124,6 @@ async def test_a_holder_that_keeps_failing_loses_its_disks(rig, tier, apart_seco
 async def test_a_master_without_disks_follows_those_of_the_cluster(rig):
     await rig.boot("")
     for totals, high in [({"flushed_bytes": 1}, 70), ({}, 70), ({"flushed_bytes": 0}, 90)]:
-        rig.snapshot = SimpleNamespace(pool=SimpleNamespace(totals=totals))
+        rig.snapshot = mock_of(Snapshot, pool=mock_of(PoolSnapshot, totals=totals))
         await rig.monitor._follow_cluster()
         assert f"evict_threshold_high = {high}" in meta_conf(rig.node)

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import functools
-from unittest.mock import AsyncMock
 
 import pytest
 
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import ClusterError
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.failover.switchover import SwitchoverSteps
 from kvtierd.pool.machine import TierView
 from tests.support.mentions import raises_code
+from tests.support.mocks import mock_of
 from tests.unit.daemon import verbs_lab
 from tests.unit.pool import mastership_lab
 
@@ -23,7 +24,7 @@ class OldMaster(verbs_lab.FakeCluster):
     def __init__(self, directory, failing=""):
         super().__init__(directory)
         self.failing = failing
-        self.link.endpoint = AsyncMock()
+        self.link.endpoint = mock_of(EndpointControl)
         self.link.endpoint.status.return_value = {"backend": {"reachable": True}, "drains": 0}
         self.link.drains.take = self.drain_step
         for name, link in self.node.membership.network.links.items():

@@ -7,13 +7,17 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvtierd.cluster.membership import Membership
 from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.node.restart_queue import Restart, RestartQueue, RestartTarget, Wait
+from kvtierd.plugins import PluginSet
 from kvtierd.rollout import attempts, pending_changes, scheduler
 from kvtierd.rollout.turn import Stage
 from kvtierd.settings import EngineSettings
 from tests.support.mentions import Mentions
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, unit_spec
 from tests.support.scheduler_lab import SchedulerLab
 
@@ -32,12 +36,13 @@ class Host:
         self.heard = {}
         self.runs_with = "old"
         directory.mkdir()
-        self.node = make_node(directory, UNIT, plugins=SimpleNamespace(drivers={}))
-        self.node.membership = SimpleNamespace(
+        self.node = make_node(directory, UNIT, plugins=mock_of(PluginSet, drivers={}))
+        self.node.membership = mock_of(
+            Membership,
             clustered=True,
             peer_facts=lambda _: {n: facts for n, facts in self.heard.items() if world.hosts[n].answers},
             send_heartbeats=lambda: True,
-            network=SimpleNamespace(heartbeat=self, links=dict.fromkeys("abc")),
+            network=mock_of(PeerNetwork, heartbeat=self, links=dict.fromkeys("abc")),
         )
         self.reload("old")
         self.start_daemon()

@@ -97,12 +97,12 @@ async def test_the_work_of_a_silent_container_is_progress(monkeypatch, is_contai
     spec = UnitSpec(id="kvtier-engine-a", kind="engine", name="a", argv=("engine",))
     managed = Managed(spec, planned=True, status=UnitStatus(state=UnitState.STARTING))
     managed.container = ContainerWatch(spec, "run-1", on_change=lambda: None)
-    backend = mock.create_autospec(UnitBackend, instance=True)
+    backend = mock.create_autospec(UnitBackend, instance=True, spec_set=True)
     backend.tail.return_value = []
     now_seconds = 0.0
     sampler = Sampler(
         backend=backend,
-        problems=mock.create_autospec(UnitProblems, instance=True),
+        problems=mock.create_autospec(UnitProblems, instance=True, spec_set=True),
         clock=lambda: now_seconds,
         wake=asyncio.Event(),
         wanted=lambda _: True,

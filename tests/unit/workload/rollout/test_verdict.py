@@ -20,11 +20,13 @@ from kvtierd.cli.rollout.verdict import (
     verdict_of,
 )
 from kvtierd.cli.rollout.watch import RolloutWatch
+from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation, GatewayPlan, Worker
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import load_plugins
+from tests.support.mocks import mock_of
 
 LIMITS = Thresholds(1800, 60, 120, 30, 0.01, 1.5, 0.1)  # the third window is the first after the warm-up
 
@@ -182,7 +184,7 @@ def test_a_halted_restart_is_unproven_unless_the_change_fails_here(other_state, 
     now = status(stale=True)
     now.halted_restarts.add(unit="e", why="it has failed on b")
     now.units.add(id="other", state=other_state)
-    client = mock.Mock()
+    client = mock_of(ControlClient)
     client.status.side_effect = [status(), now]
     client.reload.return_value = pb.ReloadReply(stale_units=["e"], new_units=["other"])
     client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
@@ -213,7 +215,7 @@ def test_only_a_removed_gateway_that_nobody_replaces_ends_the_wait(monkeypatch, 
     waiting.gateway.workers.add(node="a", unit="e", state=state, reason="no gateway runs on b")
     routed.gateway.workers.add(node="a", unit="e", state="in")
     gateway = GatewayPlan(driver="smg", nodes=("b",), workers={"e": Worker(id="a/e", url="http://e.invalid")})
-    client = mock.Mock()
+    client = mock_of(ControlClient)
     client.status.side_effect = [before, *[waiting] * 5, routed]
     client.reload.return_value = pb.ReloadReply(removed_units=removed, changed_files=["workers"])
     client.get_plan().plan_json = NodePlan(
@@ -277,7 +279,7 @@ def test_the_wait_ends_when_only_an_operator_could_help(monkeypatch, unit, other
     monkeypatch.setattr("kvtierd.cli.rollout.watch.POLL_SECONDS", 0)
     waiting = status(suspended=False, **unit)
     waiting.MergeFrom(pb.StatusReply(units=others, pending_restarts=pending))
-    client = mock.Mock()
+    client = mock_of(ControlClient)
     client.status.side_effect = [status(), *[waiting] * 5, status(pid=2)]
     client.reload.return_value = pb.ReloadReply(stale_units=["e"])
     client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
@@ -304,7 +306,7 @@ def test_only_the_operators_timeout_ends_the_wait_for_a_start(
     monkeypatch.setattr("kvtierd.cli.rollout.watch.time", clock)
     waiting = status(state=state)
     waiting.MergeFrom(pb.StatusReply(pending_restarts=["e"], awaits_turn=awaits_turn))
-    client = mock.Mock()
+    client = mock_of(ControlClient)
     client.status.side_effect = [status(), *[waiting] * 200, status(pid=2)]
     client.reload.return_value = pb.ReloadReply(stale_units=["e"])
     client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
