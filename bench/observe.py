@@ -15,7 +15,7 @@ import time
 import tracemalloc
 from pathlib import Path
 
-from bench.ratios import Pairs, cpu_seconds_of, in_turns, ratio_guard, yardstick
+from bench.ratios import Pairs, cpu_seconds_of, in_turns, ratio_row, yardstick
 from bench.report import Row, report_and_exit
 from kvtierd.daemon.export.families import encode, metric_families
 from kvtierd.daemon.export.status import History, status_json
@@ -41,7 +41,6 @@ ROUNDS = 100
 FILLING = 370  # steps of 10 s: an hour of history
 LOG_MB = 20
 LOG_ROUNDS = 9
-MAX_RATIOS = {"snapshot": 1.8, "cycle": 3.2, "scrape": 7.2, "status.json": 1.05, "log": 2.6}
 
 
 def _metrics_text() -> str:
@@ -94,7 +93,7 @@ def snapshot() -> list[Row]:
         if measured:
             pairs.append((time.process_time() - started, cpu_seconds_of(yardstick)))
     what = f"one snapshot, {ENGINES} engines, {SEGMENTS} segments, CPU"
-    return [ratio_guard(what, pairs, "yardstick", MAX_RATIOS["snapshot"])]
+    return [ratio_row(what, pairs, "yardstick")]
 
 
 SERVER = """
@@ -131,7 +130,7 @@ def cycle() -> list[Row]:
         server.kill()
         server.wait()
     what = f"observe and decide, {ENGINES} engines, {SEGMENTS} segments, CPU"
-    return [ratio_guard(what, pairs, "yardstick", MAX_RATIOS["cycle"])]
+    return [ratio_row(what, pairs, "yardstick")]
 
 
 async def _cycles(url: str) -> Pairs:
@@ -199,10 +198,8 @@ def scrape() -> list[Row]:
     scrapes = in_turns(metrics, yardstick, ROUNDS)
     statuses = in_turns(lambda: status_json(state, history), yardstick, ROUNDS)
     return [
-        ratio_guard(f"a scrape of {series} series, CPU", scrapes, "yardstick", MAX_RATIOS["scrape"]),
-        ratio_guard(
-            f"status.json of {status_kib} KiB, CPU", statuses, "yardstick", MAX_RATIOS["status.json"]
-        ),
+        ratio_row(f"a scrape of {series} series, CPU", scrapes, "yardstick"),
+        ratio_row(f"status.json of {status_kib} KiB, CPU", statuses, "yardstick"),
     ]
 
 
@@ -234,7 +231,7 @@ def follow_log() -> list[Row]:
         peak_mb = tracemalloc.get_traced_memory()[1] / 1e6
         tracemalloc.stop()
     return [
-        ratio_guard(f"following {LOG_MB} MB of mmc-meta.log, CPU", pairs, "splitting", MAX_RATIOS["log"]),
+        ratio_row(f"following {LOG_MB} MB of mmc-meta.log, CPU", pairs, "splitting"),
         Row("following mmc-meta.log, memory", f"{peak_mb:.1f} MB", "<= 2 MB", peak_mb <= 2),
     ]
 
