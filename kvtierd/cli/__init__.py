@@ -17,7 +17,7 @@ INTERRUPTED = 130  # the exit code after Ctrl-C
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Entry point of kvtierctl. Exit 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable."""
+    """Runs kvtierctl and exits: 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable."""
     if arguments is None:
         # Imports make many objects and little garbage: collect less often, and not at exit.
         gc.set_threshold(GC_THRESHOLD_OBJECTS)

@@ -51,7 +51,7 @@ RetireOption = Annotated[
 
 
 def _wait_option(metavar: str, text: str, low: float, high: float) -> Any:
-    """A numeric option that needs --wait. ``_check_usage`` recognizes these options by their help panel."""
+    """Declares a numeric option that needs --wait. ``_check_usage`` recognizes these options by their help panel."""
     return typer.Option(metavar=metavar, help=text, min=low, max=high, rich_help_panel=_WAIT_PANEL)
 
 
@@ -294,7 +294,7 @@ def _check_usage(context: typer.Context) -> None:
 
 
 def _try_preview(client: ControlClient) -> pb.ReloadReply:
-    """Returns what apply would do; nothing if it would be refused. The change itself then reports the refusal."""
+    """Returns what apply would do, or an empty reply on an error. The change itself then reports a refusal."""
     from kvtierd.control.v1 import control_pb2
 
     try:
@@ -311,7 +311,11 @@ def _judge_beforehand(
     *,
     as_json: bool,
 ) -> dict[str, Any] | None:
-    """Returns the fields for --json of a change that is sure to be rolled back, and so is not applied at all."""
+    """Reports the verdict "bad", without applying, for a change that --rollback is sure to take back.
+
+    Such a change takes the last engine from a name in use. Marks ``own_change`` as withheld and returns the fields for
+    --json. Returns ``None`` for any other change, and without --rollback.
+    """
     from kvtierd.cli.rollout.readiness import check_lost_names
     from kvtierd.cli.rollout.verdict import RolloutVerdict
 
@@ -335,7 +339,11 @@ def _apply_and_wait(
     record: bool,
     own_change: OwnChange | None = None,
 ) -> dict[str, Any]:
-    """Returns the fields for --json. With ``record``, the verdict counts for the history of good settings."""
+    """Measures the traffic, applies the settings, waits for the verdict and returns the fields for --json.
+
+    Prints the changes and the checks unless ``as_json``. With ``record``, sends the verdict to the daemon, for the
+    history of good settings.
+    """
     from kvtierd.cli.progress import progress
     from kvtierd.cli.rollout.record import change_number, record_verdict
     from kvtierd.cli.rollout.watch import RolloutWatch
@@ -371,7 +379,7 @@ def _report_verdict(
     *,
     as_json: bool,
 ) -> dict[str, Any]:
-    """Prints the checks, and returns the fields for --json."""
+    """Prints the checks unless ``as_json``, and returns the fields for --json."""
     from kvtierd.cli.rollout.verdict import RolloutResult, RolloutVerdict
 
     decisive = RolloutResult.FAIL if verdict == RolloutVerdict.BAD else RolloutResult.UNKNOWN
@@ -392,7 +400,10 @@ def _if_wait_is_interrupted(own_change: OwnChange | None) -> None:
 
 
 def _prepare_way_back(settings: Path | None, socket: Path | None) -> OwnChange:
-    """Raises before anything is applied if this user, or this daemon, could not roll back."""
+    """Returns the tracker of this command's change, and warns if there are no settings to return to.
+
+    Raises before anything is applied if this user, or this daemon, could not roll back.
+    """
     from kvtierd.cli.rollback.own_change import OwnChange
     from kvtierd.cli.rollback.store import open_history
 
@@ -405,6 +416,10 @@ def _prepare_way_back(settings: Path | None, socket: Path | None) -> OwnChange:
 def _take_back_bad(
     own_change: OwnChange, settings: Path | None, socket: Path | None, wait_limit: WaitLimit, *, as_json: bool
 ) -> dict[str, Any]:
+    """Rolls this command's change back, waits for the units and returns the fields for --json.
+
+    With ``as_json``, an error is returned under "error" instead of being raised.
+    """
     from kvtierd.cli.rollback.store import open_history
 
     if_interrupted(
@@ -426,7 +441,11 @@ def _take_back_bad(
 def _roll_back(
     way_back: Rollback, client: ControlClient | None, wait_limit: WaitLimit | None, *, as_json: bool
 ) -> dict[str, Any]:
-    """Restores the files and applies them. Returns the fields for --json."""
+    """Restores and applies the files, prints the outcome unless ``as_json``, and returns the fields for --json.
+
+    With a ``wait_limit``, waits for the units. Without a ``client``, restores the files and raises
+    ``DaemonUnreachableError``.
+    """
     from kvtierd.cli.rollout.verdict import Thresholds
 
     command = f"kvtierctl rollback --to {way_back.settings_id} --wait"
@@ -468,7 +487,10 @@ def _roll_back(
 
 
 def _rollback_result(verdict: str, settings_id: int) -> str:
-    """Words the end of a rollback. Its verdict is "unchanged" if no unit had to restart, which reads like a failure."""
+    """Returns the closing sentence of a rollback.
+
+    The verdict itself is "unchanged" if no unit had to restart, which reads like a failure.
+    """
     if verdict in _FAILED_VERDICTS:
         return (
             f"the settings {settings_id} are in force, but not all units are ready; kvtierctl status says why"
@@ -485,7 +507,10 @@ def _on_terminal() -> bool:
 
 
 def _announce(client: ControlClient, retired_names: list[str], *, may_ask: bool) -> list[str]:
-    """Prints the cost and asks for confirmation if needed; returns the lines printed."""
+    """Prints what apply costs, asks for confirmation if needed, and returns the printed lines.
+
+    Adds the names whose loss the operator confirms to ``retired_names``. Raises ``KvtierError`` if the answer is no.
+    """
     try:
         preview = client.preview_apply()
     except KvtierError as error:
@@ -505,7 +530,10 @@ def _announce(client: ControlClient, retired_names: list[str], *, may_ask: bool)
 
 
 def _confirm_lost_names(preview: pb.ReloadReply, retired_names: list[str]) -> None:
-    """Asks about each name in use that would lose its last engine, and adds it to ``retired_names`` if that is meant."""
+    """Asks about each name in use that would lose its last engine, and adds the name to ``retired_names``.
+
+    Raises ``KvtierError`` if the answer is no.
+    """
     for name in preview.lost_names:
         if name in retired_names:
             continue

@@ -15,7 +15,7 @@ _BLOCKS = {"kept": "kept in the pool", "partly_lost": "PARTLY LOST", "lost": "LO
 
 
 def setting_lines(settings: Iterable[pb.ChangedSetting]) -> list[str]:
-    """A line for each setting, with its old and its new value."""
+    """Returns a line for each changed setting, with the old and the new value."""
     # Lazy: it compiles the patterns of secrets, which would slow the start of every command.
     from kvtierd.settings.difference import SettingDifference, difference_lines
 
@@ -23,7 +23,7 @@ def setting_lines(settings: Iterable[pb.ChangedSetting]) -> list[str]:
 
 
 def cost_lines(reply: pb.ReloadReply) -> list[str]:
-    """What apply would change and cost; empty when nothing would change."""
+    """Returns the lines that say what apply would change and cost; none if nothing would change."""
     units = {
         "restarts": reply.stale_units,
         "starts": reply.new_units,
@@ -54,7 +54,7 @@ def cost_lines(reply: pb.ReloadReply) -> list[str]:
 
 
 def dry_run_lines(reply: pb.ReloadReply) -> list[str]:
-    """The whole text of a dry run."""
+    """Returns the whole output of ``apply --dry-run``."""
     lines = cost_lines(reply) or ["there is nothing to apply", *_notes(reply)]
     return [*lines, *_not_serving(reply), "dry run: nothing was changed"]
 
@@ -62,7 +62,10 @@ def dry_run_lines(reply: pb.ReloadReply) -> list[str]:
 def outcome_lines(
     reply: pb.ReloadReply, stale_label: str, announced_lines: Collection[str] = ()
 ) -> list[str]:
-    """What was done. It does not repeat the settings, reasons and notes that ``cost_lines`` has announced."""
+    """Returns the lines that say what apply or reload has done.
+
+    Leaves out the settings, reasons and notes in ``announced_lines``, which come from ``cost_lines``.
+    """
     settings = [line for line in setting_lines(reply.changed_settings) if f"  {line}" not in announced_lines]
     lines = [f"setting changed  {line}" for line in settings]
     lines += [f"file written     {path}" for path in reply.changed_files]
@@ -105,7 +108,7 @@ def _cached_blocks(reply: pb.ReloadReply) -> str:
 
 
 def _risk_to_requests(reply: pb.ReloadReply) -> str:
-    """For a change by which no request has to fail."""
+    """Returns "POSSIBLE" with a reason, or "none", for a change by which no request has to fail."""
     if reply.halted_restarts:
         return "POSSIBLE if the restart is forced: a change has already failed on another engine"
     if reply.other_engines:
@@ -118,5 +121,5 @@ def _not_serving(reply: pb.ReloadReply) -> list[str]:
 
 
 def _notes(reply: pb.ReloadReply) -> list[str]:
-    """Only what is new; kvtierctl plan shows all notes."""
+    """Returns lines for the notes that the earlier plan did not have; kvtierctl plan shows all notes."""
     return [f"note: {note}" for note in merged_notes(n for n in reply.notes if n not in reply.known_notes)]

@@ -293,6 +293,10 @@ def show(
 
 
 def _cluster_settings(option: Path | None, *, needed: bool) -> ClusterSettings | None:
+    """Returns the settings' ``[cluster]`` table.
+
+    If no file is named and the default file is missing, raises ``UsageError`` if ``needed``, else returns ``None``.
+    """
     file, is_explicit = settings_path(option)
     if not is_explicit and not file.exists():
         if not needed:
@@ -307,7 +311,7 @@ def _cluster_settings(option: Path | None, *, needed: bool) -> ClusterSettings |
 def _wanted(
     name: str | None, addresses: list[str] | None, cluster_settings: ClusterSettings | None
 ) -> dict[str, tuple[str, ...]]:
-    """The addresses of each node that needs a certificate."""
+    """Returns the addresses of each node that needs a certificate: ``name``, or all peers if that is ``None``."""
     peers: dict[str, tuple[str, ...]] = (
         {p.name: (p.address,) for p in cluster_settings.peers} if cluster_settings else {}
     )
@@ -337,6 +341,7 @@ def _issue(
     force: bool,
     keep: bool,
 ) -> list[dict[str, Any]]:
+    """Writes a certificate and a private key for each node, and returns the entries for --json."""
     from kvtierd.cluster.certificates import authority as certs
     from kvtierd.endpoint.peers.names import certificate_names
 

@@ -25,7 +25,7 @@ _STYLES = {"ok": "green", "too-old": "yellow", "stopped": "yellow"}
 
 
 def cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, as_json: bool) -> None:
-    """Prints the status of all nodes, and exits with 1 unless each of them is known to be well."""
+    """Prints the status of all nodes, and exits with 1 unless every node is known to be healthy."""
     with connect(settings, socket) as client:
         if watch and not as_json:
             from kvtierd.cli.console import keep_showing
@@ -43,7 +43,7 @@ def cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, a
 
 
 def render(reply: pb.ClusterStatusReply) -> RenderableType:
-    """The cluster's status for a terminal. Of a large cluster it shows the nodes that matter most."""
+    """Returns the cluster's status for a terminal; of a large cluster, only the nodes that matter most."""
     from rich.console import Group
 
     from kvtierd.cli.console import FittedTable, styled
@@ -72,12 +72,12 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
 
 
 def _importance(node: pb.ClusterNode) -> tuple[bool, ...]:
-    """False sorts first: the master, then this node, nodes with problems, stopped ones, and voters."""
+    """Returns a sort key for this order: the master, this node, nodes with problems, stopped nodes, voters."""
     return (node.role != "master", not node.this_node, not _faults(node), not node.stopped, not node.voter)
 
 
 def role_text(node: pb.Peer | pb.ClusterNode) -> str:
-    """The node's role, and whether it only votes or only follows."""
+    """Returns the node's role, with "(witness)" if the node only votes or "(observer)" if it only follows."""
     role = node.role or "-"
     if node.witness:
         return f"{role} (witness)"
@@ -125,7 +125,10 @@ def _hit_rate(tier: pb.ClusterTier) -> str:
 
 
 def _is_taken_out(node: pb.ClusterNode) -> bool:
-    """Whether its kvtierd was stopped on purpose too. Its only problem then says so, and is shown as a note."""
+    """Returns whether the node was stopped on purpose, including its kvtierd.
+
+    The node's only problem then says so, and is shown as a note.
+    """
     return node.stopped and node.state == "no-answer"
 
 
@@ -138,7 +141,10 @@ def _notes(node: pb.ClusterNode) -> Sequence[str]:
 
 
 def _problem_lines(nodes: list[pb.ClusterNode]) -> list[str]:
-    """Gives each problem one line. The master's come first, since the followers' often result from them."""
+    """Returns a line for each distinct problem, with the names of the nodes that have the problem.
+
+    The master's problems come first, since they often cause those of the followers.
+    """
     names = _nodes_by_text(nodes, _faults)
     of_master = {problem for node in nodes if node.role == "master" for problem in node.problems}
     problems = sorted(names, key=lambda problem: problem not in of_master)

@@ -44,18 +44,18 @@ final_warnings: set[str] = set()
 
 
 def was_given(context: typer.Context, parameter: str) -> bool:
-    """Whether the operator has given this option, even if with its default value."""
+    """Returns whether the operator has given this option, even if with the default value."""
     source = context.get_parameter_source(parameter)
     return source is not None and source.name != "DEFAULT"
 
 
 def is_wait_bare(context: typer.Context) -> bool:
-    """Whether the operator has written --wait without seconds, and so has set no limit for a start."""
+    """Returns whether the operator has written --wait without seconds, and so has set no limit for a start."""
     return bool(context.meta.get(BARE_WAIT))
 
 
 def settings_path(option: Path | None) -> tuple[Path, bool]:
-    """The settings file to use, and whether somebody named it."""
+    """Returns the settings file to use, and whether an option or ``KVTIERD_SETTINGS`` has named the file."""
     explicit_file = option or chosen["settings"]
     if explicit_file is None and os.environ.get("KVTIERD_SETTINGS"):
         explicit_file = Path(os.environ["KVTIERD_SETTINGS"])
@@ -63,14 +63,16 @@ def settings_path(option: Path | None) -> tuple[Path, bool]:
 
 
 def load(option: Path | None) -> Settings:
-    """The validated settings. Raises ``InvalidSettingsError``."""
+    """Loads and validates the file that ``settings_path`` selects. Raises ``InvalidSettingsError``."""
     from kvtierd.settings import load_settings
 
     return load_settings(settings_path(option)[0].absolute())
 
 
 def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: bool = False) -> Path:
-    """Where the daemon listens: by option, by the settings, else the default place.
+    """Returns the daemon's socket: from an option or ``KVTIERD_SOCKET``, else the settings, else the default.
+
+    Adds to ``final_warnings`` if the socket is found although the settings are invalid.
 
     Raises:
         InvalidSettingsError: the settings are wrong, and either lead to no socket or the verb ``needs_settings``.
@@ -111,13 +113,13 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
 
 
 def drop_repeated_warning(problems: Iterable[str]) -> None:
-    """Drops the warning of invalid settings if the daemon has them among its problems."""
+    """Clears ``final_warnings`` if the daemon's problems already say that the settings are invalid."""
     if any(problem.startswith(_NOT_VALID) for problem in problems):
         final_warnings.clear()
 
 
 def _is_absent(socket: Path) -> bool:
-    """Whether there surely is no socket, and not just no permission to see it."""
+    """Returns whether the socket is surely missing, and not just hidden by permissions."""
     try:
         return not socket.exists()
     except OSError:
@@ -125,26 +127,26 @@ def _is_absent(socket: Path) -> bool:
 
 
 def names_a_node(settings: Path | None, socket: Path | None) -> bool:
-    """Whether an option or a variable names a node's settings or its socket."""
+    """Returns whether an option or an environment variable names a settings file or a control socket."""
     _, has_settings = settings_path(settings)
     return has_settings or bool(socket or chosen["socket"] or os.environ.get("KVTIERD_SOCKET"))
 
 
 def connect(settings: Path | None, socket: Path | None, *, needs_settings: bool = False) -> ControlClient:
-    """A client for the daemon; it connects with the first call."""
+    """Returns a client for the daemon, which connects at the first call."""
     from kvtierd.control.client import ControlClient
 
     return ControlClient(socket_path(settings, socket, needs_settings=needs_settings))
 
 
 def piped_width(*, stderr: bool = False) -> int | None:
-    """A width at which nothing wraps, for a pipe or a file; ``None`` if a terminal or ``COLUMNS`` sets the width."""
+    """Returns a width at which nothing wraps, for a pipe or file; ``None`` for a terminal or with ``COLUMNS``."""
     is_terminal = os.isatty(2 if stderr else 1)
     return None if is_terminal or os.environ.get("COLUMNS") else UNLIMITED_COLUMNS
 
 
 def warn(text: str) -> None:
-    """Reports a problem that does not stop the verb."""
+    """Prints a warning on stderr."""
     print_text(f"kvtierctl: warning: {text}", error=True)
 
 
@@ -154,7 +156,7 @@ def print_text(*lines: str, error: bool = False) -> None:
 
 
 def for_people(text: str) -> str:
-    """The text as one safe line, in which units have their names instead of their ids."""
+    """Returns the text as one line, with control characters escaped and unit ids replaced by names."""
     return with_unit_names(readable(text))
 
 
@@ -169,5 +171,5 @@ def print_raw(text: str) -> None:
 
 
 def print_json(value: Any) -> None:
-    """One JSON document on stdout."""
+    """Prints the value as one indented JSON document on stdout."""
     print_raw(json.dumps(value, indent=2))

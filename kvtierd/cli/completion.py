@@ -19,7 +19,7 @@ CALL_SECONDS = 1.0
 
 
 def unit_names(ctx: typer.Context) -> list[str]:
-    """The short names of the daemon's units."""
+    """Asks the daemon for the units' short names; returns an empty list on an error."""
     with contextlib.suppress(KvtierError, OSError), _connect(ctx) as client:
         return [
             unit.name if unit.kind == "engine" else unit_name(unit.id).removesuffix("-main")
@@ -29,14 +29,17 @@ def unit_names(ctx: typer.Context) -> list[str]:
 
 
 def engine_names(ctx: typer.Context) -> list[str]:
-    """The names of the daemon's engines."""
+    """Asks the daemon for the engines' names; returns an empty list on an error."""
     with contextlib.suppress(KvtierError, OSError), _connect(ctx) as client:
         return [unit.name for unit in client.status().units if unit.kind == "engine"]
     return []
 
 
 def node_names(ctx: typer.Context) -> list[str]:
-    """The daemon's peers, else those of the settings: plan and certs are used before a daemon runs."""
+    """Returns the peers' names from the daemon, else from the settings, else an empty list.
+
+    The verbs plan and certs are used before a daemon runs.
+    """
     with contextlib.suppress(KvtierError, OSError), _connect(ctx) as client:
         return [peer.name for peer in client.peers().peers]
     with contextlib.suppress(KvtierError, OSError):

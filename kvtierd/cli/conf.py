@@ -22,7 +22,7 @@ DEFAULT_MEMCACHE_VERSION = "1.3.0"
 
 
 class ConfKind(enum.StrEnum):
-    """What kind of file it is."""
+    """The kinds of file that ``conf check`` can check."""
 
     SETTINGS = "settings"
     META = "meta"
@@ -99,7 +99,10 @@ def _warning(file: Path, code: str, message: str, hint: str) -> dict[str, Any]:
 
 
 def _incomplete_settings(file: Path, problems: list[dict[str, Any]]) -> tuple[str, list[dict[str, Any]]]:
-    """A drop-in and a main file that lacks a key look alike; only a name such as 90-mine.toml tells them apart."""
+    """Returns the kind of a settings file that lacks a required setting, and the findings for that kind.
+
+    A drop-in and an incomplete main file look alike; only a name such as 90-mine.toml tells them apart.
+    """
     as_drop_in = _drop_in(file)
     if re.match(r"\d+[-_]", file.name):
         return ConfKind.DROP_IN, as_drop_in
@@ -130,7 +133,7 @@ def _settings(file: Path) -> list[dict[str, Any]]:
 
 
 def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
-    """Has the engines' options checked by their drivers and the recorded profiles, without probing a host."""
+    """Returns what the drivers and the recorded profiles find in the engines' options, without probing a host."""
     from kvtierd.node.assembly import plan_for
     from kvtierd.plan.engines import ARGUMENT_CODES
     from kvtierd.plan.inventory import Inventory

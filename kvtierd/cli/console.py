@@ -41,7 +41,7 @@ class Console(rich.console.Console):
         super().__init__(stderr=stderr, width=width, markup=False, emoji=False, highlight=False)
 
     def print(self, *objects: Any, **how: Any) -> None:
-        """In a pipe, drops the padding that makes every line of a table as long as its longest."""
+        """Prints the objects; in a pipe, without the trailing spaces that pad a table's lines."""
         if not self.piped:
             super().print(*objects, **how)
             return
@@ -51,7 +51,10 @@ class Console(rich.console.Console):
         super().print(Segments([Segment(text)]), crop=False)
 
     def render_str(self, text: str, **how: Any) -> Text:
-        """Every string that is printed or stands in a table comes through here."""
+        """Renders a string with control characters escaped and unit ids replaced by names.
+
+        Every string that is printed or stands in a table comes through here.
+        """
         return super().render_str(for_people(text), **how)
 
 
@@ -70,13 +73,13 @@ def keep_showing(read: Callable[[], rich.console.RenderableType], interval_secon
 
 
 def styled(*parts: str | tuple[str, str], style: str = "") -> Text:
-    """A line or a cell; a part may have a style of its own."""
+    """Joins the parts into one escaped line or cell. A part is a string, or a pair of string and style."""
     pairs = [(part, "") if isinstance(part, str) else part for part in parts]
     return Text.assemble(*((for_people(text), part_style) for text, part_style in pairs), style=style)
 
 
 def state_cell(state: str) -> Text:
-    """The state of a tier, unit or worker in its colour."""
+    """Returns the state of a tier, unit or worker as coloured text."""
     return styled(state, style=_STATE_STYLES.get(state, ""))
 
 

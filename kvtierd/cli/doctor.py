@@ -93,7 +93,7 @@ def doctor(
 
 
 def _ask_daemon(settings: Path | None) -> Daemon | None:
-    """Status and peers of the local daemon; ``None`` if there is none or it does not answer in time."""
+    """Returns the local daemon's status and peers; ``None`` if no daemon answers in time."""
     from kvtierd.control.client import ControlClient
     from kvtierd.doctor.context import DaemonReport
     from kvtierd.errors import KvtierError

@@ -73,7 +73,10 @@ def events(
 
 
 def parse_since(text: str, now_unix_seconds: float) -> float:
-    """Unix seconds from a duration before now, a time of today, or an ISO date; local time unless it has an offset."""
+    """Converts a duration before now, a time of today or an ISO date to Unix seconds.
+
+    A time without an offset is local. Raises ``UsageError`` for any other text.
+    """
     with contextlib.suppress(ValueError):
         return now_unix_seconds - parse_duration(text)
     # A colon this early marks a time without a date. ISO needs two digits for the hour, so 9:30 becomes 09:30.
@@ -90,7 +93,10 @@ def parse_since(text: str, now_unix_seconds: float) -> float:
 def _filtered(
     client: Any, names: list[str], start_unix_seconds: float, *, last: int, follow: bool, cluster: bool
 ) -> Iterator[Any]:
-    """The last matching events, then new ones. Filters here, since an older daemon would ignore a filter."""
+    """Yields the ``last`` events (0: all) of these units since the start time; with ``follow``, new events too.
+
+    Filters here, since an older daemon would ignore a filter.
+    """
     past = list(client.events(last=0, cluster=cluster))
     ids = set()
     if names:

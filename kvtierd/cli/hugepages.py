@@ -51,7 +51,10 @@ def hugepages(
 
 
 def _settings_of_daemon(option: Path | None) -> Any:
-    """Returns the settings that a daemon would start with now. During a boot, this runs before the network is up."""
+    """Returns the settings that a daemon would start with now, and warns if they are a fallback.
+
+    During a boot, this runs before the network is up.
+    """
     from kvtierd.rollout.boot_settings import choose_settings
 
     settings, fallback = choose_settings(settings_path(option)[0].absolute(), has_network=False)
@@ -61,6 +64,7 @@ def _settings_of_daemon(option: Path | None) -> Any:
 
 
 def _show(settings: Any) -> tuple[dict[str, Any], str]:
+    """Returns the kernel's hugepages and kvtierd's reservations, as fields for --json and as text."""
     from kvtierd.host.memory import read_pools
     from kvtierd.host.view import HostView
     from kvtierd.node.carry_out import hugepage_manager
@@ -89,6 +93,7 @@ def _show(settings: Any) -> tuple[dict[str, Any], str]:
 
 
 def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
+    """Plans this host, reserves the planned hugepages, and returns the outcome as JSON fields and as text."""
     import asyncio
 
     from kvtierd.errors import PlanError
@@ -132,6 +137,7 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
 
 
 def _release(settings: Any) -> tuple[dict[str, Any], str]:
+    """Releases the hugepages that kvtierd reserved, and returns the outcome as JSON fields and as text."""
     from kvtierd.node.carry_out import hugepage_manager
 
     if not Path(settings.paths.state).is_dir():

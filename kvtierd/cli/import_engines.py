@@ -102,6 +102,7 @@ def _import(
     *,
     keep_store: bool,
 ) -> ImportResult:
+    """Converts the engines that the files start, or without files the running engines, to settings in memory."""
     from kvtierd.command_lines.imported import EngineCommand
     from kvtierd.importing.result import import_engines as convert
     from kvtierd.importing.rights import check_can_be_asked
@@ -149,7 +150,10 @@ def _import(
 def _running(
     starts_engine: StartsEngine, remarks: list[str]
 ) -> tuple[list[FoundEngine], dict[str, Any], str]:
-    """The engines that run here, the keys of ``[node]`` that they need, and the text of their MetaService's file."""
+    """Returns the engines that run here, the ``[node]`` settings they need, and their MetaService's conf text.
+
+    Skips kvtierd's own engines, and raises ``KvtierError`` if no other runs. May append to ``remarks``.
+    """
     from kvtierd.doctor.processes import read_processes
     from kvtierd.host.view import HostView
     from kvtierd.importing.processes import CLIENTS, add_possible_holders, running_engines, running_meta_conf
@@ -218,7 +222,10 @@ def _write(output: Path, text: str, result: ImportResult) -> list[str]:
 
 
 def _owner_of_secrets(engine: EngineTable) -> tuple[int, int] | None:
-    """The uid and gid for the files that the engine must read; ``None``, with a remark if needed, for the caller's."""
+    """Returns the uid and gid for the secret files that the engine must read; ``None`` keeps the caller's.
+
+    Appends to ``engine.remarks`` if the operator has to change the owner.
+    """
     from kvtierd.importing.meta import user_inside
     from kvtierd.importing.rights import account_of
 
@@ -297,7 +304,7 @@ def _next_steps(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
 
 
 def _lines(differences: Sequence[Difference]) -> Iterator[str]:
-    """A line for each difference; many added variables share one."""
+    """Yields a line for each difference. More than three added variables share one line."""
     added = [d.name for d in differences if d.kind == "variable" and d.old is None]
     summed_up = added if len(added) > 3 else []
     if summed_up:

@@ -119,7 +119,7 @@ def join(
 
 
 def _settings_with(target: Path, files: dict[str, str]) -> Settings:
-    """The settings that this host would have with these files. Raises ``InvalidSettingsError``."""
+    """Returns the settings that this host would have with these files. Raises ``InvalidSettingsError``."""
     with tempfile.TemporaryDirectory(prefix="kvtierd-join-") as name:
         directory = Path(name)
         (directory / DROP_IN_DIRECTORY).mkdir()
@@ -148,7 +148,7 @@ def _refuse_to_replace(target: Path, bundle: NodeBundle, wanted: Settings) -> No
 
 
 def _is_dispensable(file: Path) -> bool:
-    """Whether a settings file, without its drop-ins, has no mistake, no engine and no peers."""
+    """Returns whether a settings file, without the drop-ins, has no mistake, no engine and no peers."""
     _, problems = check_drop_in(file)
     if problems:
         return False
@@ -166,7 +166,7 @@ def _settings_exist(what: str, why: str = "") -> ClusterError:
 
 
 def _read(path: Path) -> bytes | None:
-    """The content of a file that may be replaced; ``None`` if there is none."""
+    """Returns the file's content, or ``None`` if the file is missing. Raises ``HostError`` if it is unreadable."""
     try:
         with open(path, "rb", opener=opener) as file:
             return file.read()
@@ -181,7 +181,7 @@ def _read(path: Path) -> bytes | None:
 
 
 def _differs(path: Path, text: str) -> bool:
-    """Whether the file exists with another content."""
+    """Returns whether the file exists and differs from ``text``."""
     return _read(path) not in {None, text.encode()}
 
 
@@ -196,20 +196,21 @@ def _keep_copy(path: Path) -> str:
 
 
 def _copy(source: Path, destination: Path) -> None:
-    """The copy is as private as the original."""
+    """Copies the file atomically with its mode and, as root, its owner, so that the copy is as private."""
     status = source.stat()
     owner = (status.st_uid, status.st_gid) if os.geteuid() == 0 else None
     write_atomic(destination, _read(source) or b"", mode=status.st_mode & 0o777, owner=owner)
 
 
 def _install(path: Path, text: str, *, private: bool) -> None:
-    """Writes the file unless it has this text. It keeps its mode, or gets 0600 if ``private``."""
+    """Writes the file unless it already has this text. The mode stays, or becomes 0600 if ``private``."""
     if _read(path) != text.encode():
         mode = path.stat().st_mode & 0o777 if path.exists() else 0o644
         write_atomic(path, text.encode(), mode=0o600 if private else mode)
 
 
 def _systemctl(verb: str) -> None:
+    """Runs ``systemctl VERB kvtierd.service``, and raises ``HostError`` if that fails."""
     argv = ("systemctl", verb, "kvtierd.service")
     result = asyncio.run(SystemRunner().run(argv, timeout_seconds=SYSTEMCTL_SECONDS))
     if result.code != 0:

@@ -11,7 +11,7 @@ _FIGURES = ("ENGINES READY", "REQUESTS/MIN", "TTFT P50", "TTFT P95")
 
 
 def model_table(rows: Sequence[pb.ModelTraffic]) -> FittedTable:
-    """Returns the table. "?" is unknown, and "-" is nothing to measure."""
+    """Returns the table of each model's traffic. "?" is unknown, and "-" is nothing to measure."""
     table = FittedTable(
         "MODEL", *_FIGURES, "FAILED", right=_FIGURES, movable=("TTFT P95", "FAILED", "TTFT P50")
     )

@@ -124,6 +124,7 @@ def _print_scripts(written: ScriptDirectory, *, has_pool: bool, as_json: bool) -
 
 
 def _engine_waits(node_plan: NodePlan, loaded: Settings, plugins: PluginSet) -> list[dict[str, Any]]:
+    """Returns, for each engine, how long a start waits for the pool and what happens afterwards."""
     from kvtierd.plan.pool_wait import after_wait, wait_seconds
 
     endpoint = loaded.meta.endpoint == "relay"
@@ -139,7 +140,7 @@ def _engine_waits(node_plan: NodePlan, loaded: Settings, plugins: PluginSet) -> 
 
 
 def _daemon_ports(node_plan: NodePlan, loaded: Settings) -> list[PortUse]:
-    """The ports that the settings fix beside those of the plan: the exporter's and the cluster's."""
+    """Returns the ports that the settings fix outside the plan: the exporter's and the cluster's."""
     from kvtierd.plan.addresses import node_address
     from kvtierd.plan.model import PortUse
     from kvtierd.plan.units import ENDPOINT_ID
@@ -263,7 +264,7 @@ def _print_ssd(ssd: SsdPlan) -> None:
 
 
 def _port_lines(ports: Sequence[PortUse]) -> list[str]:
-    """A line for each use; neighbouring ports with the same use, such as those of the ranks, share one."""
+    """Returns a line for each port. Consecutive ports with the same use, as of the ranks, share a line."""
     runs: list[list[PortUse]] = []
     for use in ports:
         if runs and _continues(runs[-1][-1], use):

@@ -70,7 +70,7 @@ def _details(driver: EngineDriver, bounded: BoundedDriver) -> dict[str, Any]:
 
 
 def _shape(driver: EngineDriver) -> list[str]:
-    """What is wrong with the driver's own attributes."""
+    """Returns a message for each mistake in the driver's own attributes."""
     from kvtierd.testing.checks import Subject, shape_problems
 
     return [problem.message for problem in shape_problems(Subject(driver))]

@@ -85,7 +85,7 @@ class _Repeats:
         self._printed: list[str] = []
 
     def shortened(self, message: str) -> str:
-        """The message with only the beginning of each such clause."""
+        """Returns the message with repeated long clauses cut short, and remembers the message's long clauses."""
         clauses = []
         for clause in message.split("; "):
             repeated = max((earlier for earlier in self._printed if earlier in clause), key=len, default="")
@@ -100,7 +100,7 @@ class _Repeats:
 
 
 def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
-    """The text of ``kvtierctl why``."""
+    """Returns the output of ``kvtierctl why``."""
     lines = []
     repeats = _Repeats()
     if reply.unit:
@@ -165,7 +165,7 @@ def show(
 
 
 def policy_lines(policy: dict[str, Any], adjusted: dict[str, Any], problems: list[str]) -> list[str]:
-    """The text of ``kvtierctl policy show``."""
+    """Returns the output of ``kvtierctl policy show``."""
     from kvtierd.settings.policy import PolicySettings
 
     defaults = PolicySettings().model_dump(mode="json")
@@ -276,7 +276,7 @@ def simulate(
 
 
 def replay_lines(played: Replay) -> list[str]:
-    """The text of ``kvtierctl policy simulate``."""
+    """Returns the output of ``kvtierctl policy simulate``."""
     first = played.first_seconds or 0.0
     lines = [f"{played.snapshots} snapshots over {format_duration((played.last_seconds or 0.0) - first)}"]
     for decided in played.decided:

@@ -33,7 +33,7 @@ def said_once(problems: Sequence[str]) -> dict[str, str]:
 
 
 def reason_beside(reason: str, problems: Iterable[str]) -> str:
-    """Returns a table's cell for a reason, which points to the problems if one of them has it."""
+    """Returns "see below" if the reason is long and a problem already quotes it; otherwise the reason."""
     is_repeated = len(reason) >= MIN_CAUSE_CHARS and any(reason in problem for problem in problems)
     return BELOW if is_repeated else reason
 

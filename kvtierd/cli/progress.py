@@ -11,7 +11,10 @@ from kvtierd.cli.common import print_text
 
 
 class progress:  # noqa: N801 - used like a function
-    """A progress line: updated in place on a terminal, otherwise one line per change."""
+    """A progress line on stderr: updated in place on a terminal, otherwise one line per change.
+
+    Entering the context returns the function that shows a message.
+    """
 
     def __init__(self, *, quiet: bool) -> None:
         self._quiet = quiet
@@ -37,6 +40,7 @@ class progress:  # noqa: N801 - used like a function
             self._status.stop()
 
     def _say(self, text: str) -> None:
+        """Shows the message unless quiet or unchanged. An empty message removes the line from a terminal."""
         if self._quiet or text == self._last:
             return
         self._last = text

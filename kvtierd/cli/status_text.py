@@ -26,7 +26,7 @@ _VERDICTS = {
 
 
 def render(reply: pb.StatusReply, *, in_full: bool = False) -> RenderableType:
-    """The status for a terminal. Unless ``in_full``, ready units share a row while it would not fit the screen."""
+    """Returns the status for a terminal. Unless ``in_full``, ready units share a row if the screen is too short."""
     console = Console()
     # Each try sums up more kinds of units. Each kind needs a ``_KIND_NOUNS`` key.
     for summed_up in ((), ("pool",), ("pool", "engine")):
@@ -84,7 +84,10 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
 
 
 def _benefit_lines(benefits: Sequence[pb.PoolBenefit], *, in_full: bool) -> list[RenderableType]:
-    """A line for each verdict. An engine that the pool harms, or that alone has its verdict, gets it in full."""
+    """Returns lines that say whether the pool pays; unless ``in_full``, engines with one verdict share a line.
+
+    An engine that the pool harms, or that is alone with a known verdict, always gets the full text.
+    """
     lines: list[RenderableType] = []
     for verdict in dict.fromkeys(benefit.verdict for benefit in benefits):
         alike = [benefit for benefit in benefits if benefit.verdict == verdict]
@@ -103,7 +106,7 @@ def _benefit_lines(benefits: Sequence[pb.PoolBenefit], *, in_full: bool) -> list
 
 
 def _decisions(reply: pb.StatusReply) -> list[str]:
-    """What the policy did last, and what it could do next."""
+    """Returns the lines that say what the policy did last and could do next."""
     lines = ["policy: dry run, nothing is done"] if reply.dry_run else []
     if reply.HasField("last_decision"):
         last = reply.last_decision
@@ -235,7 +238,10 @@ def _list_engines(gateway: pb.Gateway) -> list[pb.GatewayWorker]:
 
 
 def _gateway_line(gateway: pb.Gateway, node: str) -> str:
-    """A node without a gateway lists only its own workers, but may have been told the counts of all."""
+    """Returns the line that says where the gateway runs and to how many engines it routes.
+
+    A node without a gateway lists only its own workers, but may have been told the counts of all nodes.
+    """
     counts = [(count.model, count.role, count.routed, count.engines) for count in gateway.counts]
     routed = Counter[str]()
     engines = Counter[str]()
@@ -305,7 +311,10 @@ def _clients(reply: pb.StatusReply) -> FittedTable:
 
 
 def _client_name(client: pb.EndpointClient) -> str:
-    """An engine's workers all have one name, so their unit and rank tell them apart."""
+    """Returns a client's label: the unit with the rank or process, or else only the process name.
+
+    An engine's workers all have one name, so their unit and rank tell them apart.
+    """
     if client.unit in {"", client.process}:
         return client.process or "?"
     part = f"pool rank {client.rank}" if client.HasField("rank") else client.process

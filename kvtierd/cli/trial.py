@@ -1,4 +1,4 @@
-"""``kvtierctl trial``."""
+"""kvtierctl trial: try the planned pool without a model, and print each step's result."""
 
 from __future__ import annotations
 

@@ -253,13 +253,19 @@ def _start_each(
 
 
 def _as_they_are_now(client: ControlClient, units: list[pb.Unit]) -> list[pb.Unit]:
-    """Asks again: a unit may have crashed, or been started or stopped, while the later ones were waited for."""
+    """Returns the units with their present state from the daemon; a unit on standby is returned as given.
+
+    A unit may have crashed, or been started or stopped, while later units were waited for.
+    """
     now = {unit.id: unit for unit in client.status().units}
     return [unit if unit.standby else now.get(unit.id, unit) for unit in units]
 
 
 def _planned_status(client: ControlClient, wait_seconds: float) -> pb.StatusReply:
-    """The status, once the daemon knows its units: at its first start it answers before it has planned them."""
+    """Polls until the daemon knows the units, and returns the status. Raises ``PlanError`` at the timeout.
+
+    At its first start, the daemon answers before it has planned the units.
+    """
     deadline = time.monotonic() + wait_seconds
     status = client.status()
     while status.planning and not status.units:
@@ -276,7 +282,10 @@ def _planned_status(client: ControlClient, wait_seconds: float) -> pb.StatusRepl
 
 
 def _all_units(client: ControlClient, wait_seconds: float) -> list[str]:
-    """The ids of all units. Without a plan that is an error, except on a witness, which has a role and never a plan."""
+    """Waits for the first plan, and returns the ids of all units.
+
+    Raises ``PlanError`` if no plan is in force, except on a witness, which has a role and never a plan.
+    """
     status = _planned_status(client, wait_seconds)
     if status.problems and not (status.units or status.node or status.role):
         raise PlanError(
@@ -289,7 +298,10 @@ def _all_units(client: ControlClient, wait_seconds: float) -> list[str]:
 
 
 def _resolve(client: ControlClient, names: list[str], wait_seconds: float) -> list[str]:
-    """The units' ids, each once. Called before any action, so that a misspelled name changes nothing."""
+    """Waits for the first plan, and returns the ids of the named units without duplicates.
+
+    Called before any action, so that a misspelled name raises before anything changes.
+    """
     from kvtierd.plan.units import resolve_unit
 
     unit_ids = [unit.id for unit in _planned_status(client, wait_seconds).units]
@@ -318,6 +330,7 @@ def _control(
     follows_starts: bool = False,
     **options: bool,
 ) -> None:
+    """Starts, stops or restarts one unit and prints its state. Exits with 1 if a wait ends in the wrong state."""
     with connect(settings, socket) as client:
         _planned_status(client, wait)  # waits until the daemon knows its units
         if action == "start":
@@ -341,7 +354,7 @@ def _control(
 
 
 def unit_reason(unit: pb.Unit) -> str:
-    """Why a unit is in its state; after a failure, also whether it will be tried again."""
+    """Returns the reason for a unit's state; after a failure, with when or whether the next try comes."""
     outlook = ""
     if unit.state == "failed":
         advised = unit.advised or "kvtierctl start" in unit.reason  # up to 0.3.0, only the words tell

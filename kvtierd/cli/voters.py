@@ -123,7 +123,7 @@ def _store(settings: Settings, node: str, directory: Path) -> EpochStore:
 
 @contextlib.contextmanager
 def _all_stopped(settings: Settings, node: str) -> Iterator[Path]:
-    """Yields the directory of the epoch files, with this node's daemon locked out.
+    """Checks that no voter's daemon runs, locks this node's daemon out, and yields the epoch files' directory.
 
     Raises:
         ClusterError: ``cluster.no-voters``, ``cluster.no-such-node``, ``cluster.voter-runs``.

@@ -20,7 +20,7 @@ _DURATION: Final = re.compile(r"\d+(?:\.\d+)?(?:ms|s|m|h)")
 
 
 def with_wait_seconds(arguments: Sequence[str], options_with_value: Collection[str]) -> list[str]:
-    """Gives ``--wait`` its seconds where it has none, for a verb that declares ``--wait SECONDS``."""
+    """Returns the arguments with the default seconds after a bare ``--wait``, for a verb with ``--wait SECONDS``."""
     words = list(arguments)
     for position in reversed(_option_positions(words, options_with_value)):
         if words[position] == WAIT and not _has_seconds(words, position):
@@ -64,7 +64,10 @@ def _option_positions(words: Sequence[str], options_with_value: Collection[str])
 
 
 def _has_seconds(words: Sequence[str], position: int) -> bool:
-    """Whether a time follows. ``5m`` counts too, so that it is refused as no number instead of as no unit."""
+    """Returns whether the word after ``position`` is a number or a duration.
+
+    ``5m`` counts, so that it is refused as an invalid number instead of as an unknown unit.
+    """
     following = words[position + 1] if position + 1 < len(words) else ""
     return _number(following) is not None or _DURATION.fullmatch(following) is not None
 

@@ -14,7 +14,7 @@ OURS = frozenset({"kvtierd", "kvtierd-refengine", "kvtierd-vllm", "kvtierd-sglan
 
 
 def closure(roots: Iterable[str], *, extras: frozenset[str] = frozenset()) -> frozenset[str]:
-    """The names of ``roots`` and their transitive dependencies, from the installed metadata.
+    """Returns the names of ``roots`` and their transitive dependencies, from the installed metadata.
 
     Raises:
         importlib.metadata.PackageNotFoundError: one of them is not installed: run ``make setup`` first.
@@ -37,10 +37,12 @@ def closure(roots: Iterable[str], *, extras: frozenset[str] = frozenset()) -> fr
 
 
 def locked(lock: Path, names: Iterable[str]) -> dict[str, str]:
-    """The lock's entries, hashes included, for these distributions (not ours, which are built from the checkout).
+    """Returns the lock file's entry, with hashes, for each of these distributions.
+
+    Leaves out kvtierd's own distributions, which are built from the checkout.
 
     Raises:
-        ValueError: one is not in the lock, so what would be built is not what was tested.
+        ValueError: a distribution is not in the lock, so what would be built is not what was tested.
     """
     entries: dict[str, str] = {}
     for entry in re.split(r"\n(?=\S)", lock.read_text(encoding="utf-8")):

@@ -79,7 +79,7 @@ def bash() -> str:
 
 
 def zsh() -> str:
-    """The function for zsh's site-functions."""
+    """Returns the completion script for zsh's site-functions."""
     lines = [
         f"#compdef {PROGRAM}",
         f"# zsh completion for {PROGRAM}; written by the build from its command line",
@@ -131,6 +131,7 @@ def _groups_test() -> str:
 
 
 def _summary(top: str) -> str:
+    """Returns a top-level verb's summary; for a group, the list of the group's verbs."""
     own = [v.summary for v in verbs.verbs() if v.words == (top,)]
     return own[0] if own else ", ".join(" ".join(v.words) for v in verbs.verbs() if v.words[0] == top)
 

@@ -1,4 +1,4 @@
-"""Extracts tables and keys from the settings model, for the man page and the default settings file."""
+"""Extracts tables and settings from the settings model, for the man page and the default settings file."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvtierd.settings import Settings
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Key:
-    """One key: its TOML type in words, its default as TOML (``None``: there is none), examples as TOML."""
+    """One setting's documentation: the type in words, and the default (``None``: none) and examples as TOML."""
 
     name: str
     kind: str
@@ -28,7 +28,7 @@ class Key:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Table:
-    """One table of the file: its header as written in TOML, what it is for, its keys."""
+    """One table of the settings file: the TOML header, the purpose, and the settings."""
 
     header: str
     description: str
@@ -42,7 +42,7 @@ class Table:
 
 
 def tables() -> tuple[Table, ...]:
-    """All tables in the order of the model, tables within tables after the one they belong to."""
+    """Returns all tables of the settings in the model's order, each nested table after its parent."""
     found: list[Table] = []
     for name, field in Settings.model_fields.items():
         assert _model_of(field.annotation).model is not None, f"[{name}] is not a table"
@@ -51,6 +51,7 @@ def tables() -> tuple[Table, ...]:
 
 
 def _tables(path: str, field: FieldInfo) -> list[Table]:
+    """Returns the table of this field followed by the nested tables; an empty list if the field is no table."""
     model, repeated, optional = _model_of(field.annotation)
     if model is None:
         return []
@@ -83,7 +84,7 @@ def _key(name: str, field: FieldInfo) -> Key:
 
 
 def toml_value(value: Any, *, size: bool = False, duration: bool = False) -> str:
-    """A value as TOML, on one line."""
+    """Formats a value as TOML, on one line."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if size and isinstance(value, int):
@@ -106,7 +107,7 @@ def _toml_key(key: str) -> str:
 
 
 def _has(field: FieldInfo, function: object) -> bool:
-    """Whether a value of this key is read by this function (sizes, durations)."""
+    """Returns whether this function, such as the parser of sizes or durations, validates the field."""
     if any(getattr(part, "func", None) is function for part in field.metadata):
         return True
     return any(

@@ -41,7 +41,7 @@ def add_texts(wheel: Path, target: Path) -> None:
 
 
 def _has_licence(wheel: Path) -> bool:
-    """Looks only in the wheel's .dist-info, since a text elsewhere may be that of a vendored library."""
+    """Returns whether the wheel's .dist-info has a licence text. A text elsewhere may be a vendored library's."""
     with zipfile.ZipFile(wheel) as archive:
         files = [Path(member.filename) for member in archive.infolist() if member.file_size]
     metadata = [file for file in files if file.parts[0].endswith(".dist-info")]

@@ -29,7 +29,7 @@ ENVIRONMENT = (
 
 
 def pages(version: str, date: str) -> dict[str, str]:
-    """The pages' sources by file name. ``date`` as YYYY-MM-DD."""
+    """Returns each man page's roff source, by file name. ``date`` is YYYY-MM-DD."""
     return {
         "kvtierd.8": _kvtierd(version, date),
         "kvtierctl.1": _kvtierctl(version, date),

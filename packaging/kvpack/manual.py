@@ -25,7 +25,7 @@ _RELATIVE_LINK = re.compile(r"\[(?P<label>[^\[\]]+)\]\((?P<path>[\w./-]+)(?P<anc
 
 
 def installed_files(source: Path) -> dict[Path, str]:
-    """The content of each text file, by its path below the package's directory of documents."""
+    """Returns the content of each text file, with links rewritten, by path below the package's doc directory."""
     texts = {
         path.relative_to(source): path.read_text(encoding="utf-8")
         for pattern in FILES
@@ -55,7 +55,7 @@ def _installed(path: Path) -> Path:
 
 
 def _relinked(page: Path, text: str, shipped: set[Path]) -> str:
-    """Points each link to the installed file. A link to a file that is not installed says where to find it."""
+    """Returns the page with each link pointing to the installed file, or else naming the file in the source."""
 
     def relink(link: re.Match[str]) -> str:
         target = Path(os.path.normpath(page.parent / link["path"]))

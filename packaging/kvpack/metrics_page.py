@@ -88,7 +88,7 @@ in your copy of `alerts.yaml` instead."""
 
 
 def render(rules_text: str) -> str:
-    """The whole page, given the text of alerts.yaml."""
+    """Returns the whole page as Markdown, given the text of alerts.yaml."""
     windows = ", ".join(f"`{name}`" for name in WINDOW_NAMES.values())
     blocks = [INTRODUCTION.format(windows=windows), *_metrics(), *_limits(), ALERTS]
     for rule in alert_rules(rules_text):
@@ -97,7 +97,7 @@ def render(rules_text: str) -> str:
 
 
 def alert_rules(rules_text: str) -> list[dict[str, Any]]:
-    """The rules of all groups, in the file's order."""
+    """Returns the rules of all groups in alerts.yaml, in the file's order."""
     return [rule for group in yaml.safe_load(rules_text)["groups"] for rule in group["rules"]]
 
 

@@ -72,7 +72,7 @@ def _find_packages(out: Path, name: str, arch: str, form: str) -> list[Path]:
 
 
 def write_checksums(directory: Path) -> None:
-    """Lists every file below ``directory`` in the form that ``sha256sum --check`` reads there."""
+    """Writes SHA256SUMS into ``directory``, for every file below, in the form that ``sha256sum --check`` reads."""
     lines = []
     for path in sorted(filter(Path.is_file, directory.rglob("*"))):
         with path.open("rb") as stream:

@@ -39,7 +39,10 @@ HEADER = "# The Python in the packages, from conda-forge: platform, name, versio
 
 
 def stage(root: Path, arch: str, cache: Path) -> None:
-    """The interpreter, its standard library, the shared objects that those load, and the licences of all."""
+    """Copies the pinned Python under ``root``: interpreter, standard library, their shared objects and licences.
+
+    Downloads the packages into ``cache`` first if needed.
+    """
     source, home = _environment(arch, cache), root / PACKAGE_PREFIX.lstrip("/")
     library = f"lib/python{X_Y}"
     shutil.copytree(
@@ -62,7 +65,7 @@ def stage(root: Path, arch: str, cache: Path) -> None:
 
 
 def link_authorities(root: Path, form: str) -> None:
-    """Makes the bundled OpenSSL trust what the host trusts."""
+    """Links the host's certificate authorities under ``root``, so that the bundled OpenSSL trusts them."""
     directory = root / PACKAGE_PREFIX.lstrip("/") / "ssl"
     directory.mkdir(parents=True)
     for name, target in AUTHORITIES[form].items():
@@ -71,13 +74,16 @@ def link_authorities(root: Path, form: str) -> None:
 
 
 def pins(arch: str) -> list[list[str]]:
-    """Name, version, build and hash of each package."""
+    """Returns name, version, build and hash of each package that python.lock pins for the architecture."""
     rows = [line.split() for line in LOCK.read_text(encoding="ascii").splitlines()]
     return [row[1:] for row in rows if row[:1] == [PLATFORMS[arch]]]
 
 
 def _environment(arch: str, cache: Path) -> Path:
-    """The pinned packages, unpacked for their final path. What was made once for the same pins is used again."""
+    """Returns a directory in ``cache`` with the pinned packages, unpacked for their final path.
+
+    Downloads the packages and checks their hashes, unless a directory for the same pins is complete.
+    """
     pinned = pins(arch)
     prefix = cache.resolve() / f"python-{arch}-{hashlib.sha256(str(pinned).encode()).hexdigest()[:16]}"
     if not (prefix / ".complete").exists():
@@ -100,7 +106,10 @@ def _environment(arch: str, cache: Path) -> Path:
 
 
 def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
-    """Raises ``subprocess.CalledProcessError``: micromamba says why."""
+    """Runs ``micromamba create`` and returns the parsed JSON output.
+
+    On a failure, prints the end of the output and raises ``subprocess.CalledProcessError``.
+    """
     command = [
         "micromamba",
         "create",
@@ -121,7 +130,7 @@ def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
 
 
 def _sqlite(platform: str) -> str:
-    """The newest build of SQLite that does not load ICU, which is larger than Python."""
+    """Returns the spec of conda-forge's newest SQLite build that does not load ICU, which is larger than Python."""
     command = ["micromamba", "search", "--json", "--platform", platform, *_CHANNEL, "libsqlite"]
     builds = json.loads(subprocess.check_output(command))["result"]["pkgs"]
     plain = [each for each in builds if not any(name.startswith("icu") for name in each["depends"])]
@@ -130,7 +139,7 @@ def _sqlite(platform: str) -> str:
 
 
 def renew() -> None:
-    """Pins the newest Python 3.11 and the libraries that go with it."""
+    """Rewrites python.lock with conda-forge's newest Python 3.11 and the matching libraries."""
     lines = [HEADER]
     for arch, platform in PLATFORMS.items():
         with tempfile.TemporaryDirectory() as directory:

@@ -44,7 +44,7 @@ _PARTS: Final = r"(?m)^(Attributes|Args|Raises|Returns):\n((?: {4}.*\n?)+)"
 
 
 def render() -> str:
-    """The whole page."""
+    """Returns the whole page as Markdown."""
     things = {name: getattr(plugin_api, name) for name in plugin_api.__all__} | dict(ELSEWHERE)
     blocks = [INTRODUCTION, "## Hooks", "Mark each with `@hookimpl`."]
     del things["hookimpl"]
@@ -67,13 +67,13 @@ def render() -> str:
 
 
 def meanings(thing: Any) -> dict[str, str]:
-    """What the ``Attributes`` and ``Args`` of a docstring say, by name, or by several names with commas between."""
+    """Returns the texts of a docstring's ``Attributes`` and ``Args``, by name or by comma-separated names."""
     parts = re.findall(_PARTS, inspect.getdoc(thing) or "")
     return dict(item for title, body in parts if title in {"Attributes", "Args"} for item in _items(body))
 
 
 def fields(kind: type) -> dict[str, tuple[str, str]]:
-    """Name -> type as it is written, and default, which is empty for a required field."""
+    """Maps each public field of the class to the type as written and the default, which is "" if required."""
     found = {}
     for home in reversed(kind.__mro__):
         if home.__module__.startswith("kvtierd."):
@@ -131,7 +131,7 @@ def _class(kind: type) -> Iterator[str]:
 
 
 def _is_written_in(function: Callable[..., Any], kind: type) -> bool:
-    """False for the ``__init__`` that a dataclass or a protocol makes."""
+    """Returns whether the function is defined in the class's file, unlike a dataclass's or protocol's ``__init__``."""
     return function.__code__.co_filename == inspect.getfile(kind)
 
 
@@ -144,7 +144,7 @@ def _signature(name: str, function: Callable[..., Any]) -> str:
 
 
 def _constant(name: str) -> Iterator[str]:
-    """Its assignment and the docstring below that, found by following the imports of kvtierd.plugin_api."""
+    """Yields a constant's assignment and docstring, found by following the imports of kvtierd.plugin_api."""
     module = plugin_api.__name__
     while True:
         body = ast.parse(inspect.getsource(sys.modules[module])).body
@@ -189,7 +189,7 @@ def _ends(function: Callable[..., Any]) -> Iterator[str]:
 
 
 def _table(typed: Mapping[str, tuple[str, str]], told: Mapping[str, str]) -> Iterator[str]:
-    """Fields that a docstring explains together share a row."""
+    """Yields a table of the fields, or a list if none is described. Fields described together share a row."""
     explained = {name for names in told for name in names.split(", ")}
     rows = []
     for names, text in (dict(told) | {name: "" for name in typed if name not in explained}).items():

@@ -14,7 +14,7 @@ COMMON = ("--settings", "--socket", "--json")
 
 
 def markdown() -> str:
-    """The whole page."""
+    """Returns docs/kvtierctl.md as Markdown."""
     every = verbs.verbs()
     as_json = next(p for v in every for p in v.params if p.opts == ("--json",))
     blocks = [

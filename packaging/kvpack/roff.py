@@ -34,14 +34,14 @@ class Page:
         ]
 
     def heading(self, text: str) -> None:
-        """A section. In capitals, unless it is the header of a table, which is written as it is."""
+        """Begins a section. The title is put in capitals, unless it is a TOML table's header."""
         self._lines.append(f".SH {_quoted(text if text.startswith('[') else text.upper())}")
 
     def subheading(self, text: str) -> None:
         self._lines.append(f".SS {_quoted(text)}")
 
     def text(self, *paragraphs: str) -> None:
-        """Paragraphs of plain text; words between ` are bold."""
+        """Adds paragraphs of plain text; words between backticks become bold."""
         for index, paragraph in enumerate(paragraphs):
             after_heading = self._lines[-1].startswith((".SH", ".SS"))
             if index or not after_heading:
@@ -49,11 +49,11 @@ class Page:
             self._lines += _marked(paragraph).split("\n")
 
     def item(self, tag: str, text: str) -> None:
-        """A tagged paragraph; ``tag`` is already roff."""
+        """Adds a tagged paragraph; ``tag`` is already roff."""
         self._lines += [".TP", tag, *(_marked(text) or "\\&").split("\n")]
 
     def roff(self, line: str) -> None:
-        """A line that is already roff."""
+        """Adds a line that is already roff."""
         self._lines.append(line)
 
     def example(self, lines: Sequence[str]) -> None:

@@ -40,7 +40,10 @@ NOT_KEPT_OF_METADATA = ("RECORD", "direct_url.json", "REQUESTED", "INSTALLER")
 
 
 def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
-    """The interpreter directory without anything installed in it, and the programs on PATH."""
+    """Creates the empty virtual environment under ``root``, the launchers, and their links on PATH.
+
+    With ``own``, bundles a Python; otherwise links to the distribution's.
+    """
     home = root / HOME
     (home / "bin").mkdir(parents=True)
     (root / SITE).mkdir(parents=True)

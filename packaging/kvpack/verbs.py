@@ -40,7 +40,7 @@ class Param:
 
     @property
     def is_option(self) -> bool:
-        """Whether it is written with dashes."""
+        """Whether the parameter is an option, written with dashes, and not a positional argument."""
         return self.opts[0].startswith("-")
 
 
@@ -86,14 +86,14 @@ def program_help() -> str:
 
 
 def global_params() -> tuple[Param, ...]:
-    """Options before the verb, without those that only install completion: the packages bring it."""
+    """Returns the options before the verb, except typer's completion options: the packages bring completion."""
     params: list[Any] = typer.main.get_command(app).params
     return tuple(_param(p) for p in params if "completion" not in str(p.name))
 
 
 @functools.cache
 def verbs() -> tuple[Verb, ...]:
-    """All verbs in the order kvtierctl lists them."""
+    """Returns all verbs in the order in which kvtierctl lists them."""
     return tuple(_walk(typer.main.get_command(app), ()))
 
 

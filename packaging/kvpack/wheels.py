@@ -20,7 +20,7 @@ SOURCE_ONLY_EPOCH = 315532800  # the time in their wheels: 1980, the earliest th
 
 
 def target_options(arch: str) -> list[str]:
-    """pip's options for a target of this architecture with this very version of Python."""
+    """Returns pip's options for a target with this architecture and the running version of Python."""
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     options = [
         "--implementation",
@@ -35,7 +35,7 @@ def target_options(arch: str) -> list[str]:
 
 
 def download(entries: Mapping[str, str], arch: str, cache: Path) -> list[Path]:
-    """Wheels of these entries of the lock. What was downloaded once for the same entries is used again.
+    """Downloads the wheels of these lock entries into ``cache``, unless already there, and returns their paths.
 
     Raises:
         subprocess.CalledProcessError: pip says why, for example a hash that differs.
@@ -58,7 +58,10 @@ def download(entries: Mapping[str, str], arch: str, cache: Path) -> list[Path]:
 
 
 def build(projects: Sequence[Path], directory: Path, epoch: int) -> list[Path]:
-    """Wheels of our own projects. ``epoch``: the time written into them, unix seconds."""
+    """Builds the projects' wheels into ``directory``, and returns all wheels there.
+
+    ``epoch`` is the time written into the wheels, in Unix seconds.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     for project in projects:
         _pip(
@@ -81,6 +84,7 @@ def install(wheels: Sequence[Path], site: Path, arch: str) -> None:
 
 
 def _required(entries: Mapping[str, str], directory: Path) -> list[str]:
+    """Writes the entries as a requirements file in ``directory``, and returns pip's options to use that file."""
     file = directory / ("source.txt" if entries.keys() <= SOURCE_ONLY else "binary.txt")
     file.write_text("".join(entries.values()), encoding="utf-8")
     return ["--no-deps", "--require-hashes", "--requirement", str(file)]

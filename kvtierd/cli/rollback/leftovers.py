@@ -18,7 +18,7 @@ LOOK_SECONDS = 10.0
 
 
 def changed_engines(history: SettingsHistory, entry: GoodSettings) -> list[str]:
-    """A sentence, with the way back, for all weights and images that are not those that the entry ran with."""
+    """Returns a sentence, with the remedy, for each weights path or image that has changed since the entry."""
     sentences = []
     for unit, loaded in entry.engines.items():
         changes = [_within_deadline(path, target) for path, target in loaded.paths.items()]
@@ -34,7 +34,7 @@ def changed_engines(history: SettingsHistory, entry: GoodSettings) -> list[str]:
 
 
 def is_moved_back(newer: GoodSettings, older: GoodSettings) -> bool:
-    """Whether a link or tag that was moved between these entries is at its older place again."""
+    """Returns whether a link or tag that was moved between these entries has the older target again."""
     for unit, old in older.engines.items():
         new = newer.engines.get(unit, old)
         for path, target in old.paths.items():
@@ -63,7 +63,7 @@ def refuse_wrong_weights_id(entry: GoodSettings, settings: Settings) -> None:
 
 
 def changed_voters(history: SettingsHistory, settings: Settings) -> list[str]:
-    """A sentence if the daemon goes by other voters than those of these settings."""
+    """Returns one sentence, with the remedy, if the daemon uses other voters than these settings; else none."""
     earlier = voters_of(settings)
     if not earlier or not history.voters or earlier == history.voters:
         return []
@@ -77,6 +77,7 @@ def changed_voters(history: SettingsHistory, settings: Settings) -> list[str]:
 
 
 def _within_deadline(path: str, earlier_target: str) -> str:
+    """Returns how the path's target has changed, or that the path does not answer in time; "" if unchanged."""
     answers = [f"{path} does not answer; check its mount, and that it leads to {earlier_target}"]
     # A daemon thread, because one that hangs in a dead mount must not keep kvtierctl from ending.
     thread = threading.Thread(target=lambda: answers.append(_moved_link(path, earlier_target)), daemon=True)
@@ -86,6 +87,7 @@ def _within_deadline(path: str, earlier_target: str) -> str:
 
 
 def _moved_link(path: str, earlier_target: str) -> str:
+    """Returns how the path's target has changed, with the remedy; "" if unchanged."""
     target = os.path.realpath(path)
     if target == earlier_target:
         return ""
@@ -98,6 +100,7 @@ def _moved_link(path: str, earlier_target: str) -> str:
 
 
 def _moved_tag(image: str, earlier_id: str) -> str:
+    """Returns a sentence, with the remedy, if the tag names another image or cannot be checked; else ""."""
     command = shlex.join(["docker", "tag", earlier_id, image])
     try:
         present_id = image_id(image)

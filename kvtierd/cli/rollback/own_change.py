@@ -11,7 +11,9 @@ from kvtierd.settings.copies import present_contents
 
 
 class OwnChange:
-    """Call ``begin`` just before the settings are applied, and ``applied`` just after.
+    """Tracks the change that this command applies, so that a rollback takes back no other.
+
+    Call ``record_before_apply`` just before the settings are applied, and ``record_applied`` just after.
 
     The arguments are kvtierctl's options.
     """
@@ -27,7 +29,7 @@ class OwnChange:
         self._is_withheld = False
 
     def begin(self) -> None:
-        """Notes the settings that the change replaces, and the files that it is made of."""
+        """Remembers the id of the settings that the change replaces, and the present content of the files."""
         with open_history(self._settings, self._socket) as store:
             self._main_file = store.main_file
             self._contents = present_contents(store.main_file)
@@ -35,14 +37,17 @@ class OwnChange:
             self._earlier_id = last_applied.id if last_applied else None
 
     def withhold(self) -> None:
-        """Takes the place of ``begin`` and ``applied`` for a change that is only in the files, and is to leave them."""
+        """Remembers that the change is only in the files, and is to be taken back without being applied.
+
+        Replaces the calls of ``record_before_apply`` and ``record_applied``.
+        """
         self.begin()
         self._is_withheld = True
         with open_history(self._settings, self._socket) as store:
             self._number = store.change_in_force()
 
     def applied(self, number: int | None) -> None:
-        """Takes the daemon's number for the settings in force, or ``None`` if the daemon could not say."""
+        """Remembers the daemon's number for the change (``None``: unknown), and whether the files changed meanwhile."""
         self._number = number
         # Another apply may have come between this one and the question for the number. It needs other files.
         self._were_files_edited = present_contents(self._main_file) != self._contents

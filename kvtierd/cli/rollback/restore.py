@@ -29,7 +29,7 @@ class FileChange:
 
 
 def file_changes(main_file: Path, copies: Sequence[FileCopy]) -> list[FileChange]:
-    """What ``restore`` would do now."""
+    """Returns the changes that ``restore`` would make now."""
     present = present_contents(main_file)
     wanted = contents_of(main_file, copies)
     changes = [FileChange(path, "restore") for path in wanted if present.get(path) != wanted[path]]
@@ -69,7 +69,10 @@ def restore(main_file: Path, copies: Sequence[FileCopy]) -> list[FileChange]:
 
 @contextlib.contextmanager
 def _locked(path: Path) -> Iterator[None]:
-    """Keeps out the rollback of another node that shares these files."""
+    """Locks the directory, creating it if needed, against a rollback on another node that shares the files.
+
+    Goes on without the lock after ``LOCK_SECONDS``, or if locking fails.
+    """
     deadline = time.monotonic() + LOCK_SECONDS
     with open_directory(str(path), make=True) as directory:
         # Any user can hold this lock, and some file systems have none. Neither may block the way back.
@@ -84,6 +87,7 @@ def _locked(path: Path) -> Iterator[None]:
 
 
 def _stage(staged: contextlib.ExitStack, path: Path, copy: FileCopy) -> None:
+    """Writes the copy to a temporary file, which replaces ``path`` when ``staged`` closes."""
     mode = copy.mode
     with contextlib.suppress(OSError):
         mode &= path.stat().st_mode | 0o700  # a file that was made more private since then stays so
@@ -104,7 +108,10 @@ def _stage(staged: contextlib.ExitStack, path: Path, copy: FileCopy) -> None:
 
 
 def _keep(path: Path) -> Path | None:
-    """Gives the file a second name, which does not end in .toml. Its rights stay, and a link stays a link."""
+    """Gives the file a second name, not ending in .toml, and returns that path; ``None`` if there is no file.
+
+    The rights stay, and a link stays a link. Where a hard link is not permitted, writes a copy with mode 0600.
+    """
     if not os.path.lexists(path):
         return None
     kept = aside_name(path, "replaced", time.time())

@@ -28,11 +28,13 @@ OTHERS = "kvtierctl rollback --list shows the settings that are kept, and --to I
 
 
 class Rollback:
-    """Making one changes nothing. It raises ``KvtierError`` if there are no such settings, or they cannot be applied.
+    """A planned return to earlier settings. Nothing changes before ``restore_files``.
+
+    The constructor raises ``KvtierError`` if there are no such settings, or they cannot be applied.
 
     Attributes:
-        preview: What applying them costs; empty if the daemon is down.
-        leftovers: What it cannot take back.
+        preview: What applying the settings costs; empty if the daemon is down.
+        leftovers: Sentences about what the rollback cannot take back.
     """
 
     def __init__(self, store: HistoryStore, *, to: int | None = None, last_good: bool = False) -> None:
@@ -68,12 +70,12 @@ class Rollback:
 
     @property
     def changes_settings(self) -> bool:
-        """False if these settings are both in the files and in force."""
+        """Whether the chosen settings differ from the files or from the settings in force."""
         return bool(self._files) or self._entry.digest != self._store.history.in_force
 
     @property
     def question(self) -> str:
-        """What to ask on a terminal first, or ""."""
+        """The question to ask on a terminal before the rollback; "" if no confirmation is needed."""
         if self.preview.cached_blocks == "lost":
             return "Empty the pool and roll back?"
         if names := self.preview.lost_names:
@@ -84,7 +86,10 @@ class Rollback:
         return ""
 
     def announcement(self, cost: list[str]) -> list[str]:
-        """What will change, followed by ``cost``. A difference that the latter names is not repeated."""
+        """Returns the lines that say what will change, followed by ``cost`` and the leftovers.
+
+        A difference that ``cost`` names is not repeated.
+        """
         when = "were applied" if isinstance(self._entry, RecentSettings) else "proved good"
         which = f"the settings {self._entry.id}, which {when} on {_date(self._entry)}"
         leftovers = [f"not taken back: {sentence}" for sentence in self.leftovers]
@@ -106,7 +111,10 @@ class Rollback:
         return lines + cost + leftovers
 
     def _skipped_settings(self) -> GoodSettings | None:
-        """The newest settings that came between the chosen ones and those in force, and whose own change has worked."""
+        """Returns the newest working settings between the chosen settings and the settings in force.
+
+        Returns ``None`` if there are none, or if the target was chosen by id.
+        """
         history = self._store.history
         for settings in reversed(history.milestones):
             if settings.digest == self._entry.digest:
@@ -116,14 +124,13 @@ class Rollback:
         return None
 
     def restore_files(self) -> list[str]:
-        """Returns lines that say where the replaced files are."""
+        """Records the rollback's target, restores the files, and returns lines that name the replaced files' backups."""
         if self.changes_settings or self.leftovers:  # else the last change is still there to be taken back
             self._store.begin_return(self._entry.id)
         self._files = restore(self._store.main_file, self._entry.files)
         return [f"replaced file    kept as {change.kept_as}" for change in self._files if change.kept_as]
 
     def report(self) -> dict[str, Any]:
-        """The fields for --json."""
         return {
             "to": self._entry.id,
             "changed": self.changes_settings,
@@ -137,7 +144,7 @@ class Rollback:
 
 
 def listing(store: HistoryStore) -> tuple[dict[str, Any], list[str]]:
-    """The kept settings, newest first, as JSON and as text. Each is compared with the newest."""
+    """Returns the kept settings, newest first, as JSON and as text. Each entry is compared with the newest."""
     history = store.history
     in_force = history.entry_in_force
     entries = []

@@ -17,7 +17,7 @@ from kvtierd.settings.load import InvalidSettingsError
 
 
 class HistoryStore:
-    """The history of one node. Only its daemon writes it while that runs.
+    """kvtierctl's access to a node's settings history. While the daemon runs, only the daemon writes the file.
 
     Attributes:
         main_file: The settings file, as the operator has named it.
@@ -37,7 +37,10 @@ class HistoryStore:
             )
 
     def change_in_force(self) -> int:
-        """Returns the number of the change in force now, which may be newer than ``history``."""
+        """Returns the number of the change in force now, which may be newer than ``history``.
+
+        A running daemon saves the settings history when asked.
+        """
         return self.client.save_history().change if self.client is not None else self.history.change
 
     def begin_return(self, entry_id: int) -> None:
@@ -66,7 +69,10 @@ class HistoryStore:
 def open_history(
     settings: Path | None, socket: Path | None, state: Path | None = None
 ) -> Iterator[HistoryStore]:
-    """The arguments are kvtierctl's options. ``state`` counts only if the daemon is down."""
+    """Yields access to the node's settings history, which a running daemon is first asked to save.
+
+    The arguments are kvtierctl's options. ``state`` counts only if the daemon is down. Clears ``final_warnings``.
+    """
     main_file = settings_path(settings)[0].absolute()
     try:
         socket = socket_path(settings, socket)

@@ -19,7 +19,10 @@ def changed_units(change: pb.ReloadReply) -> set[str]:
 
 
 def watched_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> list[pb.Unit]:
-    """The units that must be ready: not stopped ones, nor those that were unhealthy before a change of others."""
+    """Returns the units that must become ready.
+
+    Leaves out stopped units, and units that were already unhealthy before a change of other units.
+    """
     changed = changed_units(change)
     is_about_others = bool(changed or change.removed_units)
     unhealthy = {u.id for u in before.units if u.state != "ready"} - changed if is_about_others else set()
@@ -29,9 +32,11 @@ def watched_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.Status
 def check_units(
     before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply, planned: Collection[str] = ()
 ) -> RolloutCheck:
-    """Passes when the watched units are ready with the new settings.
+    """Returns a check that passes once the watched units are ready with the new settings.
 
-    ``now`` may still show the old plan, or none. ``planned`` are the ids of the new one: ``change`` does not name those
+    The check fails if a unit does not start or keeps the old settings, and is unknown until either is decided.
+
+    ``now`` may still show the old plan, or none. ``planned`` are the new plan's unit ids: ``change`` does not name units
     that the daemon's own first plan, or another reload, added just before.
     """
     changed = changed_units(change)
@@ -66,13 +71,16 @@ def _needs_restart(unit: pb.Unit, old: pb.Unit, change: pb.ReloadReply) -> bool:
 
 
 def _has_failed_in_place(unit: pb.Unit, now: pb.StatusReply) -> bool:
-    """Whether a gateway's restart has ended while its old server goes on. Nothing tries that restart again."""
+    """Returns whether a gateway's restart has ended while the old server goes on. Nothing retries that restart."""
     is_old_server = unit.kind == "gateway" and unit.state == "degraded" and unit.stale
     return is_old_server and unit.id not in now.pending_restarts
 
 
 def halted(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck | None:
-    """An unknown check if a failed change of another engine halts a restart, so that waiting would not help."""
+    """Returns an unknown check if another engine's failed change halts a restart, so that waiting would not help.
+
+    Returns ``None`` otherwise, and while another watched unit is starting, stopping or in backoff.
+    """
     reasons = {restart.unit: restart.why for restart in now.halted_restarts}
     watched = watched_units(before, change, now)
     others = [unit for unit in watched if unit.id not in reasons]
@@ -84,12 +92,12 @@ def halted(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) 
 
 
 def awaits_start(now: pb.StatusReply) -> bool:
-    """Whether a unit is starting, or a restart waits for its turn."""
+    """Returns whether a unit is starting, or a restart waits for its turn."""
     return now.awaits_turn or any(unit.state == "starting" for unit in now.units)
 
 
 def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
-    """Passes when the gateway routes to these engines of this node."""
+    """Returns a check that passes if the gateway routes to all these local engines, and is unknown otherwise."""
     workers = {w.unit: w for w in now.gateway.workers if w.node == now.node}
     missing = [
         f"{name} is not in the gateway: {workers[name].reason if name in workers else ''}".removesuffix(": ")
@@ -104,7 +112,7 @@ def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
 def dead_end(
     before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply, waits_for: RolloutCheck
 ) -> str | None:
-    """Says why ``waits_for`` cannot pass without an operator, or returns ``None``.
+    """Returns why the check ``waits_for`` cannot pass without an operator, or ``None``.
 
     A status can look like this for a moment, as when a gateway moves or a daemon starts, so see that it lasts.
     """
@@ -133,7 +141,7 @@ def _stays_down(unit: pb.Unit) -> bool:
 
 
 def _has_lost_gateway(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> bool:
-    """Whether the change has removed this node's gateway, and no other gateway lists one of this node's engines."""
+    """Returns whether the change has removed this node's gateway, and no other gateway lists a local engine."""
     was_removed = any(unit.kind == "gateway" and unit.id in change.removed_units for unit in before.units)
     is_replaced = any(unit.kind == "gateway" and unit.id not in change.removed_units for unit in now.units)
     is_listed = any(w.node == now.node and w.state in {"in", "joining"} for w in now.gateway.workers)
@@ -141,7 +149,7 @@ def _has_lost_gateway(before: pb.StatusReply, change: pb.ReloadReply, now: pb.St
 
 
 def check_lost_names(change: pb.ReloadReply, retired_names: Collection[str]) -> RolloutCheck | None:
-    """Returns a failed check if a name in use loses its last engine unasked."""
+    """Returns a failed check if a name in use loses its last engine without being retired; else ``None``."""
     names = [name for name in change.lost_names if name not in retired_names]
     if not names or may_restore_key(change.changed_settings, ""):
         return None
@@ -151,7 +159,7 @@ def check_lost_names(change: pb.ReloadReply, retired_names: Collection[str]) -> 
 
 
 def new_outage(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck | None:
-    """Returns a failed check for an outage that has begun with this node's change."""
+    """Returns a failed check for an outage that has begun with this node's change; else ``None``."""
     earlier = {outage.model for outage in before.outages}
     for outage in now.outages:
         is_own = now.node in outage.changed_nodes and outage.model not in earlier
@@ -161,7 +169,10 @@ def new_outage(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusRep
 
 
 def crashed(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:
-    """A failed check if one of the units that were ready has ended since. A MetaService may move to another node."""
+    """Returns a failed check if a unit in ``ready`` has ended since; else ``None``.
+
+    A stopped MetaService does not count, since it may move to another node.
+    """
     pids = {unit.id: unit.pid for unit in ready}
     for unit in now.units:
         has_ended = unit.id in pids and pids[unit.id] != unit.pid

@@ -9,7 +9,10 @@ from kvtierd.errors import KvtierError
 
 
 def change_number(client: ControlClient) -> int | None:
-    """Identifies the change that has just been applied; ``None`` if the daemon cannot say."""
+    """Has the daemon save the settings history, and returns the number of the change just applied.
+
+    If the daemon cannot say, returns ``None`` and, unless the daemon is too old, queues a warning.
+    """
     try:
         return client.save_history().change
     except KvtierError as error:
@@ -20,7 +23,10 @@ def change_number(client: ControlClient) -> int | None:
 def record_verdict(
     client: ControlClient, change: int, verdict: RolloutVerdict, refusing_engines: list[str]
 ) -> None:
-    """A verdict that proves nothing leaves an earlier one standing."""
+    """Sends the verdict to the daemon; a failure only queues a warning.
+
+    "unproven" and "unchanged" prove nothing, so they are not sent and an earlier verdict stands.
+    """
     if verdict in {RolloutVerdict.UNPROVEN, RolloutVerdict.UNCHANGED}:
         return
     try:

@@ -96,7 +96,10 @@ class RolloutCheck:
 
 
 def traffic_between(first: EngineObservation, last: EngineObservation, seconds: float) -> WindowTraffic:
-    """An engine's traffic between two scrapes; none if it restarted, or kvtierd's idle probes may be all of it."""
+    """Returns an engine's traffic between two scrapes.
+
+    Counts only failures if the engine has restarted, or if kvtierd's idle probes may be all the traffic.
+    """
 
     def increase(name: str) -> int | None:
         value: int | None = getattr(last, name)
@@ -116,7 +119,7 @@ def traffic_between(first: EngineObservation, last: EngineObservation, seconds: 
 
 
 def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> WindowTraffic:
-    """A gateway's traffic between two scrapes; rejected requests count as failed."""
+    """Returns a gateway's traffic between two scrapes; rejected requests count as failed."""
     requests = max(0, (last.requests or 0) - (first.requests or 0))
     old = sum_known((first.failed, first.rejected))
     new = sum_known((last.failed, last.rejected))
@@ -125,7 +128,7 @@ def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> Wind
 
 
 def find_turned_away(before: Responses, after: Responses, seconds: float) -> str:
-    """Returns the commonest status if clients were served before a change and nearly all are turned away since."""
+    """Returns the commonest status if clients were served before a change and nearly all fail since; else ""."""
     if before[SERVED] < MIN_FAILURES:
         return ""
     usual = Rates(served=before[SERVED] / seconds, refused=count_of(before, REFUSALS) / seconds)
@@ -133,7 +136,7 @@ def find_turned_away(before: Responses, after: Responses, seconds: float) -> str
 
 
 def sum_traffic(parts: Sequence[WindowTraffic]) -> WindowTraffic:
-    """The sum over engines or windows. The histogram keeps the bounds that all of them have."""
+    """Sums the traffic of engines or windows. The histogram keeps only the bounds that all parts have."""
     histograms = [part.ttft_buckets for part in parts if part.ttft_buckets]
     bounds = set.intersection(*map(set, histograms)) if histograms else set()
     return WindowTraffic(
@@ -148,7 +151,7 @@ def sum_traffic(parts: Sequence[WindowTraffic]) -> WindowTraffic:
 def check_failures(
     name: str, before: WindowTraffic, after: WindowTraffic, limits: Thresholds
 ) -> RolloutCheck:
-    """Compares failure rates. It can fail on few requests, and without any before."""
+    """Returns a check of the rise in the failure rate, which can fail on few requests and without a baseline."""
     if after.failure_rate is None:
         return RolloutCheck(
             name, RolloutResult.UNKNOWN, "not in the metrics" if after.requests else "no requests"
@@ -176,7 +179,7 @@ def check_failures(
 def judge_traffic(
     before: WindowTraffic, windows: Sequence[WindowTraffic], limits: Thresholds, *, blocks_lost: bool
 ) -> tuple[list[RolloutCheck], bool]:
-    """The checks after these consecutive windows, and whether they are final.
+    """Returns the checks after these consecutive windows, and whether the checks are final.
 
     Failures count over all windows. TTFT and hit rate are those of the last one: caches are cold after a restart, so they
     may pass at any time, but fail only in a window that began after the warm-up.
@@ -209,6 +212,7 @@ def judge_traffic(
 def verdict_of(
     checks: Sequence[RolloutCheck], passed: RolloutVerdict = RolloutVerdict.GOOD
 ) -> RolloutVerdict:
+    """Returns BAD if a check has failed, else UNPROVEN if a check is unknown, else ``passed``."""
     results = {check.result for check in checks}
     if RolloutResult.FAIL in results:
         return RolloutVerdict.BAD
@@ -218,7 +222,7 @@ def verdict_of(
 def _why_cold(
     before: WindowTraffic, windows: Sequence[WindowTraffic], limits: Thresholds, *, blocks_lost: bool
 ) -> str:
-    """Why cold caches may explain the last window, or ""."""
+    """Returns why cold caches may explain the last window, or ""."""
     if (len(windows) - 1) * limits.window_seconds < limits.warmup_seconds:
         return "caches are warming up"
     rate = windows[-1].hit_rate

@@ -64,14 +64,16 @@ class _Scrape:
 
 
 class RolloutWatch:
-    """One change of one node: call ``measure_baseline``, ``apply`` and ``wait``. ``say`` receives progress messages.
+    """Applies and judges one change of one node: call ``measure_baseline``, ``apply`` and ``wait_for_verdict``.
+
+    ``show_progress`` receives progress messages.
 
     Args:
         retired_names: The served names that are meant to lose their last engine.
 
     Attributes:
         refusing_engines: The changed engines that were seen to turn nearly all clients away.
-        key_warning: Says that clients are turned away after a key has changed. No verdict follows from that.
+        key_warning: Says that clients are turned away after an API key has changed. No verdict follows from that.
     """
 
     def __init__(
@@ -111,7 +113,7 @@ class RolloutWatch:
             self._before = self._status()
 
     def apply(self) -> pb.ReloadReply:
-        """Applies the settings."""
+        """Has the daemon apply the settings and restart the changed units; stores and returns the reply."""
         self._change = self._client.reload(restart_changed=True, retired_names=self._retired_names)
         return self._change
 
@@ -121,7 +123,7 @@ class RolloutWatch:
         return _changes(self._change)
 
     def wait(self) -> tuple[RolloutVerdict, list[RolloutCheck]]:
-        """The verdict and its checks."""
+        """Waits for the units, compares the traffic with the baseline, and returns the verdict and its checks."""
         if loss := check_lost_names(self._change, self._retired_names):
             return RolloutVerdict.BAD, [loss]
         plan = self._plan()
@@ -151,7 +153,10 @@ class RolloutWatch:
         ), checks + traffic
 
     def _wait_ready(self, plan: NodePlan) -> tuple[pb.StatusReply, list[RolloutCheck]]:
-        """Polls until the checks are decided, or a restart is halted. Any other UNKNOWN becomes FAIL at the timeout."""
+        """Polls until the checks are decided or a restart is halted, and returns the last status and the checks.
+
+        Any other UNKNOWN becomes FAIL at the timeout, or after ``DEAD_END_SECONDS`` in a dead end.
+        """
         limit = WaitLimit(self._limits.timeout_seconds, self._limits.timeout_follows_starts)
         deadline = Deadline(limit, time.monotonic())
         workers = set(plan.gateway.workers if plan.gateway else ())
@@ -182,7 +187,10 @@ class RolloutWatch:
             time.sleep(POLL_SECONDS)
 
     def _compare(self, plan: NodePlan, ready: list[pb.Unit]) -> list[RolloutCheck]:
-        """Measures windows until the checks are final, or a unit has ended."""
+        """Measures windows until the traffic checks are final, and returns the checks.
+
+        If a unit ends or an outage begins meanwhile, returns only that failed check.
+        """
         limits = self._limits
         changed = changed_units(self._change)
         headless = {u.id for u in plan.units if u.talk and u.talk.base_url is None}
@@ -226,7 +234,11 @@ class RolloutWatch:
         return checks
 
     def _check_clients(self, responses: dict[str, Responses], units: Collection[str]) -> list[RolloutCheck]:
-        """Returns a failed check for each of these units that has served clients, and now turns nearly all away."""
+        """Returns a failed check for each of these units that has served clients, and now turns nearly all away.
+
+        Adds such engines to ``refusing_engines``. If a changed API key explains the refusals, only sets
+        ``key_warning``.
+        """
         checks = []
         for unit in sorted(responses.keys() & self._responses_before.keys() & set(units)):
             status = find_turned_away(
@@ -258,7 +270,7 @@ class RolloutWatch:
         return None
 
     def _plan_if_changing(self) -> NodePlan | None:
-        """The plan in force, unless apply will change nothing or be refused; apply itself reports a refusal."""
+        """Returns the plan in force; ``None`` if apply will change nothing or be refused, which apply itself reports."""
         try:
             return self._plan() if _changes(self._client.preview_apply()) else None
         except KvtierError as error:
@@ -268,7 +280,7 @@ class RolloutWatch:
         return NodePlan.from_stored(json.loads(self._client.get_plan().plan_json))
 
     def _status(self) -> pb.StatusReply:
-        """Outlasts a restart of the daemon, which does not affect the units."""
+        """Returns the daemon's status, retrying through a restart of the daemon, which does not affect the units."""
         deadline = time.monotonic() + DAEMON_RESTART_SECONDS
         while time.monotonic() < deadline:
             with contextlib.suppress(DaemonUnreachableError):

@@ -198,6 +198,7 @@ def run(
 
 
 def _exit(result: dict[str, Any], max_error_share: float) -> None:
+    """Exits with 130 if the run was interrupted, and with 1 if it gave up or too many requests failed."""
     summary = result["summary"]
     if result["ended"] == "interrupted":
         raise typer.Exit(130)

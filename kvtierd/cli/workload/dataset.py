@@ -191,7 +191,7 @@ def _show(result: ConversionResult, output: Path, repeat: int, unit: str) -> Non
 
 @contextlib.contextmanager
 def _progress(inputs: tuple[Path, ...], *, quiet: bool) -> Iterator[FileProgress | None]:
-    """A progress bar over the bytes of all inputs, on a terminal only."""
+    """Shows a bar over the bytes of all inputs, and yields its update callback; ``None`` if quiet or piped."""
     if quiet or not sys.stderr.isatty():
         yield None
         return

@@ -54,9 +54,9 @@ class Pass:
     counted: HitTokens
 
     def tokens(self, field: str) -> int:
-        """Tokens of all prompts by where they came from: l1_tokens, l3_tokens, computed_tokens.
+        """Returns the tokens of all prompts from one source: l1_tokens, l3_tokens or computed_tokens.
 
-        The engine's own account of each request where it gives one, else the growth of its counters.
+        Uses the engine's own account of each request if available, else the growth of the engine's counters.
         """
         if all("kvtier" in a.usage for a in self.answers):
             return sum(int(a.usage["kvtier"].get(field, 0)) for a in self.answers)
@@ -79,19 +79,21 @@ class Pass:
 
 @dataclasses.dataclass
 class _Steps:
-    """Prints a line for each step. Called with a detail, it shows that on a terminal, and elsewhere only now and then."""
+    """Prints a line for each step of the demo, and progress details in between."""
 
     show: Callable[[str], None]
     quiet: bool
     shown_at: float = 0.0
 
     def step(self, title: str) -> None:
+        """Removes the progress line and, unless quiet, prints the step's title on stderr."""
         self.show("")
         self.shown_at = time.monotonic()
         if not self.quiet:
             print_text(f"* {title}", error=True)
 
     def __call__(self, detail: str) -> None:
+        """Shows a progress detail: always on a terminal, elsewhere only after ``SILENT_SECONDS`` without output."""
         if sys.stderr.isatty() or (detail and time.monotonic() - self.shown_at >= SILENT_SECONDS):
             if not sys.stderr.isatty():
                 self.show("")  # or a detail that has not changed would not be repeated
@@ -192,7 +194,7 @@ def _compare(node: DemoNode, say: _Steps) -> Report:
 
 
 def _node(say: Callable[[str], None], engine: str, python: Path | None, model: str) -> DemoNode:
-    """A node for this engine, not started yet.
+    """Returns a node for this engine, not started yet.
 
     Raises:
         UsageError: a real engine needs an interpreter, and one for Ascend an environment that was made for a CPU.
@@ -231,6 +233,10 @@ def _texts(count: int, length: int) -> list[str]:
 
 
 def _run(node: DemoNode, texts: list[str], say: _Steps) -> list[Pass]:
+    """Sends the prompts cold, again, and after an engine restart, and returns the passes in that order.
+
+    If the reuse gate supports this MemCache, also kills the MetaService, restarts the engine and adds a fourth pass.
+    """
     from kvtierd.mmc_conf.versions import GATED_VERSIONS
     from kvtierd.workload.demo_figures import wait_persisted
     from kvtierd.workload.stream import served_model

@@ -202,7 +202,7 @@ def verify(
 
 
 def _fit_defaults(options: ProofOptions, subject: EngineUnderTest, context: typer.Context) -> ProofOptions:
-    """Fits the options that the operator has not given to the engine's role and to its model's blocks."""
+    """Returns the options with the defaults fitted to the engine's role and block size; given options stay."""
     spec = subject.spec
     is_prefill = spec.setup is not None and spec.setup.role == "prefill"
     if is_prefill and not was_given(context, "max_tokens"):
@@ -216,6 +216,7 @@ def _fit_defaults(options: ProofOptions, subject: EngineUnderTest, context: type
 def _verify_handover(
     options: ProofOptions, key_file: Path | None, settings: Path | None, socket: Path | None, *, as_json: bool
 ) -> None:
+    """Tests the KV handover through this node's gateway, prints the result, and exits with 1 unless proved."""
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify.handover import prove_handover
@@ -253,7 +254,7 @@ def _verify_handover(
 
 
 def _wait_for_start(name: str, settings: Path | None, socket: Path | None, limit: WaitLimit) -> None:
-    """Returns when the engine serves, has ended or will not start, or when the time is over."""
+    """Polls until the engine serves, has ended or will not start, or until the time is over."""
     from kvtierd.cli.rollout.readiness import awaits_start
     from kvtierd.workload.verify.subject import find_engine
 
@@ -285,6 +286,7 @@ def _wait_for_saves(settings: Path | None, socket: Path | None) -> None:
 
 
 def _managed(name: str, settings: Path | None, socket: Path | None, limit: WaitLimit) -> EngineUnderTest:
+    """Returns the named engine of this node as the test's subject. Raises ``WorkloadError`` unless it serves."""
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify.subject import managed
