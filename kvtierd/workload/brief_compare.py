@@ -31,6 +31,8 @@ KEPT_REPORTS: Final = 10
 def compare_briefly(node: DemoNode, say: Say) -> Report:
     """Sends four documents twice in each cache mode and writes the report to the user's cache directory.
 
+    Shrinks the engine's L1 with a drop-in, which stays in place.
+
     Raises:
         KvtierError: a mode could not be set or measured, or the report cannot be written.
     """
@@ -54,10 +56,10 @@ def compare_briefly(node: DemoNode, say: Say) -> Report:
 
 
 def new_report_directory(cache: Path) -> Path:
-    """Makes a directory that no other demo writes, links ``demo-report`` to it, and removes the oldest ones.
+    """Creates a unique report directory, links ``demo-report`` to it, and removes the oldest reports.
 
     Raises:
-        StateError: it cannot be made.
+        StateError: the directory cannot be created.
     """
     reports = cache / "demo-reports"
     try:

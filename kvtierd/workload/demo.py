@@ -45,12 +45,12 @@ _PORTS = PortClaims()
 
 
 def free_ports(count: int) -> list[int]:
-    """Unused ports. They differ from those that any process has got here lately, which may not be bound yet."""
+    """Claims and returns unused ports, avoiding ports that any process has claimed lately and may not have bound."""
     return [_PORTS.take() for _ in range(count)]
 
 
 def hub_environment() -> str:
-    """The caller's ``HF_*`` variables, except tokens, as TOML lines for an engine's settings."""
+    """Returns the caller's ``HF_*`` variables, except tokens, as TOML lines for an engine's settings."""
     return "".join(
         f"env.{name} = {json.dumps(value)}\n"
         for name, value in sorted(os.environ.items())
@@ -177,7 +177,7 @@ class DemoNode:
             self.wait_for("the engine's restart", is_back)
 
     def kill_metaservice(self) -> None:
-        """Kills it with SIGKILL, and waits until the node is ready with the next one."""
+        """Kills the MetaService with SIGKILL, and waits until the node is ready with a new MetaService."""
 
         def meta_pid(reply: pb.StatusReply) -> int:
             return next(unit.pid for unit in reply.units if unit.kind == "meta")
@@ -192,7 +192,9 @@ class DemoNode:
         self.wait_for("the node to be ready", lambda reply: not _obstacle(reply))
 
     def wait_for(self, what: str, is_reached: Callable[[pb.StatusReply], bool]) -> pb.StatusReply:
-        """Waits for such a status, and returns it, as long as units reach new states or the node's processes work.
+        """Polls the status until ``is_reached`` accepts a reply, and returns that reply.
+
+        The deadline is extended while units reach new states or the node's processes work.
 
         Raises:
             KvtierError: there is no plan (with its own code), a unit failed, the daemon ended, or it took too long.
@@ -223,6 +225,7 @@ class DemoNode:
             time.sleep(0.1)
 
     def _why_stuck(self, reply: pb.StatusReply | None) -> str:
+        """Returns the states of the unready units, else the node's problems; without a reply, the daemon's log tail."""
         if reply is None:
             return f"kvtierd does not answer\n{self._tail()}".rstrip()
         unready = [state_sentence(u.id, u.state, u.reason) for u in reply.units if u.state != "ready"]
@@ -301,7 +304,7 @@ async def _kill_leftovers(directory: Path, kind: str) -> None:
 
 
 def _obstacle(reply: pb.StatusReply) -> str:
-    """What keeps the node from being ready; "" when it is."""
+    """Returns the first reason why the node is not ready, or "" if the node is ready."""
     for unit in reply.units:
         if unit.kind == "engine" and unit.state == "starting":  # its reason is the last line of its log
             return f"{unit.id} is starting"
@@ -315,6 +318,7 @@ def _obstacle(reply: pb.StatusReply) -> str:
 
 
 def _settings(directory: Path, ports: list[int], pool: str, protocol: str, backend: str) -> str:
+    """Returns the TOML settings of the emulated node, without the engine."""
     transport = f'protocol = "{protocol}"\n' if protocol else ""
     return f"""# made by kvtierctl demo
 [node]

@@ -20,7 +20,10 @@ _NEEDS_THE_NODE: Final = re.compile(r"\b(kvtierctl|systemctl|journalctl) |kvtier
 
 @contextlib.contextmanager
 def errors_reworded() -> Iterator[None]:
-    """An error of the block gives its cause once, and only such advice as needs no node. Its codes stay."""
+    """Re-raises a ``KvtierError`` of the block without repeated causes or advice that needs a running node.
+
+    The error's codes stay.
+    """
     try:
         yield
     except KvtierError as error:
@@ -34,6 +37,7 @@ def errors_reworded() -> Iterator[None]:
 
 
 def _cause(text: str) -> str:
+    """Returns the text without the supervisor's verdict and without later clauses that need a running node."""
     cause, *clauses = _VERDICT.sub("", text).split("; ")
     return "; ".join([cause, *_usable(clauses)])
 
@@ -43,4 +47,5 @@ def _usable(clauses: list[str]) -> list[str]:
 
 
 def _is_quoted(line: str, message: str) -> bool:
+    """Returns whether the message already contains the beginning of the log line, without the log prefix."""
     return LOG_PREFIX.sub("", without_log_tags(line)).strip()[:COMPARED_CHARS] in message

@@ -9,7 +9,7 @@ from kvtierd.workload.demo import DemoNode
 
 
 def wait_persisted(node: DemoNode) -> None:
-    """Blocks are stored asynchronously: waits until the pool holds some and has stopped growing."""
+    """Waits until the pool has blocks and has stopped growing, because blocks are stored asynchronously."""
 
     def holds_blocks(reply: pb.StatusReply) -> bool:
         return any(tier.name == "L3" and tier.used_bytes for tier in reply.tiers)
@@ -19,11 +19,12 @@ def wait_persisted(node: DemoNode) -> None:
 
 
 def settled_status(node: DemoNode) -> pb.StatusReply:
-    """A status whose figures were read after this call, and have not changed since the reading before."""
+    """Returns the first status whose tier figures were read after this call and equal the previous reading."""
     figures: list[tuple[int, int, int]] = []
     changed_at = 0.0
 
     def has_settled(reply: pb.StatusReply) -> bool:
+        """Records the reply's tier figures, and returns whether every tier was read again since the last change."""
         nonlocal figures, changed_at
         newest = [(tier.used_bytes, tier.query_tokens, tier.hit_tokens) for tier in reply.tiers]
         if newest != figures:

@@ -11,7 +11,7 @@ from kvtierd.errors import WorkloadError
 
 
 def need(module: str, purpose: str) -> Any:
-    """Imports an optional module.
+    """Imports and returns an optional module.
 
     Args:
         module: Its dotted name, for example ``zstandard``.
@@ -32,11 +32,11 @@ def need(module: str, purpose: str) -> Any:
 
 
 def check_demo_packages(plugin: str, *, comparison: bool) -> None:
-    """Reports all packages that the demo lacks in one error.
+    """Raises one error that names all packages that the demo lacks, if any.
 
     Args:
-        plugin: Which of kvtierd's own plugins it uses, such as ``refengine``; empty for none.
-        comparison: Whether it ends with a comparison and its plots.
+        plugin: Which of kvtierd's own plugins the demo uses, such as ``refengine``; empty for none.
+        comparison: Whether the demo ends with a comparison and its plots.
 
     Raises:
         WorkloadError: ``workload.missing-package``.

@@ -12,7 +12,7 @@ MIN_SAMPLES = 4  # of usage, within the time that may pass without progress
 
 
 class Patience:
-    """Runs out after ``idle_seconds`` without progress, and after ``longest_seconds`` whatever happens."""
+    """A deadline that expires after ``idle_seconds`` without progress, and after ``longest_seconds`` in any case."""
 
     def __init__(
         self, idle_seconds: float, longest_seconds: float, clock: Callable[[], float] = time.monotonic
@@ -27,13 +27,16 @@ class Patience:
         self._usage: dict[int, tuple[float, int]] = {}
 
     def note_state(self, state: Hashable) -> None:
-        """A state is progress the first time only: going round in circles is none."""
+        """Counts the state as progress if it was not seen before, so that a cycle of states is no progress."""
         if state not in self._states:
             self._states.add(state)
             self._progress_at = self._clock()
 
     def note_work(self, pids: Iterable[int]) -> None:
-        """The work of one of these processes, with those below it, is progress."""
+        """Samples the usage of these processes and their descendants, and counts work by any as progress.
+
+        Does nothing if the last sample is too recent.
+        """
         now = self._clock()
         passed_seconds = now - self._sampled_at
         if passed_seconds < min(USAGE_SECONDS, self._idle_seconds / MIN_SAMPLES):
@@ -46,7 +49,7 @@ class Patience:
         self._sampled_at = now
 
     def why_over(self) -> str:
-        """Why it has run out; "" while it has not."""
+        """Returns why the deadline has expired, or "" if it has not."""
         now = self._clock()
         if now - self._started_at >= self._longest_seconds:
             return f"not within {self._longest_seconds:g} s"

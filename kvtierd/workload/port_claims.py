@@ -32,7 +32,7 @@ class PortClaims:
         self._lock = threading.Lock()
 
     def take(self) -> int:
-        """One port. Raises ``KvtierError`` when all are in use or claimed."""
+        """Hands out an unused port, claiming a new block if needed. Raises ``KvtierError`` if no port is left."""
         with self._lock:
             for _ in range(self._block_count + 1):  # a block is tried in the round after its claim
                 while self._spare:
@@ -45,6 +45,10 @@ class PortClaims:
         )
 
     def _claim(self, first_port: int) -> None:
+        """Claims the block and makes its ports the spare ports, unless the block is already claimed.
+
+        Releases the oldest claim beyond ``MAX_CLAIMS``.
+        """
         claim = socket.socket(socket.AF_UNIX)
         try:
             claim.bind(f"\0kvtierd-demo-ports-{first_port}")

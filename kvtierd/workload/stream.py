@@ -51,10 +51,10 @@ def complete(
 
 
 def served_model(host: str, port: int) -> str:
-    """The name of the first model that the server lists at /v1/models.
+    """Fetches /v1/models and returns the name of the first model.
 
     Raises:
-        KvtierError: it cannot be reached or lists none.
+        KvtierError: the server cannot be reached or lists no model.
     """
     why = ""
     try:
@@ -66,6 +66,8 @@ def served_model(host: str, port: int) -> str:
 
 
 def _call(host: str, port: int, ask: Callable[[OpenAiClient], Awaitable[T]]) -> T:
+    """Runs ``operation`` with a temporary client on a new event loop, and returns the result."""
+
     async def run() -> T:
         with contextlib.closing(OpenAiClient(Origin("http", host, port, ""))) as client:
             return await ask(client)

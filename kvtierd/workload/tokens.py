@@ -13,7 +13,7 @@ Encode = Callable[[str], list[int]]
 
 
 def load_tokenizer(path: Path) -> Encode:
-    """The tokenizer of a model directory, or of a ``tokenizer.json``.
+    """Loads the tokenizer of a model directory or a ``tokenizer.json``, and returns its encoding function.
 
     Raises:
         WorkloadError: ``workload.tokenizer``, ``workload.missing-package``.

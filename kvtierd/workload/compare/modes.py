@@ -32,7 +32,7 @@ _SWITCHES: Final[Mapping[str, tuple[Args, Args]]] = MappingProxyType(
 
 
 def modes_for(plugin: str) -> tuple[CacheMode, CacheMode, CacheMode]:
-    """The three modes, in the order in which they run. The last one is the engine as the settings have it.
+    """Returns a driver's three cache modes in running order. The last is the engine as configured.
 
     Raises:
         WorkloadError: the args that disable this driver's caches are unknown.
@@ -54,14 +54,14 @@ def modes_for(plugin: str) -> tuple[CacheMode, CacheMode, CacheMode]:
 
 
 def drop_in(engine: str, args: Args, written: Args) -> str:
-    """The text of the drop-in. A key that the settings have in another spelling keeps that spelling.
+    """Returns the TOML drop-in that overrides an engine's args, each spelled as in the settings.
 
-    It turns ``l3_switch`` off, which the planner refuses for an engine without L3.
+    The drop-in turns ``l3_switch`` off, which the planner refuses for an engine without L3.
 
     Args:
         engine: the engine's name in the settings.
         args: the overrides.
-        written: the engine's args as the settings have them.
+        configured_args: the engine's args as the settings have them.
     """
     spelled = {name.replace("_", "-"): name for name in written}
     lines = [f"{json.dumps(spelled.get(name, name))} = {json.dumps(value)}" for name, value in args.items()]

@@ -50,14 +50,16 @@ class ComparisonResult:
 
     @property
     def last_passes(self) -> list[Path]:
-        """What is compared: the warm pass of each mode, or the cold one if the comparison ended there."""
+        """The run directory to compare for each mode: the warm pass, or the cold pass if no warm pass ran."""
         return [directories[-1] for directories in self.runs.values() if directories]
 
 
 def compare(
     comparison: Comparison, client: ControlClient, *, api_key: str | None = None, say: Say = lambda _: None
 ) -> ComparisonResult:
-    """Runs all modes. Whatever happens, the settings are as before when it returns or raises.
+    """Benchmarks the engine in each cache mode, which restarts the engine and purges the pool.
+
+    The settings are restored on return and on any error.
 
     Raises:
         KvtierError: a mode could not be set or measured.
@@ -114,7 +116,10 @@ def _measure(
     api_key: str | None,
     say: Say,
 ) -> bool:
-    """Both passes of one mode, with one salt. False: it was ended early."""
+    """Runs a mode's cold and warm pass with one salt, and adds the run directories to ``outcome``.
+
+    Returns whether both passes finished. Raises the error of a failed pass.
+    """
     target = engine_target(client, comparison.engine)
     salt = secrets.token_hex(4)
     outcome.runs[mode.label] = []
@@ -151,6 +156,7 @@ def _directory(comparison: Comparison, mode: CacheMode, pass_name: str) -> Path:
 
 
 def _written_args(comparison: Comparison, unit: dict[str, Any]) -> Args:
+    """Returns the engine's args from the settings file. Raises ``WorkloadError`` if the engine is not there."""
     for engine in load_settings(comparison.settings).engine:
         if engine.name == _engine_name(unit["id"]):
             return engine.args
@@ -174,6 +180,10 @@ def _set_mode(
     written: Args,
     say: Say,
 ) -> None:
+    """Writes the mode's drop-in, or removes the drop-in for a mode without overrides, and restarts the engine.
+
+    Raises ``WorkloadError`` if the engine still uses the pool in a mode that must not.
+    """
     say(f"{mode.label}: restarting the engine")
     if mode.args:
         text = drop_in(_engine_name(unit_id), mode.args, written)
@@ -191,7 +201,7 @@ def _set_mode(
 
 
 def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
-    """Applies the settings, restarts the engine even if they are unchanged, and waits until it is ready."""
+    """Reloads the settings, restarts the engine even without a change, and raises unless the engine gets ready."""
     # A restart by the reload would drain engines one by one and not report when it is done.
     client.reload(restart_changed=False)
     client.control_unit(
@@ -211,6 +221,7 @@ def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
 def _restore(
     comparison: Comparison, client: ControlClient, unit_id: str, drop_in_path: Path, *, changed: bool
 ) -> None:
+    """Removes the drop-in and, if ``changed``, restarts the engine with the operator's settings."""
     drop_in_path.unlink(missing_ok=True)
     with contextlib.suppress(OSError):
         drop_in_path.parent.rmdir()  # only when it is empty

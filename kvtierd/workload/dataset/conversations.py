@@ -22,7 +22,7 @@ from kvtierd.workload.dataset.times import TimeUnit, number, seconds
 Role = Literal["system", "user", "assistant"]
 
 MAX_TOKENS: Final = 100_000_000
-"""A larger length is no length of a request."""
+"""The largest token count that is accepted as the length of a request."""
 
 _ROLES: Final[dict[str, Role]] = {
     "human": "user", "user": "user", "prompter": "user",
@@ -82,7 +82,10 @@ class TraceRequest:
 def parse_conversation(
     record: dict[str, Any], form: Form, position: int, unit: TimeUnit, skips: Skips, where: str
 ) -> Conversation | None:
-    """A record as a conversation, named by its ``position`` if it has no id; ``None`` if it asks nothing."""
+    """Returns the record as a conversation, or ``None`` if the record has no user turn.
+
+    ``position`` names a record without an id. Whatever is left out or altered is counted in ``skips``.
+    """
     record = body_of(record)
     output_tokens = _output_tokens(record, skips, where)
     ids = _integers(record.get("prompt_token_ids") or record.get("prompt")) or ()
@@ -116,7 +119,7 @@ def parse_conversation(
 def parse_trace_request(
     record: dict[str, Any], unit: TimeUnit, skips: Skips, where: str
 ) -> TraceRequest | None:
-    """A record as a request of a trace; ``None`` if it is none."""
+    """Returns the record as a trace request, or counts a skip and returns ``None`` for invalid ids or length."""
     ids = () if record.get("hash_ids") is None else _integers(record["hash_ids"])
     tokens = _count(record.get("input_length"))
     # Missing ids are empty, invalid ones are None. A length of 0 is valid only beside the field hash_ids.
@@ -134,7 +137,10 @@ def parse_trace_request(
 
 
 def _as_one_request(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]:
-    """The messages of a recorded request: its history is part of the prompt, and is not asked again."""
+    """Returns a captured request's system turn, if any, and one user turn that joins all other messages.
+
+    The chat history is part of the prompt, and is not asked again. The result is empty if those messages have no text.
+    """
     turns = [turn for message in _messages(record) if (turn := _turn(message, skips, where))]
     system = [turn for turn in turns[:1] if turn.role == "system"]
     text = "\n\n".join(turn.text for turn in turns[len(system) :] if turn.text)
@@ -144,7 +150,10 @@ def _as_one_request(record: dict[str, Any], skips: Skips, where: str) -> tuple[T
 def _with_system_and_tools(
     turns: tuple[Turn, ...], record: dict[str, Any], skips: Skips, where: str
 ) -> tuple[Turn, ...]:
-    """Puts the system text first and the tools' definitions after it, where most chat templates have them."""
+    """Returns the turns with the record's system text and tool definitions, if any, as a leading system turn.
+
+    The tools follow the system text, as in most chat templates.
+    """
     if turns[0].role == "system":
         system = turns[0].text
         turns = turns[1:]
@@ -157,7 +166,7 @@ def _with_system_and_tools(
 
 
 def _messages(record: dict[str, Any]) -> Iterator[Any]:
-    """The messages of ShareGPT and its relatives, each with a role."""
+    """Yields the messages of a ShareGPT-like record, and gives roles to the known forms that have none."""
     field = next((name for name in (*MESSAGE_LISTS, "prompt") if isinstance(record.get(name), list)), "")
     for message in record[field] if field else ():
         if field == "turns" and isinstance(message, str):  # MT-Bench
@@ -177,6 +186,7 @@ def _messages(record: dict[str, Any]) -> Iterator[Any]:
 
 
 def _turns(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]:
+    """Returns the record's messages as turns, joining neighbours of one role and dropping leading answers."""
     turns: list[Turn] = []
     for message in _messages(record):
         turn = _turn(message, skips, where)
@@ -196,6 +206,7 @@ def _turns(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]
 
 
 def _turn(message: Any, skips: Skips, where: str) -> Turn | None:
+    """Returns the message as a turn, or counts a skip and returns ``None``. Only an answer may be empty."""
     if not isinstance(message, dict):
         skips.add("a message that is not an object was left out", where)
         return None
@@ -216,6 +227,7 @@ def _turn(message: Any, skips: Skips, where: str) -> Turn | None:
 def _time(
     record: dict[str, Any], unit: TimeUnit, skips: Skips, where: str, field: str = "timestamp"
 ) -> float | None:
+    """Returns the field's time in seconds, or ``None`` if missing or invalid. An invalid time counts as a skip."""
     if (value := record.get(field)) is None:
         return None
     if (time := seconds(value, unit)) is None:
@@ -224,6 +236,7 @@ def _time(
 
 
 def _delay(record: dict[str, Any], skips: Skips, where: str) -> float:
+    """Returns the record's ``delay`` (milliseconds) in seconds; 0 if missing, invalid or negative."""
     delay_seconds = _time(record, "ms", skips, where, "delay")
     return max(0.0, delay_seconds or 0.0)
 
@@ -233,6 +246,7 @@ def _session(record: dict[str, Any]) -> str:
 
 
 def _output_tokens(record: dict[str, Any], skips: Skips, where: str) -> int | None:
+    """Returns the requested output length, or ``None`` if missing or invalid. An invalid length counts as a skip."""
     value = record.get("max_completion_tokens") or record.get("max_tokens") or record.get("output_length")
     count = _count(value)
     if count is None and value is not None:
@@ -241,7 +255,7 @@ def _output_tokens(record: dict[str, Any], skips: Skips, where: str) -> int | No
 
 
 def _integers(value: Any) -> tuple[int, ...] | None:
-    """A list of integers, also written as ``"7"`` or ``7.0``; ``None`` for anything else."""
+    """Returns a list's items as integers, accepting ``"7"`` and ``7.0``; ``None`` for anything else."""
     if not isinstance(value, list):
         return None
     if set(map(type, value)) <= {int}:
@@ -253,5 +267,6 @@ def _integers(value: Any) -> tuple[int, ...] | None:
 
 
 def _count(value: Any) -> int | None:
+    """Returns the value as an integer, or ``None`` unless it is a number from 0 to ``MAX_TOKENS``."""
     count = number(value)
     return int(count) if count is not None and 0 <= count <= MAX_TOKENS else None

@@ -42,7 +42,7 @@ _COUNT_TOKENS: Final = "--tokenizer MODEL_DIR counts the tokens instead"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ConvertOptions:
-    """What to choose and how to write it.
+    """The options that select records and format the output.
 
     ``top_n`` is how many records are chosen; with ``count_mode`` "all-lines" how many lines are looked at. Lengths are
     the records' own ``length``, or tokens when a tokenizer is given. Every second repetition runs backwards with
@@ -134,6 +134,7 @@ class _Output:
         return len(self._offsets)
 
     def add(self, text: bytes) -> None:
+        """Writes a question of the first pass and remembers its place in the file for the repetitions."""
         self._offsets.append(self._write(text))
         self._sizes.append(len(text))
 
@@ -151,7 +152,7 @@ class _Output:
         self._stream.truncate()
 
     def _write(self, text: bytes) -> int:
-        """Returns the offset of the text in the file."""
+        """Buffers a question with the template's text around it, and returns the question's offset in the file."""
         template = self._template
         conversation, turn = divmod(self._questions, self._rounds)
         before = template.between_questions
@@ -191,7 +192,7 @@ class _LengthRange:
 def convert(
     options: ConvertOptions, *, encode: Encode | None = None, progress: FileProgress | None = None
 ) -> ConversionResult:
-    """Reads the inputs and writes the output, atomically.
+    """Selects questions from the inputs, writes the test set atomically, and returns the counts.
 
     Raises:
         WorkloadError: a file cannot be read (``dataset.*``); ``dataset.nothing-selected``,
@@ -239,12 +240,18 @@ def _selected(
     encode: Encode | None,
     progress: FileProgress | None,
 ) -> Iterator[tuple[bytes, float]]:
-    """The questions that fit, each as a JSON string, with their lengths; for "all-lines" of the first ``top_n``."""
+    """Yields each question whose length is in range, as a JSON string, with that length.
+
+    With "all-lines", only the first ``top_n`` entries are read. Updates ``skips`` and ``input_lengths``.
+    """
     dumps = need("orjson", "write datasets").dumps
     lines = 0
 
     def out_of_range(line: bytes, where: str) -> bool:
-        """Saves parsing a long text when the length near the end of its line already rules it out."""
+        """Records the ``length`` near the end of a long JSON line, and returns whether it is out of range.
+
+        This saves parsing a long text. Returns False if no such length is found.
+        """
         at = line.rfind(b'"length"', -_TAIL_BYTES)
         match = _LAST_LENGTH.fullmatch(line, at - 1) if at > _TAIL_BYTES else None
         return match is not None and not _fits(int(match[1]), options, skips, input_lengths, where)
@@ -293,7 +300,7 @@ def _selected(
 def _fits(
     length: float, options: ConvertOptions, skips: Skips, input_lengths: _LengthRange, where: str
 ) -> bool:
-    """Whether the length is in range. Also records it, and counts a skip if it is not."""
+    """Adds the length to ``input_lengths`` and returns whether it is in range. Counts a skip if not."""
     input_lengths.add(length)
     if options.min_length <= length <= options.max_length:
         return True
@@ -302,6 +309,7 @@ def _fits(
 
 
 def _own_length(record: dict[str, Any], options: ConvertOptions, skips: Skips, where: str) -> float | None:
+    """Returns the record's ``length``: 0 if missing, ``None`` if not a number. Both cases count as skips."""
     if "length" not in record:
         hint = f"{_COUNT_TOKENS}; --min-length 0 takes all" if options.min_length else ""
         skips.add("has no length, taken as 0", where, hint=hint)
@@ -314,6 +322,10 @@ def _own_length(record: dict[str, Any], options: ConvertOptions, skips: Skips, w
 
 
 def _question(record: dict[str, Any], fields: tuple[str, ...], skips: Skips, where: str) -> str | None:
+    """Returns the record's ``fields`` concatenated, or without ``fields`` the context or first prompt.
+
+    Counts a skip and returns ``None`` if there is no text or the record is not a request.
+    """
     if not fields:
         record = use_input_as_prompt(record)
     is_longbench_v1 = "context" in record and "choice_A" not in record
@@ -348,6 +360,7 @@ def _question(record: dict[str, Any], fields: tuple[str, ...], skips: Skips, whe
 def _check(
     options: ConvertOptions, skips: Skips, input_lengths: _LengthRange, selected: int, conversations: int
 ) -> None:
+    """Raises ``WorkloadError`` if no record was selected, or too few to fill one conversation."""
     reasons = "; ".join(skips.lines(hints=False)) or "the input is empty"
     if not selected:
         lengths = (
@@ -380,6 +393,7 @@ def _check(
 
 
 def _notes(options: ConvertOptions, selected: int) -> Iterator[str]:
+    """Yields warnings about an unexpected output suffix and about fewer records than were asked for."""
     suffix = _SUFFIXES[options.output_format]
     if options.output.suffix != suffix:
         yield f"{options.output.name}: tools that go by the name, AISBench for one, expect {suffix} for this format"

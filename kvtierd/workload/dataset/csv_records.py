@@ -38,7 +38,7 @@ class CsvHeader(NamedTuple):
 
 
 def find_header(head: str, columns: Iterable[str]) -> CsvHeader | None:
-    """The first line that names a field of a known form, or one of ``columns``."""
+    """Returns the first line near the top that names a field of a known form or of ``columns``, or ``None``."""
     wanted = {_field(column): column for column in columns}
     for number, line in enumerate(re.split(r"[\r\n]", head, maxsplit=_MAX_TITLE_LINES)[:_MAX_TITLE_LINES], 1):
         delimiter = max(",;\t|", key=line.count)
@@ -55,7 +55,9 @@ def find_header(head: str, columns: Iterable[str]) -> CsvHeader | None:
 def read(
     lines: Iterator[tuple[int, bytes]], header: CsvHeader, path: Path, skips: Skips
 ) -> Iterator[tuple[str, dict[str, Any] | None]]:
-    """Each row below the header, with its location. An empty cell is ``None``.
+    """Yields the location and record of each row below the header. An empty cell is ``None``.
+
+    A row with too many or too few cells counts as a skip, and has ``None`` as its record.
 
     Raises:
         WorkloadError: ``dataset.csv``.
@@ -94,7 +96,7 @@ def _field(cell: str) -> str:
 
 
 def _typed(field: str, cell: str) -> Any:
-    """A cell as the value that JSON would have there; text if it cannot be read as that."""
+    """Returns the cell as an integer or list if the field is of that type and the cell parses, else as text."""
     if field in _COUNTS:
         # Counts are whole numbers, so three digits after a separator are thousands.
         if match := re.fullmatch(r"\s*(\d{1,3}(?:[,.'\s]\d{3}){1,4}|\d{1,15})(?:[.,]0{1,2})?\s*", cell):

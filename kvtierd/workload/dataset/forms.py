@@ -1,4 +1,4 @@
-"""Tells the form of a record by its fields, and builds the prompt of one that has a single question. No I/O."""
+"""Detects a record's form from its fields, and builds the prompt of a single-question record. No I/O."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ _COUNTING_PATHS: Final = ("/tokenize", "/count_tokens")
 
 
 def body_of(record: dict[str, Any]) -> dict[str, Any]:
-    """The request inside a line of a capture or an OpenAI batch file; any other record as it is."""
+    """Returns the record with the fields of its ``body``, if any, on top, for captures and OpenAI batch files."""
     body = record.get("body")
     return record | body if isinstance(body, dict) else record
 
 
 def is_one_request(record: dict[str, Any]) -> bool:
-    """Whether a record's ``messages`` were sent at once. Otherwise they are a conversation of several requests."""
+    """Returns whether a record's ``messages`` were sent at once, not as a conversation of several requests."""
     if isinstance(record.get("body"), dict) or "delay" in record:
         return True
     # Datasets of conversations name their model too, but they end with its answer.
@@ -41,7 +41,7 @@ def is_one_request(record: dict[str, Any]) -> bool:
 
 
 def awaits_answer(record: dict[str, Any]) -> bool:
-    """Whether a record's ``messages`` end with a question or a tool's result."""
+    """Returns whether a record's ``messages`` end with a question, a system message or a tool's result."""
     match record.get("messages"):
         case [*_, {"role": "user" | "tool" | "function" | "system" | "developer"}]:
             return True
@@ -49,7 +49,10 @@ def awaits_answer(record: dict[str, Any]) -> bool:
 
 
 def why_not_a_request(record: dict[str, Any]) -> str | None:
-    """Names a line of a capture that may hold a prompt, although the engine computes none for it."""
+    """Returns the reason if a captured record is a response or only counts tokens, else ``None``.
+
+    Such a record may contain a prompt, which the engine does not compute.
+    """
     body = record.get("body")
     if record.get("type") == "response" or (isinstance(body, dict) and "choices" in body):
         return "a captured response"
@@ -60,7 +63,7 @@ def why_not_a_request(record: dict[str, Any]) -> str | None:
 
 
 def form_of(record: dict[str, Any]) -> Form | None:
-    """Detects a record's form from its fields."""
+    """Returns the form that the record's fields indicate, or ``None`` if no field is known."""
     record = body_of(record)
     empty: Form | None = None
     for field, form in _FORMS.items():
@@ -91,7 +94,7 @@ def use_input_as_prompt(record: dict[str, Any]) -> dict[str, Any]:
 
 
 def prompt_of(record: dict[str, Any], form: Form) -> str:
-    """The text to send. A context comes first, so that questions about one document share a prefix."""
+    """Returns the text to send. A context comes first, so that questions about one document share a prefix."""
     if form == "aiperf":
         return first_text(record, "text_input", "text")
     parts = [first_text(record, "question", "prompt")]
@@ -106,7 +109,7 @@ def prompt_of(record: dict[str, Any], form: Form) -> str:
 
 
 def first_text(record: dict[str, Any], *fields: str) -> str:
-    """The first of these fields that holds more than white space."""
+    """Returns the value of the first of ``fields`` that is a non-blank string, or ""."""
     for field in fields:
         value = record.get(field)
         if isinstance(value, str) and value and not value.isspace():

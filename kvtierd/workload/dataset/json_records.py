@@ -17,16 +17,16 @@ _PARTS_OF_REQUEST: Final = (*MESSAGE_LISTS, "body", "system", "tools")
 
 
 def may_wrap_records(line: str) -> bool:
-    """Whether the beginning of an object on one line looks like ``{"data": [{``."""
+    """Returns whether a one-line object begins like a wrapper around records, such as ``{"data": [{``."""
     match = re.search(r'"([^"]*)"\s*:\s*\[\s*\{', line[:4096])
     return match is not None and match[1] not in MESSAGE_LISTS
 
 
 def read(texts: Iterator[str], start: int, path: Path, max_record_bytes: int) -> Iterator[Any]:
-    """The records from offset ``start`` of the text on, one in memory at a time.
+    """Yields the records from offset ``start`` of the text on, with one in memory at a time.
 
     Raises:
-        WorkloadError: ``dataset.array``, if it is not JSON.
+        WorkloadError: ``dataset.array``, if the text is not JSON.
     """
     parser = _Parser(texts, start, path, max_record_bytes)
     while opening := parser.peek():
@@ -95,7 +95,7 @@ class _Parser:
         self._at = start
 
     def peek(self) -> str:
-        """The next significant character; empty at the end."""
+        """Skips white space and returns the next character without consuming it; "" at the end."""
         while (match := _SIGNIFICANT.search(self._text, self._at)) is None:
             self._at = len(self._text)
             if not self._read_more():
@@ -104,6 +104,7 @@ class _Parser:
         return match[0]
 
     def expect(self, character: str) -> None:
+        """Consumes the next significant character. Raises ``WorkloadError`` unless that is ``character``."""
         if self.peek() != character:
             raise self.error(f"expecting {character}")
         self._at += 1
@@ -133,7 +134,7 @@ class _Parser:
                     return value
 
     def only_text_follows(self) -> bool:
-        """Whether the rest holds no record, like a shell prompt below the document. Uses up the input."""
+        """Consumes the input and returns whether the rest had no object, like a shell prompt below the document."""
         return "{" not in self._text[self._at :] and not any("{" in text for text in self._texts)
 
     def error(self, why: str) -> WorkloadError:
@@ -146,9 +147,10 @@ class _Parser:
         )
 
     def _read_more(self) -> bool:
-        """At least doubles the unparsed text, which keeps repeated attempts at a long value linear.
+        """Reads more text into the buffer, and returns whether there was any.
 
-        If it returns true, the parsed text was dropped and earlier offsets are void. At the end, nothing changes.
+        At least doubles the unparsed text, which keeps repeated attempts at a long value linear. After a read, the
+        parsed text is dropped and earlier offsets are void. At the end of the input, nothing changes.
         """
         parts = [self._text[self._at :]]
         added = 0

@@ -12,7 +12,7 @@ from kvtierd.workload.dataset.skips import Skips
 
 
 def message_text(message: dict[str, Any], skips: Skips, where: str) -> str:
-    """A message's content, followed by its tool calls."""
+    """Returns a message's content followed by its tool calls. Reasoning is left out and counted in ``skips``."""
     content = message.get("value", message.get("content", message.get("text")))
     texts = [content_text(content, skips, where)]
     for call in _as_list(message.get("tool_calls") or message.get("function_call")):
@@ -24,7 +24,7 @@ def message_text(message: dict[str, Any], skips: Skips, where: str) -> str:
 
 
 def content_text(content: Any, skips: Skips, where: str) -> str:
-    """A text as it is, or the concatenation of a list of parts."""
+    """Returns content as text: a string unchanged, a list's parts concatenated, an untyped object as JSON."""
     if isinstance(content, str):
         return content
     if isinstance(content, dict) and "type" not in content:  # datasets keep a tool's result as an object
@@ -37,7 +37,7 @@ def content_text(content: Any, skips: Skips, where: str) -> str:
 
 
 def tools_text(record: dict[str, Any], skips: Skips, where: str) -> str:
-    """The definitions of a record's tools, one a line."""
+    """Returns the definitions of a record's tools as JSON, one per line."""
     lines = []
     for tool in _as_list(record.get("tools") or record.get("functions")):
         definition = tool
@@ -48,6 +48,7 @@ def tools_text(record: dict[str, Any], skips: Skips, where: str) -> str:
 
 
 def _part_text(part: Any, skips: Skips, where: str) -> str:
+    """Returns the text of a text part or tool call. Counts a skip and returns "" for any other part."""
     if isinstance(part, str):
         return part
     if isinstance(part, dict):
@@ -60,6 +61,7 @@ def _part_text(part: Any, skips: Skips, where: str) -> str:
 
 
 def _call_text(call: Any, skips: Skips, where: str) -> str:
+    """Returns a tool call as ``name(arguments)``, or as JSON if the call has no name."""
     if not isinstance(call, dict) or not isinstance(call.get("name"), str):
         return _as_text(call, skips, where)
     arguments = _as_text(call.get("arguments", call.get("input", "")), skips, where)
@@ -67,6 +69,7 @@ def _call_text(call: Any, skips: Skips, where: str) -> str:
 
 
 def _as_text(value: Any, skips: Skips, where: str) -> str:
+    """Returns a string unchanged and any other value as JSON. Counts a skip and returns "" if that fails."""
     if isinstance(value, str):
         return value
     try:

@@ -37,7 +37,7 @@ Reject = Callable[[bytes, str], bool]
 def read_records(
     path: Path, skips: Skips, *, max_record_bytes: int = MAX_TEXT_BYTES, progress: Progress | None = None
 ) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Each record with its location: ``FILE:LINE``, or ``FILE[INDEX]`` in a JSON document.
+    """Yields each record's location and the record. A location is ``FILE:LINE``, or ``FILE[INDEX]`` in a document.
 
     Raises:
         WorkloadError: ``dataset.*``, if the file cannot be read. Single bad lines are counted in ``skips``.
@@ -56,7 +56,10 @@ def read_values(
     columns: Iterable[str] = (),
     reject: Reject | None = None,
 ) -> Iterator[_Value]:
-    """As ``read_records``, with ``None`` for each entry that is no record. ``columns`` also mark a CSV header."""
+    """Yields what ``read_records`` does, plus a location with ``None`` for each invalid or rejected entry.
+
+    ``columns`` are further names that mark a CSV header.
+    """
     try:
         head, chunks = _peek(_chunks(path, progress))
         start = json_start(head)
@@ -89,7 +92,10 @@ def read_values(
 
 
 def _chunks(path: Path, progress: Progress | None) -> Iterator[_Chunk]:
-    """The text, with an error in place of each line that is not UTF-8: what follows from it depends on the layout."""
+    """Yields the file's chunks with their line numbers, and an error in place of each line that is not UTF-8.
+
+    Whether such an error is fatal depends on the file's layout.
+    """
     errors: list[TextFileError] = []
     chunks = read_chunks(path, on_bad_line=errors.append, progress=progress, split_long_lines=True)
     for number, chunk in itertools.chain(chunks, [(0, b"")]):  # the extra round yields the last errors
@@ -99,7 +105,10 @@ def _chunks(path: Path, progress: Progress | None) -> Iterator[_Chunk]:
 
 
 def _peek(chunks: Iterator[_Chunk]) -> tuple[str, Iterator[_Chunk]]:
-    """The beginning as text, and all chunks. Raises an encoding error there unless whole records can be read."""
+    """Returns the file's beginning as text, and an iterator over all chunks, including that beginning.
+
+    Raises an encoding error found in the beginning, unless the text looks like JSON lines or a log.
+    """
     first = []
     head = bytearray()
     for number, chunk in itertools.islice(chunks, 1000):
@@ -116,7 +125,7 @@ def _peek(chunks: Iterator[_Chunk]) -> tuple[str, Iterator[_Chunk]]:
 
 
 def _is_document(body: str) -> bool:
-    """Whether the text is JSON that cannot be read as one record a line: an array, a wrapper or indented objects."""
+    """Returns whether the text is an array, a wrapper or indented objects, which cannot be read as JSON lines."""
     first, _, rest = body.partition("\n")
     if first.startswith("["):
         # An array such as [{"a": 1}], but not a log line such as "[INFO] ..." or "[12:00:00] ...".
@@ -131,6 +140,7 @@ def _is_document(body: str) -> bool:
 
 
 def _strict(chunks: Iterator[_Chunk]) -> Iterator[tuple[int, bytes]]:
+    """Yields the chunks unchanged, and raises the first error among them."""
     for number, chunk in chunks:
         if isinstance(chunk, TextFileError):
             raise chunk
@@ -138,7 +148,10 @@ def _strict(chunks: Iterator[_Chunk]) -> Iterator[tuple[int, bytes]]:
 
 
 def _lines(chunks: Iterator[_Chunk], name: str, skips: Skips, max_bytes: int) -> Iterator[tuple[int, bytes]]:
-    """Whole lines with their endings. A line that is too long or not UTF-8 is counted and comes without any bytes."""
+    """Yields each line's number and bytes, including the line ending.
+
+    A line that is too long or not UTF-8 counts as a skip and is yielded as empty bytes.
+    """
     pending = bytearray()
     dropped_number = 0  # the line that was dropped last; more of it may come in later chunks
     number = 0
@@ -173,6 +186,7 @@ def _lines(chunks: Iterator[_Chunk], name: str, skips: Skips, max_bytes: int) ->
 def _json_lines(
     lines: Iterator[tuple[int, bytes]], name: str, skips: Skips, reject: Reject | None
 ) -> Iterator[_Value]:
+    """Yields the location and object of each non-blank line; ``None`` for a dropped, rejected or invalid line."""
     loads = need("orjson", "read datasets").loads
     for number, line in lines:
         where = f"{name}:{number}"
@@ -192,6 +206,7 @@ def _json_lines(
 
 
 def _object(value: Any, where: str, skips: Skips) -> _Value:
+    """Returns ``(where, value)`` for a JSON object. Otherwise counts a skip and returns ``(where, None)``."""
     if isinstance(value, dict):
         return where, value
     skips.add("not a JSON object", where)

@@ -67,7 +67,7 @@ class RequestReader:
         self.is_trace = self.form in _TRACE_FORMS
 
     def conversations(self) -> Iterator[Conversation]:
-        """The conversations; a QA pair is one with a single question."""
+        """Yields the file's conversations. A QA pair has a single question; an AIPerf session's turns are joined."""
         count = 0
         sessions: dict[str, Conversation] = {}  # AIPerf's turns, one a record, may lie anywhere in the file
         for where, record, form in self._records:
@@ -90,13 +90,13 @@ class RequestReader:
             raise self.empty_error()
 
     def block_tokens(self, preferred: int) -> int | None:
-        """Tokens per hash id: ``preferred`` if that fits the trace's lengths, else a usual size that does."""
+        """Returns the tokens per hash id that fit the trace's lengths: ``preferred``, a usual size, or ``None``."""
         parsed = (parse_trace_request(record, "ms", Skips(), "") for record in self._probed)
         requests = [r for r in parsed if r and r.hash_ids and r.input_tokens]
         return next((size for size in (preferred, *_USUAL_BLOCK_TOKENS) if _fits(requests, size)), None)
 
     def trace_requests(self, block_tokens: int) -> Iterator[TraceRequest]:
-        """The requests, each with its whole prompt. Blocks without an id get one that no other block has."""
+        """Yields the requests, each with its whole prompt. Blocks without an id get a unique id."""
         request = None  # stays None only if no record can be used
         new_ids = itertools.count(_GENERATED_IDS)
         latest: dict[str, TraceRequest] = {}
@@ -120,7 +120,7 @@ class RequestReader:
             raise self.empty_error()
 
     def empty_error(self, *, unknown_form: bool = False) -> WorkloadError:
-        """The error for a file without a usable request."""
+        """Returns the error for a file without a usable request."""
         why = "; ".join(self._skips.lines(hints=False)) or "it is empty"
         return WorkloadError(
             f"{self._path} has no request that can be used",
@@ -132,6 +132,7 @@ class RequestReader:
     def _with_known_form(
         self, records: Iterator[tuple[str, dict[str, Any]]], given: Form | None
     ) -> Iterator[tuple[str, dict[str, Any], Form]]:
+        """Yields the location, record and form of each request with a given or known form; counts others as skips."""
         for where, written in records:
             record = use_input_as_prompt(written)
             if reason := why_not_a_request(record):
@@ -144,13 +145,16 @@ class RequestReader:
 
 
 def _fits(requests: Sequence[TraceRequest], size: int) -> bool:
-    """Whether nearly all requests have one id for each block, with or without a partial last one. An empty list fits."""
+    """Returns whether nearly all requests have one id per block of ``size`` tokens; True for no requests.
+
+    A partial last block may have an id or not.
+    """
     good = sum(r.input_tokens // size <= len(r.hash_ids) <= -(-r.input_tokens // size) for r in requests)
     return good >= _MIN_AGREEMENT * len(requests)
 
 
 def _adds_to(earlier: TraceRequest, turn: TraceRequest, block_tokens: int) -> bool:
-    """Whether a turn of a session gives only its new tokens; other traces repeat the history in every turn."""
+    """Returns whether a session's turn gives only its new tokens. Other traces repeat the chat history each turn."""
     if turn.timestamp_seconds is not None:
         return False
     # The id of a partial block changes when the block grows.
@@ -162,5 +166,6 @@ def _adds_to(earlier: TraceRequest, turn: TraceRequest, block_tokens: int) -> bo
 def _filled(
     request: TraceRequest, tokens: int, ids: tuple[int, ...], new_ids: Iterator[int], block_tokens: int
 ) -> TraceRequest:
+    """Returns a copy of the request with ``tokens`` input tokens, and ``ids`` padded from ``new_ids`` to match."""
     added = itertools.islice(new_ids, -(-tokens // block_tokens) - len(ids))
     return dataclasses.replace(request, input_tokens=tokens, hash_ids=(*ids, *added))

@@ -11,7 +11,7 @@ _MAX_DEPTH: Final = 8
 
 
 def unpacked(records: Iterator[tuple[str, dict[str, Any]]]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """A record in Mooncake's form for each request of a session; other records as they are."""
+    """Yields a Mooncake record for each request of a session record, and other records unchanged, with locations."""
     for number, (where, record) in enumerate(records, 1):
         requests = list(_requests(record, 0)) if "requests" in record else ()
         if not any("in" in request for request in requests):
@@ -37,7 +37,7 @@ def unpacked(records: Iterator[tuple[str, dict[str, Any]]]) -> Iterator[tuple[st
 
 
 def _requests(group: dict[str, Any], depth: int) -> Iterator[dict[str, Any]]:
-    """The requests of a session, with those of its sub-agents."""
+    """Yields the requests of a session, including the requests of sub-agents."""
     entries = group.get("requests")
     if not isinstance(entries, list) or depth >= _MAX_DEPTH:
         return

@@ -15,7 +15,7 @@ _MIN_MILLISECOND_GAP: Final = 50  # as seconds, this would be about one request 
 
 
 def number(value: Any) -> float | None:
-    """A finite number, also one written as text."""
+    """Returns a number or numeric text as a finite number; ``None`` for anything else, including a bool."""
     if value is None or isinstance(value, bool):
         return None
     try:
@@ -28,7 +28,7 @@ def number(value: Any) -> float | None:
 
 
 def seconds(value: Any, unit: TimeUnit) -> float | None:
-    """A number in ``unit``, an ISO 8601 time, or one without a year as vLLM logs it."""
+    """Returns the seconds of a number in ``unit``, an ISO 8601 time or vLLM's time without a year; else ``None``."""
     if (parsed := number(value)) is not None:
         return parsed / _PER_SECOND[unit]
     if not isinstance(value, str):
@@ -45,7 +45,7 @@ def seconds(value: Any, unit: TimeUnit) -> float | None:
 
 
 def detect_unit(records: Sequence[dict[str, Any]]) -> TimeUnit | None:
-    """The unit of these records' timestamps; ``None`` if seconds and milliseconds are both plausible."""
+    """Returns the unit of the records' timestamps; ``None`` if seconds and milliseconds are both plausible."""
     times = [time for record in records if (time := number(record.get("timestamp"))) is not None]
     if not times:
         return "ms"

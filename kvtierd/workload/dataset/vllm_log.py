@@ -34,7 +34,7 @@ _MAX_LOG_LEN: Final = re.compile(rb"max_log_len(?:=|': )(\d{1,9})")
 
 
 def is_log(head: str) -> bool:
-    """Whether a file that begins like this is a log. Log lines quoted in a dataset do not count."""
+    """Returns whether a file that begins with ``head`` is a vLLM log. Lines quoted in a dataset do not count."""
     starts = [_unwrapped(line)[:400].partition('"')[0] for line in head.split("\n")]
     if any(_REQUEST.search(start) for start in starts):
         return True
@@ -43,7 +43,7 @@ def is_log(head: str) -> bool:
 
 
 def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Each request that was logged with its prompt or token ids, and its location."""
+    """Yields the location and record of each request that was logged with its prompt or token ids."""
     pending: dict[str, tuple[str, dict[str, Any]]] = {}
     max_log_len = -1  # no limit was logged; no prompt has this length
     first_other_line = ""
@@ -83,7 +83,7 @@ def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterato
 
 
 def _unwrapped(line: str) -> str:
-    """The message in a line of Docker's, journald's or Python's JSON log; any other line as it is."""
+    """Returns the message in a line of Docker's, journald's or Python's JSON log; any other line unchanged."""
     if line.startswith("{"):
         with contextlib.suppress(ValueError, RecursionError):
             entry = json.loads(line)
@@ -92,6 +92,7 @@ def _unwrapped(line: str) -> str:
 
 
 def _fields(line: str, request: re.Match[str]) -> dict[str, Any]:
+    """Returns a record with the timestamp, prompt, ``max_tokens`` and token ids, as far as the line has them."""
     fields: dict[str, Any] = {LOGGED: True}
     if time := _TIME.search(line, 0, request.start()):
         fields["timestamp"] = time[1]

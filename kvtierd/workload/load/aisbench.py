@@ -122,7 +122,6 @@ class AisBench(NamedTuple):
 
     @property
     def shown(self) -> str:
-        """The command for a shell."""
         return shlex.join(self.command)
 
 
@@ -139,11 +138,11 @@ def write_config(
     api: Api = "chat",
     ignore_eos: bool = True,
 ) -> AisBench:
-    """Writes the directory.
+    """Writes AISBench's model, dataset and prompt files into ``output``, and returns the paths and the command.
 
     Raises:
         WorkloadError: chats over /v1/completions, which AISBench cannot do.
-        StateError: it cannot be written.
+        StateError: a file cannot be written.
     """
     output = output.absolute()
     origin = read_origin(url)
@@ -204,10 +203,12 @@ def _model(
 
 
 def _with_system(system: str, questions: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns the questions with the system text, if any, put in front of the first question's text."""
     return (f"{system}\n\n{questions[0]}", *questions[1:]) if system else questions
 
 
 def _questions(sessions: Sequence[tuple[str, str, tuple[str, ...]]]) -> str:
+    """Returns one JSON line per session, with the system text and first question, and an empty answer."""
     rows = ({"question": _with_system(system, q)[0], "answer": ""} for _, system, q in sessions)
     return "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
 

@@ -66,7 +66,7 @@ class TimedResponse:
         return "".join(self.content) or "".join(self.reasoning)
 
     def usage_count(self, name: str) -> int | None:
-        """A count from the response's ``usage``; ``None`` if missing or invalid."""
+        """Returns the named count of the response's ``usage``; ``None`` if missing or invalid."""
         value = self.usage.get(name)
         return value if isinstance(value, int) and not isinstance(value, bool) and value >= 0 else None
 
@@ -99,7 +99,7 @@ class OpenAiClient:
         self._streams.close()
 
     async def models(self) -> list[str] | None:
-        """The names served at /v1/models; ``None`` when the server has no such list.
+        """Fetches the model names from /v1/models. Returns ``None`` if the server has no such route.
 
         Raises:
             WorkloadError: ``load.unreachable``, ``load.not-openai``, ``load.key``: nothing can be measured there.
@@ -144,7 +144,7 @@ class OpenAiClient:
     async def negotiate(
         self, model: str, prompt: str, *, api: Api, ignore_eos: bool, timeout_seconds: float
     ) -> tuple[Dialect, list[str]]:
-        """Detects the server's dialect with unmeasured requests. Returns it with notes on unsupported fields.
+        """Detects the server's dialect with unmeasured requests. Returns the dialect and notes on what is unsupported.
 
         Raises:
             WorkloadError: no form of request gets an answer; the last answer is the reason.
@@ -203,7 +203,7 @@ class OpenAiClient:
 def request_body(
     dialect: Dialect, model: str, messages: Sequence[Message], *, max_tokens: int
 ) -> dict[str, Any]:
-    """The body of one request. A chat becomes one text for servers that only complete."""
+    """Returns the body of a streamed request. For the completions API, the chat is flattened into one prompt."""
     body: dict[str, Any] = {"model": model, "max_tokens": max_tokens, "temperature": 0, "stream": True}
     if dialect.api == "chat":
         body["messages"] = [dict(m) for m in messages]
@@ -229,7 +229,7 @@ def as_text(messages: Sequence[Message]) -> str:
 
 
 def _next_dialect(dialect: Dialect, failure: Failure) -> tuple[Dialect, str] | None:
-    """The dialect to try after this failure, and a note for the result; ``None`` if none is left.
+    """Returns the dialect to try after the failure, and a note for the result; ``None`` if no fallback is left.
 
     Each case must give something up for good: nothing else bounds the loop of ``negotiate``.
     """
@@ -263,6 +263,7 @@ def _note(name: str) -> str:
 
 
 def _hint_for(failure: Failure) -> str:
+    """Returns advice for a failure with status 404 or 429, else ""."""
     if failure.status == 404:
         return "is the model's name one that the server lists at /v1/models?"
     if failure.status == 429:
@@ -287,6 +288,7 @@ class _BufferSink:
         self.head = head
 
     def on_data(self, data: bytes) -> None:
+        """Appends the data to ``body``, unless the body has reached its size limit."""
         if len(self.body) < 16 * MAX_ERROR_BYTES:
             self.body += data
 
@@ -304,6 +306,7 @@ class _StreamSink:
         self.complete = False  # [DONE] has come
 
     def on_head(self, head: Head) -> None:
+        """Records the status and media type. The body of a non-200, HTML or JSON response is then kept as an error."""
         self._status = head.status
         self._media_type = head.media_type
         # Some servers stream with another media type, so other types are left to the event parser.
@@ -311,6 +314,7 @@ class _StreamSink:
             self._refused = bytearray()
 
     def on_data(self, data: bytes) -> None:
+        """Records the events in the data, or buffers an error's body. Raises ``_ResponseError`` for a bad event."""
         now = time.perf_counter()
         if self._refused is not None:
             if len(self._refused) < MAX_ERROR_BYTES:
@@ -327,7 +331,7 @@ class _StreamSink:
             ) from None
 
     def end(self) -> None:
-        """Raises ``_ResponseError`` unless the response was complete."""
+        """Parses the last pending event, and raises ``_ResponseError`` unless the stream was complete and had text."""
         if self._refused is not None:
             raise _ResponseError(self._refusal(bytes(self._refused)))
         if not self.complete:
@@ -345,6 +349,10 @@ class _StreamSink:
             raise _ResponseError(Failure("empty", "the answer had no token"))
 
     def _on_event(self, event: bytes, now: float) -> None:
+        """Adds an event's text, timing, finish reason and usage to the response, or marks the stream as complete.
+
+        Raises ``_ResponseError`` for an error event.
+        """
         if event == DONE:
             self.complete = True
             return

@@ -37,7 +37,7 @@ class TierCounts:
 
 
 def growth(before: TierCounts, after: TierCounts) -> list[dict[str, int | None]]:
-    """The increase of query_tokens and hit_tokens, in the order of ``TIERS``.
+    """Returns each tier's increase of query_tokens and hit_tokens, in the order of ``TIERS``.
 
     Engines export a counter only after its first event, so a new one counts from zero. A decrease means that the
     engine restarted and gives ``None``.
@@ -49,6 +49,7 @@ def growth(before: TierCounts, after: TierCounts) -> list[dict[str, int | None]]
 
 
 def _grown(before: int | None, after: int | None) -> int | None:
+    """Returns ``after - before``, with an unknown ``before`` as 0; ``None`` if ``after`` is unknown or lower."""
     if after is None:
         return None
     grown = after - (before or 0)
@@ -56,7 +57,7 @@ def _grown(before: int | None, after: int | None) -> int | None:
 
 
 def tier_hit_rates(before: TierCounts, after: TierCounts) -> dict[str, Any]:
-    """Queried tokens, hit tokens and hit rate, per tier and overall.
+    """Returns the queried tokens, hit tokens and hit rate between two readings, per tier and overall.
 
     ``hit_rate`` is relative to the tier's own queries, ``share`` to all queried tokens, so shares add up.
     """
@@ -113,7 +114,7 @@ class EngineCounters:
             ) from error
 
     async def read_settled(self) -> TierCounts:
-        """The counters when two readings in a row are the same, or after four seconds."""
+        """Scrapes until two readings in a row are equal, or for four seconds, and returns the last reading."""
         deadline = time.monotonic() + SETTLE_SECONDS
         before = await self.read()
         while time.monotonic() < deadline:
@@ -126,10 +127,10 @@ class EngineCounters:
 
 
 def driver_for(kind: str) -> EngineDriver:
-    """The driver that reads this kind of engine: vllm, sglang, refengine, or a driver's own name.
+    """Returns the driver for an engine kind: vllm, sglang, refengine, or a driver's own name.
 
     Raises:
-        PluginError: no installed plugin brings it.
+        PluginError: no installed plugin provides the driver.
     """
     from kvtierd.plugins import load_plugins
 
@@ -137,7 +138,7 @@ def driver_for(kind: str) -> EngineDriver:
 
 
 def timeline(samples: Sequence[tuple[float, TierCounts]]) -> list[dict[str, float | None]]:
-    """Queried and hit tokens per sampling interval, with the seconds since the start of the run."""
+    """Returns the queried and hit tokens of each sampling interval, with the seconds since the run's start."""
     points: list[dict[str, float | None]] = []
     for (_, before), (at, after) in itertools.pairwise(samples):
         grown = growth(before, after)

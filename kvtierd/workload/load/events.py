@@ -22,7 +22,7 @@ class EventParser:
         self._skip_lf = False
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The data of the events that are complete now.
+        """Consumes more bytes and returns the data of the events that are now complete.
 
         Raises:
             ValueError: one event is longer than 8 MiB.
@@ -35,10 +35,11 @@ class EventParser:
         return self._feed_lines(data)
 
     def end(self) -> list[bytes]:
-        """Flushes the last event: some servers omit its closing blank line."""
+        """Returns the data of an unterminated last event, if any. Some servers omit the closing blank line."""
         return self._feed_lines(b"\n\n") if self._rest or self._data else []
 
     def _feed_lines(self, data: bytes) -> list[bytes]:
+        """Parses the bytes line by line, buffers an incomplete event, and returns the data of complete events."""
         if self._skip_lf and data:
             data = data.removeprefix(b"\n")
             self._skip_lf = False
@@ -71,10 +72,10 @@ class Chunk(NamedTuple):
 
 
 def read_chunk(data: bytes) -> Chunk:
-    """One event's data, of a chat or of a completion stream. An event with only a role, or only usage, has no text.
+    """Parses one event of a chat or completion stream. An event with only a role, or only usage, has no text.
 
     Raises:
-        ValueError: it is not a JSON object in that form.
+        ValueError: the data is not a JSON object in that form.
     """
     value = json.loads(data)
     if not isinstance(value, dict):
@@ -105,7 +106,7 @@ def read_chunk(data: bytes) -> Chunk:
 
 
 def error_text(value: Any) -> str:
-    """The message of an error body: OpenAI's ``error.message``, FastAPI's ``detail``, or else the whole body."""
+    """Returns an error body's message: OpenAI's ``error.message``, FastAPI's ``detail``, or else the whole body."""
     if isinstance(value, dict):
         message = value.get("error") or value.get("detail") or value.get("message") or value
         if isinstance(message, dict):

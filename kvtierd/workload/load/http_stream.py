@@ -48,14 +48,14 @@ class Sink(Protocol):
     """Receives a response incrementally."""
 
     def on_head(self, head: Head) -> None:
-        """Called once, before any data."""
+        """Receives the status and headers, once and before any data."""
 
     def on_data(self, data: bytes) -> None:
-        """Called for each piece of the body, its transfer coding taken off."""
+        """Receives a piece of the body, without the transfer coding."""
 
 
 class Origin(NamedTuple):
-    """The server's part of an address, and the path in front of ``/v1``."""
+    """A server's scheme, host and port, and the path in front of ``/v1``."""
 
     scheme: str
     host: str
@@ -76,7 +76,7 @@ def read_origin(url: str) -> Origin:
     """Parses ``http[s]://HOST[:PORT][/PREFIX][/v1]``.
 
     Raises:
-        WorkloadError: it is not such an address, or holds a user or a password.
+        WorkloadError: the URL has another form, or contains a user or a password.
     """
     try:
         parts = urlsplit(url)
@@ -130,6 +130,7 @@ class HttpStreams:
         await self._exchange(await self._connect(), request, sink)
 
     def close(self) -> None:
+        """Aborts the idle connections. Running requests are not affected."""
         while self._idle:
             self._idle.pop().abort()
 
@@ -159,6 +160,7 @@ class HttpStreams:
         return connection
 
     async def _exchange(self, connection: _Connection, request: bytes, sink: Sink) -> None:
+        """Runs one request on the connection, then keeps the connection for reuse if possible, else aborts it."""
         try:
             await connection.exchange(request, sink)
         except BaseException:
@@ -186,10 +188,14 @@ class _Connection(asyncio.Protocol):
 
     @property
     def usable(self) -> bool:
-        """Another request may be sent on it."""
+        """Whether the connection can carry another request."""
         return not self._closed and self._transport is not None and not self._transport.is_closing()
 
     async def exchange(self, request: bytes, sink: Sink) -> None:
+        """Sends the request and waits until the sink has received the whole response.
+
+        Raises ``_StaleConnectionError`` if a reused connection closes before the first byte.
+        """
         assert self._transport is not None
         reused = self._used
         self._used = True
@@ -271,7 +277,7 @@ class _ResponseParser:
         return self._in_body and self._headers.keys().isdisjoint({"content-length", "transfer-encoding"})
 
     def feed(self, data: bytes) -> bool:
-        """True when the answer is complete."""
+        """Parses more bytes into the sink, and returns whether the response is complete."""
         self.begun = True
         try:
             self._parser.feed_data(data)

@@ -60,14 +60,14 @@ class RequestRecord:
 def time_per_output_token(
     first_seconds: float | None, last_seconds: float | None, tokens: int
 ) -> float | None:
-    """Time for each token after the first; ``None`` with fewer than two."""
+    """Returns the mean seconds per token after the first; ``None`` with fewer than two tokens or a missing time."""
     if first_seconds is None or last_seconds is None or tokens < 2:
         return None
     return (last_seconds - first_seconds) / (tokens - 1)
 
 
 def quantile(ordered: Sequence[float], percent: float) -> float:
-    """A percentile of sorted values, with linear interpolation (numpy's default)."""
+    """Returns a percentile of sorted values, with linear interpolation (numpy's default)."""
     position = (len(ordered) - 1) * percent / 100
     below = math.floor(position)
     above = min(below + 1, len(ordered) - 1)
@@ -75,7 +75,7 @@ def quantile(ordered: Sequence[float], percent: float) -> float:
 
 
 def distribution(values: Iterable[float | None]) -> dict[str, float] | None:
-    """count, mean, std, min, max and p50 to p99 of all values; ``None`` without any."""
+    """Returns count, mean, std, min, max and p50 to p99 of the values other than ``None``; ``None`` without any."""
     ordered = sorted(v for v in values if v is not None)
     if not ordered:
         return None
@@ -130,7 +130,7 @@ def summarize(
 
 
 def group_errors(records: Iterable[RequestRecord]) -> list[dict[str, Any]]:
-    """Failures by kind, the most frequent first: kind, count, and the text of one."""
+    """Returns the kind, count and first error text of each kind of failure, the most frequent first."""
     counts: collections.Counter[str] = collections.Counter()
     examples: dict[str, str] = {}
     for record in records:

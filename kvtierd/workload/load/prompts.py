@@ -24,7 +24,7 @@ MOONCAKE_BLOCK_TOKENS: Final = 512
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TurnOptions:
-    """How one question is sent. With ``whole_prompt`` it already holds its history."""
+    """How one question is sent. With ``whole_prompt``, the question already contains the chat history."""
 
     delay_seconds: float = 0.0
     output_tokens: int | None = None
@@ -51,7 +51,10 @@ class Session:
 
 
 def from_conversation(conversation: Conversation, salt: str) -> Session:
-    """The user's turns of a conversation; the answers in the dataset are not sent, those of the server are."""
+    """Returns a session of the conversation's system text and questions, with ``salt`` before the first text.
+
+    The dataset's answers are not sent; the server's answers take their place.
+    """
     system = "\n".join(t.text for t in conversation.turns if t.role == "system")
     questions = conversation.questions
     if conversation.token_ids and not questions[0]:  # a word for each token keeps lengths and shared prefixes
@@ -75,7 +78,7 @@ def from_conversation(conversation: Conversation, salt: str) -> Session:
 
 
 def join_turns(sessions: Iterable[Session]) -> list[Session]:
-    """Appends each single request that has no time of its own to the session with its ``session_id``."""
+    """Returns the sessions, with each untimed single request appended to the last session of its ``session_id``."""
     chains: list[list[Session]] = []
     latest: dict[tuple[str, str], list[Session]] = {}
     for session in sessions:
@@ -91,6 +94,7 @@ def join_turns(sessions: Iterable[Session]) -> list[Session]:
 
 
 def _joined(turns: list[Session]) -> Session:
+    """Returns one session whose turns are these single-request sessions, each sent as a whole prompt."""
     return dataclasses.replace(
         turns[0],
         questions=lambda: tuple(turn.questions()[0] for turn in turns),
@@ -103,7 +107,7 @@ def _joined(turns: list[Session]) -> Session:
 def from_trace(
     requests: Iterable[TraceRequest], salt: str, *, block_tokens: int, chars_per_token: float | None
 ) -> Iterator[Session]:
-    """One session a request. Equal hash ids give equal text, so what could be shared in the trace can be shared here."""
+    """Yields one session per request. Equal hash ids give equal text, so the trace's shared prefixes stay shared."""
     for number, request in enumerate(requests, 1):
         yield Session(
             f"trace-{number}",
@@ -119,6 +123,7 @@ def from_trace(
 def _trace_questions(
     request: TraceRequest, number: int, salt: str, block_tokens: int, chars_per_token: float | None
 ) -> tuple[str, ...]:
+    """Returns a 1-tuple with the request's prompt: the salt, each hash id's text, and filler for any rest."""
     left = request.input_tokens
     parts = [salt] if salt else []
     for identity in request.hash_ids:
@@ -133,7 +138,7 @@ def _trace_questions(
 
 
 def block_text(identity: int, tokens: int, block_tokens: int, chars_per_token: float | None) -> str:
-    """The first ``tokens`` of a trace's block."""
+    """Returns the first ``tokens`` tokens of the filler text that stands for a trace's hash id."""
     whole = _block(identity, block_tokens, chars_per_token)
     if tokens >= block_tokens:
         return whole
@@ -148,7 +153,7 @@ def _block(identity: int, tokens: int, chars_per_token: float | None) -> str:
 
 
 def filler(seed: str, tokens: int, chars_per_token: float | None = None) -> str:
-    """About ``tokens`` tokens of words that depend on ``seed`` only: a word for each, or a text of that many characters."""
+    """Returns about ``tokens`` tokens of words chosen by ``seed``: one word, or ``chars_per_token`` characters, each."""
     rng = random.Random(seed)
     if chars_per_token is None:
         return " ".join(rng.choices(WORDS, k=tokens)) + " "
@@ -157,10 +162,10 @@ def filler(seed: str, tokens: int, chars_per_token: float | None = None) -> str:
 
 
 def warm_up_text(seed: str, chars: int) -> str:
-    """A text of that many characters that no dataset has."""
+    """Returns ``chars`` characters of filler text that no dataset has."""
     return filler(f"warm-up-{seed}", max(chars, 1), 1.0)
 
 
 def salt_text(salt: str) -> str:
-    """The prefix of every prompt of a run, which prevents cache hits from earlier runs."""
+    """Returns the prefix of a run's prompts, which prevents cache hits from earlier runs; "" without a salt."""
     return f"[run {salt}] " if salt else ""

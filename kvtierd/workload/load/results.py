@@ -31,11 +31,11 @@ class RunFiles:
         self._requests: IO[str] | None = None
 
     def begin(self, result: dict[str, Any]) -> None:
-        """Makes the directory and marks the run as not complete.
+        """Creates the directory, writes the initial, incomplete result, and opens requests.jsonl.
 
         Raises:
             WorkloadError: ``load.output-taken``: an earlier run's files are there.
-            StateError: it cannot be written.
+            StateError: a file cannot be written.
         """
         taken = [name for name in (RESULT, REQUESTS) if (self.directory / name).exists()]
         if taken:
@@ -80,7 +80,10 @@ class RunFiles:
             self.directory.rmdir()
 
     def end(self, result: dict[str, Any]) -> None:
-        """Writes the result. Never raises: see ``problem``."""
+        """Closes requests.jsonl and writes the result. Errors are stored in ``problem``, not raised.
+
+        After an earlier write error, ``result`` is first marked as incomplete, in place.
+        """
         self.flush()
         self._close()
         if self.problem is not None:
@@ -97,6 +100,7 @@ class RunFiles:
         write_atomic(self.directory / RESULT, text.encode("utf-8", errors="replace"))
 
     def _failed(self, name: str, error: OSError) -> None:
+        """Stores the error in ``problem`` and closes requests.jsonl, so that later records are dropped."""
         self.problem = WorkloadError(
             f"{self.directory / name} is cut off: {error.strerror or error}",
             hint="free space on that file system; what was measured is in the result that was printed",

@@ -69,7 +69,7 @@ class RunProgress:
 
 
 class Run:
-    """One run. Use: ``await run.execute(stop)`` once.
+    """One benchmark run. Call ``await run.execute(stop)`` once.
 
     Args:
         client: the server.
@@ -138,6 +138,7 @@ class Run:
             raise
 
     async def _execute(self, started: float, stop: asyncio.Event) -> dict[str, Any]:
+        """Sends the load while sampling lag and hit counters, then writes and returns the result."""
         self._say("")
         gc.collect()
         gc.freeze()  # keeps collections during the measurement short
@@ -169,7 +170,7 @@ class Run:
         return result
 
     async def _prepare(self) -> None:
-        """Checks the model name, detects the server's dialect and warms up with unrelated prompts."""
+        """Checks or picks the model, detects the server's dialect, warms up, and reads the initial hit counters."""
         self._say("asking the server what it serves")
         served = await self._client.models()
         if not self._settings.model and served is not None and len(served) == 1:
@@ -207,6 +208,7 @@ class Run:
             self._before = await self._counters.read_settled()
 
     async def _warm_up(self, seed: str) -> None:
+        """Sends unmeasured filler prompts as long as the dataset's first prompts. Failures only add a note."""
         settings = self._settings
         lengths = [len("".join(s.questions()[:1])) for s in self._sessions[: settings.warm_up]]
         self._say(f"warming up with {settings.warm_up} other prompts")
@@ -233,6 +235,7 @@ class Run:
         )
 
     async def _until_ended(self, stop: asyncio.Event) -> Ended:
+        """Sends the sessions until they finish, fail too often, time out or ``stop`` is set, and returns which."""
         closed = self._settings.arrival == "closed"
         work = asyncio.create_task(self._closed_loop() if closed else self._open_loop())
         stopped = asyncio.create_task(stop.wait())
@@ -251,7 +254,7 @@ class Run:
             await asyncio.gather(work, stopped, return_exceptions=True)
 
     async def _closed_loop(self) -> bool:
-        """Keeps ``concurrency`` sessions running. Returns whether it gave up."""
+        """Runs all sessions, ``concurrency`` at a time. Returns whether the run gave up after repeated failures."""
         waiting = iter(self._sessions)
 
         async def worker() -> None:
@@ -267,10 +270,14 @@ class Run:
         return self._gave_up
 
     async def _open_loop(self) -> bool:
-        """Starts sessions on schedule without waiting for responses. Returns whether it gave up."""
+        """Starts the sessions on schedule, up to ``concurrency`` at a time, and waits until all have ended.
+
+        Returns whether the run gave up after repeated failures.
+        """
         limit = asyncio.Semaphore(self._settings.concurrency) if self._settings.concurrency else None
 
         async def run_session(session: Session, planned: float) -> None:
+            """Runs the session with its lag behind ``planned``, then releases the concurrency slot."""
             try:
                 await self._session(session, max(0.0, time.perf_counter() - self._started - planned))
             finally:
@@ -305,6 +312,7 @@ class Run:
         return self._failed_in_a_row >= max(20, 2 * (self._settings.concurrency or 1))
 
     async def _session(self, session: Session, lag: float) -> None:
+        """Sends a session's questions in turn with the chat history, and records each. Stops at the first failure."""
         settings = self._settings
         messages: list[dict[str, str]] = []
         if session.system:
@@ -338,6 +346,7 @@ class Run:
     def _record(
         self, session: Session, turn: int, messages: list[dict[str, str]], answer: TimedResponse, lag: float
     ) -> None:
+        """Stores a request's measurements, appends them to requests.jsonl, and updates the run's counters."""
         now = time.perf_counter()
         counted = answer.usage_count("completion_tokens")
         tokens = counted or answer.chunks
@@ -374,7 +383,7 @@ class Run:
     # -- background tasks
 
     async def _measure_lag(self) -> None:
-        """Measures event-loop lag, which inflates the measured latencies."""
+        """Samples the event loop's lag until cancelled. Lag inflates the measured latencies."""
         while True:
             due = time.perf_counter() + TICK_SECONDS
             await asyncio.sleep(TICK_SECONDS)
@@ -398,6 +407,7 @@ class Run:
     # -- the result
 
     def _result(self, started: float, ended: str) -> dict[str, Any]:
+        """Returns the content of result.json for the requests so far, without hit rates and timeline."""
         seconds = self._last_end - self._first_start if self._first_start is not None else 0.0
         summary = summarize(self._records, self._gaps, seconds=seconds)
         lag = distribution(self._lags)
@@ -431,7 +441,7 @@ class Run:
 
 
 async def _unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
-    """Awaits ``work``; raises KeyboardInterrupt if ``stop`` is set first."""
+    """Awaits ``work``. Cancels the work and raises ``KeyboardInterrupt`` if ``stop`` is set first."""
     task = asyncio.create_task(work)
     stopped = asyncio.create_task(stop.wait())
     try:
@@ -446,7 +456,7 @@ async def _unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) 
 
 
 def _other_traffic_notes(result: dict[str, Any]) -> list[str]:
-    """A note if the engine counted more prompt tokens than this run sent."""
+    """Returns a note if the engine counted clearly more prompt tokens than a complete, error-free run sent."""
     looked_up = result["tiers"]["looked_up_tokens"]
     sent = result["summary"]["prompt_tokens"]
     if looked_up is None or not sent or result["summary"]["failed"] or not result["complete"]:

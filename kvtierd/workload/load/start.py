@@ -61,7 +61,9 @@ class RunRequest:
 
 
 def read_api_key(file: Path | None, environment: Mapping[str, str] = os.environ) -> str | None:
-    """The key for the server, out of a file or of ``OPENAI_API_KEY``; never out of the command line.
+    """Returns the API key from the file, or without a file from ``OPENAI_API_KEY``; ``None`` if that is unset.
+
+    An API key is never taken from the command line.
 
     Raises:
         WorkloadError: the file cannot be read or holds no key; its content is not shown.
@@ -82,7 +84,7 @@ def read_api_key(file: Path | None, environment: Mapping[str, str] = os.environ)
 def read_sessions(
     request: RunRequest, salt: str, *, join: bool = True
 ) -> tuple[list[Session], dict[str, Any], list[str]]:
-    """The sessions of a dataset, and facts and notes about it for the result.
+    """Reads the dataset, and returns the sessions, facts about the dataset, and notes for the result.
 
     Without ``join``, each turn of a trace's session is a session of its own.
 
@@ -120,6 +122,10 @@ def read_sessions(
 
 
 def _block_tokens(reader: RequestReader, given: int | None, notes: list[str]) -> int:
+    """Returns the tokens per hash id: ``given``, else the detected size, else Mooncake's.
+
+    Appends to ``notes`` if the size does not fit the trace, or a size other than Mooncake's was detected.
+    """
     fitting = reader.block_tokens(given or MOONCAKE_BLOCK_TOKENS)
     used = given or fitting or MOONCAKE_BLOCK_TOKENS
     if fitting != used:
@@ -133,6 +139,7 @@ def _block_tokens(reader: RequestReader, given: int | None, notes: list[str]) ->
 
 
 def _with_unique_ids(sessions: Iterator[Session]) -> Iterator[Session]:
+    """Yields the sessions, with ``#2``, ``#3`` and so on appended to repeated ids."""
     id_counts: collections.Counter[str] = collections.Counter()
     for session in sessions:
         id_counts[session.id] += 1
@@ -145,7 +152,7 @@ def _has_delays(sessions: list[Session]) -> bool:
 
 
 def _replay_notes(request: RunRequest, sessions: list[Session], unit: TimeUnit | None) -> Iterator[str]:
-    """Says how the times were read. Raises if there are none, or if their unit is ambiguous."""
+    """Yields notes on how the timestamps were read. Raises if no times can be replayed or the unit is ambiguous."""
     times = [s.timestamp_seconds for s in sessions if s.timestamp_seconds is not None]
     if not times and not any(options.delay_seconds for s in sessions for options in s.options[1:]):
         raise WorkloadError(
@@ -194,6 +201,7 @@ def run_load(
     files = RunFiles(request.output)
 
     async def execute() -> dict[str, Any]:
+        """Creates the client, executes the run with progress messages and signal handling, and returns the result."""
         client = OpenAiClient(read_origin(target.url), api_key=api_key, extra=request.extra)
         run = Run(client, request.load, sessions, files, counters=target.counters, about=about, say=say)
         stop = asyncio.Event()
@@ -211,6 +219,7 @@ def run_load(
 
 
 async def _report_progress(run: Run, say: Say, seconds: float) -> None:
+    """Reports the session counts and the token rate through ``say`` every ``seconds``, until cancelled."""
     tokens = 0
     at = asyncio.get_running_loop().time()
     while True:
@@ -234,6 +243,7 @@ def _stop_on_signal(stop: asyncio.Event) -> Iterator[None]:
     numbers = (signal.SIGINT, signal.SIGTERM)
 
     def end() -> None:
+        """Sets ``stop`` and removes the signal handlers."""
         stop.set()
         for number in numbers:
             loop.remove_signal_handler(number)

@@ -25,7 +25,7 @@ class LoadTarget(NamedTuple):
 
 
 def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadTarget:
-    """The target at a URL, with hit counters if the engine kind is given.
+    """Returns the load target at a URL, with hit counters if the engine kind is given.
 
     Raises:
         WorkloadError: a metrics address without a kind.
@@ -44,7 +44,7 @@ def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadT
 
 
 def engine_target(client: ControlClient, name: str) -> LoadTarget:
-    """An engine of this host by its name.
+    """Returns the load target of the named engine of this host, from the daemon's plan.
 
     Raises:
         UnitError: there is no such engine, or it serves no HTTP.
@@ -61,7 +61,7 @@ def engine_target(client: ControlClient, name: str) -> LoadTarget:
 
 
 def is_emulated_at(client: ControlClient, url: str) -> bool | None:
-    """Whether the node is emulated, if this is the address of its gateway or one of its engines; otherwise ``None``."""
+    """Returns whether the node is emulated; ``None`` unless the URL belongs to the node's gateway or an engine."""
     plan = _plan(client)
     urls = [(unit.get("talk") or {}).get("base_url") for unit in plan.get("units", [])]
     urls.append((plan.get("gateway") or {}).get("url"))
@@ -70,6 +70,7 @@ def is_emulated_at(client: ControlClient, url: str) -> bool | None:
 
 
 def _host_and_port(url: str) -> tuple[str, int]:
+    """Returns the URL's host and port, with localhost as 127.0.0.1."""
     origin = read_origin(url)
     host = "127.0.0.1" if origin.host == "localhost" else origin.host
     return host, origin.port
@@ -80,10 +81,10 @@ def _plan(client: ControlClient) -> dict[str, Any]:
 
 
 def engine_unit(client: ControlClient, name: str) -> dict[str, Any]:
-    """The planned unit of an engine.
+    """Returns the named engine's unit from the daemon's plan.
 
     Raises:
-        UnitError: there is none.
+        UnitError: there is no such engine.
     """
     units = [u for u in _plan(client).get("units", []) if u.get("kind") == "engine"]
     for unit in units:

@@ -38,7 +38,7 @@ _LEGEND = (
 def page(
     rows: Sequence[Row], results: Sequence[Mapping[str, Any]], plots: Sequence[RenderedPlot], *, made_by: str
 ) -> str:
-    """The whole page. Whatever came from outside (labels, error texts) is escaped."""
+    """Returns the report's HTML. Text from outside (labels, error texts) is escaped."""
     main, details = comparison_tables(rows)
     title = " · ".join(row["label"] for row in rows)
     parts = [
@@ -69,7 +69,10 @@ def page(
 
 
 def _origin(rows: Sequence[Row]) -> str:
-    """Keeps a forwarded page from passing for a measurement on an NPU."""
+    """Returns an HTML notice if a run was emulated or may have been, else "".
+
+    The notice keeps a forwarded page from passing for a measurement on an NPU.
+    """
     if notice := emulation_notice(rows):
         return f"<p class=emulated>{_text(notice)}</p>"
     if any(row["emulated"] is None for row in rows):

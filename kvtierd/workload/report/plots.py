@@ -57,7 +57,7 @@ class RunData(NamedTuple):
 
 
 def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
-    """The cumulative distribution of TTFT, one line per run."""
+    """Plots the cumulative distribution of TTFT, with one line per run."""
     pyplot = _pyplot()
     lines = []
     with pyplot.rc_context(_STYLE):
@@ -83,7 +83,7 @@ def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
 
 
 def timeline_plot(runs: Sequence[RunData], event_seconds: Mapping[str, float] | None = None) -> RenderedPlot:
-    """TTFT of each request at its start, and under it the share of prompt tokens found, by tier; a column a run.
+    """Plots each request's TTFT over its start time, and below that the hit share by tier, in a column per run.
 
     ``event_seconds`` names moments that are marked in every run.
     """
@@ -129,7 +129,7 @@ def timeline_plot(runs: Sequence[RunData], event_seconds: Mapping[str, float] | 
 
 
 def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
-    """Mean, p50 and p99 TTFT of the runs beside each other, and their hit rates stacked by tier."""
+    """Plots the runs' mean, p50 and p99 TTFT as bars, beside their hit rates stacked by tier."""
     pyplot = _pyplot()
     with pyplot.rc_context(_STYLE):
         figure, (left, right) = pyplot.subplots(
@@ -219,6 +219,7 @@ def _legend(axes: Any) -> None:
 
 
 def _plotted(figure: Any, runs: Sequence[RunData], name: str, title: str) -> RenderedPlot:
+    """Returns the figure as PNG and SVG, with the emulation notice if there is one, and closes the figure."""
     pyplot = _pyplot()
     try:
         with pyplot.rc_context(_STYLE):

@@ -11,7 +11,7 @@ Row = dict[str, Any]
 
 
 def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:
-    """One row per run; the first is the baseline. ``no_speed_up_because`` explains an omitted speed-up."""
+    """Returns one row per run; the first is the baseline. ``no_speed_up_because`` explains an omitted speed-up."""
     rows = [_row(result, number) for number, result in enumerate(results, 1)]
     if not rows:
         return rows
@@ -30,7 +30,7 @@ def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:
 
 
 def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> str:
-    """Why a speed-up of ``other`` over ``base`` would mislead; "" if the runs are comparable.
+    """Returns why a speed-up of ``other`` over ``base`` would mislead; "" if the runs are comparable.
 
     A speed-up is attributed to the cache, so ``other`` must have had more hits.
     """
@@ -56,7 +56,7 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
 
 
 def was_emulated(result: Mapping[str, Any]) -> bool | None:
-    """Whether a run was emulated. ``None`` is unknown, as for a foreign server or a run of 0.3.0 or earlier."""
+    """Returns whether a run was emulated; ``None`` if unknown, as for a foreign server or a run up to 0.3.0."""
     recorded: bool | None = result.get("emulated")
     source = (result.get("tiers") or {}).get("source", "")
     if recorded is None and source.endswith("read as refengine"):
@@ -65,7 +65,7 @@ def was_emulated(result: Mapping[str, Any]) -> bool | None:
 
 
 def emulation_notice(rows: Sequence[Mapping[str, Any]]) -> str:
-    """The warning for whatever shows these runs; "" if none of them is known to be emulated."""
+    """Returns the warning that these runs, or some of them, were emulated; "" if no run is known to be."""
     labels = [row["label"] for row in rows if row.get("emulated")]
     if not labels:
         return ""
@@ -75,16 +75,19 @@ def emulation_notice(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _sent(run: Mapping[str, Any]) -> tuple[Any, ...]:
+    """Returns the session count and load settings that must be equal for two runs to be comparable."""
     settings = run["settings"]
     names = ("concurrency", "arrival", "rate", "max_tokens", "model")
     return (run["sessions"]["planned"], *(settings.get(n) for n in names))
 
 
 def _row(result: Mapping[str, Any], number: int) -> Row:
+    """Returns a run's row of the comparison, with the speed-up fields left empty."""
     summary = result["summary"]
     tiers = result.get("tiers") or {}
 
     def figure(name: str, which: str) -> float | None:
+        """Returns one statistic, such as "p50", of the summary's named distribution; ``None`` if not measured."""
         values = summary.get(name)
         return values[which] if values else None
 

@@ -20,7 +20,7 @@ _COLUMNS = ("mean", "min", "max", "p50", "p75", "p90", "p99", "count")
 
 
 def run_text(result: Mapping[str, Any]) -> str:
-    """One run: latencies, throughput, hits by tier, errors, notes."""
+    """Returns a run's latencies, throughput, hits by tier, errors and notes as text."""
     summary = result["summary"]
     lines = [_headline(result)]
     if was_emulated(result):
@@ -48,7 +48,7 @@ def run_text(result: Mapping[str, Any]) -> str:
 
 
 def comparison_text(rows: Sequence[Row]) -> str:
-    """The comparison as two tables, followed by the reasons for omitted speed-ups."""
+    """Returns the comparison as two text tables, followed by the reasons for omitted speed-ups."""
     labels = [row["label"] + ("" if row["complete"] else " (PARTIAL)") for row in rows]
     lines: list[str] = []
     for head, *body in comparison_tables(rows):
@@ -66,7 +66,7 @@ def comparison_text(rows: Sequence[Row]) -> str:
 
 
 def comparison_tables(rows: Sequence[Row]) -> list[list[list[str]]]:
-    """The main figures and the details. Each table has a header, then one line of cells per run, without its label."""
+    """Returns the cells of the main table and the details table: a header, then a line per run, without labels."""
     main = (
         ("Hit rate", "hit_rate", percent),
         ("TTFT mean", "ttft_mean_seconds", duration),
@@ -89,6 +89,7 @@ def comparison_tables(rows: Sequence[Row]) -> list[list[list[str]]]:
 
 
 def _table(columns: Sequence[tuple[str, str, Callable[[Any], str]]], rows: Sequence[Row]) -> list[list[str]]:
+    """Returns a header and a line of formatted cells per row. A column is (title, row field, formatter)."""
     body = [[formatted(row[key]) for _, key, formatted in columns] for row in rows]
     return [[name for name, _, _ in columns], *body]
 
@@ -111,7 +112,7 @@ def _factor(value: float | None) -> str:
 
 
 def grid(rows: Sequence[Sequence[str]], *, left: int = 1) -> list[str]:
-    """Aligns rows in columns: the first ``left`` left-aligned, the others right-aligned."""
+    """Returns the rows as lines of aligned columns: the first ``left`` left-aligned, the others right-aligned."""
     lines = [""] * len(rows)
     for number, column in enumerate(zip(*rows, strict=True)):
         cells = [readable(cell).expandtabs() for cell in column]
@@ -123,7 +124,7 @@ def grid(rows: Sequence[Sequence[str]], *, left: int = 1) -> list[str]:
 
 
 def _width(text: str) -> int:
-    """Columns on a terminal: Chinese characters take two each."""
+    """Returns the text's width in terminal columns. A Chinese character takes two."""
     if text.isascii():
         return len(text)
     from rich.cells import cell_len
@@ -137,7 +138,7 @@ def _joined(lines: Sequence[str]) -> str:
 
 
 def duration(seconds: float | None) -> str:
-    """Formats seconds, as in 12.3 ms or 1.23 s."""
+    """Formats seconds, as in 12.3 ms or 1.23 s; "-" for ``None``."""
     if seconds is None:
         return "-"
     if seconds < 1:
@@ -151,10 +152,12 @@ def percent(share: float | None) -> str:
 
 
 def _cell(value: float, column: str) -> str:
+    """Formats the value as an integer in the "count" column, else as a duration."""
     return f"{value:.0f}" if column == "count" else duration(value)
 
 
 def _headline(result: Mapping[str, Any]) -> str:
+    """Returns a line with the run's label, successful requests and duration, marked PARTIAL if incomplete."""
     summary = result["summary"]
     label = result.get("label")
     text = f"{label}: " if label else ""
@@ -166,6 +169,7 @@ def _headline(result: Mapping[str, Any]) -> str:
 
 
 def _throughput(summary: Mapping[str, Any]) -> list[str]:
+    """Returns three lines: the throughput, the mean concurrency and the token counts."""
     total = summary["total_tokens_per_second"]
     cached = summary["cached_tokens"]
     prompt = summary["prompt_tokens"]
@@ -181,6 +185,7 @@ def _throughput(summary: Mapping[str, Any]) -> list[str]:
 
 
 def _tiers(tiers: Mapping[str, Any]) -> list[str]:
+    """Returns the table of queried tokens, hits and hit rates by tier and in total, with two footnotes."""
     rows: list[tuple[str, ...]] = [("TIER", "ASKED FOR", "FOUND", "HIT RATE", "OF ALL")]
     for name in ("l1", "l2", "l3"):
         tier = tiers[name]

@@ -36,7 +36,7 @@ def write_report(runs: Sequence[Path], output: Path) -> Report:
 
     Raises:
         WorkloadError: a directory holds no run; matplotlib is missing.
-        StateError: it cannot be written.
+        StateError: the report cannot be written.
     """
     results = [read_result(directory) for directory in runs]
     for directory, result in zip(runs, results, strict=True):

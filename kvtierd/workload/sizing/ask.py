@@ -32,10 +32,10 @@ def read_log_figure(
     engine: str | None = None,
     need_bytes: bool = True,
 ) -> TokenFigure:
-    """From an engine's log, plain or compressed.
+    """Returns the bytes per token that an engine's log, plain or compressed, shows. Bad lines only add a note.
 
     Raises:
-        WorkloadError: as :meth:`EngineLog.figure`; ``dataset.unreadable``, ``dataset.encoding`` for a binary file,
+        WorkloadError: as ``compute_figure``; ``dataset.unreadable``, ``dataset.encoding`` for a binary file,
             ``dataset.damaged``.
     """
     if cards is None and not os.access(path, os.R_OK):
@@ -45,6 +45,7 @@ def read_log_figure(
     first: TextFileError | None = None
 
     def skip(error: TextFileError) -> None:
+        """Counts an unreadable line and keeps the first such error."""
         nonlocal first, bad_lines
         first = first or error
         bad_lines += 1
@@ -64,7 +65,7 @@ def read_log_figure(
 def read_metrics_figure(
     where: str, drivers: Mapping[str, EngineDriver], *, cards: int, replicas: int
 ) -> TokenFigure:
-    """From a running engine, ``http://HOST:PORT[/metrics]``, or a file with a scrape.
+    """Returns the figure from an engine's metrics, at ``http://HOST:PORT[/metrics]`` or in a file with a scrape.
 
     Raises:
         WorkloadError: as ``figure_of_metrics``; ``sizing.unreadable``; ``sizing.metrics`` for another status than 200.
@@ -79,6 +80,7 @@ def read_metrics_figure(
 
 
 async def _scrape(url: str) -> str:
+    """Fetches the metrics text, from /metrics if the URL has no path. Raises ``WorkloadError`` on failure."""
     scheme, _, rest = url.partition("://")
     if not rest.partition("/")[2]:
         url = f"{scheme}://{rest.rstrip('/')}/metrics"
@@ -101,7 +103,7 @@ async def _scrape(url: str) -> str:
 
 
 def number(value: float | None) -> Any:
-    """Rounds for JSON output: an integer if whole, otherwise three decimals."""
+    """Returns a whole number as an integer, any other rounded to three decimals, and ``None`` unchanged."""
     if value is None:
         return None
     return int(value) if value == int(value) else round(value, 3)

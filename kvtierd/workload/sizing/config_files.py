@@ -22,7 +22,7 @@ _CODES: Final = dict.fromkeys(("missing", "unreadable", "too-large"), "sizing.un
 def read_config_figure(
     path: Path, *, spread: Parallelism, dtype: str | None, block_tokens: int | None = None
 ) -> TokenFigure:
-    """From a model's config.json, or the directory that has it.
+    """Returns the bytes per token by a model's config.json and quantisation files. ``path`` may be the directory.
 
     Raises:
         WorkloadError: as ``figure_of_config``; ``sizing.unreadable``, ``sizing.config``.
@@ -45,7 +45,10 @@ def read_config_figure(
 
 
 def _read_object(path: Path, max_bytes: int, notes: list[str]) -> dict[str, Any]:
-    """Engines take plain UTF-8 JSON only. A copy in another form is sized all the same, with a note."""
+    """Returns the file's JSON object. Raises ``WorkloadError`` if the file is unreadable or has no object.
+
+    Engines take plain UTF-8 JSON only. A file in another form is read all the same, and adds a warning to ``notes``.
+    """
     document = None
     loadable = True
     with contextlib.suppress(OSError, ValueError, RecursionError):  # read_json says what is wrong

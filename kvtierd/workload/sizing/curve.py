@@ -20,7 +20,7 @@ Example. After the requests ``a b c`` and ``a d``, the stack is ``a d b c``. A t
 
 Sampling keeps a block by the hash of its prefix; ``kvtierd.observe.shards`` has its arithmetic, which the live curve shares.
 
-numpy is optional. Import this module only for type checking, or after ``need("numpy", ...)`` as ``read_trace`` does.
+numpy is optional. Import this module only for type checking, or after ``import_optional``, as ``read_trace`` does.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class _Requests:
     countable: SmallInts
 
     def only(self, is_chosen: Mask) -> _Requests:
-        """The same requests with only the chosen references, in the same order."""
+        """Returns the same requests with only the chosen references, in the same order."""
         chosen_before = np.zeros(len(is_chosen) + 1, np.int32)
         np.cumsum(is_chosen, out=chosen_before[1:])
         offsets = _offsets(self.lengths)
@@ -80,7 +80,7 @@ class _Requests:
         )
 
     def sampled(self, threshold: int) -> _Requests:
-        """Keeps the blocks whose highest hash bits are below the threshold."""
+        """Returns the same requests with only the blocks whose highest hash bits are below the threshold."""
         if threshold >= _KEEP_ALL:
             return self
         return self.only(self.hashes < np.uint64(threshold << (64 - _SAMPLE_BITS)))
@@ -118,7 +118,7 @@ class BlockTrace:
         return self._threshold / _KEEP_ALL
 
     def add(self, ids: Hashes, lengths: Ints, countable: Ints, prompt_tokens: int) -> None:
-        """Appends a batch of requests.
+        """Appends a batch of requests, and halves an automatic sampling rate while too many references are stored.
 
         Args:
             ids: Content of the blocks, one number each, of all these requests one after the other.
@@ -138,7 +138,10 @@ class BlockTrace:
             self._halve_rate()
 
     def _halve_rate(self) -> None:
-        """Samples the stored batches anew, in place. A batch only shrinks, so it never overwrites an unread one."""
+        """Halves the sampling rate and resamples the stored batches in place.
+
+        A batch only shrinks, so it never overwrites an unread batch.
+        """
         self._threshold //= 2
         batches = list(zip(self._batch_lengths, self._batch_countable, strict=True))
         self._forget_batches()
@@ -167,7 +170,7 @@ class BlockTrace:
         self._batch_countable.append(batch.countable)
 
     def _stored_requests(self) -> _Requests:
-        """All batches as one. The hashes are not copied."""
+        """Returns all stored batches as one batch. The hashes are not copied."""
         empty = np.zeros(0, np.int32)  # concatenate needs at least one array
         return _Requests(
             hashes=self._hashes[: self._stored_references],
@@ -195,7 +198,7 @@ class BlockTrace:
         return requests, threshold / _KEEP_ALL
 
     def curve(self) -> HitCurve:
-        """Computes the hit curve. Consumes the trace and frees its memory."""
+        """Computes and returns the hit curve. Empties the trace and frees its memory."""
         requests = self._stored_requests()
         self._hashes = np.empty(0, np.uint64)
         self._forget_batches()
@@ -217,7 +220,7 @@ class BlockTrace:
         )
 
     def _sampling_error(self, requests: _Requests) -> float:
-        """The largest 95 % sampling error over many sizes, in blocks.
+        """Returns the largest 95 % sampling error over many cache sizes, in blocks.
 
         The sample is split into groups, each a smaller sample of its own. The error follows from how their curves differ.
         """
@@ -239,7 +242,7 @@ class BlockTrace:
 
 @dataclasses.dataclass(frozen=True)
 class HitCurve:
-    """Hits against size. ``distinct`` and sizes are in blocks, of the whole trace also when it was sampled.
+    """Hits by cache size. Counts and sizes are in blocks of the whole trace, even if the trace was sampled.
 
     ``error`` is the largest 95 % error of the hits, in blocks: the sampling error plus the references credited to
     depth zero, whose real depth is unknown. ``None`` without sampling.
@@ -267,7 +270,7 @@ class HitCurve:
         return float(self.depths.hits((self.depths.deepest + 1) / self.rate))
 
     def hits(self, sizes: ArrayLike) -> NDArray[np.float64]:
-        """Blocks hit with each of these sizes (blocks)."""
+        """Returns the number of blocks hit for each cache size, given in blocks."""
         return self.depths.hits(sizes)
 
 
@@ -299,17 +302,17 @@ class _Depths:
         self._hits_by_size = np.vectorize(distribution.hits, otypes=[float])
 
     def hits(self, sizes: ArrayLike) -> NDArray[np.float64]:
-        """Blocks hit with caches of these sizes. Both are in blocks of the whole trace."""
+        """Returns the number of blocks hit for each cache size. Both are in blocks of the whole trace."""
         return np.asarray(self._hits_by_size(sizes), np.float64)
 
 
 def _offsets(lengths: SmallInts) -> Ints:
-    """The index of each request's first reference, followed by the number of all references."""
+    """Returns the index of each request's first reference, followed by the number of all references."""
     return np.concatenate((np.zeros(1, np.int64), np.cumsum(lengths, dtype=np.int64)))
 
 
 def _mixed(values: Hashes) -> Hashes:
-    """Finalizer of SplitMix64: every bit of the result depends on every bit of the value."""
+    """Applies the finalizer of SplitMix64: every bit of a result depends on every bit of the value."""
     values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     mixed: Hashes = values ^ (values >> np.uint64(31))
@@ -317,7 +320,7 @@ def _mixed(values: Hashes) -> Hashes:
 
 
 def _prefix_hashes(ids: Hashes, lengths: Ints) -> Hashes:
-    """For each block a hash over it and all blocks before it in its request."""
+    """Returns, for each block, a hash over that block and all earlier blocks of the same request."""
     starts = np.repeat(np.cumsum(lengths) - lengths, lengths)
     positions = (np.arange(1, len(ids) + 1) - starts).view(np.uint64)
     # A running sum of hashes of (block, position) needs no loop, however long a prompt is.
@@ -328,7 +331,7 @@ def _prefix_hashes(ids: Hashes, lengths: Ints) -> Hashes:
 
 
 def _last_users(requests: _Requests) -> SmallInts:
-    """For each reference, the number of the last earlier request that used its block, or ``_NO_USER``."""
+    """Returns, for each reference, the number of the last earlier request that used the block, or ``_NO_USER``."""
     hashes = requests.hashes
     count = len(hashes)
     request_numbers = np.repeat(np.arange(len(requests.lengths), dtype=np.int32), requests.lengths)
@@ -356,7 +359,7 @@ def _last_users(requests: _Requests) -> SmallInts:
 
 
 def _reused_runs(last_users: SmallInts, request_starts: Ints) -> tuple[Ints, Ints]:
-    """The index of the first reference, and the length, of each run of blocks that were used before."""
+    """Returns the start indexes and lengths of the runs of reused blocks that share a request and a last user."""
     begins_run = _differs_from_previous(last_users)
     begins_run[request_starts] = True  # a run never goes on into the next request
     starts = np.flatnonzero(begins_run)
@@ -368,7 +371,7 @@ def _reused_runs(last_users: SmallInts, request_starts: Ints) -> tuple[Ints, Int
 def _depths(
     last_users: SmallInts, lengths: SmallInts, countable: SmallInts, rate: float, countable_references: int
 ) -> _Depths:
-    """Computes the depths of a sample's runs. ``countable_references`` is that of the whole trace."""
+    """Returns the LRU stack depths of a sample's runs. ``countable_references`` counts the whole trace."""
     distinct = int((last_users == _NO_USER).sum())
     offsets = _offsets(lengths)
     request_starts = offsets[:-1][lengths > 0]
@@ -394,7 +397,7 @@ def _depths(
 
 
 def _sum_of_larger_before(keys: Ints, weights: Ints) -> Ints:
-    """For each i the sum of ``weights[j]`` over j < i with ``keys[j] > keys[i]``.
+    """Returns, for each i, the sum of ``weights[j]`` over j < i with ``keys[j] > keys[i]``.
 
     This is a stable radix sort from the highest bit down. In each round, the entries that agree in all higher bits form
     a group, and are still in their first order. There, a key with a 1 in this bit is larger than a key with a 0. So each
@@ -431,14 +434,14 @@ def _sum_of_larger_before(keys: Ints, weights: Ints) -> Ints:
 
 
 def _sum_before_in_group(values: Ints, group_starts: Ints, group_sizes: Ints) -> Ints:
-    """For each entry, the sum of the values before it in its group."""
+    """Returns, for each entry, the sum of the earlier values of the same group."""
     sums: Ints = np.cumsum(values) - values
     sums -= np.repeat(sums[group_starts], group_sizes)
     return sums
 
 
 def _differs_from_previous(values: SmallInts) -> Mask:
-    """Marks the first value, and each one that differs from the one before it."""
+    """Returns a mask that marks the first value and each value that differs from its predecessor."""
     differs = np.ones(len(values), np.bool_)
     np.not_equal(values[1:], values[:-1], out=differs[1:])
     return differs

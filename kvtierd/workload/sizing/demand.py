@@ -62,7 +62,7 @@ class _PlannedPool(NamedTuple):
 
 
 def demand_bytes(*, requests: int, input_tokens: int, output_tokens: int, bytes_per_token: float) -> int:
-    """All tokens of all requests kept at once: nothing is shared between them.
+    """Returns the bytes needed to keep all tokens of all requests at once, with nothing shared.
 
     Raises:
         WorkloadError: ``sizing.demand``.
@@ -92,7 +92,7 @@ def size_pool(
     value_bytes: int | None = None,
     why: Sequence[str] = (),
 ) -> PoolSize:
-    """The smallest aligned pool that holds ``kv_bytes``.
+    """Returns the smallest aligned pool that fits ``kv_bytes`` below ``evict_high``, with settings and notes.
 
     Args:
         kv_bytes: KV cache to hold, on all hosts together.
@@ -170,6 +170,7 @@ def size_pool(
 def _spread_hint(
     kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low: int, *, on_cards: bool
 ) -> str:
+    """Returns the advice to use more hosts or cards, with the least ``--nodes`` that can be planned, if any."""
     hint = f"spread it over more {'cards (--cards) or ' if on_cards else ''}hosts (--nodes)"
     for more in range(nodes + 1, _MAX_SUGGESTED_NODES + 1):
         if not _sized(kv_bytes, cards, more, series, high, low).remarks.refusals:
@@ -178,7 +179,7 @@ def _spread_hint(
 
 
 def checked_thresholds(high: int | None, low: int | None) -> tuple[int, int]:
-    """The given thresholds or their defaults. Raises ``WorkloadError``: ``sizing.thresholds``."""
+    """Returns (evict_high, evict_low), with defaults for ``None``. Raises ``sizing.thresholds`` if invalid."""
     defaults = PoolSettings(dram=GIB)
     if high is None:
         high = defaults.evict_high
@@ -206,12 +207,13 @@ def _default_threshold_gap() -> int:
 
 
 def _headroom_percent(plan: PoolPlan, value_bytes: int) -> float:
-    """What the policy keeps free above ``evict_high`` for such values, in percent of a segment."""
+    """Returns the room that the policy keeps above ``evict_high`` for such values, in percent of a segment."""
     headroom = float(PolicySettings.model_fields["value_headroom"].default)
     return 100 * headroom * value_bytes / max(1, plan.dram_bytes_per_provider)
 
 
 def _sized(kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low: int) -> _PlannedPool:
+    """Plans the smallest aligned pool that fits ``kv_bytes`` into ``high`` percent. Refusals are in ``remarks``."""
     facts = series_defaults(series)
     step = alignment_bytes(facts.protocol, a3=series == "A3")
     # ``-(-a // b)`` divides and rounds up. A host's part of the demand must fit into ``high`` percent of its memory.
@@ -233,7 +235,7 @@ def _sized(kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low
 
 
 def _any_host() -> Inventory:
-    """A host with hugepages of the usual size: what else it has does not matter here."""
+    """Returns an otherwise empty host inventory with 2 MiB hugepages, which is all that sizing needs."""
     pages = HugepagePool(page_size_bytes=2 * MIB, total_pages=0, free_pages=0)
     return Inventory(
         hostname="",
@@ -245,7 +247,7 @@ def _any_host() -> Inventory:
 
 
 def _smaller_pool_note(kv_bytes: int, cards: int, nodes: int, series: Series, value_bytes: int | None) -> str:
-    """A note with the smaller pool that the highest threshold would allow, or ""."""
+    """Returns a note on the smaller pool that the highest threshold allows; "" if that pool would not work."""
     plan, _, _, remarks = _sized(kv_bytes, cards, nodes, series, MAX_HIGH, _TIGHT_LOW)
     if remarks.refusals or (value_bytes and _headroom_percent(plan, value_bytes) > 100 - MAX_HIGH):
         return ""
@@ -264,6 +266,7 @@ def _size_setting(size: int) -> str:
 
 
 def _snippet(pool: PoolSettings, why: Sequence[str]) -> str:
+    """Returns the ``[pool]`` section as TOML, below the comment lines."""
     lines = [f"# {line}" for line in why]
     lines += ["[pool]", f'dram = "{_size_setting(pool.dram)}"  # of the whole host']
     if pool.holders > 1:

@@ -28,7 +28,9 @@ def ask_support(
     tensor_parallel: int,
     block_tokens: int | None,
 ) -> SizingSupport:
-    """Returns the driver's answer. Without a version, the versions with other blocks are named.
+    """Returns the block size and caveats with which the driver's engine can use the pool for this model.
+
+    The result is empty if the driver cannot tell. Without a version, the caveats name versions with other block sizes.
 
     Raises:
         PluginError: ``plugin`` is not installed.

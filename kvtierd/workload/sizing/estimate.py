@@ -60,7 +60,9 @@ class SizeRequest:
 
 
 def estimate(request: SizeRequest) -> Estimate:
-    """Computes as much as it can; the error of a later step is returned in ``failure``.
+    """Computes the bytes per token and the pool size as far as possible, and writes the plot if requested.
+
+    The error of a later step is returned in ``failure``.
 
     Raises:
         KvtierError: The request is incomplete, or nothing could be computed.
@@ -106,7 +108,10 @@ def estimate(request: SizeRequest) -> Estimate:
 
 
 def _figures(request: SizeRequest) -> Iterator[TokenFigure]:
-    """Bytes per token according to each source. What a log says about the engine also serves the later ones."""
+    """Yields the bytes per token by each requested source, in the order given value, log, metrics, config.
+
+    What a log says about the engine also serves the later sources.
+    """
     given = request.bytes_per_token
     cards = request.cards
     spread = request.spread
@@ -154,7 +159,7 @@ def _read_config_for_engine(
 
 
 def _apply_support_to_log(request: SizeRequest, logged: TokenFigure) -> TokenFigure:
-    """Adds the unit of hits, where the log's model makes that larger than the logged block."""
+    """Returns the log's figure with the driver's caveats, and the unit of hits if the model enlarges that."""
     support = _ask_engine(request, logged, logged.cards or 1, request.block_tokens or logged.block_tokens)
     logged = _add_conditions(logged, support.conditions)
     if support.block_tokens is None:
@@ -166,6 +171,11 @@ def _apply_support_to_log(request: SizeRequest, logged: TokenFigure) -> TokenFig
 def _ask_engine(
     request: SizeRequest, figure: TokenFigure, tensor: int, block_tokens: int | None
 ) -> SizingSupport:
+    """Returns the driver's block size and caveats for the figure's model.
+
+    An already enlarged ``block_tokens`` is never overridden. With such a size, or a hybrid model's unusual size, the
+    result is empty unless the request names an engine plugin or version.
+    """
     is_block_settled = (
         block_tokens or 0
     ) > DEFAULT_BLOCK_TOKENS  # the log or the operator names the enlarged block
@@ -184,12 +194,14 @@ def _ask_engine(
 
 
 def _add_conditions(figure: TokenFigure, conditions: tuple[str, ...]) -> TokenFigure:
+    """Returns a copy of the figure with the conditions added to both ``conditions`` and ``notes``."""
     return dataclasses.replace(
         figure, conditions=(*conditions, *figure.conditions), notes=(*figure.notes, *conditions)
     )
 
 
 def _size(request: SizeRequest, per_token: float, result: Estimate) -> None:
+    """Stores in ``result`` the sizing for the request count or the trace, and writes a trace's plot if requested."""
     block_tokens = _block_tokens(request.block_tokens, result)
     if request.requests is not None:
         _size_for_requests(request, request.requests, block_tokens, per_token, result)
@@ -207,6 +219,10 @@ def _size(request: SizeRequest, per_token: float, result: Estimate) -> None:
 
 
 def _block_tokens(given: int | None, result: Estimate) -> int:
+    """Returns the block size: a hybrid model's, else the unit of hits, ``given``, the log's, or the default.
+
+    Adds a note or a disagreement about the log's block size to ``result``.
+    """
     logged = next((figure.block_tokens for figure in result.figures if figure.source == "log"), None)
     if logged and given is None:
         result.notes.append(f"the engine's block size is {logged:,}, as the log says")
@@ -223,6 +239,7 @@ def _block_tokens(given: int | None, result: Estimate) -> int:
 def _size_for_requests(
     request: SizeRequest, count: int, block_tokens: int, per_token: float, result: Estimate
 ) -> None:
+    """Stores in ``result`` the demand of ``count`` requests that share nothing, and the pool that fits them."""
     prompt = request.input_tokens
     answer = request.output_tokens
     kv_bytes = demand_bytes(
@@ -242,7 +259,7 @@ def _size_for_requests(
 
 
 def _size_for_trace(request: SizeRequest, traced: TraceResult, per_token: float, result: Estimate) -> None:
-    """Finds the pool for the wanted share of the hits; none when there are no hits at all."""
+    """Stores in ``result`` the pool for the wanted share of hits and the expected hit rate; without hits, a note."""
     rates = traced.rates
     if not rates.max_hit_rate:
         result.notes.append(
@@ -263,6 +280,7 @@ def _size_for_trace(request: SizeRequest, traced: TraceResult, per_token: float,
 
 
 def _pool(request: SizeRequest, kv_bytes: int, block_bytes: float, why: str, result: Estimate) -> PoolSize:
+    """Sizes the pool for ``kv_bytes``, stores the pool and its notes in ``result``, and returns the pool."""
     result.pool_bytes = kv_bytes
     engine_cards = request.cards or next((figure.cards for figure in result.figures if figure.cards), 1)
     result.pool = size_pool(
@@ -282,6 +300,7 @@ def _pool(request: SizeRequest, kv_bytes: int, block_bytes: float, why: str, res
 def _trace(
     request: SizeRequest, path: Path, block_tokens: int, per_token: float, result: Estimate
 ) -> TraceResult:
+    """Reads the trace and returns its hit curves, which are also stored in ``result`` with their notes."""
     skips = Skips()
     notes = result.notes
     ssd = None

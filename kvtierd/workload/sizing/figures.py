@@ -61,7 +61,10 @@ def per_1k(bytes_per_token: float) -> str:
 
 
 def disagreements(figures: Sequence[TokenFigure]) -> list[str]:
-    """Where two sources differ by more than 5 %: bytes that the cards hold per token, or capacity in tokens."""
+    """Returns each figure's conflicts, and a message wherever two sources differ by more than 5 %.
+
+    The bytes per token on the cards and the capacity in tokens are compared.
+    """
     messages = [conflict for figure in figures for conflict in figure.conflicts]
     for first, second in itertools.combinations(figures, 2):
         # ``_differ`` is false for None and for 0, which makes the assertions and divisions in this loop safe.
@@ -91,7 +94,10 @@ def disagreements(figures: Sequence[TokenFigure]) -> list[str]:
 
 
 def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
-    """The most reliable figure: a measured one is preferred to one computed from config.json.
+    """Returns the most reliable figure that has bytes per token, or ``None``.
+
+    The order is given value, log, metrics, config.json. For hybrid models and uneven pipeline stages, config.json wins
+    over a measured figure.
 
     Where the configuration knows that the cards hold copies, one copy counts: the measured figure is divided by their
     number.
@@ -125,16 +131,17 @@ def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
 
 
 def equal_stages_condition(stages: int) -> str:
-    """What a log's figure assumes of pipeline stages."""
+    """Returns the caveat that a log's figure assumes equally many layers in each pipeline stage."""
     return f"the figure holds if the {stages} pipeline stages have equally many layers; for uneven stages use --config"
 
 
 def _has_uneven_stages(measured: TokenFigure, config: TokenFigure) -> bool:
-    """Whether the pipeline stages explain a difference: a log gives only the memory of the smallest stage."""
+    """Returns whether the figures differ and the engine has pipeline stages. A log gives only the smallest stage."""
     return (measured.stages or 1) > 1 and _differ(measured.bytes_on_cards, config.bytes_on_cards)
 
 
 def _differ(first: float | None, second: float | None) -> bool:
+    """Returns whether the values differ by more than 5 %; False if either is ``None`` or 0."""
     if not first or not second:
         return False
     return abs(first - second) > DISAGREEMENT * min(first, second)

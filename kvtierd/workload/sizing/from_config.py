@@ -58,7 +58,7 @@ def figure_of_config(
     quantisation_files: Mapping[str, Mapping[str, Any]] | None = None,
     block_tokens: int | None = None,
 ) -> TokenFigure:
-    """What the pool keeps, and what the cards hold, for one token.
+    """Computes from a model's configuration the bytes that one token takes in the pool and on the cards.
 
     Args:
         config: config.json.
@@ -125,7 +125,10 @@ def figure_of_config(
 
 
 def _hybrid_block_tokens(sizes: LayerSizes, tensor: int, given: int | None) -> int:
-    """vLLM enlarges a block until one layer's KV is as large as one layer's state."""
+    """Returns a hybrid model's block size, which vLLM enlarges until a layer's KV is as large as a layer's state.
+
+    A given size above 128 is returned unchanged.
+    """
     step = given or _ASCEND_BLOCK_TOKENS
     if step > _ASCEND_BLOCK_TOKENS:  # enlarged already, by a rule that differs between versions
         return step
@@ -133,6 +136,10 @@ def _hybrid_block_tokens(sizes: LayerSizes, tensor: int, given: int | None) -> i
 
 
 def _heads(model: TextModel, shape: tuple[int, int, int], dtype: str, tensor: int) -> _LayerCache:
+    """Returns what an MHA, MQA or GQA layer caches per token. ``shape`` is (KV heads, key size, value size).
+
+    Raises ``WorkloadError`` if the heads cannot be spread over ``tensor`` cards.
+    """
     heads, key, value = shape
     if max(heads, tensor) % min(heads, tensor):
         raise WorkloadError(
@@ -187,6 +194,7 @@ def _indexer(model: TextModel, tensor: int) -> _LayerCache:
 
 
 def _remarks(model: TextModel, layers: list[Layer], spread: Parallelism) -> Iterator[str]:
+    """Yields notes on windowed, cacheless and speculative layers, data parallelism, and assumed defaults."""
     if windowed := layers.count("window"):
         yield (
             f"{windowed} of {len(layers)} layers look at a window only; they are counted in full, as engines"

@@ -39,7 +39,7 @@ class EngineLog:
         self.lines = 0
 
     def add(self, text: str) -> None:
-        """One or more whole lines."""
+        """Parses one or more whole lines of the log, and keeps the start-up lines among them."""
         text = text.replace("\xa0", " ")
         if "\r" in text:  # JSON records with old line ends; other carriage returns keep their line's prefix
             text = text.replace("}\r{", "}\n{")
@@ -49,6 +49,7 @@ class EngineLog:
                 self._read(plain)
 
     def _read(self, text: str) -> None:
+        """Stores the line if a driver finds start-up facts or cache sizes there. Drops any driver that raises."""
         for name, driver in list(self._drivers.items()):
             try:
                 if hasattr(driver, "start_markers") and not any(m in text for m in driver.start_markers):
@@ -74,7 +75,7 @@ class EngineLog:
         engine: str | None = None,
         need_bytes: bool = True,
     ) -> TokenFigure:
-        """The figure of the last start; of several engines, the largest.
+        """Returns the bytes per token of the last start; with several engines, the largest figure.
 
         Args:
             cards: Cards of one engine (tensor times pipeline parallel), for a log that does not state them.
@@ -125,6 +126,7 @@ class EngineLog:
         return dataclasses.replace(best, notes=(*best.notes, *notes))
 
     def _sources(self, engine: str | None) -> dict[str, list[LoggedStart]]:
+        """Returns the logged starts by container, pod or unit, limited to ``engine`` if given. Raises if none match."""
         lines: dict[str, list[StartLine]] = {}
         for line in self._start_lines:
             lines.setdefault(line.writer.source, []).append(line)
@@ -167,7 +169,7 @@ class EngineLog:
 
 
 def _name(source: str, start: LoggedStart, starts: list[LoggedStart]) -> str:
-    """The source, and a pid that the other recent starts do not have."""
+    """Returns a name for the start: the source and a pid, preferably a pid that no other recent start has."""
     pids_of_others = [other.ids for other in starts[-_MAX_LISTED:] if other is not start]
     pids = start.ids.difference(*pids_of_others) or start.ids
     if not pids:
@@ -176,7 +178,7 @@ def _name(source: str, start: LoggedStart, starts: list[LoggedStart]) -> str:
 
 
 def _current(starts: list[LoggedStart]) -> tuple[list[LoggedStart], str]:
-    """The last start that came to an end, with those that overlap it; and a remark on the others."""
+    """Returns the last completed start with the starts that overlap it, and a remark on any others (else "")."""
     ended = [start for start in starts if start.has_ended]
     if not ended:
         ended = starts
@@ -199,6 +201,10 @@ def _current(starts: list[LoggedStart]) -> tuple[list[LoggedStart], str]:
 def _of_start(
     start: LoggedStart, cards: int | None, block_tokens: int | None, *, need_bytes: bool
 ) -> TokenFigure:
+    """Returns the start's figure; with data parallelism, the figure of the replica with the least room.
+
+    Raises ``WorkloadError`` if ``need_bytes`` is set and the log has no memory size.
+    """
     replicas = start.replicas()
     with_capacity = [lines for lines in replicas if any(line.has_capacity for line in lines)]
     figures = [StartFigure(lines).compute(cards, block_tokens) for lines in with_capacity or replicas]
@@ -222,6 +228,7 @@ def _of_start(
 
 
 def _largest(figures: list[tuple[str, TokenFigure]]) -> TokenFigure:
+    """Returns the figure with the most bytes per token; of several, with all ``engines`` and a note or conflict."""
     name, best = max(figures, key=lambda item: round(item[1].bytes_per_token or 0))
     if len(figures) == 1:
         return best
@@ -238,7 +245,7 @@ def _largest(figures: list[tuple[str, TokenFigure]]) -> TokenFigure:
 def figure_of_metrics(
     text: str, drivers: Mapping[str, EngineDriver], *, cards: int, replicas: int = 1
 ) -> TokenFigure:
-    """The figure of a running engine, as far as its metrics say it (vLLM says tokens, SGLang bytes too).
+    """Returns the figure that a scrape of an engine's metrics gives: tokens for vLLM, bytes too for SGLang.
 
     Args:
         text: One scrape.

@@ -17,7 +17,7 @@ _POINTS: Final = 160
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Point:
-    """``hit_rate``: prompt tokens found in a pool that holds ``pool_bytes`` of KV cache, of all prompt tokens."""
+    """The share of all prompt tokens that hit in a pool with ``pool_bytes`` of KV cache."""
 
     pool_bytes: int
     hit_rate: float
@@ -25,7 +25,7 @@ class Point:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HitRates:
-    """``points`` by size. ``knee``: the smallest pool with 90 % of the hits that an unbounded one would have.
+    """Hit rates by pool size. ``knee`` is the smallest pool with 90 % of an unbounded pool's hits.
 
     ``max_hit_rate`` is that of the unbounded pool, reached at ``all_bytes``. ``error`` (of the hit rate, about 95 % sure) is
     ``None`` when the trace was not sampled.
@@ -44,7 +44,7 @@ class HitRates:
 
 
 def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> HitRates:
-    """The curve in bytes and shares of the prompts' tokens.
+    """Converts a curve in blocks to pool sizes in bytes and hit rates as shares of the prompt tokens.
 
     Raises:
         WorkloadError: ``sizing.no-blocks``, when no prompt fills a block or all are empty.
@@ -82,7 +82,7 @@ def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> 
 
 
 def size_for(curve: HitCurve, share_of_max: float) -> int:
-    """Blocks of the smallest pool with this share (0 to 1) of an unbounded pool's hits."""
+    """Returns the size in blocks of the smallest pool with this share (0 to 1) of an unbounded pool's hits."""
     # The last factor keeps a rounding error from putting the goal just above the size that meets it. The search relies on
     # hits never falling with size. Its index is the size, and is ``saturation_blocks`` if no smaller one suffices.
     hits = share_of_max * curve.max_hits * (1 - 1e-12)
@@ -92,7 +92,7 @@ def size_for(curve: HitCurve, share_of_max: float) -> int:
 
 
 def _sizes(most: int) -> list[int]:
-    """The sizes to plot: half spaced linearly, half logarithmically."""
+    """Returns sorted sizes from 1 to ``max_blocks``: half spaced linearly, half logarithmically."""
     import numpy as np  # optional; read_trace has checked that it is installed
 
     even = np.linspace(1, most, _POINTS // 2)

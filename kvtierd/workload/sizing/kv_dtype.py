@@ -45,12 +45,14 @@ class CacheDtype:
     unquantised_layers: frozenset[int] = frozenset()
 
     def of_layer(self, index: int) -> str:
-        """The type in one layer."""
+        """Returns the name of the layer's data type, which is "bf16" for an unquantised layer."""
         return "bf16" if index in self.unquantised_layers else self.name
 
 
 def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping[str, Any]]) -> CacheDtype:
-    """``files`` are the quantisation files by name.
+    """Returns the KV cache's data type: ``given``, else the quantisation's, else the model's (bf16 for fp32).
+
+    ``files`` are the quantisation files by name.
 
     Raises:
         WorkloadError: ``sizing.dtype``.
@@ -87,6 +89,7 @@ def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping
 
 
 def _standard_name(value: object, what: str) -> str:
+    """Returns the data type's name in ``ELEMENT_BYTES``. Raises ``WorkloadError``, naming ``origin``, if unknown."""
     name = _NAMES.get(str(value).strip().lower().removeprefix("torch."))
     if name is None:
         raise WorkloadError(
@@ -98,7 +101,10 @@ def _standard_name(value: object, what: str) -> str:
 
 
 def _layers_without_scale(description: Mapping[str, Any]) -> frozenset[int]:
-    """msModelSlim lists every tensor; a layer that it left unquantised has weights but no scale for its cache."""
+    """Returns the indexes of the layers that have no KV cache scale; empty if no layer has a scale.
+
+    msModelSlim lists every tensor. A layer that it left unquantised has weights but no scale for its cache.
+    """
     listed = set()
     scaled = set()
     for tensor in description:

@@ -34,7 +34,7 @@ def unknown_cards() -> UsageError:
 
 
 class StartFigure:
-    """The computation for one engine, with the remarks that its steps collect."""
+    """Computes one engine's bytes per token from its start-up lines, and collects notes on the way."""
 
     def __init__(self, lines: Sequence[StartLine]) -> None:
         self._lines = lines
@@ -55,7 +55,7 @@ class StartFigure:
                 self._memory.setdefault(line.writer, []).append(size)
 
     def compute(self, given_cards: int | None, given_block_tokens: int | None) -> TokenFigure:
-        """The figure; without bytes if the engine logs no memory. Call it once, since the remarks accumulate.
+        """Returns the figure, without bytes if no memory is logged. Call it only once, since the notes accumulate.
 
         ``_capacity`` adds to ``_facts`` what ``_add_conditions`` reads, so it has to run first.
         """
@@ -104,7 +104,10 @@ class StartFigure:
         return max(1, facts.head_cards // facts.kv_heads) if facts.head_cards and facts.kv_heads else 1
 
     def _card_bytes(self) -> int:
-        """The KV memory of the smallest worker; 0 if none is logged."""
+        """Returns the KV memory of the smallest worker, or 0 if none is logged. May add notes and conditions.
+
+        Raises ``WorkloadError`` if the log says that no memory is left.
+        """
         workers = max(self._facts.cards or 1, sum(line.sizes.kv_tokens is not None for line in self._lines))
         worker_bytes = []
         for writer, sizes in self._memory.items():
@@ -133,7 +136,11 @@ class StartFigure:
         return round(min(worker_bytes, default=0) * (ratio or 1))
 
     def _capacity(self, given_block_tokens: int | None) -> int | None:
-        """The cache's size in tokens. Adds what that shows (the block size, a hybrid model) to ``_facts``."""
+        """Returns the cache's size in tokens, and records what that shows (block size, hybrid model) in ``_facts``.
+
+        Returns ``None`` if the log has only blocks of unknown size and no memory. Raises ``WorkloadError`` if the size
+        is 0 or otherwise unknown.
+        """
         tokens = _least(line.sizes.kv_tokens for line in self._lines)
         by_concurrency = _least(line.sizes.kv_tokens_by_concurrency for line in self._lines)
         blocks = _least(line.sizes.kv_blocks for line in self._lines)
@@ -179,7 +186,11 @@ class StartFigure:
         return tokens or by_concurrency
 
     def _cards(self, given: int | None) -> int:
-        """The logged configuration is certain. Workers are a lower bound, since not all of them may log here."""
+        """Returns the logged number of cards, else ``given``, but at least the number of ranks that log.
+
+        Records a conflict if the numbers disagree, and raises ``UsageError`` if neither is known. The logged
+        configuration is certain. Workers are a lower bound, since not all of them may log here.
+        """
         writers = [*self._memory, *self._pools]
         ranks = len({writer.name for writer in writers if RANK.search(writer.name)})
         stated = max(line.facts.cards or 0 for line in self._lines)
@@ -200,7 +211,10 @@ class StartFigure:
         return cards
 
     def _of_pools(self) -> tuple[int, float]:
-        """Bytes, and bytes per token, of one card: the mean over the pipeline stages."""
+        """Returns one card's bytes and bytes per token by the logged KV pools, averaged over the pipeline stages.
+
+        Adds a condition if a card has several pools, and raises ``WorkloadError`` for a pool without room.
+        """
         stages: dict[str, list[tuple[int, int]]] = {}
         smallest_first = sorted(self._pools, key=lambda writer: sum(size for size, _ in self._pools[writer]))
         for writer in smallest_first:  # the smallest worker of each stage counts
@@ -223,6 +237,7 @@ class StartFigure:
         return round(statistics.fmean(stage_bytes)), statistics.fmean(stage_bytes_per_token)
 
     def _add_conditions(self) -> None:
+        """Records the caveats about max-model-len and pipeline stages, and the number of stages in ``_facts``."""
         facts = self._facts
         length = (
             f"max-model-len {facts.max_request_tokens:,}"

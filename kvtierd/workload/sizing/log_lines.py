@@ -43,7 +43,10 @@ _OTHER_PREFIX: Final = re.compile(r"\[?([\w./@-]+(?: [\w./@-]+){0,2})(?:\]:?|:| 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LineWriter:
-    """Who wrote a line. ``source`` is the container, pod or unit; ``parents`` are the pids that passed the line on."""
+    """The process that wrote a log line.
+
+    ``source`` is the container, pod or unit; ``parents`` are the pids that passed the line on.
+    """
 
     source: str = ""
     name: str = ""
@@ -54,7 +57,7 @@ class LineWriter:
 
 
 def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
-    """The lines that contain a marker, in order. Many times faster than a test of each line."""
+    """Yields the lines that contain a marker, in order. Many times faster than a test of each line."""
     # A set, since a line may have several markers. No marker may be empty, or its search would never end.
     spans = set()
     for marker in markers:
@@ -67,7 +70,7 @@ def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
 
 
 def plain_lines(line: str) -> Iterator[str]:
-    """The text of a line without JSON wrapping, colours, log tags and quoted requests, split at carriage returns."""
+    """Yields a line's text without JSON wrapping, colours, log tags and quoted requests, split at line breaks."""
     prefix, text = _unwrapped(line)
     for part in re.split(r"[\r\n]+", text):
         if part:
@@ -80,7 +83,7 @@ def plain_lines(line: str) -> Iterator[str]:
 
 
 def _unwrapped(line: str) -> tuple[str, str]:
-    """A prefix and the message of a JSON record of Docker, journald or a JSON log formatter."""
+    """Returns a source prefix and the message of a JSON log record (Docker, journald); else ``("", line)``."""
     if not line.startswith("{"):
         return "", line
     try:
@@ -99,7 +102,7 @@ def _unwrapped(line: str) -> tuple[str, str]:
 
 
 def _journal_source(line: str, journal: re.Match[str]) -> str:
-    """The host and the unit. For a unit that runs Compose, the service takes the unit's place."""
+    """Returns "HOST UNIT" for a journal line. For a unit that runs Compose, the service takes the unit's place."""
     name = journal["unit"]
     container = _COMPOSE_OR_KUBECTL.match(line, journal.end())
     if container and container["service"]:

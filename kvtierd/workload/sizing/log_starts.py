@@ -55,6 +55,7 @@ class LoggedStart:
         self._replicated = False
 
     def add(self, line: StartLine) -> None:
+        """Appends the line, and records its process and the start-up steps that the line reports."""
         writer = line.writer
         self.lines.append(line)
         self._pid_by_role[writer.replica, writer.name] = writer.pid
@@ -70,7 +71,7 @@ class LoggedStart:
             self.with_capacity.add(writer)
 
     def is_past(self, line: StartLine) -> bool:
-        """Whether this start has already passed the step that the line reports."""
+        """Returns whether this start has already passed the step that the line reports."""
         writer = line.writer
         if line.facts.begins:
             has_begun_before = (line.facts.begins, writer.replica or writer.name) in self._begun
@@ -88,14 +89,14 @@ class LoggedStart:
 
     @property
     def ids(self) -> set[int]:
-        """The pids of its processes and their parents."""
+        """The pids of the start's processes and of their parents."""
         return self._parents | self.pids
 
     def _has_other_parent(self, writer: LineWriter) -> bool:
         return bool(writer.parents and self._parents) and not writer.parents & self.ids
 
     def excludes(self, writer: LineWriter) -> bool:
-        """Whether the process has another parent, or another process has its role here."""
+        """Returns whether the process has another parent, or another process has the same role in this start."""
         if self._has_other_parent(writer):
             return True
         is_worker_of_any_replica = (
@@ -106,7 +107,7 @@ class LoggedStart:
         return self._pid_by_role.get((writer.replica, writer.name), writer.pid) != writer.pid
 
     def distance(self, writer: LineWriter) -> float:
-        """Zero or less for a known process or parent; otherwise how far away the nearest pid is."""
+        """Returns -1 for a known process or one without a pid, 0 for a relative, else the gap to the nearest pid."""
         if writer.pid is None or (writer.pid in self.pids and not self._has_other_parent(writer)):
             return _SAME_PROCESS
         if writer.pid in self._parents or writer.parents & self.ids:
@@ -115,15 +116,16 @@ class LoggedStart:
 
     @property
     def has_ended(self) -> bool:
-        """Whether it came as far as its capacity, or failed in the line that gives its memory."""
+        """Whether the start has logged its capacity, or has failed in the line that gives its memory."""
         has_failed = any(line.has_memory and line.sizes.fatal for line in self.lines)
         return bool(self.with_capacity) or has_failed
 
     def logs_size_since(self, first: StartLine) -> bool:
-        """Whether it logs its memory or its capacity in that line or a later one."""
+        """Returns whether the start logs its memory or capacity in line ``first`` or later."""
         return any(line.has_memory or line.has_capacity for line in self.lines if line.order >= first.order)
 
     def _lines_of_replica(self, replica: str) -> list[StartLine]:
+        """Returns the replica's lines plus the lines of no replica, except sizes that the replica logs itself."""
         has_own_memory = any(writer.replica == replica for writer in self.with_memory)
         has_own_capacity = any(writer.replica == replica for writer in self.with_capacity)
         lines = []
@@ -135,7 +137,7 @@ class LoggedStart:
         return lines
 
     def replicas(self) -> list[list[StartLine]]:
-        """The lines by data-parallel engine. Sizes without a number apply to each engine that lacks its own."""
+        """Returns the lines of each data-parallel engine. Unnumbered sizes apply to each engine that lacks its own."""
         numbers = {writer.replica for writer in self.with_memory | self.with_capacity if writer.replica}
         if not numbers:
             return [self.lines]
@@ -143,12 +145,12 @@ class LoggedStart:
 
 
 def _shares_replica(writer: LineWriter, others: set[LineWriter]) -> bool:
-    """Whether one of the others is of the writer's data-parallel engine. A writer without a number fits any."""
+    """Returns whether any of ``others`` is in the writer's data-parallel engine. An unnumbered writer fits any."""
     return any(writer.replica in {"", other.replica} for other in others)
 
 
 def group_starts(lines: Sequence[StartLine]) -> list[LoggedStart]:
-    """The starts that logged a size, oldest first."""
+    """Groups the lines into engine starts, and returns the starts that logged a size, oldest first."""
     # A nameless process that logs both sizes under one pid (journald's) is an engine of its own.
     memory_writers = {line.writer for line in lines if line.has_memory}
     capacity_writers = {line.writer for line in lines if line.has_capacity}

@@ -40,7 +40,7 @@ def check_plot(path: Path) -> None:
 
 
 def plot(rates: HitRates, path: Path, *, title: str, ssd: SsdCurve | None = None) -> None:
-    """Draws hit rate against pool size with the knee, without a display.
+    """Writes a PNG or SVG of hit rate against pool size, with the knee marked. Needs no display.
 
     Raises:
         WorkloadError: as ``check_plot``, and when the file cannot be written.

@@ -31,7 +31,7 @@ class TraceResult:
     left_out: list[str]
 
     def hit_rate(self, blocks: float) -> float:
-        """The hit rate of a pool that holds so many blocks."""
+        """Returns the share of prompt tokens that hit in a pool of ``blocks`` blocks."""
         # ``hit_rates`` has refused a trace without prompt tokens.
         return float(self.curve.hits(blocks)) * self.facts.block_tokens / self.rates.prompt_tokens
 
@@ -66,11 +66,11 @@ class Estimate:
 
     @property
     def conditions(self) -> list[str]:
-        """What must be so for the figures to hold."""
+        """The assumptions under which the figures are valid, from all sources."""
         return [condition for figure in self.figures for condition in figure.conditions]
 
     def as_dict(self) -> dict[str, Any]:
-        """The JSON that ``kvtierctl size --help`` describes."""
+        """Returns the JSON document that ``kvtierctl size --help`` describes."""
         document: dict[str, Any] = self._sources_dict(self.best) if self.best else {"bytes_per_token": None}
         document |= {"conditions": self.conditions, "disagreements": self.disagreements, "notes": self.notes}
         if self.traced is not None:
@@ -89,6 +89,7 @@ class Estimate:
         return document
 
     def _sources_dict(self, best: TokenFigure) -> dict[str, Any]:
+        """Returns the JSON fields of the best figure, plus the lists "sources" and "engines"."""
         # A measured figure has no fractions that mean anything.
         is_measured = best.source in {"log", "metrics"} and best.bytes_per_token is not None
 
@@ -113,6 +114,7 @@ class Estimate:
 
 
 def _trace_dict(traced: TraceResult, *, in_tokens: bool) -> dict[str, Any]:
+    """Returns the JSON fields of a trace's result. With ``in_tokens``, sizes are in tokens and bytes are ``None``."""
     rates = traced.rates
     facts = traced.facts
     knee = dataclasses.asdict(rates.knee)

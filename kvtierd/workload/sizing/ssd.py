@@ -25,7 +25,9 @@ _SIZES: Final = 10
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SsdPoint:
-    """``ssd_bytes`` is one host's disk; ``pool_bytes`` (KV held) and ``written_bytes`` are of all hosts.
+    """The simulated result for one disk size.
+
+    ``ssd_bytes`` is one host's disk; ``pool_bytes`` (KV stored) and ``written_bytes`` are of all hosts.
 
     ``ssd_hit_rate`` is the part of ``hit_rate`` that is read from an SSD.
     """
@@ -39,7 +41,10 @@ class SsdPoint:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SsdCurve:
-    """``curve`` begins with no SSD. ``chosen`` is the given disk, or else the first with the wanted share of all hits."""
+    """Hit rates by disk size, beginning with no SSD.
+
+    ``chosen`` is the given disk, or else the smallest with the wanted share of all hits.
+    """
 
     dram_bytes: int
     curve: tuple[SsdPoint, ...]
@@ -60,7 +65,10 @@ class SsdSetup:
 
 
 def ssd_curve(trace: BlockTrace, setup: SsdSetup, *, block_tokens: int, bytes_per_token: float) -> SsdCurve:
-    """Call it before ``trace.curve``, which consumes the trace."""
+    """Replays a sample of the trace on DRAM with SSDs of several sizes, and returns the hit rates.
+
+    Call this before ``trace.consume_into_curve``, which empties the trace.
+    """
     requests, rate = trace.sample(MAX_REFERENCES)
     block_bytes = block_tokens * bytes_per_token
     token_share = block_tokens / max(1, trace.prompt_tokens)
@@ -91,7 +99,7 @@ def ssd_curve(trace: BlockTrace, setup: SsdSetup, *, block_tokens: int, bytes_pe
 
 
 def _disk_sizes(dram_bytes: int, all_bytes: float) -> set[int]:
-    """Whole GiB in equal ratios, from the size of the DRAM to a disk that holds ``all_bytes``."""
+    """Returns disk sizes in bytes, whole GiB in equal ratios, from the DRAM's size to a disk for ``all_bytes``."""
     first = max(MIN_DISK_BYTES, dram_bytes)
     last = max(first, (all_bytes + RESERVED_DISK_BYTES) * 100 / DISK_EVICT_PERCENT)
     return {math.ceil(first * (last / first) ** (n / (_SIZES - 1)) / GIB) * GIB for n in range(_SIZES)}
@@ -100,7 +108,10 @@ def _disk_sizes(dram_bytes: int, all_bytes: float) -> set[int]:
 def _replay(
     requests: Sequence[tuple[list[int], int]], dram_blocks: float, ssd_blocks: float
 ) -> tuple[int, int, int]:
-    """Blocks missed, read from the SSD, and written. A request hits up to its first missing block."""
+    """Simulates an LRU DRAM with a FIFO SSD, and returns the blocks missed, read from the SSD, and written.
+
+    A request hits up to its first missing block.
+    """
     dram: collections.OrderedDict[int, None] = collections.OrderedDict()
     ssd: collections.OrderedDict[int, None] = collections.OrderedDict()
     misses = ssd_hits = writes = 0

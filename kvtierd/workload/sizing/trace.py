@@ -67,7 +67,7 @@ def read_trace(
     rate: float | None = None,
     progress: Progress | None = None,
 ) -> tuple[BlockTrace, TraceFacts]:
-    """Reads a whole trace.
+    """Reads a whole dataset or trace, and returns its block references and statistics.
 
     Args:
         path: The file; gzip and zstd are unpacked.
@@ -99,6 +99,7 @@ def read_trace(
 
 
 def _load_tokenizer(path: Path) -> Encode:
+    """Calls ``load_tokenizer``, and re-raises a load failure with the code ``sizing.tokenizer``."""
     try:
         return load_tokenizer(path)
     except WorkloadError as error:
@@ -108,6 +109,10 @@ def _load_tokenizer(path: Path) -> Encode:
 
 
 def _add_trace(trace: BlockTrace, facts: TraceFacts, reader: RequestReader, concurrent: int) -> None:
+    """Adds the blocks of the reader's trace requests to ``trace``, and updates ``facts`` and their block size.
+
+    Raises ``WorkloadError`` if no block size fits, or the trace has only lengths and no sessions.
+    """
     given_tokens = facts.block_tokens
     id_tokens = reader.block_tokens(facts.block_tokens)
     if id_tokens is None:
@@ -146,6 +151,10 @@ def _add_trace(trace: BlockTrace, facts: TraceFacts, reader: RequestReader, conc
 def _add_texts(
     trace: BlockTrace, facts: TraceFacts, reader: RequestReader, encode: Encode | None, concurrent: int
 ) -> None:
+    """Adds the prompt blocks of the reader's conversations to ``trace``, and updates ``facts``.
+
+    Without ``encode``, a byte counts as a token.
+    """
     batch = _Batch(trace, facts, facts.block_tokens * _TOKEN_BYTES)
     conversations = _count_backwards(reader.conversations(), facts)
     for prompt in _interleaved((_prompts(c, encode, facts) for c in conversations), concurrent):
@@ -164,6 +173,7 @@ def _add_texts(
 
 
 def _count_backwards(requests: Iterator[R], facts: TraceFacts) -> Iterator[R]:
+    """Yields the requests unchanged, and counts each decreasing timestamp in ``facts.backwards``."""
     last = float("-inf")
     for request in requests:
         if request.timestamp_seconds is not None:
@@ -186,7 +196,7 @@ def _sessions(requests: Iterator[TraceRequest]) -> Iterator[list[TraceRequest]]:
 
 
 def _interleaved(conversations: Iterator[Iterator[T]], concurrent: int) -> Iterator[T]:
-    """Requests in the order they are sent when ``concurrent`` conversations take turns."""
+    """Yields the requests in sending order, with ``concurrent`` conversations taking turns."""
     running = deque(itertools.islice(conversations, concurrent))
     while running:
         conversation = running.popleft()
@@ -198,7 +208,10 @@ def _interleaved(conversations: Iterator[Iterator[T]], concurrent: int) -> Itera
 
 
 def _prompts(conversation: Conversation, encode: Encode | None, facts: TraceFacts) -> Iterator[bytes]:
-    """The tokens of each request of a conversation, four bytes each."""
+    """Yields the prompt of each request of the conversation, with the chat history, as four bytes per token.
+
+    A conversation with token ids yields just those ids, and is counted in ``facts``.
+    """
     if conversation.token_ids:
         facts.with_token_ids += 1
         yield _packed("I", conversation.token_ids)
@@ -244,7 +257,10 @@ class _Batch:
         self._tokens = 0
 
     def add(self, content: bytes, tokens: int) -> None:
-        """One request: its whole blocks are cached, and at least its last token is computed."""
+        """Queues the whole blocks of a request, counts the request in the facts, and flushes a full batch.
+
+        The block with the last token cannot hit, since at least that token is computed.
+        """
         facts = self._facts
         size = facts.block_tokens
         whole_blocks = min(len(content) // self._block_bytes, tokens // size)

@@ -23,7 +23,11 @@ MAX_COMPUTED_SHARE = 0.5
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HandoverProof:
-    """``computed_tokens``: the prompt tokens that decode engines computed meanwhile; ``None`` if they cannot."""
+    """The result of a handover check.
+
+    ``computed_tokens`` are the prompt tokens that decode engines computed meanwhile; ``None`` if they never compute
+    any.
+    """
 
     model: str
     prompt_tokens: int
@@ -31,6 +35,7 @@ class HandoverProof:
 
     @property
     def ok(self) -> bool:
+        """Whether the decode engines computed less than half of the prompt."""
         return (self.computed_tokens or 0) < MAX_COMPUTED_SHARE * self.prompt_tokens
 
 
@@ -41,7 +46,7 @@ async def prove_handover(
     options: ProofOptions,
     key_file: str | None,
 ) -> HandoverProof:
-    """Sends a new prompt, and compares the decode engines' counters before and after.
+    """Sends a new prompt through the gateway, and returns how much of it the decode engines' counters show as computed.
 
     Raises:
         KvtierError: there is no decode engine of the model, or the gateway or an engine does not answer.
@@ -94,7 +99,7 @@ def _prompt_tokens(body: bytes) -> int:
 
 
 async def _counters(urls: Sequence[str], driver: EngineDriver) -> tuple[int, int]:
-    """The prompt tokens that these engines have computed, and those that they have received."""
+    """Scrapes the engines, and returns their total prompt tokens computed and their total received."""
     pairs = []
     for url in urls:
         text = await fetch_text(f"{url}/metrics", timeout_seconds=SCRAPE_SECONDS)
@@ -108,6 +113,7 @@ async def _counters(urls: Sequence[str], driver: EngineDriver) -> tuple[int, int
 
 
 def _computed_and_received(observation: EngineObservation) -> tuple[int, int]:
+    """Returns the prompt tokens computed and received, by the prefill counters, else as L3 misses and hits."""
     if observation.prefill_computed_tokens is not None:
         return observation.prefill_computed_tokens, observation.prefill_l3_tokens or 0
     return (observation.l3_query_tokens or 0) - (

@@ -97,7 +97,9 @@ class Proof:
 
 
 async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Proof:
-    """Runs all steps within the deadline.
+    """Runs the verification's steps, which may empty the engine's L1 and L2, and returns the result.
+
+    A missed deadline is returned as a fault.
 
     Raises:
         KvtierError: The engine does not answer, or others' blocks would be dropped without --yes (``verify.in-use``).
@@ -143,12 +145,13 @@ class _Verification:
         self._loses_pool = options.restart and subject.holds_pool
 
     async def run_steps(self) -> None:
+        """Probes the engine and, unless an answer is all that is verified, verifies the cache tiers."""
         await self._probe()
         if not self.answered:
             await self._prove_tiers()
 
     async def _probe(self) -> None:
-        """Sets ``answered`` if an answer is all that is wanted, or all that this engine can show."""
+        """Sends a probe if the engine may embed or only an answer is wanted, and sets ``answered`` if that suffices."""
         spec = self._subject.spec
         driver = self._subject.driver
         generation = spec.talk.generation if spec.talk else None
@@ -165,6 +168,7 @@ class _Verification:
             self.answered = generation.path
 
     async def _prove_tiers(self) -> None:
+        """Runs the cold, warm, restored and again steps that the engine's tiers allow, and records the first fault."""
         if not self._model:
             self._model, _ = await self._served_model()
         first = await self._scrape()
@@ -205,7 +209,10 @@ class _Verification:
             self._record_fault(judge_again(again))
 
     async def _first_step(self) -> VerifyStep:
-        """Shortens the prompt only after a refusal, since only the engine knows how many tokens it makes of it."""
+        """Runs the cold step. If the engine refuses the prompt, shortens it for all steps and retries, or raises.
+
+        The prompt is shortened only after a refusal, since only the engine knows its number of tokens.
+        """
         try:
             return await self._step("cold")
         except EngineRefusedError as error:
@@ -228,7 +235,10 @@ class _Verification:
         return await self._first_step()
 
     async def _prove_l3_alone(self, cold: VerifyStep) -> None:
-        """With prefix caching off, the repeated prompt comes from L3 at once, and only the computed text can judge it."""
+        """Verifies that L3 restores the prompt on an engine without prefix caching, and records any fault.
+
+        The repeated prompt comes from L3 at once, so only the computed text is there to compare with.
+        """
         self.remarks.append("the engine's prefix caching is off, so it has no L1 to prove or to empty")
         # No hit from L1 tells how much of the prompt fills whole blocks. At least half does, if one block fits.
         restored = await self._restore((cold.tokens.prompt or 0) // 2)
@@ -236,7 +246,7 @@ class _Verification:
             self._record_fault(judge_text_without_l1(cold, restored))
 
     def _end_without_l3(self, cold: VerifyStep, warm: VerifyStep) -> None:
-        """A missing L3 is a fault unless the settings want none."""
+        """Marks the result as L1 only, and records a fault unless the settings want no L3. Remarks on differing texts."""
         self.l1_only = True
         if cold.text != warm.text:
             self.remarks.append("the engine gives another text from L1 than when it computes the prompt")
@@ -248,9 +258,9 @@ class _Verification:
             )
 
     async def _restore(self, wanted_tokens: int) -> VerifyStep | None:
-        """Flushes L1 and L2 and sends the prompt, with retries because L3 is written asynchronously.
+        """Empties L1 and L2 and sends the prompt, with retries because L3 is written asynchronously.
 
-        Returns ``None`` if it failed, and has then recorded the fault.
+        Returns the step, or records the fault and returns ``None``.
         """
         await self._wait_written(wanted_tokens)
         remembered_seconds = 0.0
@@ -285,7 +295,7 @@ class _Verification:
         return None if self._record_fault(judge_restored(wanted_tokens, restored, stored)) else restored
 
     async def _only_probed(self, sample: EngineObservation) -> bool:
-        """Whether the engine has served only idle probes. Sends one probe to learn its size."""
+        """Returns whether the engine has served only idle probes. May send one probe to learn a probe's size."""
         talk = self._subject.spec.talk
         query_tokens = sample.l1_query_tokens
         requests = max((sample.ttft_buckets or {}).values(), default=0)
@@ -305,7 +315,7 @@ class _Verification:
             return False
 
     async def _check_flush_allowed(self, sample: EngineObservation | None) -> None:
-        """Requires --yes if the engine is in use, since flushing drops other users' cached blocks."""
+        """Raises ``verify.in-use`` without --yes if the engine may be in use, since a flush drops others' blocks."""
         if self._options.yes:
             return
         query_tokens = None if sample is None else sample.l1_query_tokens
@@ -328,7 +338,7 @@ class _Verification:
         )
 
     async def _empty(self) -> bool:
-        """Empties L1 and L2. ``False``: it could not, and the fault says why."""
+        """Empties L1 and L2 by a restart, a flush or filler prompts. Records a fault and returns False if impossible."""
         subject = self._subject
         if self._options.restart:
             if subject.restart is None:
@@ -365,7 +375,10 @@ class _Verification:
         return True
 
     async def _push_out(self) -> bool:
-        """Fills L1 with other prompts, for an engine without a flush. ``False`` if it has an L2, or L1's size is unknown."""
+        """Fills L1 with other prompts, for an engine without a flush, and returns whether that was done.
+
+        Sends nothing if the engine has an L2, or the size of L1 or of the prompt is unknown.
+        """
         sample = await self._scrape()
         tokens = self.steps[0].tokens.prompt  # of the cold step; the other prompts have as many characters
         if sample is None or not (sample.l1_capacity_tokens and tokens) or sample.l2_capacity_tokens:
@@ -414,11 +427,13 @@ class _Verification:
             await asyncio.sleep(0.25)
 
     def _written(self, sample: EngineObservation | None) -> int | None:
+        """Returns the tokens written to L3 since the verification or the engine's restart began; ``None`` if unknown."""
         if sample is None or sample.l3_written_tokens is None:
             return None
         return sample.l3_written_tokens - (self._written_before or 0)
 
     async def _step(self, name: StepName) -> VerifyStep:
+        """Sends the prompt once, then records and returns the step. A "restored" step replaces an earlier attempt."""
         self.doing = name
         self._say(f"asking: {name}")
         before = await self._scrape()
@@ -444,7 +459,10 @@ class _Verification:
         return step
 
     async def _counted(self, tokens: TierTokens, before: EngineObservation | None) -> TierTokens:
-        """Derives the tokens per tier from counter deltas, for engines whose responses lack them."""
+        """Polls the engine's counters and returns the tokens per tier, for engines whose responses lack them.
+
+        Returns ``tokens`` unchanged if the counters do not show the request. Adds a remark if others used the engine.
+        """
         if before is None or before.l1_query_tokens is None or tokens.prompt is None:
             return tokens
         query_tokens = 0
@@ -471,7 +489,10 @@ class _Verification:
         )
 
     def _call(self) -> HttpCall:
-        """Greedy and of a fixed length. ``return_cached_tokens_details`` is SGLang's; others ignore it."""
+        """Returns the greedy, fixed-length completion request for the verification's prompt.
+
+        ``return_cached_tokens_details`` is SGLang's; other engines ignore it.
+        """
         body = {
             "model": self._model,
             "prompt": prompt_of(self._options.seed, self._options.length),
@@ -484,7 +505,7 @@ class _Verification:
         return HttpCall(path="/v1/completions", body=body)
 
     async def _served_model(self) -> tuple[str, int]:
-        """The first model's name, and its limit in tokens, which adapters share; 0 if it does not say."""
+        """Returns the first listed model's name and token limit, which adapters share. An unknown limit is 0."""
         body = await self._subject.ask(HttpCall(method="GET", path="/v1/models"), timeout_seconds=10.0)
         try:
             model = json.loads(body)["data"][0]
@@ -515,7 +536,7 @@ class _Verification:
 
 
 def prompt_of(seed: int, length: int) -> str:
-    """Words at random, so that no other prompt begins like this one; the same seed gives the same prompt."""
+    """Returns ``length`` characters of random words with a unique beginning. The same seed gives the same prompt."""
     text = resources.files("kvtierd.data").joinpath(TEXT).read_text(encoding="utf-8")
     # Sorted, because the order of a set differs between processes and the seed has to give the same prompt.
     words = sorted(set(re.findall(r"[a-z]{3,}", text)))
@@ -529,6 +550,6 @@ def prompt_of(seed: int, length: int) -> str:
 
 
 def _grown(before: EngineObservation, after: EngineObservation, field: str) -> int | None:
-    """A counter's increase; one that was absent before counts from zero."""
+    """Returns a counter's increase, from zero if absent in ``before``; ``None`` if absent in ``after``."""
     new = getattr(after, field)
     return None if new is None else new - (getattr(before, field) or 0)

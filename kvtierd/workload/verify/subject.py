@@ -42,14 +42,14 @@ class EngineUnderTest:
     emulated: bool = False
 
     async def ask(self, call: HttpCall, *, timeout_seconds: float) -> bytes:
-        """One request, with its key. Raises ``UnitError``."""
+        """Sends the call to the engine, with the API key, and returns the response's body. Raises ``UnitError``."""
         if self.bearer_file is not None and call.bearer_file is None:
             call = call.model_copy(update={"bearer_file": self.bearer_file})
         return await ask(self.spec, call, timeout_seconds=timeout_seconds)
 
 
 def miss_memory_seconds(driver: EngineDriver, argv: Sequence[str]) -> float:
-    """For how long an engine with this command line may not ask L3 again for a block that it has missed there."""
+    """Returns how long an engine with this command line remembers an L3 miss and may skip the lookup; 0 if unknown."""
     tell = getattr(driver, "miss_memory_seconds", None)
     return 0.0 if tell is None else float(tell(argv))
 
@@ -62,7 +62,7 @@ def find_engine(name: str, units: Sequence[Unit]) -> Unit | None:
 
 
 def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[str], None]) -> EngineUnderTest:
-    """An engine of this node's plan, by any name of its unit.
+    """Returns the engine under test for an engine of this node's plan, found by any name of its unit.
 
     Raises:
         WorkloadError: ``verify.unknown-engine``, ``verify.no-http``.
@@ -96,7 +96,9 @@ def managed(plan: NodePlan, name: str, plugins: PluginSet, restart: Callable[[st
 def foreign(
     url: str, kind: str, plugins: PluginSet, *, env: Mapping[str, str], bearer_file: str | None
 ) -> EngineUnderTest:
-    """A server that kvtierd does not run. ``kind`` is a driver's name, or its beginning: ``vllm``, ``sglang``.
+    """Returns the engine under test for a server that kvtierd does not run.
+
+    ``kind`` is a driver's name, or its beginning: ``vllm``, ``sglang``.
 
     Args:
         env: The server's environment variables that its driver needs for flushing.
@@ -153,6 +155,7 @@ def foreign(
 
 
 def _driver(kind: str, plugins: PluginSet) -> EngineDriver:
+    """Returns the driver named ``kind``, else the first whose name begins so. Raises ``UsageError`` if none does."""
     names = sorted(plugins.drivers)
     chosen = kind if kind in names else next((n for n in names if n.startswith(kind)), None)
     if chosen is None:

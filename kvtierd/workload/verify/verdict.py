@@ -52,7 +52,7 @@ class Fault:
 
 
 def judge_cold(cold: VerifyStep) -> Fault | None:
-    """A prompt that nobody has asked before must be computed."""
+    """Returns a fault if caches served over a tenth of the new prompt, or the tiers are unknown; else ``None``."""
     tokens = cold.tokens
     if _unknown(tokens):
         return _details_off(tokens)
@@ -67,7 +67,7 @@ def judge_cold(cold: VerifyStep) -> Fault | None:
 
 
 def judge_warm(warm: VerifyStep) -> Fault | None:
-    """The same prompt again must come from L1, and from L1 only."""
+    """Returns a fault unless the repeated prompt came from L1, and from no other tier."""
     tokens = warm.tokens
     if _unknown(tokens):
         return _details_off(tokens)
@@ -88,7 +88,7 @@ def judge_warm(warm: VerifyStep) -> Fault | None:
 
 
 def shows_l3(warm: VerifyStep, l3_query_tokens: int | None) -> bool:
-    """Whether the engine has an L3, after it has computed a new prompt.
+    """Returns whether the engine has an L3, judged after the engine has computed a new prompt.
 
     vLLM exports its counter of lookups without an L3 too, at 0. SGLang may export none yet, but names L3 in its answer.
     """
@@ -96,13 +96,13 @@ def shows_l3(warm: VerifyStep, l3_query_tokens: int | None) -> bool:
 
 
 def enough_restored(wanted: int, restored: VerifyStep) -> bool:
-    """L3 gave back the ``wanted`` tokens, and the tiers above it were empty."""
+    """Returns whether L3 served at least 90 % of the ``wanted`` tokens, and L1 and L2 served none."""
     tokens = restored.tokens
     return not tokens.l1 and not tokens.l2 and (tokens.l3 or 0) >= MIN_RESTORED_SHARE * wanted
 
 
 def judge_restored(wanted: int, restored: VerifyStep, stored: RestoreContext) -> Fault | None:
-    """After L1 and L2 were emptied the prompt must come from L3. Its text is judged separately."""
+    """Returns a fault unless the prompt came from L3 after L1 and L2 were emptied. The text is judged separately."""
     tokens = restored.tokens
     if tokens.l1:
         return Fault(
@@ -126,7 +126,7 @@ def judge_restored(wanted: int, restored: VerifyStep, stored: RestoreContext) ->
 def judge_texts(
     cold: VerifyStep, warm: VerifyStep, restored: VerifyStep, again: VerifyStep
 ) -> tuple[Fault | None, str]:
-    """Whether a tier changed the text, and a remark about the engine itself.
+    """Returns a fault if L3's text matches neither L1's nor the computed text, and a remark on the engine, or "".
 
     The output from L3 is compared with that from L1. Recomputing a prompt may round differently from the cached KV,
     so a difference is only a remark as long as L3 matches one of the two.
@@ -168,7 +168,10 @@ def judge_texts(
 
 
 def judge_text_without_l1(cold: VerifyStep, restored: VerifyStep) -> Fault | None:
-    """Without L1 there is no answer from cached KV to compare with, so a difference may be one of rounding."""
+    """Returns a fault if the text from L3 differs from the computed text, else ``None``.
+
+    Without L1 there is no answer from cached KV to compare with, so a difference may come from rounding.
+    """
     if restored.text == cold.text:
         return None
     return Fault(
@@ -179,7 +182,7 @@ def judge_text_without_l1(cold: VerifyStep, restored: VerifyStep) -> Fault | Non
 
 
 def judge_again(again: VerifyStep) -> Fault | None:
-    """What L3 gave back must be in L1 now."""
+    """Returns a fault unless L1 served the prompt after L3 had restored it."""
     if not again.tokens.l1:
         return Fault(
             "not-in-l1-again",
@@ -190,7 +193,10 @@ def judge_again(again: VerifyStep) -> Fault | None:
 
 
 def _not_restored(tokens: TierTokens, wanted: int, stored: RestoreContext) -> Fault:
-    """The first cause that fits. Certain causes come first, since they also show the symptoms of the later ones."""
+    """Returns the fault for the first cause that explains why L3 served too few tokens.
+
+    Certain causes come first, since they also show the symptoms of the later ones.
+    """
     shortfall = f"L3 gave back {tokens.l3 or 0} of {wanted} tokens"
     if stored.support.obstacle:
         return Fault("pool-cannot-hit", f"{shortfall}: {stored.support.obstacle}", stored.support.remedy)
