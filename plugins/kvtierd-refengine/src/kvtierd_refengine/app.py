@@ -164,6 +164,7 @@ class EngineServer:
         return response
 
     def _start_tier(self, core: EngineCore, stats: EngineStats) -> L3Tier | None:
+        """Creates L3, publishes its state as metrics and begins to join the pool. Returns ``None`` if L3 is off."""
         if self._store is None:
             return None
         options = self._options
@@ -197,6 +198,7 @@ class EngineServer:
     # --- routes ------------------------------------------------------------------------------------------------------
 
     async def _health(self, _request: web.Request) -> web.Response:
+        """Responds with the state of the engine and of L3: 200 while the engine serves, else 503."""
         tier = self._tier
         l3_state = "off"
         if tier:
@@ -239,6 +241,7 @@ class EngineServer:
         return web.json_response({"l3": tier.state})
 
     def _switchable_tier(self) -> L3Tier:
+        """Returns L3. Raises ``ApiError`` unless the engine serves, has L3 and may switch it."""
         self._accepting_core()
         if not self._options.l3_switch:
             raise ApiError(
@@ -269,6 +272,7 @@ class EngineServer:
         return web.json_response({"object": "list", "data": [model]})
 
     async def _reset_prefix_cache(self, request: web.Request) -> web.Response:
+        """Empties L1 and responds with the number of forgotten blocks. Refuses a request to empty L3 too, with 501."""
         core = self.core
         if request.query.get("reset_external", "").lower() in {"1", "true"} and self._tier is not None:
             raise ApiError(
@@ -292,6 +296,10 @@ class EngineServer:
     async def _answer(
         self, http: web.Request, kind: type[CompletionRequest] | type[ChatRequest]
     ) -> web.StreamResponse:
+        """Validates a request, submits it to the core and responds whole or as a stream.
+
+        Raises ``ApiError`` to refuse it.
+        """
         core = self._accepting_core()
         with self._counted():
             try:
@@ -315,6 +323,7 @@ class EngineServer:
                 return await _whole(answer, events)
 
     def _accepting_core(self) -> EngineCore:
+        """Returns the core. Raises ``ApiError`` 503 while the engine starts or stops."""
         if self._status == Status.STOPPING:
             raise ApiError(503, "The engine is stopping.", code="stopping")
         if self._status == Status.STARTING:
@@ -323,6 +332,7 @@ class EngineServer:
 
     @contextlib.contextmanager
     def _counted(self) -> Any:
+        """Counts a request as active during the block, so that :meth:`drain` waits for it."""
         self._active += 1
         self._idle.clear()
         try:
@@ -343,6 +353,7 @@ async def _submitted(
     events: asyncio.Queue[Event] = asyncio.Queue()
 
     def sink(event: Event) -> None:
+        """Passes an event from the compute thread to the request's queue in the event loop."""
         loop.call_soon_threadsafe(events.put_nowait, event)
 
     try:
@@ -358,6 +369,7 @@ async def _submitted(
 
 
 async def _whole(answer: ResponseBuilder, events: asyncio.Queue[Event]) -> web.Response:
+    """Waits for all tokens and returns one JSON response. Raises ``ApiError`` if the request fails or is aborted."""
     tokens: list[int] = []
     while not isinstance(event := await events.get(), Finished):
         tokens.append(event.token)
@@ -371,6 +383,7 @@ async def _whole(answer: ResponseBuilder, events: asyncio.Queue[Event]) -> web.R
 async def _stream(
     http: web.Request, answer: ResponseBuilder, events: asyncio.Queue[Event], *, wants_usage: bool
 ) -> web.StreamResponse:
+    """Sends the tokens as server-sent events until the request ends or the client disconnects."""
     response = web.StreamResponse(
         headers={"Content-Type": "text/event-stream; charset=utf-8", "Cache-Control": "no-cache"}
     )
@@ -401,7 +414,7 @@ async def _stream(
 
 @web.middleware
 async def _openai_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Every error as JSON in OpenAI's form, with its status."""
+    """Runs the handler, and turns any exception into a JSON response in OpenAI's form with its status."""
     headers: dict[str, str] = {}
     try:
         return await handler(request)

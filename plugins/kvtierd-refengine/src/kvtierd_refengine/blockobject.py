@@ -41,7 +41,7 @@ class WrongBytesError(ValueError):
 
 
 def object_key(namespace: str, model_identity: bytes, block_hash: bytes) -> str:
-    """``<namespace>@<model identity, 32 hex digits>@<block hash, 64 hex digits>``: 162 characters at most."""
+    """Returns ``<namespace>@<model identity, 32 hex digits>@<block hash, 64 hex digits>``, at most 162 characters."""
     return f"{namespace}@{model_identity.hex()[:32]}@{block_hash.hex()}"
 
 

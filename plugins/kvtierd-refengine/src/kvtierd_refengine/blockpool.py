@@ -21,7 +21,7 @@ _ALIGNMENT_BYTES: Final = 64
 
 
 def block_hashes(model_identity: bytes, tokens: Sequence[int], block_size: int) -> list[bytes]:
-    """One 32-byte hash per full block. Each covers the model and everything before it, not only its own tokens."""
+    """Returns one 32-byte hash per full block. Each covers the model and all tokens up to the block's end."""
     hashes: list[bytes] = []
     parent = model_identity
     for start in range(0, len(tokens) - block_size + 1, block_size):
@@ -55,11 +55,11 @@ class BlockPool:
         self.evictions = 0
 
     def block(self, slot: int) -> FloatArray:
-        """A block's memory; writable only while it is owned and has no hash."""
+        """Returns a view of a block's memory, to be written only while the block is owned and has no hash."""
         return np.asarray(self._slab[slot])
 
     def match(self, hashes: Iterable[bytes]) -> list[int]:
-        """The slots of the longest known prefix, each with a new reference."""
+        """Returns the slots of the longest known prefix, and takes a reference to each."""
         slots: list[int] = []
         with self._lock:
             for block_hash in hashes:
@@ -72,7 +72,10 @@ class BlockPool:
         return slots
 
     def allocate(self, count: int) -> list[int] | None:
-        """Slots with one reference each and no hash, evicting the oldest cached ones. All or nothing."""
+        """Takes ``count`` slots with one reference each and no hash, evicting the oldest cached blocks.
+
+        Returns ``None``, and takes nothing, if too few are free.
+        """
         with self._lock:
             if count > len(self._blank) + len(self._cached):
                 return None
@@ -98,7 +101,7 @@ class BlockPool:
                 self._slot_of[block_hash] = slot
 
     def retain(self, slots: Iterable[int]) -> None:
-        """One more reference to each, for a second holder of owned blocks."""
+        """Adds a reference to each slot, for a second owner. Raises ``ValueError`` for a block that is not owned."""
         with self._lock:
             for slot in slots:
                 if self._references[slot] < 1:
@@ -136,7 +139,7 @@ class BlockPool:
 
     @property
     def findable(self) -> int:
-        """Blocks with a hash, owned or not."""
+        """The number of blocks with a hash, owned or not."""
         with self._lock:
             return len(self._slot_of)
 

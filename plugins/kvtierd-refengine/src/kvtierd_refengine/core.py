@@ -140,14 +140,14 @@ class EngineCore:
         return not self._thread.is_alive()
 
     def load(self) -> Load:
-        """The load now. Requests that wait for L3 count as running."""
+        """Returns the running and waiting requests and L1's share in use. Requests that wait for L3 count as running."""
         with self._changed:
             running = self._count_running()
             waiting = len(self._waiting)
         return Load(running, waiting, self.pool.owned / self.pool.total)
 
     def refusal(self, prompt_tokens: int, max_tokens: int) -> str | None:
-        """Why a request of this size can never be computed, or None."""
+        """Returns why a request of this size can never be computed, or None."""
         if not prompt_tokens:
             return "The prompt is empty."
         total = prompt_tokens + max_tokens
@@ -195,6 +195,7 @@ class EngineCore:
     # --- the compute thread ------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Admits sequences and steps them round-robin until the core stops, and then aborts the rest."""
         while True:
             with self._changed:
                 if self._stopping:
@@ -224,20 +225,24 @@ class EngineCore:
             self._finish(unfinished, FinishReason.ABORT, keep_blocks=True)
 
     def _drop_cancelled(self) -> None:
-        """A loading sequence is left until the tier is done with its blocks."""
+        """Aborts the cancelled sequences that wait or run. A loading sequence stays until L3 is done with its blocks."""
         for queue in (self._waiting, self._running):
             for sequence in [s for s in queue if s.cancelled]:
                 queue.remove(sequence)
                 self._finish(sequence, FinishReason.ABORT)
 
     def _take_loaded(self) -> None:
+        """Moves the sequences whose loads have ended to *running*."""
         while self._loaded:
             sequence, blocks = self._loaded.popleft()
             self._loading.remove(sequence)
             self._enter(sequence, blocks)
 
     def _admit(self) -> list[_Sequence]:
-        """Gives blocks to waiting sequences, first come first served. They count as loading until they run."""
+        """Gives blocks to waiting sequences in their order, and returns those admitted.
+
+        They count as loading until they run.
+        """
         admitted: list[_Sequence] = []
         while self._waiting and self._count_running() < self._max_sequences:
             sequence = self._waiting[0]
@@ -269,6 +274,7 @@ class EngineCore:
             self._on_loaded(sequence, 0)
 
     def _on_loaded(self, sequence: _Sequence, blocks: int) -> None:
+        """Queues the result of a load for the compute thread, and wakes that thread."""
         with self._changed:
             self._loaded.append((sequence, blocks))
             self._changed.notify_all()
@@ -289,7 +295,7 @@ class EngineCore:
         self._running.append(sequence)
 
     def _step(self, sequence: _Sequence) -> bool:
-        """One chunk or one token; False when the sequence has ended."""
+        """Computes one prefill chunk or one token. Returns False if the sequence has ended, also by an error."""
         try:
             if sequence.position < len(sequence.prompt):
                 return self._prefill_chunk(sequence)
@@ -301,6 +307,10 @@ class EngineCore:
             return False
 
     def _prefill_chunk(self, sequence: _Sequence) -> bool:
+        """Computes the prompt's next block. Returns False if the sequence has ended.
+
+        After the last block, offers the prompt to L3 and emits the first token.
+        """
         size = self.model.block_size
         start = sequence.position
         chunk = sequence.prompt[start : start + size]
@@ -321,13 +331,14 @@ class EngineCore:
         return self._emit(sequence, logits)
 
     def _forward(self, sequence: _Sequence, tokens: Sequence[int]) -> FloatArray:
+        """Runs the tokens through the model, advances the sequence's position and returns the last token's logits."""
         last = sequence.position // self.model.block_size
         logits = self.model.forward(tokens, sequence.position, sequence.blocks[: last + 1])
         sequence.position += len(tokens)
         return logits
 
     def _emit(self, sequence: _Sequence, logits: FloatArray) -> bool:
-        """Chooses a token from the logits, hands it out, and ends the sequence when it is the last."""
+        """Chooses a token from the logits and sends it. After the last token, ends the sequence and returns False."""
         assert self._stats is not None
         sequence.digest.update(logits.tobytes())
         scores = logits[_OUTPUT_TOKENS]
@@ -365,6 +376,7 @@ class EngineCore:
         )
 
     def _finish(self, sequence: _Sequence, reason: FinishReason, *, keep_blocks: bool = False) -> None:
+        """Ends a sequence: releases its blocks unless ``keep_blocks``, counts it, and sends ``Finished``."""
         assert self._stats is not None
         if not keep_blocks:
             self.pool.release(reversed(sequence.slots))
@@ -384,6 +396,7 @@ class EngineCore:
         self._send(sequence, Finished(reason, usage))
 
     def _send(self, sequence: _Sequence, event: Event) -> None:
+        """Passes the event to the sequence's sink, and only logs the sink's failure."""
         try:
             sequence.sink(event)
         except Exception as error:  # noqa: BLE001 - the receiver's fault must not end the engine
@@ -399,7 +412,7 @@ class EngineCore:
 def build(
     config_model: Model, *, l1_bytes: int, max_sequences: int, max_queue: int, prefix_cache: bool = True
 ) -> EngineCore:
-    """An engine core whose L1 cache takes at most ``l1_bytes``. Raises ValueError when not one block fits."""
+    """Returns an engine core whose L1 cache takes at most ``l1_bytes``. Raises ValueError if not one block fits."""
     config = config_model.config
     size = config_model.block_size
     shape = (config.layers, 2, config.kv_heads, size, config.head_size)

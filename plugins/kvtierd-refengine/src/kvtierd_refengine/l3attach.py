@@ -62,7 +62,7 @@ class Attachment:
 
     @property
     def state(self) -> AttachState:
-        """``hung`` is an attempt that has passed the deadline; it may still become ``attached``."""
+        """The client's current state. ``hung`` is an attempt past its deadline, and may still become ``attached``."""
         with self._lock:
             late = self._clock() - self._since > self._deadline_seconds
             return AttachState.HUNG if self._state == AttachState.ATTACHING and late else self._state
@@ -107,6 +107,7 @@ class Attachment:
             _log.warning("MemCache close failed: %s", error)
 
     def _run(self) -> None:
+        """Tries to join with backoff, reporting each outcome, until it succeeds, fails for good or is closed."""
         delay_seconds = self._first_retry_seconds
         while not self._closing.is_set():
             with self._lock:
@@ -161,6 +162,7 @@ class Attachment:
         return "", False
 
     def _watch(self) -> None:
+        """Warns and reports ``hung`` if the first attempt to join passes its deadline."""
         if self._settled.wait(self._deadline_seconds) or self._closing.is_set():
             return
         _log.warning(

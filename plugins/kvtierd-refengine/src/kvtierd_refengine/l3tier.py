@@ -41,28 +41,28 @@ class FailedLoad(enum.StrEnum):
 
 
 class TierBusyError(Exception):
-    """The tier cannot be attached or detached right now. Nothing has changed; a retry may succeed."""
+    """The pool cannot be attached or detached right now. Nothing has changed; a retry may succeed."""
 
 
 class TierEvents(Protocol):
     """Callbacks for the tier's statistics, called from its threads."""
 
     def failed_load(self, reason: FailedLoad, blocks: int) -> None:
-        """Blocks that the pool said it had and that could not be used; they are computed instead."""
+        """Counts blocks that the pool listed but that could not be used. They are computed instead."""
 
     def failed_lookup(self) -> None:
-        """A lookup that timed out or answered an error; nothing was loaded for that request."""
+        """Counts a lookup that timed out or answered an error. Nothing was loaded for that request."""
 
     def saved(self, blocks: int) -> None:
-        """Blocks that the pool took."""
+        """Counts blocks that the pool has stored."""
 
     def not_saved(self, blocks: int) -> None:
-        """Blocks that did not get there: queue full, tier skipped, or refused by the pool."""
+        """Counts blocks that were not stored: the queue was full, or the pool was skipped or refused them."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LoadJob:
-    """Fill ``blocks`` (exclusively owned) with the blocks of ``hashes``, from the first on."""
+    """A request to fill ``blocks`` (exclusively owned) with the blocks of ``hashes``, from the first on."""
 
     hashes: Sequence[bytes]
     blocks: Sequence[FloatArray]
@@ -71,7 +71,7 @@ class LoadJob:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SaveJob:
-    """Put these blocks; ``release`` is called once for each index as soon as its memory is no longer needed."""
+    """Blocks to save. ``release`` is called once for each index, as soon as that block's memory is no longer needed."""
 
     hashes: Sequence[bytes]
     blocks: Sequence[FloatArray]
@@ -90,7 +90,7 @@ class TierOptions:
 
 
 class L3Tier:
-    """The pool as a tier. All methods return at once, except ``close``."""
+    """The pool as the engine's L3. All public methods return at once, except ``close``, ``detach`` and ``attach``."""
 
     def __init__(
         self,
@@ -130,12 +130,12 @@ class L3Tier:
 
     @property
     def state(self) -> AttachState:
-        """Whether the pool has been joined."""
+        """The state of the engine's MemCache client."""
         return self._attachment.state
 
     @property
     def problem(self) -> str:
-        """Why the last attempt to join failed, if it did."""
+        """Why the last attempt to join failed; "" if it did not."""
         return self._attachment.problem
 
     @property
@@ -145,7 +145,7 @@ class L3Tier:
 
     @property
     def usable(self) -> bool:
-        """Attached and not being skipped."""
+        """Whether the pool is attached and not being skipped."""
         return self.state == AttachState.ATTACHED and not self.skipping and not self._closed
 
     def start(self) -> None:
@@ -174,6 +174,10 @@ class L3Tier:
         return self._attachment.close(timeout_seconds)
 
     def _calls_end(self, timeout_seconds: float) -> bool:
+        """Waits for the calls in flight, no longer than the timeout or one call's limit.
+
+        Returns whether all have ended.
+        """
         deadline = time.monotonic() + min(timeout_seconds, self._options.call_limit_seconds)
         while self._guard.in_flight:
             if time.monotonic() >= deadline:
@@ -216,7 +220,7 @@ class L3Tier:
             self._attachment.start()
 
     def submit_load(self, job: LoadJob) -> bool:
-        """Queues a load. False, and ``done`` is never called, when the tier cannot be used now."""
+        """Queues a load. Returns False, and never calls ``done``, if the job is empty or the pool cannot take it now."""
         if not job.hashes or not self.usable:
             return False
         try:
@@ -254,13 +258,14 @@ class L3Tier:
             )
 
     def drained(self) -> bool:
-        """Whether every accepted save has ended one way or the other."""
+        """Returns whether every accepted save has ended, successfully or not."""
         with self._pending_lock:
             return not self._pending_saves
 
     # --- loads -----------------------------------------------------------------------------------------------------
 
     def _serve_loads(self) -> None:
+        """Runs queued loads for ever, and calls each job's ``done`` with the number of usable blocks."""
         while True:
             job = self._loads.get()
             usable = 0
@@ -273,6 +278,7 @@ class L3Tier:
             job.done(usable)
 
     def _load(self, job: LoadJob) -> int:
+        """Looks the job's blocks up, loads the prefix that the pool has, and returns the number of loaded blocks."""
         keys = [object_key(self._options.namespace, self._identity, h) for h in job.hashes]
         try:
             present = self._exists(keys)
@@ -293,6 +299,10 @@ class L3Tier:
         return loaded
 
     def _exists(self, keys: Sequence[str]) -> list[bool]:
+        """Returns for each key whether the pool has it.
+
+        A failure opens the breaker and raises ``TierUnavailableError``.
+        """
         codes = self._guard.call("exist", lambda: self._store.exists(keys))
         failed = [code for code in codes if code < 0]
         if failed or len(codes) != len(keys):
@@ -330,6 +340,7 @@ class L3Tier:
         return good
 
     def _report_bad_code(self, code: int, key: str) -> None:
+        """Counts a failed load. Removes an object of the wrong size, and opens the breaker at an unexpected code."""
         if code == SIZE_DIFFERS:
             self._reject(key, "the stored size differs")
         elif code == KEY_GONE:
@@ -353,6 +364,7 @@ class L3Tier:
     # --- saves -----------------------------------------------------------------------------------------------------
 
     def _serve_saves(self) -> None:
+        """Runs queued saves for ever, one lane at a time, and counts the blocks that were not saved."""
         while True:
             job = self._saves.get()
             for first in range(0, len(job.hashes), _LANE_BLOCKS):
@@ -370,7 +382,10 @@ class L3Tier:
                     self._events.not_saved(len(indexes) - saved)
 
     def _save_batch(self, job: SaveJob, indexes: range) -> int | None:
-        """Saves one lane of blocks: how many the pool has now, or None when it had them all before."""
+        """Saves those of one lane's blocks that the pool lacks, and releases all of them.
+
+        Returns how many the pool has now, or None if it had them all before. Opens the breaker if the pool takes none.
+        """
         unreleased = set(indexes)
         lane: int | None = None
         try:
@@ -406,6 +421,7 @@ class L3Tier:
     # --- shared ----------------------------------------------------------------------------------------------------
 
     def _take_lane(self) -> int:
+        """Takes a free lane and returns its index. Raises ``TierUnavailableError`` at once if none is free."""
         try:
             return self._free_lanes.get_nowait()
         except queue.Empty:
@@ -414,7 +430,7 @@ class L3Tier:
             ) from None
 
     def _call_with_lane(self, what: str, lane: int, function: Callable[[], list[int]]) -> list[int]:
-        """Returns the call's codes, and the caller keeps the lane. If it raises, the lane is released here."""
+        """Runs a call under the guard and returns its codes. The caller keeps the lane, unless this raises."""
         try:
             return self._guard.call(what, function, on_late=lambda: self._free_lanes.put(lane))
         except TierUnavailableError as error:

@@ -54,15 +54,15 @@ class ModelConfig:
 
     @property
     def kv_bytes_per_token(self) -> int:
-        """Keys and values of all layers, float32."""
+        """The size of one token's KV over all layers, in float32."""
         return self.layers * 2 * self.kv_heads * self.head_size * 4
 
     def with_seed(self, seed: int) -> ModelConfig:
-        """The same shape with other weights."""
+        """Returns the same shape with another seed, and so with other weights."""
         return dataclasses.replace(self, seed=seed)
 
     def identity(self, block_size: int) -> bytes:
-        """32 bytes that differ whenever KV blocks of one model must not be used by another."""
+        """Returns a 32-byte hash that differs whenever KV blocks of one model must not be used by another."""
         parts = dataclasses.asdict(self) | {
             "vocabulary": VOCABULARY_SIZE,
             "dtype": "float32",
@@ -127,7 +127,7 @@ class Model:
         self._scores = np.empty(config.kv_heads * group_rows * blocks * block_size, dtype=np.float32)
 
     def tensors(self) -> dict[str, FloatArray]:
-        """The weights by name."""
+        """Returns the model's own weight arrays by name."""
         layers = {
             f"layers.{index}.{field.name}": getattr(layer, field.name)
             for index, layer in enumerate(self._layers)
@@ -224,7 +224,7 @@ def _rms_norm(x: FloatArray) -> FloatArray:
 
 
 def _rotate(x: FloatArray, cos: FloatArray, sin: FloatArray) -> FloatArray:
-    """Rotary position embedding of (count, heads, head_size), halves layout."""
+    """Applies the rotary position embedding to (count, heads, head_size), in the halves layout."""
     half = x.shape[-1] // 2
     low = x[..., :half]
     high = x[..., half:]

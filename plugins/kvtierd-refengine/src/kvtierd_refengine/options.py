@@ -77,13 +77,17 @@ def _switch(value: object) -> bool:
 
 
 def _text(value: object) -> str:
+    """Returns the value if it is printable text and not blank. Raises ``ValueError`` otherwise."""
     if not isinstance(value, str) or not value.strip() or not value.isprintable():
         raise ValueError(f"expected a non-empty text, got {value!r}")
     return value
 
 
 def _namespace(value: object) -> str:
-    """Part of every key, so it may not hold the keys' separator."""
+    """Returns the value if it is a valid namespace. Raises ``ValueError`` otherwise.
+
+    The namespace is part of every key, so it may not contain the keys' separator.
+    """
     if not isinstance(value, str) or not _NAMESPACE.fullmatch(value):
         raise ValueError(f"expected up to 64 letters, digits, dots, dashes, underscores, got {value!r}")
     return value
@@ -101,6 +105,7 @@ class Option:
 
     @property
     def field(self) -> str:
+        """The option's name with underscores, as in ``EngineOptions``."""
         return self.name.replace("-", "_")
 
 
@@ -164,7 +169,7 @@ class EngineOptions:
 
 
 def options(**changes: Any) -> EngineOptions:
-    """The defaults with some fields replaced by parsed values; for tests and embedding."""
+    """Returns the default options with some fields replaced by parsed values; for tests and embedding."""
     values = {option.field: option.parse(option.default) for option in OPTIONS}
     return EngineOptions(**(values | changes))
 
@@ -179,7 +184,10 @@ class ArgProblem:
 
 
 def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]]:
-    """Command-line arguments from ``[[engine]] args``, and what is wrong with them. Dashes and underscores are alike."""
+    """Returns the command-line words for ``[[engine]] args``, and the problems of the entries left out.
+
+    Dashes and underscores are alike.
+    """
     argv: list[str] = []
     problems: list[ArgProblem] = []
     spellings: dict[str, str] = {}
@@ -227,7 +235,7 @@ def _unknown(written: str) -> ArgProblem:
 
 
 def parse_command_line(argv: Sequence[str]) -> EngineOptions:
-    """The options on a command line. Exits 2 with a message when they are wrong."""
+    """Returns the options on a command line. Exits with status 2 and a message if they are wrong."""
     parser = argparse.ArgumentParser(
         prog="python -m kvtierd_refengine.server",
         description=NOTICE,
@@ -248,6 +256,8 @@ def parse_command_line(argv: Sequence[str]) -> EngineOptions:
 
 
 def _for_argparse(parse: Parser) -> Parser:
+    """Returns a parser that raises ``ArgumentTypeError`` in place of ``ValueError``."""
+
     def convert(value: object) -> Any:
         try:
             return parse(value)

@@ -65,11 +65,11 @@ class RefengineDriver:
     pool_options = ("--l3", "--l3-switch")
 
     def profile(self, version: str | None) -> ProfileSource:
-        """Its program reads its arguments with argparse: kvtierd can ask it for them."""
+        """Returns how to start the engine's program, which kvtierd can ask for its options since it uses argparse."""
         return ProfileSource(start=("-m", "kvtierd_refengine.server"))
 
     def launch(self, context: EngineContext) -> EngineLaunch:
-        """See :class:`kvtierd.plan.engine.EngineDriver`. Unknown and wrong ``args`` are refusals."""
+        """Returns the engine's command, environment and policies. Unknown and wrong ``args`` become refusals."""
         args = _with_l3(context)
         argv, problems = arguments_from(args)
         uses_l3 = _uses_l3(argv)
@@ -117,11 +117,11 @@ class RefengineDriver:
         )
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        """See :class:`kvtierd.plan.engine.EngineDriver`."""
+        """Returns the URL of the engine's /metrics."""
         return f"{context.url}/metrics"
 
     def observe(self, metrics_text: str) -> EngineObservation:
-        """Reads vLLM's names, summed over labels. What is missing stays None.
+        """Parses a scrape with vLLM's metric names, summed over labels. What is missing stays None.
 
         Raises:
             ValueError: The text is not in Prometheus' format, or has no vLLM metric at all.
@@ -172,16 +172,16 @@ class RefengineDriver:
         )
 
     def served_names(self, model: str, _args: object) -> tuple[str, ...]:
-        """The one name of its model."""
+        """Returns the model's only name in requests: ``model``, or else the driver's name."""
         return (model or self.name,)
 
     def generation(self, context: EngineContext) -> HttpCall:
-        """One token of a short prompt."""
+        """Returns a request that generates one token after a short prompt."""
         body = {"model": context.model or "refengine", "prompt": "kvtierd", "max_tokens": 1, "temperature": 0}
         return HttpCall(path="/v1/completions", body=body)
 
     def generated(self, body: bytes) -> str:
-        """The completion's text."""
+        """Returns the completion's text. Raises ``ValueError`` if the body has none."""
         try:
             text = json.loads(body)["choices"][0]["text"]
         except (ValueError, LookupError, TypeError) as error:
@@ -191,7 +191,10 @@ class RefengineDriver:
         return text
 
     def tokens(self, body: bytes) -> TierTokens:
-        """From the engine's own field in ``usage``."""
+        """Returns how many prompt tokens each tier served, from ``usage.kvtier``.
+
+        Raises ``ValueError`` for a bad body.
+        """
         answer = json.loads(body)
         problem = f"not a completion with its usage: {body[:80]!r}"
         if not isinstance(answer, dict):
@@ -210,7 +213,10 @@ class RefengineDriver:
         )
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """L1 only: MemCache cannot list one model's keys, and there is no L2."""
+        """Returns the request that empties L1. Raises ``ValueError`` for another tier.
+
+        MemCache cannot list one model's keys, and there is no L2.
+        """
         others = sorted(tiers - {"L1"})
         if others:
             raise ValueError(
@@ -219,7 +225,10 @@ class RefengineDriver:
         return (HttpCall(path="/reset_prefix_cache"),) if tiers else ()
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        """The request that attaches or detaches L3. Works under load: running requests recompute their prompts."""
+        """Returns the request that attaches or detaches L3. Raises ``ValueError`` without L3 or ``l3_switch``.
+
+        The request works under load: running requests recompute their prompts.
+        """
         if not _uses_l3(arguments_from(_with_l3(context))[0]):
             raise ValueError("it has no L3")
         if not context.l3_switch:
@@ -229,12 +238,12 @@ class RefengineDriver:
 
 @hookimpl
 def kvtierd_engine_drivers() -> Sequence[EngineDriver]:
-    """The driver ``refengine``."""
+    """Returns the driver ``refengine``."""
     return [RefengineDriver()]
 
 
 def _with_l3(context: EngineContext) -> dict[str, Any]:
-    """``args`` with L3 on where there is a pool and the operator has not chosen."""
+    """Returns ``args`` with L3 on where there is a pool and the operator has not chosen."""
     args = dict(context.args)
     if "l3" not in args and context.local_conf_path:
         args["l3"] = "on"
@@ -278,7 +287,10 @@ _READ = frozenset(
 
 
 def _read(text: str) -> tuple[dict[str, float], int | None, int | None]:
-    """Sample name -> sum over its labels; the cache's size and a block's in tokens, from vLLM's info metric."""
+    """Returns each metric's sum over its labels, the cache's size in tokens, and a block's size in tokens.
+
+    The sizes are from vLLM's info metric. Raises ``ValueError`` for a metric that is not finite.
+    """
     samples = read_samples(text, _READ)
     for name in _READ:  # read_samples leaves out NaN and infinities, which this engine never exports
         if name not in samples and (f"\n{name} " in f"\n{text}" or f"\n{name}{{" in f"\n{text}"):
@@ -291,6 +303,7 @@ def _read(text: str) -> tuple[dict[str, float], int | None, int | None]:
 
 
 def _whole_numbers(texts: Iterable[str]) -> list[int]:
+    """Returns the texts that are whole numbers as integers, and skips the others."""
     return [int(text) for text in texts if text.isascii() and text.isdigit()]
 
 

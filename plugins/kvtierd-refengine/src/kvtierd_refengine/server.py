@@ -48,6 +48,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 async def _serve(options: EngineOptions) -> int:
+    """Listens, loads the engine and serves until a stop signal, then drains. Returns the exit status."""
     from aiohttp import web
 
     from kvtierd_refengine.app import EngineServer
@@ -83,7 +84,7 @@ async def _serve(options: EngineOptions) -> int:
 
 
 def _stop_event() -> asyncio.Event:
-    """Set by the first stop signal. A second one ends the process at once.
+    """Starts a thread for stop signals, and returns an event that the first one sets. A second ends the process.
 
     MemCache's init replaces the handlers of these signals in native code, and ignores the signals while it hangs.
     They are therefore blocked permanently and received by a thread with ``sigwait``.
@@ -92,6 +93,7 @@ def _stop_event() -> asyncio.Event:
     loop = asyncio.get_running_loop()
 
     def take() -> None:
+        """Sets the event at the first stop signal, and ends the process at the second."""
         number = signal.sigwait(_STOP_SIGNALS)
         _log.info("told to stop by %s", signal.Signals(number).name)
         loop.call_soon_threadsafe(stop.set)
@@ -104,7 +106,7 @@ def _stop_event() -> asyncio.Event:
 
 
 def _exit_after(seconds: float) -> None:
-    """A thread that ends the process whatever else hangs, such as a MemCache init that never returns."""
+    """Starts a timer that ends the process whatever else hangs, such as a MemCache init that never returns."""
 
     def give_up() -> None:
         _log.error("stopping took longer than %g s: leaving", seconds)
@@ -123,6 +125,7 @@ def exit_now(status: int) -> None:
 
 
 def _fatal(message: str, *, status: int) -> int:
+    """Prints the message to stderr as a fatal error, and returns ``status``."""
     print(f"{FATAL_PREFIX} {message}", file=sys.stderr, flush=True)
     return status
 

@@ -64,7 +64,7 @@ class HitRate:
 
     @property
     def percent(self) -> float:
-        """0 when nothing was asked."""
+        """The share of hits in percent; 0 without queries."""
         queried = sum(q for q, _ in self._recent)
         return 100.0 * sum(h for _, h in self._recent) / queried if queried else 0.0
 
@@ -185,13 +185,13 @@ class EngineStats:
             self._prompt_tokens += prompt_tokens
 
     def token(self) -> None:
-        """One token has been generated."""
+        """Counts one generated token."""
         self._generated.inc()
         with self._lock:
             self._generation_tokens += 1
 
     def finished(self, reason: FinishReason) -> None:
-        """A request has ended: stop, length, abort or error."""
+        """Counts an ended request by its reason, and an error also as a failed request."""
         self._finished[reason].inc()
         if reason == FinishReason.ERROR:
             self.failed_requests.inc()
@@ -209,7 +209,10 @@ class EngineStats:
         self._not_saved.inc(blocks)
 
     def log_line(self, interval_seconds: float) -> str | None:
-        """vLLM's line for the time since the last call, or None after an idle interval that follows an idle one."""
+        """Returns vLLM's statistics line for the time since the last call, and resets that interval's token counts.
+
+        Returns None for an idle interval that follows an idle one.
+        """
         now = self._load()
         with self._lock:
             prompt = self._prompt_tokens

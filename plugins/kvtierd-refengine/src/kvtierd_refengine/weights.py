@@ -14,7 +14,7 @@ FILE = "model.safetensors"
 
 
 def read_tensors(directory: Path) -> dict[str, FloatArray]:
-    """The file's float32 tensors by name; none if there is no such file, since a model may be just a name."""
+    """Returns the file's float32 tensors by name; none if the file is missing, since a model may be just a name."""
     if not (directory / FILE).exists():
         return {}
     data = (directory / FILE).read_bytes()

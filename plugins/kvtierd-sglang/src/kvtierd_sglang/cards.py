@@ -1,4 +1,4 @@
-"""Which of the cards that SGLang sees its ranks take."""
+"""Works out which of the visible cards SGLang's ranks take."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _MAX_RANKS: Final = 64  # more than any host has
 
 
 def card_indexes(options: Options, ranks_here: int) -> tuple[int, ...]:
-    """For each rank of this host, the place of its card among the visible ones, by SGLang's own formula."""
+    """Returns for each rank of this host the index of its card among the visible ones, by SGLang's own formula."""
     base = options.number("base-gpu-id", default=0)
     step = options.number("gpu-id-step")
     stage_size = options.number(*TENSOR_FLAGS)

@@ -32,7 +32,7 @@ _L2: Final = "enable-hierarchical-cache"
 
 
 async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """The radix cache is on."""
+    """Checks that the radix cache is on."""
     for line in lines:
         if "disable-radix-cache" not in line.flags:
             continue
@@ -43,7 +43,7 @@ async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[O
 
 
 async def report(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """``--enable-metrics`` and ``--enable-cache-report`` are set."""
+    """Checks that ``--enable-metrics`` and ``--enable-cache-report`` are set."""
     for line in lines:
         missing = [
             f"--{flag}" for flag in ("enable-metrics", "enable-cache-report") if flag not in line.flags
@@ -56,7 +56,7 @@ async def report(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[
 
 
 async def storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
-    """The storage back end has L2 enabled and valid JSON options."""
+    """Checks that the storage back end has L2 enabled and valid JSON options."""
     for line in (line for line in lines if _BACKEND in line.flags):
         backend = line.flags[_BACKEND]
         text = line.flags.get(_EXTRA)
@@ -88,7 +88,7 @@ def _json_problems(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
 
 
 async def policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """SGLang writes through to L3 and waits for prefetches."""
+    """Checks that SGLang writes through to L3 and waits for prefetches."""
     for line in (line for line in lines if _BACKEND in line.flags):
         yield ok("writes through and waits for prefetches")
         write = line.flags.get("hicache-write-policy")
@@ -101,7 +101,7 @@ async def policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[
 
 
 async def l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
-    """L2 of all ranks, the pool and SGLang's reserve fit in host memory."""
+    """Checks that L2 of all ranks, the pool and SGLang's reserve fit in host memory."""
     for line in (line for line in lines if _L2 in line.flags):
         size_gb = line.number("hicache-size", 0)
         if not size_gb:

@@ -36,6 +36,7 @@ class SglangCpuDriver(SglangDriver):
     one_rank_a_device = False
 
     def _l3_by_default(self, context: EngineContext) -> bool:
+        """Returns False: on a CPU, L3 must be asked for."""
         return False
 
     def _ranks_here(self, context: EngineContext, options: Options, remarks: Remarks) -> int:
@@ -44,12 +45,15 @@ class SglangCpuDriver(SglangDriver):
     def _l3(
         self, context: EngineContext, options: Options, remarks: Remarks, files: list[FileSpec]
     ) -> list[str]:
+        """Returns the arguments for the file back end. Adds no files or remarks."""
         return self._storage_arguments(self._storage(context, options))
 
     def _storage(self, context: EngineContext, options: Options) -> Rendered:
+        """Returns the operator's storage options as JSON; without any, the text is ``None``."""
         return Rendered(json.dumps(dict(options.storage)) if options.storage else None)
 
     def _env(self, context: EngineContext, tiers: Tiers, remarks: Remarks) -> dict[str, str]:
+        """Returns the environment for a CPU, without MemCache and devices, and with the directory of L3's files."""
         cpu_env = {"CUDA_VISIBLE_DEVICES": "", "SGLANG_USE_CPU_ENGINE": "1"}
         if tiers.l3:
             cpu_env["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = f"{context.work_dir}/hicache/{IDENTITY_MARK}"
@@ -57,6 +61,7 @@ class SglangCpuDriver(SglangDriver):
         return cpu_env | super()._env(plain, Tiers(l2=tiers.l2, l3=False), remarks)
 
     def _add_notes(self, context: EngineContext, options: Options, tiers: Tiers, remarks: Remarks) -> None:
+        """Adds the general notes, and a note that this engine is for development and tests."""
         super()._add_notes(context, options, Tiers(l2=tiers.l2, l3=False), remarks)
         l3 = f", L3 is files in {context.work_dir}/hicache" if tiers.l3 else ""
         remarks.note(

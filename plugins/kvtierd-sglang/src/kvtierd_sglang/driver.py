@@ -105,14 +105,18 @@ class SglangDriver:
         return ProfileSource(start=("-m", "sglang.launch_server"), recorded=recorded)
 
     def import_command(self, command: EngineCommand) -> ImportedEngine | None:
-        """See :func:`kvtierd_sglang.importing.import_command`. A command is never taken for a CPU's."""
+        """Converts an SGLang command to settings; see :func:`kvtierd_sglang.importing.import_command`.
+
+        The driver for CPUs always returns ``None``.
+        """
         return import_command(command, self.profile(None).recorded) if self.uses_memcache else None
 
     def pool_support(self, model: ModelCache, version: str | None, **_sizes: int | None) -> PoolSupport:
-        """Says what the pool can do for the model with SGLang's default options."""
+        """Returns the model's obstacle to using the pool, if any, with SGLang's default options."""
         return self._judge_model(model, version, has_single_cache=False)
 
     def _judge_model(self, model: ModelCache, version: str | None, *, has_single_cache: bool) -> PoolSupport:
+        """Returns the model's obstacle to using the pool, if any. A driver without MemCache finds none."""
         if not self.uses_memcache:
             return PoolSupport()  # the known obstacles are those of SGLang's back end for MemCache
         return judge_model(model, version, has_single_cache=has_single_cache)
@@ -195,6 +199,7 @@ class SglangDriver:
         )
 
     def _options(self, context: EngineContext) -> Options:
+        """Parses the engine's args for its version. Without flags for ranks, derives ``tp-size`` from the devices."""
         options = read_options(
             context.args,
             ready_deadline_seconds=self.ready_deadline_seconds,
@@ -211,7 +216,9 @@ class SglangDriver:
     def _probes(
         self, context: EngineContext, options: Options, remarks: Remarks, *, serves_http: bool
     ) -> tuple[Probe, ...]:
-        """The readiness probes: the server listens, has warmed up and answers /health.
+        """Returns the readiness probes: the server listens, has warmed up and answers /health.
+
+        A log that is too quiet leaves only /health, and adds a note.
 
         If another SGLang holds the port, it answers both /health and the warm-up; only the HTTP server's log line
         shows the difference. Follower hosts have only a /health, which does not reflect the engine's state.
@@ -232,7 +239,10 @@ class SglangDriver:
         return (LogProbe(contains=lines.LISTENS), LogProbe(contains=lines.READY), health)
 
     def _tiers(self, context: EngineContext, options: Options, remarks: Remarks | None = None) -> Tiers:
-        """The engine's tiers. A decode engine receives its KV from prefill, so it has L1 only."""
+        """Returns whether the engine has L2 and L3. Adds notes and refusals to ``remarks`` if that is given.
+
+        A decode engine receives its KV from prefill, so it has L1 only.
+        """
         if context.role == "decode":
             if remarks is not None:
                 if options.l2 or options.l3 or context.l2_bytes is not None:
@@ -265,9 +275,11 @@ class SglangDriver:
         return Tiers(l2=l2, l3=l3 and l2)
 
     def _l3_by_default(self, context: EngineContext) -> bool:
+        """Returns whether the node has a pool."""
         return bool(context.local_conf_path)
 
     def _ranks_here(self, context: EngineContext, options: Options, remarks: Remarks) -> int:
+        """Returns the number of ranks on this host. Notes idle devices, and refuses too few."""
         ranks = ranks_of(options)
         hosts = hosts_spanned(options)
         here = max(1, ranks // hosts)
@@ -289,6 +301,10 @@ class SglangDriver:
     def _hosts(
         self, context: EngineContext, options: Options, ports: dict[str, int], remarks: Remarks
     ) -> list[str]:
+        """Returns the rank and rendezvous arguments that a multi-host engine lacks. Adds the head's port to ``ports``.
+
+        Refuses an ``nnodes`` that does not fit the engine's nodes.
+        """
         hosts = hosts_spanned(options)
         if hosts == 1:
             return []
@@ -314,6 +330,7 @@ class SglangDriver:
         ]
 
     def _role(self, context: EngineContext, options: Options, ports: dict[str, int]) -> list[str]:
+        """Returns the arguments of a prefill or decode engine. Adds a prefill engine's bootstrap port to ``ports``."""
         if context.role == "both":
             return []
         argv = ["--disaggregation-mode", context.role]
@@ -329,6 +346,7 @@ class SglangDriver:
         return argv
 
     def _l2(self, context: EngineContext, options: Options, ranks_here: int, remarks: Remarks) -> list[str]:
+        """Returns the arguments that turn L2 on and size it, and adds the sizing's notes and refusals."""
         size = size_l2(context, options, ranks_here)
         remarks.notes += size.notes
         remarks.refusals += size.refusals
@@ -340,6 +358,7 @@ class SglangDriver:
     def _l3(
         self, context: EngineContext, options: Options, remarks: Remarks, files: list[FileSpec]
     ) -> list[str]:
+        """Returns the storage back end's arguments. Adds SGLang's MetaService file to ``files``, and remarks."""
         storage = self._storage(context, options)
         remarks.notes += storage.notes
         remarks.refusals += storage.refusals
@@ -354,7 +373,6 @@ class SglangDriver:
         return self._storage_arguments(storage)
 
     def _storage(self, context: EngineContext, options: Options) -> Rendered:
-        """The JSON for the storage backend."""
         return storage_json(context, options.storage)
 
     def _storage_arguments(self, storage: Rendered) -> list[str]:
@@ -366,7 +384,10 @@ class SglangDriver:
     def _key(
         self, context: EngineContext, options: Options, remarks: Remarks, files: list[FileSpec]
     ) -> list[str]:
-        """The arguments for the admin key, which SGLang requires to attach or detach L3.
+        """Adds the admin key's file to ``files``, and returns the ``--config`` arguments that name it.
+
+        SGLang requires that key to attach or detach L3. Settings that would expose it, or that name another ``config``,
+        are refused.
 
         The key goes in a file. SGLang 1.0 also reads it from the environment, but local users can read a service's
         environment.
@@ -402,6 +423,7 @@ class SglangDriver:
         return ["--config", file.path]
 
     def _add_notes(self, context: EngineContext, options: Options, tiers: Tiers, remarks: Remarks) -> None:
+        """Adds notes on an unknown version, a fixed L3, unprotected admin routes and an admin key in ``config``."""
         version = version_of(context.version)
         if version is None:
             taken = f"; its options are taken to be those of {context.profile.version}"
@@ -441,6 +463,7 @@ class SglangDriver:
     # -- the environment
 
     def _env(self, context: EngineContext, tiers: Tiers, remarks: Remarks) -> dict[str, str]:
+        """Returns the engine's environment. Refuses a bad hash seed and, with L3, the variable for a MemCache file."""
         env = {**ENGINE_BASE_ENV, **context.memcache_env, _HASH_SEED: "0"}
         if context.devices:
             env["ASCEND_RT_VISIBLE_DEVICES"] = ",".join(str(d) for d in context.devices)
@@ -467,7 +490,7 @@ class SglangDriver:
     # -- metrics, logs and requests
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        """See :class:`kvtierd.plan.engine.EngineDriver`. Only the first host of an engine has metrics."""
+        """Returns the URL of /metrics on the engine's first host; ``None`` on the others, which have no metrics."""
         return None if _node_rank(context, self._options(context)) else f"{context.url}/metrics"
 
     def observe(self, metrics_text: str) -> EngineObservation:
@@ -484,7 +507,7 @@ class SglangDriver:
         return lines.read_line(line)
 
     def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
-        """SGLang has one name for its model."""
+        """Returns the model's only name in requests: ``served-model-name``, or else ``model``."""
         for key, name in args.items():
             if key.strip("-").replace("_", "-") == "served-model-name":
                 return (str(name or model),)
@@ -503,13 +526,19 @@ class SglangDriver:
         return http_api.tokens(body)
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """See :func:`kvtierd_sglang.http_api.flush`. With an admin key, SGLang wants it for these too."""
+        """Returns the requests that empty these tiers; see :func:`kvtierd_sglang.http_api.flush`.
+
+        If SGLang has an admin key, it wants that for these requests too.
+        """
         has = self._tiers(context, self._options(context))
         key = key_file(context).path if context.l3_switch and has.l3 else None
         return http_api.flush(tiers, has_l2=has.l2, has_l3=has.l3, bearer_file=key)
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        """The request that attaches or detaches L3. It needs an idle engine and the admin key."""
+        """Returns the request that attaches or detaches L3, which needs an idle engine and the admin key.
+
+        Raises ``ValueError`` if the engine has no L3 or no ``l3_switch``.
+        """
         options = self._options(context)
         if not self._tiers(context, options).l3:
             raise ValueError("it has no L3")
@@ -524,7 +553,7 @@ class SglangDriver:
 
 
 def _with_file(context: EngineContext, options: Options) -> Options:
-    """The flags that the engine runs with: those of its file, unless the command line has them under any name."""
+    """Returns the options plus the flags of the ``config`` file that the command line lacks under every name."""
     on_command_line = {name: value for name, value in options.flags.items() if value is not False}
     in_file = dict(context.file_args)
     for written in on_command_line:
@@ -534,7 +563,7 @@ def _with_file(context: EngineContext, options: Options) -> Options:
 
 
 def _unless_given(defaults: Mapping[str, str | bool], options: Options) -> list[str]:
-    """Arguments for those of the driver's own flags that the operator did not write."""
+    """Returns the command-line words of the default flags that the operator has not written."""
     return [
         text
         for name, value in defaults.items()
@@ -544,7 +573,7 @@ def _unless_given(defaults: Mapping[str, str | bool], options: Options) -> list[
 
 
 def _shows_key(context: EngineContext) -> bool:
-    """Whether this SGLang answers /server_info with its admin key; an unknown version may."""
+    """Returns whether this SGLang answers /server_info with its admin key. An unknown version may."""
     return (version_of(context.version) or (0,)) < (1,)
 
 
@@ -555,5 +584,5 @@ def _node_rank(context: EngineContext, options: Options) -> int:
 
 
 def hosts_spanned(options: Options) -> int:
-    """Hosts that the engine spans."""
+    """Returns the number of hosts that the engine spans."""
     return options.number("nnodes")

@@ -82,7 +82,7 @@ class Options:
     notes: tuple[Note, ...] = ()
 
     def number(self, *names: str, default: int = 1) -> int:
-        """The first of these flags that is a positive whole number."""
+        """Returns the value of the first of these flags that is a positive integer, or else the default."""
         for name in names:
             value = self.flags.get(name)
             if isinstance(value, str) and value.isascii() and value.isdigit():
@@ -92,11 +92,11 @@ class Options:
         return default
 
     def sets_ranks(self) -> bool:
-        """Whether the operator wrote any of the flags that decide how many ranks there are."""
+        """Returns whether the operator wrote any of the flags that decide how many ranks there are."""
         return any(name in self.flags for name in RANK_FLAGS)
 
     def on(self, name: str) -> bool:
-        """Whether a switch is given."""
+        """Returns whether the named switch is set to true."""
         return self.flags.get(name) is True
 
     @property
@@ -105,7 +105,7 @@ class Options:
         return _l1_switch(self.flags) is not None
 
     def translated_for(self, profile: EngineProfile) -> Options:
-        """These options, with switches that this SGLang has removed translated to their replacements."""
+        """Returns the options with replacements for the switches that this SGLang has removed, and a note for each."""
         flags = dict(self.flags)
         notes = list[Note]()
         for name in (_DP_ATTENTION, *_SAME_MEANING):
@@ -127,12 +127,12 @@ class Options:
         return dataclasses.replace(self, flags=flags, notes=tuple(notes))
 
     def arguments(self) -> list[str]:
-        """The operator's flags as they go onto the command line."""
+        """Returns the operator's flags as command-line words."""
         return [text for name, value in self.flags.items() for text in arguments_of(name, value)]
 
 
 def arguments_of(name: str, value: Any) -> list[str]:
-    """One flag: none, one or several arguments."""
+    """Returns the command-line words of one flag; none if the value is False."""
     if value is False:
         return []
     if value is True:
@@ -145,6 +145,7 @@ def arguments_of(name: str, value: Any) -> list[str]:
 
 
 def _text(value: Any) -> str:
+    """Returns a table or boolean as JSON, and any other value as plain text."""
     return json.dumps(value) if isinstance(value, (Mapping, bool)) else str(value)
 
 
@@ -160,6 +161,7 @@ class _Reader:
         self.refusals.append(Refusal(code=code, message=message, hint=hint))
 
     def read(self, args: Mapping[str, Any]) -> None:
+        """Sorts the args into flags, storage options, switches and durations, and records a refusal for each wrong one."""
         own_store_flags = (BACKEND_FLAG, EXTRA_CONFIG) if _has_own_store(args) else ()
         spellings: dict[str, str] = {}
         for written, value in args.items():
@@ -192,7 +194,8 @@ class _Reader:
             )
 
     def _is_managed(self, name: str) -> bool:
-        # Whenever this method returns True, it has also recorded the refusal.
+        """Records a refusal and returns True if the name is, or abbreviates, a flag that kvtierd sets."""
+        # An abbreviation of EXTRA_CONFIG is refused too, although its full name is allowed.
         full = _managed_flag(name)
         if full is None and _abbreviates(name, EXTRA_CONFIG):
             self.refuse("engine.arg-ours", f"args: {name} is short for {EXTRA_CONFIG}", "write it in full")
@@ -204,6 +207,7 @@ class _Reader:
         return True
 
     def _own(self, name: str, value: Any) -> None:
+        """Stores one of the driver's own durations or switches, or records a refusal."""
         if name in self.durations:
             try:
                 seconds = parse_duration(value)
@@ -221,6 +225,7 @@ class _Reader:
             )
 
     def _storage(self, value: Any) -> None:
+        """Stores the storage back end's options, or records a refusal if they are no table."""
         if isinstance(value, Mapping):
             self.storage = dict(value)
             return
@@ -231,6 +236,7 @@ class _Reader:
         )
 
     def _flag(self, name: str, value: Any) -> None:
+        """Stores a flag, or records a refusal if its value is missing or has a NUL character."""
         if value is None or (isinstance(value, float) and value != value):  # noqa: PLR0124 - NaN
             self.refuse("engine.arg-value", f"args: {name} has no value", "give it one, or leave it out")
         elif any("\0" in text for text in arguments_of(name, value)):
@@ -240,20 +246,20 @@ class _Reader:
 
 
 def _has_own_store(args: Mapping[str, Any]) -> bool:
-    """Whether the pool is turned off and another storage back end is named, such as Mooncake."""
+    """Returns whether the pool is turned off and another storage back end is named, such as Mooncake."""
     values = {name.strip().replace("_", "-"): value for name, value in args.items()}
     is_other = BACKEND_FLAG in values and "memcache" not in str(values[BACKEND_FLAG])
     return is_other and values.get("l3") in ("off", False)
 
 
 def _l1_switch(flags: Mapping[str, Any]) -> str | None:
-    """The flag that turns the radix cache off, as it is written."""
+    """Returns the flag that turns the radix cache off, as it is written, or ``None``."""
     switches = (name for name, value in flags.items() if value is not False)
     return next((name for name in switches if name == L1_OFF or _abbreviates(name, L1_OFF)), None)
 
 
 def _managed_flag(name: str) -> str | None:
-    """The flag of ``MANAGED_FLAGS`` that this name is, or abbreviates."""
+    """Returns the flag of ``MANAGED_FLAGS`` that this name is or abbreviates, or ``None``."""
     if name in MANAGED_FLAGS:
         return name
     for flag in MANAGED_FLAGS:
@@ -271,7 +277,7 @@ _WHOLE_FLAGS: Final = frozenset({"model", "hicache-storage-backend"})
 
 
 def read_options(args: Mapping[str, Any], *, ready_deadline_seconds: float, drain_seconds: float) -> Options:
-    """Checks ``args``; what is wrong is in ``refusals``, and the rest is usable for showing a plan."""
+    """Parses ``args``. What is wrong is in the result's ``refusals``, and the rest is usable for showing a plan."""
     reader = _Reader(ready_deadline_seconds, drain_seconds)
     reader.read(args)
     return Options(

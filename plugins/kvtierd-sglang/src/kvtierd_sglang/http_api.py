@@ -21,7 +21,7 @@ EMBEDDING_API: Final = EmbeddingApi(
 
 
 def generation(context: EngineContext) -> HttpCall:
-    """One token over the native API, which needs no model name."""
+    """Returns a request that generates one token over the native API, which needs no model name."""
     body: dict[str, Any] = {
         "text": "kvtierd",
         "sampling_params": {"max_new_tokens": 1, "temperature": 0, "ignore_eos": True},
@@ -32,7 +32,7 @@ def generation(context: EngineContext) -> HttpCall:
 
 
 def generated(body: bytes) -> str:
-    """The text of an answer of /generate or of the OpenAI API.
+    """Returns the text in an answer of /generate or of the OpenAI API.
 
     A token need not be a whole character: SGLang then gives an empty text, returned here as U+FFFD.
 
@@ -56,7 +56,7 @@ def generated(body: bytes) -> str:
 
 
 def tokens(body: bytes) -> TierTokens:
-    """Which tier served the prompt.
+    """Returns how many of the prompt's tokens each tier served, from an answer's body.
 
     /generate always says it; the OpenAI API when the request has ``return_cached_tokens_details``. Without L3 the
     details have no ``storage``; when nothing was cached there are no details, and every tier served nothing.
@@ -88,7 +88,7 @@ def tokens(body: bytes) -> TierTokens:
 def flush(
     tiers: frozenset[Tier], *, has_l2: bool, has_l3: bool, bearer_file: str | None = None
 ) -> tuple[HttpCall, ...]:
-    """The requests that empty these tiers. An L2 that is not there is empty. ``bearer_file`` is the admin key's.
+    """Returns the requests that empty these tiers. A missing L2 counts as empty. ``bearer_file`` has the admin key.
 
     SGLang answers 400 when it cannot: requests run or wait (``timeout`` waits for them), or there is no storage.
     Emptying L3 is MemCache's ``remove_all``: it empties the whole pool, for all engines that share it.
@@ -128,4 +128,5 @@ def _mapping(value: Any) -> Mapping[str, Any]:
 
 
 def _count(value: Any) -> int | None:
+    """Returns the value if it is a non-negative integer, else ``None``."""
     return value if isinstance(value, int) and not isinstance(value, bool) and value >= 0 else None

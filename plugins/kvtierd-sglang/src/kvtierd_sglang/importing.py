@@ -51,7 +51,10 @@ REASONS: Final = {
 
 
 def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEngine | None:
-    """``None`` if the command starts no SGLang. Raises ``ValueError`` for one that cannot be understood."""
+    """Converts an SGLang command to engine settings. Returns ``None`` if the command starts no SGLang.
+
+    Raises ``ValueError`` for a command that cannot be understood.
+    """
     line = read_engine_line(command.argv, "", "given")
     if line is None or line.kind != "sglang":
         return None
@@ -144,7 +147,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
 
 
 def _kept_store(backend: str, storage_option: Any, command: EngineCommand) -> dict[str, Any]:
-    """The ``args`` that give the engine its storage back end as it was, and no pool."""
+    """Returns the ``args`` that give the engine its storage back end as it was, and no pool."""
     is_relative_file = isinstance(storage_option, str) and re.match(r"@[^/]", storage_option)
     if is_relative_file:  # the engine will run in another directory
         if storage_option not in command.files:
@@ -165,7 +168,10 @@ def _read_pool_file(command: EngineCommand, remarks: list[str]) -> dict[str, Any
 def _storage(
     value: Any, command: EngineCommand, remarks: list[str], *, source: str = f"--{EXTRA_CONFIG}"
 ) -> dict[str, Any]:
-    """The storage backend's options, given as JSON or as ``@FILE``."""
+    """Returns the storage back end's options, given as JSON or as ``@FILE``, without nulls.
+
+    An unreadable file adds a remark and gives no options. Raises ``ValueError`` for anything but a JSON object.
+    """
     if isinstance(value, str) and value.startswith("@") and value not in command.files:
         remarks.append(f"{value[1:]} cannot be read here, so the pool's settings in it are not taken over")
         return {}

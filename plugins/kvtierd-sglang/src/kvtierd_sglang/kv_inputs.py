@@ -42,7 +42,10 @@ _COUNTED: Final = (
 
 
 def kv_inputs(context: EngineContext, options: Options) -> KvInputs:
-    """The model, its adapters, the release, and the flags and variables above, however the flags are spelled."""
+    """Returns the inputs of the identity: model, adapters, release, and the flags and variables that change the KV.
+
+    The spelling of a flag makes no difference.
+    """
     flags = {}
     for written, value in options.flags.items():
         for name in context.profile.meanings(written, _COUNTED):
@@ -75,7 +78,10 @@ def _is_absolute(value: object) -> bool:
 
 
 def _select(context: EngineContext, options: Options) -> tuple[tuple[str, ...], dict[str, Any]]:
-    """The weights and the options among these flags. For the flags as written, this is what kvtierd 0.3 counts."""
+    """Returns the paths of model and adapters, and the options that change the KV.
+
+    For the flags as written, this is what kvtierd 0.3 counts.
+    """
     kv_options = {
         name: value
         for name, value in options.flags.items()
@@ -94,7 +100,7 @@ def _select(context: EngineContext, options: Options) -> tuple[tuple[str, ...], 
 
 
 def _adapter(given: Any) -> tuple[str, str]:
-    """The name and path of an entry of ``lora-paths``: PATH, NAME=PATH or JSON."""
+    """Returns the name and path in an entry of ``lora-paths``, which is PATH, NAME=PATH or JSON."""
     try:
         entry = json.loads(given) if isinstance(given, str) else given
     except ValueError:

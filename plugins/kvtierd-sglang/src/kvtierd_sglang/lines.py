@@ -88,13 +88,13 @@ class HostPool(NamedTuple):
 
 
 def plain(line: str) -> str:
-    """Without colour codes and the line's end, at most 64 KiB of it."""
+    """Returns the line without colour codes and line ending, cut to 64 Ki characters."""
     text = line[:MAX_LINE_CHARS]
     return (_ANSI.sub("", text) if "\x1b" in text else text).rstrip("\r\n")
 
 
 def kv_pools(line: str) -> tuple[KvPool, ...]:
-    """The L1 pools that this line says were allocated (GB is 2^30 bytes here)."""
+    """Returns the L1 pools whose allocation the line reports (GB is 2^30 bytes here)."""
     return tuple(
         KvPool(
             (m["name"] or "").strip(), int(m["tokens"]), _gib(m["kv"]) if m["kv"] else _gib(m["k"], m["v"])
@@ -104,7 +104,7 @@ def kv_pools(line: str) -> tuple[KvPool, ...]:
 
 
 def host_pools(line: str) -> tuple[HostPool, ...]:
-    """The L2 pools that this line says are being allocated (GB is 10^9 bytes here)."""
+    """Returns the L2 pools whose allocation the line reports (GB is 10^9 bytes here)."""
     return tuple(
         HostPool(m["name"].strip(), int(m["tokens"]), round(float(m["size"]) * 1e9))
         for m in _HOST_POOL.finditer(plain(line))
@@ -116,7 +116,7 @@ def _gib(*sizes: str) -> int:
 
 
 def is_ready(line: str) -> bool:
-    """Whether it says that the server takes requests."""
+    """Returns whether the line says that the server takes requests."""
     return READY in line
 
 
@@ -134,6 +134,7 @@ def read_line(line: str) -> EngineObservation | None:
 
 
 def _read_text(line: str) -> EngineObservation | None:
+    """Parses a log line without removing a client's text first; ``None`` if it has no known information."""
     if "max_total_num_tokens=" in line:
         return _capacity(plain(line))
     if " batch" in line and "#running-req" in line:
@@ -154,12 +155,16 @@ def _read_text(line: str) -> EngineObservation | None:
 
 
 def _capacity(text: str) -> EngineObservation | None:
+    """Returns the smallest ``max_total_num_tokens`` in the line as L1's capacity, or ``None``."""
     tokens = [int(digits) for digits in _MAX_TOKENS.findall(text)]
     return EngineObservation(kv_tokens=min(tokens), l1_capacity_tokens=min(tokens)) if tokens else None
 
 
 def _batch(text: str) -> EngineObservation | None:
-    """The newest batch record of the line. Its ``#cached-token`` counts all tiers, so it is no rate of L1's."""
+    """Returns the running and waiting requests and L1's usage from the line's last batch record, or ``None``.
+
+    The record's ``#cached-token`` counts all tiers, so it is no rate of L1's.
+    """
     at = max(text.rfind("Prefill batch"), text.rfind("Decode batch"))
     if at < 0:
         return None
@@ -174,6 +179,7 @@ def _batch(text: str) -> EngineObservation | None:
 
 
 def _number(record: str, label: str, *, may_end: bool = False) -> int | None:
+    """Returns the integer after the label, or ``None``. A comma must follow, unless the number ``may_end`` the record."""
     at = record.find(label)
     if at < 0:
         return None
@@ -186,7 +192,7 @@ def _number(record: str, label: str, *, may_end: bool = False) -> int | None:
 
 
 def _usage(record: str) -> float | None:
-    """``token usage`` or ``full token usage``; hybrid models have others beside it (swa, mamba)."""
+    """Returns ``token usage`` or ``full token usage``, or ``None``. Skips those of hybrid models (swa, mamba)."""
     label = "token usage: "
     at = -1
     while (at := record.find(label, at + 1)) >= 0:
@@ -199,7 +205,10 @@ def _usage(record: str) -> float | None:
 
 
 def _failed_load(text: str) -> EngineObservation | None:
-    """Reads a report at the beginning of the line's first record. In another log format, it may stand anywhere."""
+    """Returns the failed load that the beginning of the line's first record reports, or ``None``.
+
+    In another log format, the report may stand anywhere.
+    """
     header = _HEADER.search(text)
     match = _FAILED_LOAD.match(text, header.end()) if header else _FAILED_LOAD.search(text)
     if match is None:
@@ -208,6 +217,7 @@ def _failed_load(text: str) -> EngineObservation | None:
 
 
 def _fatal(text: str) -> EngineObservation | None:
+    """Returns an observation with the line from its first fatal message on, or ``None``."""
     positions = [text.index(sign) for sign in FATAL if sign in text]
     if lost := _LOST_PROCESS.search(text):
         positions.append(lost.start())

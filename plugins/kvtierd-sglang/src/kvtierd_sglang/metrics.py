@@ -146,7 +146,10 @@ def _failed_transfer_tokens(samples: Mapping[str, list[Sample]]) -> int | None:
 
 
 def _unfinished(samples: Mapping[str, list[Sample]]) -> int | None:
-    """The running gauge misses a request until it decodes, but its HTTP call is open all the time."""
+    """Returns the larger of the scheduler's requests and the open POST calls; ``None`` without these metrics.
+
+    The running gauge misses a request until it decodes, but its HTTP call is open all the time.
+    """
     queued = sum(_over_replicas(samples.get(name, ())) or 0 for name in (_RUNNING, _WAITING, *_QUEUES))
     calls = sum(
         sample.value for sample in samples.get(_OPEN_CALLS, ()) if sample.labels.get("method") == "POST"
@@ -155,6 +158,7 @@ def _unfinished(samples: Mapping[str, list[Sample]]) -> int | None:
 
 
 def _failed_requests(responses: Iterable[Sample]) -> int:
+    """Returns the number of POST requests that got a 4xx or 5xx status."""
     posts = (s for s in responses if s.labels.get("method") == "POST")
     return int(sum(s.value for s in posts if s.labels.get("status_code", "").startswith(("4", "5"))))
 
@@ -170,7 +174,7 @@ def _responses(samples: Iterable[Sample]) -> dict[str, int]:
 
 
 def _hits(samples: Mapping[str, list[Sample]]) -> dict[str, int]:
-    """Tokens found, by ``device``, ``host`` and ``storage``; empty when it is unknown."""
+    """Returns the hit tokens of ``device``, ``host`` and ``storage``; empty if they are unknown."""
     hits = {"device": 0, "host": 0, "storage": 0}
     if _CACHED in samples:
         for sample in samples[_CACHED]:
@@ -184,6 +188,7 @@ def _hits(samples: Mapping[str, list[Sample]]) -> dict[str, int]:
 
 
 def _scheduled(samples: Mapping[str, list[Sample]], mode: str) -> int | None:
+    """Returns the scheduler's count of prefill tokens in this mode over all replicas; ``None`` without samples."""
     return _over_replicas(s for s in samples.get(_SCHEDULED, ()) if s.labels.get("mode") == mode)
 
 
@@ -197,7 +202,10 @@ def _smallest(samples: Mapping[str, list[Sample]], name: str) -> int | None:
 
 
 def _over_replicas(samples: Iterable[Sample]) -> int | None:
-    """Ranks of one replica share its requests; replicas (dp_rank) have their own."""
+    """Returns the sum of each replica's largest sample; ``None`` without samples.
+
+    Ranks of one replica share its requests; replicas (dp_rank) have their own.
+    """
     largest: dict[str, float] = {}
     for sample in samples:
         replica = sample.labels.get("dp_rank", "")
@@ -206,5 +214,8 @@ def _over_replicas(samples: Iterable[Sample]) -> int | None:
 
 
 def _missed(prompt: int | None, *hit_tokens: int | None) -> int | None:
-    """The tokens that the upper tiers missed. Clamped at 0, since a prompt may be counted after its hits."""
+    """Returns the prompt tokens minus the upper tiers' hits; ``None`` if ``prompt`` is unknown.
+
+    Clamped at 0, since a prompt may be counted after its hits.
+    """
     return None if prompt is None else max(0, prompt - sum(f or 0 for f in hit_tokens))

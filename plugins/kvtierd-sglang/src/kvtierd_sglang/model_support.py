@@ -22,7 +22,10 @@ _EARLY_SPLIT_FAMILIES: Final = frozenset(
 
 
 def judge_model(model: ModelCache, version: str | None, *, has_single_cache: bool = False) -> PoolSupport:
-    """Says what the pool can do for the model. ``has_single_cache``: the engine has ``SINGLE_CACHE_FLAG``."""
+    """Returns the model's obstacle to using the pool, if any.
+
+    ``has_single_cache``: the engine has ``SINGLE_CACHE_FLAG``.
+    """
     release = version_of(version) or _SPLITS_ALL_SINCE
     if release >= _FIRST_UNREAD_VERSION:
         return PoolSupport()

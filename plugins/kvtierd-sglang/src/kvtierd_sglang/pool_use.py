@@ -12,7 +12,7 @@ _FIRST_WITH_BACKEND: Final = (0, 5, 23)
 
 
 def why_not_pool(context: EngineContext, options: Options) -> str | None:
-    """The reason, or ``None`` if the engine can use the pool."""
+    """Returns why the engine cannot use the pool, or ``None`` if it can."""
     if options.l1_off:
         return f"{L1_OFF} turns off the prefix cache, which L2 and L3 depend on"
     if options.on("is-embedding"):
@@ -28,7 +28,10 @@ def why_not_pool(context: EngineContext, options: Options) -> str | None:
 
 
 def _lacks_backend(context: EngineContext) -> bool:
-    """By the installed engine's own answer, else by its version. That of a build from source tells nothing."""
+    """Returns whether this SGLang is known to lack the MemCache back end.
+
+    The installed engine's own answer decides, else its version. The version of a build from source tells nothing.
+    """
     option = context.profile.option(BACKEND_FLAG)
     if option and option.choices and not context.profile.recorded:
         return BACKEND not in option.choices

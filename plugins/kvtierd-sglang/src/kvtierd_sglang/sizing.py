@@ -28,22 +28,22 @@ _HYBRID: Final = re.compile(
 
 
 def is_deepseek_v4(model: str) -> bool:
-    """By the model's name or path."""
+    """Returns whether the model's name or path says DeepSeek-V4."""
     return _DEEPSEEK_V4.search(model) is not None
 
 
 def is_hybrid(model: str) -> bool:
-    """Whether the name is that of a model with more than one kind of KV pool."""
+    """Returns whether the name is that of a model with more than one kind of KV pool."""
     return _HYBRID.search(model) is not None
 
 
 def l2_copies(version: str | None, *, hybrid: bool) -> int:
-    """How often a rank takes ``--hicache-size``: before 0.5.23, each of a hybrid model's two pools takes it."""
+    """Returns how often a rank allocates ``--hicache-size``: 2 for a hybrid model's two pools before 0.5.23, else 1."""
     return 2 if hybrid and (version_of(version) or (0,)) < (0, 5, 23) else 1
 
 
 def ranks_of(options: Options) -> int:
-    """Processes that hold KV, over all hosts of the engine.
+    """Returns the number of processes with a KV cache, over all hosts of the engine.
 
     Data parallelism of the attention lies inside the tensor-parallel ranks; plain data parallelism multiplies them.
     """

@@ -13,7 +13,7 @@ _DP_ATTENTION: Final = re.compile(r"\benable_dp_attention(?:=|': )True")
 
 
 def read_start(text: str) -> StartFacts | None:
-    """What a line without colour codes says about the engine's configuration."""
+    """Returns what a line without colour codes says about the engine's configuration, or ``None``."""
     if "server_args=ServerArgs(" in text or "server_args={" in text:
         tensor, stages, replicas = (_setting(text, name) for name in ("tp_size", "pp_size", "dp_size"))
         if tensor and replicas and _DP_ATTENTION.search(text):  # the replicas divide tp_size among them

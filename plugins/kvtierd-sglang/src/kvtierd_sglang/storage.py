@@ -43,7 +43,7 @@ class Rendered:
 
 
 def memcache_version(context: EngineContext) -> tuple[MmcVersion, tuple[Note, ...]]:
-    """The MemCache release in the engine's interpreter; the newest known one, and a note, when that is unknown."""
+    """Returns the MemCache release in the engine's interpreter; if that is unknown, the newest known one and a note."""
     install = context.inventory.install_in(context.python)
     installed = install.memcache_version if install else None
     newest = KNOWN_VERSIONS[-1]
@@ -59,7 +59,7 @@ def memcache_version(context: EngineContext) -> tuple[MmcVersion, tuple[Note, ..
 
 
 def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> Rendered:
-    """The value of ``--hicache-storage-backend-extra-config``.
+    """Renders the value of ``--hicache-storage-backend-extra-config``, or returns the refusals that prevent that.
 
     Every rank of the engine is one MemCache rank. With a pool holder of its own (placement standalone) it brings no
     memory; ``max_dram_size`` must be the largest of all ranks on every rank all the same.
@@ -107,7 +107,7 @@ def _refusal(code: str, message: str, hint: str) -> Refusal:
 
 
 def metaservice_file(context: EngineContext) -> tuple[FileSpec | None, tuple[Refusal, ...]]:
-    """SGLang's own file for a MetaService: what kvtierd's says, with the addresses that engines use.
+    """Returns SGLang's form of the MetaService's conf, with the addresses that engines use, or ``None`` and a refusal.
 
     kvtierd runs the MetaService itself; the file is for the operator's tools and agrees with it.
     """
@@ -129,14 +129,14 @@ def metaservice_file(context: EngineContext) -> tuple[FileSpec | None, tuple[Ref
 
 
 def key_file(context: EngineContext) -> FileSpec:
-    """The file that gives SGLang its admin key, by ``--config``: a flag would show it to every user of the host."""
+    """Returns the file that gives SGLang its admin key by ``--config``. A flag would show it to every local user."""
     return FileSpec(
         path=f"{context.work_dir}/{KEY_FILE}", mode="0600", content=f"admin-api-key: {SECRET_MARK}\n"
     )
 
 
 def attach_call(key_path: str, backend: str, extra_config: str | None) -> HttpCall:
-    """Attaches L3 to a running engine. Idempotent.
+    """Returns the idempotent request that attaches L3 to a running engine.
 
     Args:
         key_path: where the admin key is.
@@ -150,5 +150,5 @@ def attach_call(key_path: str, backend: str, extra_config: str | None) -> HttpCa
 
 
 def detach_call(key_path: str) -> HttpCall:
-    """Detaches L3 from a running engine. Idempotent."""
+    """Returns the idempotent request that detaches L3 from a running engine."""
     return HttpCall(method="DELETE", path=BACKEND_PATH, bearer_file=key_path, needs_idle=True)

@@ -14,7 +14,9 @@ STORE_PORT: Final = 24667
 def transfer_env(
     context: EngineContext, options: Options, ports: dict[str, int], remarks: Remarks
 ) -> dict[str, str]:
-    """The backend's variables, before the operator's own. Adds the store's port to ``ports`` where it listens.
+    """Returns the transfer backend's variables, which the operator's own override.
+
+    Adds the store's port to ``ports`` where it listens. Refuses a decode engine that knows no store.
 
     SGLang wants the address of one store of MemFabric, which the first prefill engine runs. Restarts need no order for
     it: from MemFabric 1.1.3 on nobody connects to that store, and older ranks go on without it until it is back.

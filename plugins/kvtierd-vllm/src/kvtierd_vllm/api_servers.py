@@ -14,7 +14,7 @@ _MULTI_PORT: Final = "data-parallel-multi-port-external-lb"
 
 
 def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str]) -> int:
-    """What ``vllm serve`` runs without the option, for an engine on one host. vLLM 0.13 always runs one."""
+    """Returns how many API servers ``vllm serve`` runs by default on one host. vLLM 0.13 always runs one."""
     has_only_one = (
         has_one_server_per_rank(args_by_name)
         or args_by_name.get(_MULTI_PORT)
@@ -31,7 +31,10 @@ def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str])
 
 
 def needs_serve(args_by_name: Mapping[str, Any], env: Mapping[str, str], remarks: Remarks) -> bool:
-    """Whether the options ask for several API servers. Notes it if the engine gets fewer than one might expect."""
+    """Returns whether the engine must start as ``vllm serve``, because its options ask for several API servers.
+
+    Adds a note if the engine gets fewer servers than one might expect.
+    """
     wants_several = count_of(args_by_name, API_SERVERS_OPTION, Remarks()) > 1
     if wants_several and loads_adapters_at_run_time(env):
         remarks.note("engine.api-servers", f"it runs one API server, since {_LORA_UPDATES} allows no more")

@@ -27,13 +27,16 @@ OWNED: Final[Mapping[str, str]] = {
 
 
 def canonical(key: str) -> str:
-    """``max_num-seqs`` -> ``max-num-seqs``; what follows a dot (a key inside a table) stays as it is."""
+    """Returns the option's name in lower case with dashes: ``max_num-seqs`` -> ``max-num-seqs``.
+
+    What follows a dot (an entry of a table) stays as it is.
+    """
     name, dot, rest = key.partition(".")
     return name.replace("_", "-").lower() + dot + rest
 
 
 def by_name(args: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments keyed by canonical name."""
+    """Returns a copy of the arguments, keyed by canonical name."""
     return {canonical(key): value for key, value in args.items()}
 
 
@@ -45,7 +48,7 @@ def options_in_effect(context: EngineContext) -> dict[str, Any]:
 def count_of(
     args_by_name: Mapping[str, Any], name: str, remarks: Remarks, default: int = 1, *, minimum: int = 1
 ) -> int:
-    """A whole number from the arguments; a wrong one is refused and counts as the default."""
+    """Returns the named argument as an integer. An invalid value adds a refusal and gives the default."""
     value = args_by_name.get(name, default)
     if isinstance(value, str) and value.isascii() and value.isdigit():
         value = int(value)
@@ -60,7 +63,7 @@ def count_of(
 def command_line(
     args: Mapping[str, Any], remarks: Remarks, *, handled: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """vLLM's options for these arguments, in their order.
+    """Returns the arguments as words of vLLM's command line, in order. Refuses invalid and managed ones.
 
     Args:
         args: the operator's ``[engine.args]``.
@@ -89,11 +92,12 @@ def command_line(
 
 
 def compact_json(value: object) -> str:
-    """JSON without blanks, non-ASCII text as it is."""
+    """Returns the value as JSON without blanks, with non-ASCII text unescaped."""
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
 
 
 def _option(key: str, value: Any, remarks: Remarks) -> list[str]:
+    """Returns the command-line words of one option. An empty or unusable value adds a refusal and gives no words."""
     if isinstance(value, bool):
         return [f"--{key}" if value else f"--no-{key}"]
     if isinstance(value, list | tuple) and value and all(_is_scalar(v) for v in value):

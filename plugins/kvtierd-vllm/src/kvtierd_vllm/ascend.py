@@ -94,7 +94,7 @@ _LAYERWISE: Final = re.compile(r'"use_layerwise":\s*true')
 
 
 class VllmAscendDriver(VllmServer):
-    """One engine on a host's NPUs, or a host's part of one that spans hosts."""
+    """Drives one engine on a host's NPUs, or a host's part of an engine that spans hosts."""
 
     name = "vllm-ascend"
     package: str | None = "vllm-ascend"
@@ -111,14 +111,15 @@ class VllmAscendDriver(VllmServer):
         )
 
     def import_command(self, command: EngineCommand) -> ImportedEngine | None:
-        """See :func:`kvtierd_vllm.importing.import_command`."""
+        """Converts a vLLM command to settings; see :func:`kvtierd_vllm.importing.import_command`."""
         return import_command(command, self.profile(None).recorded)
 
     @staticmethod
     def miss_memory_seconds(argv: Sequence[str]) -> float:
-        """The layer-wise scheduler of 0.30 does not ask again for a block that the pool lacked within so long.
+        """Returns how long the engine remembers a miss in the pool: 30 s if it may load layer-wise, else 0.
 
-        Neither the block's save nor a flush makes it forget. An unknown command line may have the option.
+        The layer-wise scheduler of 0.30 does not ask for the block again within that time. Neither the block's save nor
+        a flush makes it forget. An unknown command line may have the option.
         """
         return 30.0 if not argv or any(_LAYERWISE.search(word) for word in argv) else 0.0
 
@@ -214,7 +215,10 @@ class VllmAscendDriver(VllmServer):
         )
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """L1, when the engine's developer endpoints are on. vllm-ascend's connector cannot empty the pool."""
+        """Returns the request that empties L1. vllm-ascend's connector cannot empty the pool.
+
+        Raises ``ValueError`` for another tier, or if the engine's developer endpoints are off.
+        """
         if tiers and context.env.get(DEV_MODE) != "1":
             raise ValueError(f'flushing needs {DEV_MODE} = "1" under [engine.env]')
         return flush_calls(tiers, can_reset_pool=False)
@@ -223,7 +227,7 @@ class VllmAscendDriver(VllmServer):
 def _program(
     context: EngineContext, model: str, form: Form, placement: Placement, remarks: Remarks
 ) -> tuple[str, ...]:
-    """The start of the command line. Only ``vllm serve`` has --headless and several API servers.
+    """Returns the command line up to the model. Only ``vllm serve`` has --headless and several API servers.
 
     Older versions on a single host keep using the API server module: changing the argv would restart running engines.
     """
@@ -236,7 +240,10 @@ def _program(
 
 
 def _drop_removed_switches(context: EngineContext, remarks: Remarks) -> dict[str, Any]:
-    """Returns the args without disabled switches that would stop this version. The planner checks the enabled ones."""
+    """Returns the args without the disabled additional-config switches that this version would reject.
+
+    Adds a note for each. The planner checks the enabled switches.
+    """
     profile = context.profile
     supported_args = dict(context.args)
     if not _stops_at_unknown_keys(context):
@@ -258,7 +265,10 @@ def _drop_removed_switches(context: EngineContext, remarks: Remarks) -> dict[str
 
 
 def _stops_at_unknown_keys(context: EngineContext) -> bool:
-    """Whether an unknown key of additional-config ends the start: by the engine's own answer, else by its version."""
+    """Returns whether an unknown entry of additional-config ends the start.
+
+    The installed engine's own answer decides, else its version.
+    """
     version = parsed_version(context.version or "")
     if context.profile.recorded and version is not None:
         return version >= STRICT_KEYS_SINCE
@@ -267,6 +277,7 @@ def _stops_at_unknown_keys(context: EngineContext) -> bool:
 
 
 def _is_off(value: object) -> bool:
+    """Returns whether the value is ``False``, or a table with ``enabled = false``."""
     return value is False or (isinstance(value, Mapping) and value.get("enabled") is False)
 
 
@@ -290,7 +301,10 @@ def _check_pool(
 
 
 def _check_devices(context: EngineContext, placement: Placement, remarks: Remarks) -> int:
-    """Worker processes on this node, each with a device and a MemCache rank of its own."""
+    """Checks the devices against the workers, adding notes and refusals, and returns this node's worker count.
+
+    Each worker process has a device and a MemCache rank of its own.
+    """
     workers_by_args = len(context.devices) if placement.workers is None else placement.workers
     options = options_in_effect(context)
     workers = count_workers(options, Remarks()) or workers_by_args
@@ -319,7 +333,7 @@ def _check_devices(context: EngineContext, placement: Placement, remarks: Remark
 
 
 def _check_graphs(args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks) -> None:
-    """Requires piecewise graphs for layer-wise transfer, which runs between layers."""
+    """Refuses layer-wise transfer without piecewise graphs or eager mode, since it runs between layers."""
     if not options.use_layerwise or args_by_name.get("enforce-eager") is True:
         return
     compilation = args_by_name.get("compilation-config")

@@ -29,7 +29,9 @@ _OWNED: Final[Mapping[str, str]] = {
 
 
 def complete_env(context: EngineContext, *layers: Mapping[str, str]) -> dict[str, str]:
-    """Merges the layers. Later ones come first in search paths, and the operator's other variables override all.
+    """Returns the engine's environment, merged from kvtierd's base, the layers and the operator's variables.
+
+    Later layers come first in search paths, and the operator's other variables override all.
 
     The operator's own search paths come last: they must not hide MemCache's libraries. The interpreter's programs come
     first: vLLM starts some of them by name.
@@ -41,14 +43,17 @@ def complete_env(context: EngineContext, *layers: Mapping[str, str]) -> dict[str
 
 
 def allocator_env(context: EngineContext) -> dict[str, str]:
-    """Turns on expandable segments, except in sleep mode, whose allocator stops the engine when it finds them."""
+    """Returns the variable that turns on expandable segments; nothing in sleep mode.
+
+    The allocator of sleep mode stops the engine when it finds them.
+    """
     if options_in_effect(context).get("enable-sleep-mode") is True:
         return {}
     return {"PYTORCH_NPU_ALLOC_CONF": "expandable_segments:True"}
 
 
 def card_links(context: EngineContext) -> dict[str, str]:
-    """The interconnect variables that engines on Ascend 950 need, unless the operator sets them."""
+    """Returns the interconnect variables for Ascend 950; nothing on other chips or if the operator sets any."""
     if context.series != "A5" or _LINKS.keys() & context.env.keys():
         return {}
     uboe = context.pool.protocol == "device_uboe"

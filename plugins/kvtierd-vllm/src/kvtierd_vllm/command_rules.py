@@ -31,7 +31,7 @@ SMALLEST_REUSED_BLOCK: Final = 128
 
 
 async def command(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """``--kv-transfer-config`` is valid JSON and selects MemCache."""
+    """Checks that ``--kv-transfer-config`` is valid, selects MemCache, and has piecewise graphs if layer-wise."""
     for line in lines:
         try:
             transfer = line.transfer
@@ -69,7 +69,7 @@ def _graph_mode(line: EngineLine) -> str:
 
 
 async def versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """vLLM, vllm-ascend and the connector's option names fit each other."""
+    """Checks that vLLM, vllm-ascend and the connector's option names fit each other."""
     for line in lines:
         ascend = version_of(line.versions.get("vllm-ascend"))
         plain = version_of(line.versions.get("vllm"))
@@ -83,6 +83,7 @@ async def versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterato
 
 
 def _store_options(line: EngineLine, ascend: tuple[int, ...] | None) -> Iterator[Outcome]:
+    """Yields findings where the pool connector's options or libraries do not fit this version of vllm-ascend."""
     if (store := line.store) is None:
         return
     if ascend is None:
@@ -105,7 +106,7 @@ def _store_options(line: EngineLine, ascend: tuple[int, ...] | None) -> Iterator
 
 
 async def pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """The given engine has one pipeline stage, or a version that takes more with MemCache."""
+    """Checks that a given engine with the pool has one pipeline stage, or a version that supports more."""
     users = [line for line in lines if line.store is not None]
     line = next((line for line in users if line.source == "given"), None)
     if line is None:
@@ -122,7 +123,7 @@ async def pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterato
 
 
 async def failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """``kv_load_failure_policy`` is on the outermost connector and safe to use."""
+    """Checks that ``kv_load_failure_policy`` is on the outermost connector and safe to use."""
     for line in (line for line in lines if line.connectors):
         outer, *inner = line.connectors
         policy = outer.get("kv_load_failure_policy", "fail")
@@ -143,7 +144,7 @@ async def failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncI
 
 
 async def lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Each engine has its own ``lookup_rpc_port``."""
+    """Checks that each engine has its own ``lookup_rpc_port``."""
     # Planned engines may be the very ones that run: those two are not compared with each other.
     users: dict[tuple[str, str, str], list[str]] = {}
     for line in lines:
@@ -159,7 +160,7 @@ async def lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIter
 
 
 async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Prefix caching is on, and blocks are large enough to be reused."""
+    """Checks that prefix caching is on, and that blocks are large enough to be reused."""
     for line in lines:
         block = line.number("block-size", 0)
         if 0 < block < SMALLEST_REUSED_BLOCK and "vllm-ascend" in line.versions:
@@ -172,7 +173,7 @@ async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[O
 
 
 async def advisories(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """vLLM has the fixes for the advisories about its Mooncake connector."""
+    """Checks that vLLM has the fixes for the advisories about its Mooncake connector."""
     for line in lines:
         # vllm-ascend has the same version number as the vLLM that it supports.
         text = line.versions.get("vllm") or line.versions.get("vllm-ascend")

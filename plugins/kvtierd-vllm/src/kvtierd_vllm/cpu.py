@@ -122,7 +122,7 @@ class VllmCpuDriver(VllmServer):
         )
 
     def readiness(self, context: EngineContext) -> Readiness:
-        """Extends the deadline for a model that may have to be downloaded."""
+        """Returns the /health probe, with a longer deadline for a model that may have to be downloaded."""
         readiness = super().readiness(context)
         download_seconds = _DOWNLOAD_SECONDS if _is_from_hub(context.model) else 0.0
         return readiness.model_copy(
@@ -130,7 +130,10 @@ class VllmCpuDriver(VllmServer):
         )
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """L1, or L1 and L3 together; see :func:`kvtierd_vllm.serving.flush_calls`."""
+        """Returns the request that empties L1, or L1 and L3 together; see :func:`kvtierd_vllm.serving.flush_calls`.
+
+        Raises ``ValueError`` if the engine's developer endpoints are off.
+        """
         if tiers and context.env.get(DEV_MODE, "1") != "1":
             raise ValueError(f"{DEV_MODE} is off under [engine.env], and flushing needs it")
         return flush_calls(tiers, can_reset_pool=True)
@@ -146,7 +149,10 @@ class VllmCpuDriver(VllmServer):
 
 
 def _transfer(table: Any, remarks: Remarks) -> KvTransferConfig:
-    """The connector's options are the operator's table; failed loads are computed again."""
+    """Returns the connector's config with the operator's table as its options. Refuses an invalid table.
+
+    Failed loads are computed again.
+    """
     extra = table if isinstance(table, dict) else {}
     if table is not None and not isinstance(table, dict):
         remarks.refuse("engine.kv-transfer", f"args.{OPTIONS_KEY} is {table!r}, not a table")
@@ -168,12 +174,12 @@ def _transfer(table: Any, remarks: Remarks) -> KvTransferConfig:
 
 
 def _is_from_hub(model: str) -> bool:
-    """Whether it is ``ORGANISATION/NAME`` on huggingface.co, which the engine downloads once, and not a directory."""
+    """Returns whether the model is no absolute path, and so a name on huggingface.co that the engine downloads once."""
     return not model.startswith("/")
 
 
 def _connector_path(context: EngineContext) -> tuple[str, tuple[FileSpec, ...]]:
-    """A directory for PYTHONPATH in which the engine finds ``kvtierd_vllm`` and nothing else of kvtierd's.
+    """Returns a PYTHONPATH entry with ``kvtierd_vllm`` and nothing else of kvtierd, and the files to write for it.
 
     In a source tree the package's own parent is one. An installed package sits among all of kvtierd's libraries, which
     would hide the engine's: then a package of one line stands in for it and points at the real directory.

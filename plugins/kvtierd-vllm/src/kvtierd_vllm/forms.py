@@ -22,9 +22,9 @@ class Form:
     """The conventions of the versions from ``first`` up to but excluding ``before`` (major, minor).
 
     Attributes:
-        rpc_port_key: Of the lookup channel between scheduler and workers.
-        old: kv_load_failure_policy does nothing, and VLLM_USE_V1 exists.
-        new: Pipeline parallelism works over the pool, A3 wants the pool in a process of its own, decode engines need
+        rpc_port_key: The option for the port of the lookup channel between scheduler and workers.
+        is_before_0_14: kv_load_failure_policy does nothing, and VLLM_USE_V1 exists.
+        is_since_0_31: Pipeline parallelism works over the pool, A3 wants a pool holder, decode engines need
             HDK 26.1 for it, and vLLM is about to remove the module that ``vllm serve`` replaces.
     """
 
@@ -46,7 +46,7 @@ NEWEST: Final = FORMS[-1]
 
 
 def parsed_version(version: str) -> tuple[int, int] | None:
-    """``"0.13.0rc1"`` -> ``(0, 13)``: a release candidate has its release's form. ``None``: not a version."""
+    """Returns ``(0, 13)`` for ``"0.13.0rc1"``, or ``None`` for no version. A candidate has its release's form."""
     from packaging.version import InvalidVersion, Version  # imported late for startup time
 
     try:
@@ -57,7 +57,10 @@ def parsed_version(version: str) -> tuple[int, int] | None:
 
 
 def predates_connector(version: str | None) -> bool:
-    """Whether it is a release without the pool's connector. The number of a build from source tells nothing."""
+    """Returns whether the version is a release without the pool's connector.
+
+    Returns False for an unknown version and for a build from source, whose number tells nothing.
+    """
     from packaging.version import InvalidVersion, Version  # imported late for startup time
 
     try:
@@ -69,7 +72,7 @@ def predates_connector(version: str | None) -> bool:
 
 
 def form_of(version: str | None, remarks: Remarks) -> Form:
-    """The form for a version. For an unknown one a note says what is assumed."""
+    """Returns the conventions of a vllm-ascend version. For an unknown version, adds a note on what is assumed."""
     parsed = parsed_version(version) if version else None
     if parsed is not None:
         for form in FORMS:

@@ -35,7 +35,10 @@ class _GuardObstacle(NamedTuple):
 def uses_guard(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> bool:
-    """Whether an engine with the pool gets the guard. Recommends or refuses it. ``options`` are from ``with_safe_loads``."""
+    """Returns whether an engine with the pool gets the load guard: only if its args ask for it and it can work.
+
+    May add a note that recommends the guard or leaves it out, or a refusal. ``options`` are from ``with_safe_loads``.
+    """
     wanted = args_by_name.get(GUARD_KEY)
     if wanted is False:
         return False
@@ -68,7 +71,7 @@ def uses_guard(
 
 
 def guarded_transfer(store: KvTransferConfig) -> KvTransferConfig:
-    """The pool's connector with the guard and the options that it needs."""
+    """Returns the pool connector's config with the guard's class and the options that the guard needs."""
     return store.model_copy(
         update={
             "kv_connector": _CONNECTOR,
@@ -80,12 +83,15 @@ def guarded_transfer(store: KvTransferConfig) -> KvTransferConfig:
 
 
 def guard_directory(context: EngineContext) -> str:
-    """The entry for PYTHONPATH. The work directory belongs to the engine's user, and is mounted into its container."""
+    """Returns the guard's PYTHONPATH entry, in the work directory.
+
+    That directory belongs to the engine's user, and is mounted into its container.
+    """
     return f"{context.work_dir}/{GUARD_KEY}"
 
 
 def guard_files(context: EngineContext) -> tuple[FileSpec, ...]:
-    """A copy of the guard, so that the engine needs no access to kvtierd's installation."""
+    """Returns a copy of the guard's sources, so that the engine needs no access to kvtierd's installation."""
     parent = f"{guard_directory(context)}/kvtierd_vllm"
     modules = [
         FileSpec(path=f"{parent}/load_guard/{name}", content=text) for name, text in sorted(_SOURCES.items())
@@ -94,6 +100,7 @@ def guard_files(context: EngineContext) -> tuple[FileSpec, ...]:
 
 
 def _unknown_code(context: EngineContext) -> _GuardObstacle | None:
+    """Returns an obstacle unless the engine's files have the fingerprints that the guard was written for."""
     fingerprints = context.profile.fingerprints
     if not fingerprints:
         return _GuardObstacle(
@@ -112,6 +119,7 @@ def _unknown_code(context: EngineContext) -> _GuardObstacle | None:
 def _uncovered_option(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
 ) -> _GuardObstacle | None:
+    """Returns an obstacle if the guard does not cover the engine's model, role or options; else ``None``."""
     if is_hybrid(context, options):
         return _GuardObstacle(
             "does not cover models with hybrid attention",
@@ -140,7 +148,7 @@ def _uncovered_option(
 
 
 def _additional(args_by_name: Mapping[str, Any], key: str) -> object:
-    """A key of additional-config, which may be written as a table, as JSON or with a dot."""
+    """Returns an entry of additional-config, written as a table, as JSON or with a dot; ``None`` if absent."""
     table = args_by_name.get("additional-config")
     if isinstance(table, str):
         try:

@@ -29,7 +29,7 @@ _WORKERS_LAUNCHED: Final = "headless multiproc executor"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Placement:
-    """This node's part.
+    """This node's part of an engine: its workers, and the options, variables and ports that place it.
 
     Attributes:
         workers: The worker processes on it; ``None`` if Ray or a file of options decides that.
@@ -53,7 +53,7 @@ class Placement:
 
 
 def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | None:
-    """The worker processes on each host, which need a device each; ``None`` if the options do not tell."""
+    """Returns the number of workers on each host, which need a device each; ``None`` if the options do not tell."""
     per_rank = math.prod(count_of(args_by_name, name, remarks) for name in WORKER_OPTIONS)
     size = count_of(args_by_name, "data-parallel-size", remarks)
     hosts = count_of(args_by_name, "nnodes", remarks)
@@ -68,7 +68,7 @@ def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | No
 
 
 def ray_spans_hosts(context: EngineContext, args_by_name: Mapping[str, Any]) -> bool:
-    """Whether Ray starts workers on other hosts: there are more than this one has devices for, or ranks elsewhere."""
+    """Returns whether Ray starts workers on other hosts, for lack of devices here or for remote ranks."""
     if not _uses_ray(args_by_name):
         return False
     per_rank = math.prod(count_of(args_by_name, name, Remarks()) for name in WORKER_OPTIONS)
@@ -86,7 +86,7 @@ def _uses_ray(args_by_name: Mapping[str, Any]) -> bool:
 
 
 def place(context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks) -> Placement:
-    """This node's part of the engine.
+    """Returns the placement of this node's part of the engine, and refuses inconsistent options.
 
     An engine spans its nodes with ``nnodes``, or when ``data-parallel-size`` is more than the ranks of one node;
     otherwise each node runs one of its own.
@@ -114,17 +114,17 @@ def place(context: EngineContext, args_by_name: Mapping[str, Any], remarks: Rema
 
 
 def follower_readiness(placement: Placement, deadline_seconds: float) -> Readiness:
-    """A headless part serves no HTTP, so only its log tells."""
+    """Returns a readiness check that waits for the part's log line, since a headless part serves no HTTP."""
     return Readiness(probes=(LogProbe(contains=placement.ready_line),), deadline_seconds=deadline_seconds)
 
 
 def has_one_server_per_rank(args_by_name: Mapping[str, Any]) -> bool:
-    """Whether each data-parallel rank is a process with its own API server."""
+    """Returns whether each data-parallel rank is a process with its own API server."""
     return _RANK in args_by_name or args_by_name.get("data-parallel-external-lb") is True
 
 
 def _has_own_server(args_by_name: Mapping[str, Any]) -> bool:
-    """Whether a load balancer in front of the engine wants an API server on each host."""
+    """Returns whether a load balancer in front of the engine wants an API server on each host."""
     switches = ("data-parallel-hybrid-lb", "data-parallel-multi-port-external-lb")
     # vLLM takes a start rank without --headless for the hybrid mode.
     return (
@@ -135,7 +135,7 @@ def _has_own_server(args_by_name: Mapping[str, Any]) -> bool:
 
 
 def local_ranks(args_by_name: Mapping[str, Any], size: int, remarks: Remarks) -> int:
-    """The data-parallel ranks on each host."""
+    """Returns the number of data-parallel ranks on each host, out of ``size`` in all."""
     default = 1 if has_one_server_per_rank(args_by_name) else size
     return count_of(args_by_name, "data-parallel-size-local", remarks, default=default, minimum=0)
 
@@ -143,6 +143,7 @@ def local_ranks(args_by_name: Mapping[str, Any], size: int, remarks: Remarks) ->
 def _by_data_parallelism(
     context: EngineContext, args_by_name: Mapping[str, Any], size: int, local: int, remarks: Remarks
 ) -> Placement:
+    """Returns the placement of a part with ``local`` of ``size`` ranks. Refuses sizes that do not fit the nodes."""
     nodes = len(context.nodes) or 1
     per_rank = has_one_server_per_rank(args_by_name)
     rank_option = _RANK if per_rank else _START_RANK
@@ -172,6 +173,7 @@ def _by_data_parallelism(
 def _by_nodes(
     context: EngineContext, args_by_name: Mapping[str, Any], size: int, remarks: Remarks
 ) -> Placement:
+    """Returns the placement of a part under ``nnodes``. Refuses a number that does not fit the engine's nodes."""
     hosts = count_of(args_by_name, "nnodes", Remarks())
     rank = count_of(args_by_name, "node-rank", remarks, default=context.node_index, minimum=0)
     if (
@@ -201,12 +203,14 @@ def _by_nodes(
 
 
 def _headless(args_by_name: Mapping[str, Any], *, follows: bool, only_workers: bool = False) -> list[str]:
+    """Returns ``["--headless"]`` if this part runs no API server, else ``[]``."""
     derived = only_workers or (follows and not _has_own_server(args_by_name))
     # The operator's own headless, true or false, wins over the derived value.
     return ["--headless"] if args_by_name.get("headless", derived) is True else []
 
 
 def _head_address(context: EngineContext, option: str, remarks: Remarks) -> str:
+    """Returns the address of the engine's first node. An unknown address adds a refusal and gives ""."""
     head = context.nodes[0] if context.nodes else context.node
     if head not in context.addresses:
         remarks.refuse(
@@ -218,7 +222,7 @@ def _head_address(context: EngineContext, option: str, remarks: Remarks) -> str:
 
 
 def _links(context: EngineContext, remarks: Remarks) -> dict[str, str]:
-    """Interface and address for traffic between the nodes."""
+    """Returns the variables that name the interface and address for traffic between the nodes."""
     env = interface_env(context, remarks)
     if context.node in context.addresses:
         env["HCCL_IF_IP"] = context.addresses[context.node]
@@ -226,6 +230,7 @@ def _links(context: EngineContext, remarks: Remarks) -> dict[str, str]:
 
 
 def _port(args_by_name: Mapping[str, Any], option: str, default: int, remarks: Remarks) -> int:
+    """Returns the option as a port. An invalid value adds a refusal and gives the default."""
     port = count_of(args_by_name, option, remarks, default=default)
     if port > 65535:
         remarks.refuse("engine.bad-argument", f"args.{option} is {port}, not a port")

@@ -66,7 +66,10 @@ _EMBEDDING_NAME: Final = re.compile(r"embed(?!ded)|rerank|\b(bge|gte|e5|m3e)\b",
 
 
 def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEngine | None:
-    """``None`` if the command starts no vLLM. Raises ``ValueError`` for one that cannot be understood."""
+    """Converts a vLLM command to engine settings. Returns ``None`` if the command starts no vLLM.
+
+    Raises ``ValueError`` for a command that cannot be understood.
+    """
     line = read_engine_line(command.argv, "", "given")
     if line is None or line.kind != "vllm":
         return None
@@ -139,7 +142,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
 
 
 def _choose_l3_of_embedding(args: dict[str, Any], line: EngineLine, model: str) -> list[str]:
-    """Writes ``l3`` for an engine that embeds, where the plan's own choice would change how it has run."""
+    """Sets ``l3`` in the args of an embedding engine if the plan would change how it runs. Returns remarks."""
     if embedding_sign(args):
         if line.uses_memcache:
             args[L3_KEY] = "on"
@@ -155,27 +158,33 @@ def _choose_l3_of_embedding(args: dict[str, Any], line: EngineLine, model: str) 
 
 
 def _config_value(words: list[str]) -> str | list[str] | bool:
-    """An option's values as a ``--config`` file has them. Without a value it is a switch."""
+    """Returns an option's values as a ``--config`` file has them: one string, a list, or True for a switch."""
     if words in ([], [""]):
         return True
     return words[0] if len(words) == 1 else words
 
 
 def _device_indexes(value: object) -> tuple[int, ...]:
-    """``--device-ids`` counts among the visible devices."""
+    """Parses ``--device-ids`` into indexes among the visible devices. Raises ``ValueError`` if it is malformed."""
     if not re.fullmatch(r"[0-9]{1,2}( *, *[0-9]{1,2})*", str(value)):
         raise ValueError(f"--device-ids is {value!r}, not a list of numbers")
     return tuple(map(int, str(value).split(",")))
 
 
 def _keep_one_api_server(args: dict[str, Any]) -> None:
-    """The API server's own module runs one, whatever its options say. kvtierd may plan ``vllm serve`` instead."""
+    """Sets ``api-server-count`` to 1 in args with which ``vllm serve`` could run more.
+
+    The API server's own module runs one, whatever its options say. kvtierd may plan ``vllm serve`` instead.
+    """
     if API_SERVERS_OPTION in args or count_of(args, "data-parallel-size", Remarks()) > 1:
         args[API_SERVERS_OPTION] = 1
 
 
 def _keep_api_servers(args: dict[str, Any], env: Mapping[str, str]) -> list[str]:
-    """Writes out the default of ``vllm serve``, since kvtierd may plan the API server's own module instead."""
+    """Writes the default server count of ``vllm serve`` into the args if it is above 1. Returns remarks.
+
+    kvtierd may plan the API server's own module instead.
+    """
     count = default_api_servers(args, env)
     if count == 1 or API_SERVERS_OPTION in args or args.get("headless"):
         return []
@@ -186,7 +195,10 @@ def _keep_api_servers(args: dict[str, Any], env: Mapping[str, str]) -> list[str]
 
 
 def _keep_placement(args: dict[str, Any]) -> list[str]:
-    """Writes out vLLM's defaults for an engine over several hosts, where kvtierd would derive other values."""
+    """Writes vLLM's defaults into the args of a multi-host engine, since kvtierd would derive other values.
+
+    Returns a remark for such an engine, and ``[]`` for any other.
+    """
     size = count_of(args, "data-parallel-size", Remarks())
     if count_of(args, "nnodes", Remarks()) > 1:
         defaults = {"node-rank": 0, "master-addr": "127.0.0.1"}
@@ -202,7 +214,10 @@ def _keep_placement(args: dict[str, Any]) -> list[str]:
 
 
 def _transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, dict[str, Any]]:
-    """The role, and ``kv-transfer`` with all that kvtierd does not set itself."""
+    """Returns the engine's role, and args with a ``kv-transfer`` table of all that kvtierd does not set itself.
+
+    Raises ``ValueError`` for more than one connector beside the pool's.
+    """
     if outer is None:
         return "both", {}
     others = [c for c in connectors if c not in stores and c.get("kv_connector") != "MultiConnector"]

@@ -54,12 +54,18 @@ _LONG_NAMES: Final = sorted({name.partition(".")[0] for name in (*_OPTIONS, *_SP
 
 
 def kv_inputs(context: EngineContext) -> KvInputs:
-    """The model, its adapters and the options above. vLLM's block hash has an adapter's name, not its weights."""
+    """Returns the inputs of the identity: the model, its adapters and the options that change its KV.
+
+    vLLM's block hash has an adapter's name, not its weights.
+    """
     return _inputs(context, lambda _: {})
 
 
 def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInputs:
-    """Adds the release and how blocks are split, in a form that is equal on prefill and decode engines."""
+    """Returns the inputs of the identity, with vllm-ascend's release and how blocks are split.
+
+    The split has a form that is equal on prefill and decode engines.
+    """
     inputs = _inputs(context, lambda flat_args: _ascend_options(context, transfer, flat_args))
     return inputs.model_copy(update={"options": inputs.options | _find_layer_grouping(context, transfer)})
 
@@ -89,7 +95,10 @@ def _find_layer_grouping(context: EngineContext, transfer: TransferOptions) -> d
 
 
 def _inputs(context: EngineContext, further_options: Callable[[dict[str, Any]], dict[str, Any]]) -> KvInputs:
+    """Returns the weights and options that change the KV, plus those that ``further_options`` derives from the args."""
+
     def select(flat_args: dict[str, Any], names: frozenset[str]) -> tuple[tuple[str, ...], dict[str, Any]]:
+        """Returns the paths of model and adapters, and the named options with adapter names and further options."""
         options = {
             name: value for name, value in flat_args.items() if _is_in(names, name) and value != "auto"
         }
@@ -119,6 +128,7 @@ def _inputs(context: EngineContext, further_options: Callable[[dict[str, Any]], 
 
 
 def _is_in(names: frozenset[str], name: str) -> bool:
+    """Returns whether ``names`` has the option, or the table that it is an entry of."""
     return name in names or name.partition(".")[0] in names
 
 
@@ -127,7 +137,10 @@ def _is_absolute(value: object) -> bool:
 
 
 def _spelled_out(context: EngineContext) -> dict[str, Any]:
-    """The arguments that may count, by their full names. vLLM also takes abbreviations, and ``no-`` before a switch."""
+    """Returns the arguments that may count for the identity, by their full names.
+
+    vLLM also takes abbreviations, and ``no-`` before a switch.
+    """
     args = {}
     for written, value in by_name(context.args).items():
         option, dot, key = written.partition(".")
@@ -139,6 +152,7 @@ def _spelled_out(context: EngineContext) -> dict[str, Any]:
 def _ascend_options(
     context: EngineContext, transfer: TransferOptions, flat_args: dict[str, Any]
 ) -> dict[str, Any]:
+    """Returns vllm-ascend's release and the parallel sizes that decide how blocks are split."""
     split = {name: str(flat_args.get(name, 1)) for name in _SPLIT}
     if context.role != "both" and transfer.prefill and transfer.decode:
         # A decode engine reads and writes blocks in the form of the prefill engines.
@@ -154,7 +168,10 @@ def _ascend_options(
 
 
 def with_identity(transfer: TransferOptions) -> TransferOptions:
-    """With ``store_tp_size`` (vllm-ascend 0.35) the keys have ``cache_prefix`` in place of the model's path."""
+    """Returns the options with the identity's mark added to ``cache_prefix``, if they have ``store_tp_size``.
+
+    With that option (vllm-ascend 0.35) the keys have ``cache_prefix`` in place of the model's path.
+    """
     if not _store_tp_size(transfer):
         return transfer
     prefix = f"{getattr(transfer, 'cache_prefix', '')}{IDENTITY_MARK}"
@@ -166,7 +183,7 @@ def _store_tp_size(transfer: TransferOptions) -> object:
 
 
 def _flat(args: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments by their long names, with each key of a table as NAME.KEY."""
+    """Returns the arguments by their long names, with each entry of a table as NAME.KEY."""
     flat: dict[str, Any] = {}
     for written, given in by_name(args).items():
         name = _SHORT.get(written, written)
@@ -177,7 +194,7 @@ def _flat(args: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _adapter(given: object) -> tuple[str, str]:
-    """The name and path of an entry of ``lora-modules``: NAME=PATH or JSON."""
+    """Returns the name and path in an entry of ``lora-modules``, which is NAME=PATH or JSON."""
     entry = _parsed(given)
     if isinstance(entry, Mapping):
         return str(entry.get("name")), str(entry.get("path"))
@@ -186,6 +203,7 @@ def _adapter(given: object) -> tuple[str, str]:
 
 
 def _parsed(value: Any) -> Any:
+    """Decodes a string that is a JSON object, and returns any other value unchanged."""
     try:
         return json.loads(value) if isinstance(value, str) and value.startswith("{") else value
     except ValueError:

@@ -25,7 +25,10 @@ _PORT_BEFORE_0_4: Final = 20001
 
 
 def default_kv_port(context: EngineContext) -> int:
-    """The port that the engine has had, which a firewall may name; for a new engine, one above the random ports."""
+    """Returns the engine's earlier port, which a firewall may name, or else a free one above the random ports.
+
+    An engine with ``nnodes`` above 1 gets a fixed port by its index.
+    """
     if count_of(by_name(context.args), "nnodes", Remarks()) > 1:
         # Its parts need the same port, and this node knows neither the others' release nor their earlier plans.
         return _PORT_BEFORE_0_4 + _PORTS_PER_ENGINE * context.index
@@ -51,7 +54,7 @@ def count_ports_of_lower_ranks(args_by_name: Mapping[str, Any]) -> int:
 
 
 def note_random_port(context: EngineContext, port: int, remarks: Remarks) -> None:
-    """Notes a port that the transport may take."""
+    """Adds a note if the port is among those that Mooncake's transport takes at random."""
     random_ports = _random_ports(context)
     if port in random_ports:
         remarks.note(

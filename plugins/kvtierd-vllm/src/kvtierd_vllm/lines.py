@@ -94,7 +94,7 @@ class Stats:
     external_rate: float | None = None
 
     def has_values(self) -> bool:
-        """Whether any figure was readable."""
+        """Returns whether any figure was readable."""
         return any(
             v is not None
             for v in (self.running, self.waiting, self.used_ratio, self.prefix_rate, self.external_rate)
@@ -102,14 +102,14 @@ class Stats:
 
 
 def cleaned(line: str) -> str:
-    """The line without colour codes, at most 64 Ki characters of it."""
+    """Returns the line without colour codes, cut to 64 Ki characters."""
     if len(line) > MAX_LINE_CHARACTERS:
         line = line[:MAX_LINE_CHARACTERS]
     return _ANSI.sub("", line) if "\x1b" in line else line
 
 
 def may_match(line: str) -> bool:
-    """A cheap prefilter that rejects most lines but none that the parsers below can read.
+    """Returns whether the line is worth parsing. Rejects most lines, but none that the parsers can read.
 
     It runs on every line and is most of what a log costs. Single characters come first: finding one takes half the time
     of a word. "K" stands for all that says KV, "%" for the rates, "#" for V0's blocks.
@@ -122,7 +122,7 @@ def may_match(line: str) -> bool:
 
 
 def kv_size(text: str) -> KvSize | None:
-    """The cache's capacity from one line; of several figures on it (workers of one engine) the smallest."""
+    """Returns the cache's capacity in a line, or ``None``. Of several workers' figures, takes the smallest."""
     tokens = [_count(m) for m in _SIZE.findall(text)]
     by_concurrency = [
         round(_count(length) * float(times.replace(",", ""))) for length, times in _CONCURRENCY.findall(text)
@@ -138,7 +138,10 @@ def kv_size(text: str) -> KvSize | None:
 
 
 def kv_memory_bytes(text: str) -> int | None:
-    """Memory for the cache in bytes. Zero and below are real answers: nothing is left for it."""
+    """Returns the smallest figure for the cache's memory in a line, or ``None``.
+
+    Zero and below are real answers: nothing is left for the cache.
+    """
     sizes_bytes = [int(m) for m in _MEMORY_BYTES.findall(text)]
     for pattern in _MEMORY:
         sizes_bytes += [_bytes(number, unit) for number, unit in pattern.findall(text)]
@@ -147,7 +150,7 @@ def kv_memory_bytes(text: str) -> int | None:
 
 
 def stats(text: str) -> Stats | None:
-    """The last readable statistics record on the line."""
+    """Returns the last readable statistics record in a line, or ``None``."""
     starts = list(_ENGINE.finditer(text))
     # A separate pattern: as an alternative within _ENGINE it would cost half of the time.
     if " Engines Aggregated: " in text:
@@ -165,7 +168,7 @@ def stats(text: str) -> Stats | None:
 
 
 def fatal_message(text: str) -> str | None:
-    """The fatal error message in a line, if any. These messages also appear during a normal stop."""
+    """Returns the fatal error message in a line, or ``None``. These messages also appear during a normal stop."""
     for sign in _FATAL:
         at = text.find(sign)
         if at >= 0 and not _is_routine_record(text):
@@ -195,6 +198,7 @@ def _requests(match: re.Match[str] | None) -> int | None:
 
 
 def _share(match: re.Match[str] | None) -> float | None:
+    """Returns the matched percentage as a ratio; ``None`` without a match or above 100."""
     percent = float(match[1]) if match else None
     return percent / 100 if percent is not None and percent <= 100 else None
 

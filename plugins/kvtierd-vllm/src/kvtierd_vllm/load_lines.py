@@ -44,7 +44,7 @@ _API_SERVER: Final = re.compile(r"\(A(?:PI|pi)Server[^()]{0,80}\)[^(]*$")
 
 
 def read_failed_load(text: str) -> EngineObservation | None:
-    """What a cleaned line says of failed loads; ``None`` if nothing."""
+    """Returns the failed loads that a cleaned line reports, or ``None``."""
     if not ("ail" in text or "FAILED" in text or "MemcacheBackend" in text or "load_gvas" in text):
         return None
     record = split_record(text)
@@ -63,7 +63,10 @@ def read_failed_load(text: str) -> EngineObservation | None:
 
 
 def _read_other_format(text: str) -> EngineObservation | None:
-    """Reads a line in a log format of the operator's. Such a report counts only with a sign outside the log."""
+    """Returns the failed loads that a line in the operator's own log format reports, or ``None``.
+
+    Such a report counts only with a sign outside the log.
+    """
     match = _OTHER_KEY_LIST.search(text) or _WORKER.search(text) or _SCHEDULER.search(text)
     if match is None:
         return None
@@ -76,15 +79,17 @@ def _read_other_format(text: str) -> EngineObservation | None:
 
 
 def _may_be_quoted(prefix: str) -> bool:
-    """Whether what follows this beginning of a line may be a client's text."""
+    """Returns whether what follows this beginning of a line may be a client's text."""
     return introduces_client_text(prefix) or _API_SERVER.search(prefix) is not None
 
 
 def _rank_in(prefix: str) -> str:
+    """Returns the worker's rank labels in a line's prefix, such as "PP0 TP1", else its pid, else ""."""
     return " ".join(_RANK.findall(prefix) or _PID.findall(prefix))
 
 
 def _from_summary(match: re.Match[str], prefix: str) -> EngineObservation:
+    """Returns the failed loads in a matched line: the scheduler's count, or one load of a worker."""
     if match.re is _SCHEDULER:
         return EngineObservation(failed_loads=int(match[1] or match[2]), failed_load_source="scheduler")
     load_id = match["request"] or match.groupdict().get("copy")
@@ -92,6 +97,7 @@ def _from_summary(match: re.Match[str], prefix: str) -> EngineObservation:
 
 
 def _from_key_list(match: re.Match[str], line_number: str, rank: str) -> EngineObservation | None:
+    """Returns one failed load for a "Failed to get key" line, or ``None`` if the line may report a save."""
     has_exception = _EXCEPTION_FOLLOWS in match.string
     if line_number not in _LOAD_LINE_NUMBERS and not has_exception:
         return None

@@ -103,6 +103,7 @@ def read_metrics(text: str) -> EngineObservation:
 
 
 def _failed_requests(samples: Mapping[str, list[Sample]]) -> int | None:
+    """Returns the number of requests that were refused or ended in an error; ``None`` without the metric."""
     if _FINISHED not in samples:
         return None
     posts = [s for s in samples.get(_HTTP, ()) if s.labels.get("method") == "POST"]
@@ -112,7 +113,10 @@ def _failed_requests(samples: Mapping[str, list[Sample]]) -> int | None:
 
 
 def _responses(samples: Mapping[str, list[Sample]]) -> dict[str, int] | None:
-    """Counts the answers to requests for the model. vLLM tells only the class of a status."""
+    """Counts the answers to requests for the model by status class, which is all that vLLM tells.
+
+    A broken stream counts as 5xx. Returns ``None`` without the metric.
+    """
     if _HTTP not in samples:
         return None
     responses = dict.fromkeys(("2xx", "4xx", "5xx"), 0)
@@ -129,18 +133,21 @@ def _responses(samples: Mapping[str, list[Sample]]) -> dict[str, int] | None:
 
 
 def _total(samples: Mapping[str, list[Sample]], name: str, **labels: str) -> int | None:
+    """Returns the sum of the metric's samples that have these labels; ``None`` if there are none."""
     values = [s.value for s in samples.get(name, ()) if labels.items() <= s.labels.items()]
     return int(sum(values)) if values else None
 
 
 def _memory_bytes(infos: Sequence[Sample]) -> int | None:
-    """Memory of one card's cache, which is there when the operator has set it (--kv-cache-memory)."""
+    """Returns the memory of one card's cache; ``None`` unless the operator has set it (--kv-cache-memory)."""
     written = [sample.labels.get("kv_cache_memory_bytes", "") for sample in infos]
     return min((int(text) for text in written if text.isdecimal() and int(text) > 0), default=None)
 
 
 def _capacity_tokens(labels: Mapping[str, str]) -> int | None:
-    """Capacity of one engine's cache: its own figure, else (older versions) blocks times block size."""
+    """Returns one engine's cache capacity: its own figure, else (older versions) blocks times block size, else
+    ``None``.
+    """
     figures = {
         name: int(value) for name, value in labels.items() if name in _CAPACITY_LABELS and value.isdecimal()
     }

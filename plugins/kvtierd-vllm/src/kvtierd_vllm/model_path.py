@@ -21,7 +21,10 @@ _DRAFT_PATHS: Final = (f"{_DRAFT_TABLE}.model", "spec-model")
 
 
 def why_not_linked(context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks) -> str | None:
-    """Why the engine must get the model's own path; ``None`` if it can have the link."""
+    """Returns why the engine must get the model's own path, or ``None`` if it can have the link.
+
+    Refuses a ``keep-model-path`` that is no boolean.
+    """
     keeps_path = args_by_name.get(KEEP_PATH_KEY)
     if isinstance(keeps_path, bool):
         return f"args.{KEEP_PATH_KEY} is true" if keeps_path else None
@@ -37,7 +40,7 @@ def why_not_linked(context: EngineContext, args_by_name: Mapping[str, Any], rema
 
 
 def note_kept_path(context: EngineContext, why: str, remarks: Remarks) -> None:
-    """Says which weights can share keys when the keys have no identity."""
+    """Adds a note that the keys have no identity, and which weights can therefore share them."""
     name = context.model.rpartition("/")[2]
     remarks.note(
         "engine.path-kept",
@@ -47,7 +50,7 @@ def note_kept_path(context: EngineContext, why: str, remarks: Remarks) -> None:
 
 
 def args_beside_link(context: EngineContext, args: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments with which an engine that gets the link behaves as it would with the path."""
+    """Returns the arguments with which an engine that gets the link behaves as it would with the path."""
     given = by_name(args)
     linked_args = {key: _with_linked_draft(context, canonical(key), value) for key, value in args.items()}
     if "served-model-name" not in given:
@@ -60,7 +63,10 @@ def args_beside_link(context: EngineContext, args: Mapping[str, Any]) -> dict[st
 
 
 def _with_linked_draft(context: EngineContext, name: str, value: Any) -> Any:
-    """vLLM finds that a draft lies in the model's own files by comparing the two paths as text."""
+    """Returns the option's value with the link in place of a draft path that equals the model's path.
+
+    vLLM finds that a draft lies in the model's own files by comparing the two paths as text.
+    """
     if name in _DRAFT_PATHS and value == context.model:
         return context.model_link
     if name != _DRAFT_TABLE:

@@ -33,7 +33,10 @@ _COMPRESSION_RATIO: Final = 128  # DeepSeek-V4's highest: one entry of a block s
 def judge_model(
     model: ModelCache, version: str | None, *, tensor_parallel: int = 1, block_tokens: int | None = None
 ) -> PoolSupport:
-    """Says what the pool can do for the model. ``block_tokens`` is --block-size; an unknown version is the newest."""
+    """Returns the model's obstacle to using the pool, or its block size if that is special.
+
+    ``block_tokens`` is --block-size. An unknown version counts as the newest.
+    """
     release = _parse_release(version) or NEWEST.first
     has_manager = release >= _CONNECTOR_HAS_MANAGER_SINCE
     if model.kind == "recurrent" and not has_manager:
@@ -68,7 +71,7 @@ def judge_engine(context: EngineContext, transfer: TransferOptions) -> PoolSuppo
 
 
 def needs_hybrid_manager(context: EngineContext, transfer: TransferOptions) -> bool:
-    """Whether the engine starts with the pool only if kvtierd turns on vLLM's hybrid KV cache manager."""
+    """Returns whether the engine starts with the pool only if kvtierd turns on vLLM's hybrid KV cache manager."""
     release = _parse_release(context.version)
     if release is None or not _MANAGER_SWITCHES.isdisjoint(options_in_effect(context)):
         return False
@@ -79,16 +82,21 @@ def needs_hybrid_manager(context: EngineContext, transfer: TransferOptions) -> b
 
 
 def _find_model(context: EngineContext, transfer: TransferOptions) -> ModelCache:
+    """Returns the model's kind of cache, or full attention if the operator has written ``hybrid = false``."""
     return ModelCache(kind="full") if transfer.hybrid is False else context.model_cache
 
 
 def _parse_release(version: str | None) -> tuple[int, int] | None:
-    """Returns major and minor. A build from source may have a number such as 0.1.dev7, which tells nothing."""
+    """Returns major and minor; ``None`` if the version is unknown or older than the connector.
+
+    A build from source may have a number such as 0.1.dev7, which tells nothing.
+    """
     release = parsed_version(version or "")
     return release if release is not None and release >= _FIRST_WITH_CONNECTOR else None
 
 
 def _count_compressed_entries(release: tuple[int, int], block_size: int | None) -> int:
+    """Returns how many entries a block of compressed KV has in this release with this --block-size."""
     if release < _SMALL_COMPRESSED_BLOCKS_SINCE:
         return _USUAL_BLOCK_TOKENS
     return (

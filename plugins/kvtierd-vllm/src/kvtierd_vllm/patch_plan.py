@@ -59,7 +59,10 @@ def patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
 
 
 def _has_fault(context: EngineContext) -> bool:
-    """An engine of unknown version may have the fault, and the patch does no harm to one that has not."""
+    """Returns whether the engine's version is unknown or has the fault, or its scheduler may be replaced.
+
+    The patch does no harm to an engine without the fault.
+    """
     version = parsed_version(context.version or "")
     may_replace_scheduler = (
         _OTHER_SCHEDULER.search(f"{options_in_effect(context)} {list(context.env)}") is not None

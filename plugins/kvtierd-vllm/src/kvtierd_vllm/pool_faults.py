@@ -50,7 +50,10 @@ _HYBRID_NAMES: Final = re.compile(r"deepseek[-_]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-
 def with_safe_loads(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> TransferOptions:
-    """Adds ``load_async`` and ``kv_load_failure_policy`` where the operator has left them open."""
+    """Returns the options with safe values for ``load_async`` and ``kv_load_failure_policy`` where they are unset.
+
+    Refuses a policy that this version or model cannot follow.
+    """
     if predates_connector(context.version):
         return options  # its vLLM would exit on a failure policy
     form = form_of(context.version, Remarks())
@@ -79,7 +82,7 @@ def with_safe_loads(
     # Options that this driver does not know may need synchronous loads.
     if can_recompute and options.load_async is None and not (options.use_layerwise or options.model_extra):
         options = options.model_copy(update={"load_async": True})
-    # This must follow the update above, because _repeats_correctly reads load_async.
+    # This must follow the update above, because _can_recompute_correctly reads load_async.
     recomputes = can_recompute and all(
         _repeats_correctly(context, args_by_name, store) for store in (options, *_own_stores(options))
     )
@@ -89,7 +92,10 @@ def with_safe_loads(
 
 
 def _own_stores(options: TransferOptions) -> list[TransferOptions]:
-    """How the stores load that the operator has named. They get none of the options that kvtierd adds for the pool."""
+    """Returns ``load_async`` and ``use_layerwise`` of each store connector that the operator has named.
+
+    These stores get none of the options that kvtierd adds for the pool.
+    """
     stores = []
     for connector in options.named_connectors():
         if "Store" in str(connector.get("kv_connector")):
@@ -111,7 +117,10 @@ class _Harm(NamedTuple):
 def failed_load_outcome(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
 ) -> FailedLoad:
-    """The worst that a failed load does to an engine without the guard. ``options`` are from ``with_safe_loads``."""
+    """Returns the worst effect of a failed load on an engine without the guard.
+
+    ``options`` are from ``with_safe_loads``.
+    """
     if _version(context) == _UNKNOWN_VERSION:
         return "unknown"
     outcomes = {harm.outcome for harm in _harms(context, args_by_name, options)}
@@ -124,13 +133,19 @@ def failed_load_outcome(
 def note_faults(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> None:
-    """Says what a fault costs an engine without the guard, beyond a miss. ``options`` are from ``with_safe_loads``."""
+    """Adds a note for each harm beyond a miss that a fault does to an engine without the guard.
+
+    ``options`` are from ``with_safe_loads``.
+    """
     for harm in _harms(context, args_by_name, options):
         remarks.note(harm.code, harm.message)
 
 
 def note_skipped_saves(context: EngineContext, options: TransferOptions, remarks: Remarks) -> None:
-    """Says that synchronous loads cost a dialogue its later hits: the connector saves nothing in a step that loads."""
+    """Adds a note if synchronous loads cost a dialogue its later hits.
+
+    The connector saves nothing in a step that loads.
+    """
     loads_in_step = not options.load_async and not options.use_layerwise
     if not loads_in_step or context.role == "decode" or _version(context) < _SKIPS_SAVES_AFTER_HIT:
         return
@@ -144,6 +159,7 @@ def note_skipped_saves(context: EngineContext, options: TransferOptions, remarks
 
 
 def _harms(context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions) -> list[_Harm]:
+    """Returns what a fault of the pool can do to the engine, to a request and to the pool's blocks."""
     harms = (
         _harm_to_engine(context, options),
         _harm_to_request(context, args_by_name, options),
@@ -153,6 +169,7 @@ def _harms(context: EngineContext, args_by_name: Mapping[str, Any], options: Tra
 
 
 def _harm_to_engine(context: EngineContext, options: TransferOptions) -> _Harm | None:
+    """Returns a harm if this version ends a layer-wise engine at a failed copy; else ``None``."""
     if not (options.use_layerwise and _LAYERWISE_RAISES <= _version(context) < _SURVIVES_MORE):
         return None
     return _Harm(
@@ -167,6 +184,7 @@ def _harm_to_engine(context: EngineContext, options: TransferOptions) -> _Harm |
 def _harm_to_request(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
 ) -> _Harm | None:
+    """Returns what a failed load does to its request; ``None`` if the request is recomputed correctly."""
     hybrid = is_hybrid(context, options)
     what = " of a model with hybrid attention" if hybrid else ""
     no_recovery = f"{_who(context)} does not recover from a failed load{what}"
@@ -198,6 +216,7 @@ def _harm_to_request(
 def _harm_to_pool(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
 ) -> _Harm | None:
+    """Returns a harm if the engine may save wrong blocks after a failed load; else ``None``."""
     decode_saves = options.consumer_is_to_put or getattr(options, "save_decode_cache", False)
     if context.role == "decode" and not decode_saves:
         return None
@@ -220,7 +239,7 @@ def _harm_to_pool(
 
 
 def _overlooks_failed_loads(context: EngineContext, options: TransferOptions) -> bool:
-    """Whether the connector may only log a failed load, so that vLLM goes on with the blocks."""
+    """Returns whether the connector may only log a failed load, so that vLLM goes on with the blocks."""
     version = _version(context)
     if options.use_layerwise:
         return _UNKNOWN_VERSION < version < _LAYERWISE_RAISES
@@ -240,7 +259,11 @@ def _who(context: EngineContext) -> str:
 
 
 def own_conf(context: EngineContext, options: TransferOptions) -> FileSpec | None:
-    """A layer-wise engine's copy of mmc-local.conf: its connector raises for a call that finds no connection."""
+    """Returns a layer-wise engine's copy of mmc-local.conf, with which calls wait for a restarted endpoint.
+
+    Its connector raises for a call that finds no connection. Returns ``None`` for other engines, without an endpoint,
+    or if the conf is invalid.
+    """
     conf = context.local_conf
     install = context.inventory.install_in(context.python)
     if not options.use_layerwise or conf.meta_service_url == context.meta_conf.meta_service_url:
@@ -254,7 +277,7 @@ def own_conf(context: EngineContext, options: TransferOptions) -> FileSpec | Non
 
 
 def _remedy(context: EngineContext, options: TransferOptions) -> str:
-    """What the operator can write to have failed loads recomputed; empty if nothing helps."""
+    """Returns what the operator can write to have failed loads recomputed; "" if nothing helps."""
     hybrid = is_hybrid(context, options)
     if hybrid or context.role == "decode":
         return ""
@@ -271,16 +294,17 @@ def _remedy(context: EngineContext, options: TransferOptions) -> str:
 
 
 def _version(context: EngineContext) -> tuple[int, int]:
-    """Major and minor."""
+    """Returns the engine's major and minor version; ``(0, 0)`` if unknown."""
     return parsed_version(context.version or "") or _UNKNOWN_VERSION
 
 
 def _is_named_hybrid(context: EngineContext, options: TransferOptions) -> bool:
+    """Returns the operator's ``hybrid`` option, or else whether the model has the name of a hybrid model."""
     return options.hybrid if options.hybrid is not None else bool(_HYBRID_NAMES.search(context.model))
 
 
 def is_hybrid(context: EngineContext, options: TransferOptions) -> bool | None:
-    """Whether the layers keep different kinds of KV: by the settings, the name or config.json. ``None`` is unknown."""
+    """Returns whether the layers keep different kinds of KV, by settings, name or config.json; ``None`` if unknown."""
     if options.hybrid is not None:
         return options.hybrid
     if _is_named_hybrid(context, options):
@@ -295,7 +319,7 @@ def _loads_asynchronously(options: TransferOptions) -> bool:
 def _repeats_correctly(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
 ) -> bool:
-    """Whether vLLM computes the right answer after a failed load."""
+    """Returns whether vLLM computes the right answer after a failed load."""
     in_order = (
         args_by_name.get("async-scheduling") is False or args_by_name.get("no-async-scheduling") is True
     )
@@ -303,5 +327,5 @@ def _repeats_correctly(
 
 
 def has_v1_runner(context: EngineContext) -> bool:
-    """Whether the engine keeps vLLM's first model runner."""
+    """Returns whether the engine keeps vLLM's first model runner."""
     return context.env.get("VLLM_USE_V2_MODEL_RUNNER", "0") == "0"

@@ -23,7 +23,10 @@ def gets_pool(
     has_connector: bool = True,
     support: PoolSupport | None = None,
 ) -> bool:
-    """As ``args.l3`` says. Without that, an engine gets the node's pool if it can use it; a note says why it cannot."""
+    """Returns whether the engine uses the pool: as ``args.l3`` says, or else if the node has one that it can use.
+
+    Adds a note on why the engine cannot. Refuses ``l3 = "on"`` for a version without the connector.
+    """
     if not wants_l3(args_by_name, remarks, has_pool=bool(context.local_conf_path)):
         return False
     is_demanded = L3_KEY in args_by_name
@@ -42,7 +45,7 @@ def gets_pool(
 
 
 def find_option_obstacle(context: EngineContext) -> PoolSupport | None:
-    """Names the option that keeps the engine from the pool, whatever its model is."""
+    """Returns the obstacle if an option keeps the engine from the pool, whatever its model is; else ``None``."""
     options = options_in_effect(context)
     if options.get("kv-offloading-size") is not None:
         return PoolSupport(
@@ -59,7 +62,7 @@ def find_option_obstacle(context: EngineContext) -> PoolSupport | None:
 
 
 def embedding_sign(args_by_name: Mapping[str, Any], embedding_file: str = "") -> str:
-    """The option or file that shows that the engine generates no text, in vLLM's order; "" if none does."""
+    """Returns the option or file that shows that the engine generates no text, in vLLM's order; "" if none does."""
     runner = args_by_name.get("runner", "auto")
     if runner == "pooling":
         return "--runner pooling"

@@ -46,5 +46,5 @@ def before_client_text(text: str) -> str:
 
 
 def introduces_client_text(text: str) -> bool:
-    """Whether a request id, prompt or answer begins in the text or right after it."""
+    """Returns whether a request id, prompt or answer begins in the text or right after it."""
     return any(label in text for label in _CLIENT_TEXT_LABELS)

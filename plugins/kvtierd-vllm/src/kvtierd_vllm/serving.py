@@ -63,7 +63,7 @@ class VllmServer:
     ready_seconds: float = 300.0
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        """``None`` on a headless follower: it has no HTTP server."""
+        """Returns the URL of /metrics; ``None`` on a headless part, which has no HTTP server."""
         return None if place(context, by_name(context.args), Remarks()).headless else f"{context.url}/metrics"
 
     def observe(self, metrics_text: str) -> EngineObservation:
@@ -81,7 +81,7 @@ class VllmServer:
         return start_lines.read_start(line)
 
     def read_line(self, line: str) -> EngineObservation | None:
-        """One line of the log. ``failed_loads`` is how many this line reports, not a total.
+        """Parses one log line; ``None`` if it says nothing. ``failed_loads`` is this line's count, not a total.
 
         Memory of zero or less for the cache is a fatal sign: the card is occupied, or the share for vLLM too small.
         """
@@ -90,11 +90,11 @@ class VllmServer:
         return read_text(lines.cleaned(line))
 
     def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
-        """The model's names in requests. Adapters are not among them."""
+        """Returns the model's names in requests. Adapters are not among them."""
         return _served_names(model, args)
 
     def generation(self, context: EngineContext) -> HttpCall:
-        """One token after a short prompt."""
+        """Returns a request that generates one token after a short prompt."""
         body = {
             "model": served_name(context),
             "prompt": "kvtierd",
@@ -104,7 +104,10 @@ class VllmServer:
         return HttpCall(path="/v1/completions", body=body)
 
     def embedding_api(self, model: str) -> EmbeddingApi:
-        """The routes of a pooling model. /pooling is last, because older versions answer it for every token."""
+        """Returns requests for the routes of a pooling model.
+
+        /pooling is last, because older versions answer it for every token.
+        """
         text = {"model": model, "input": "kvtierd"}
         pair = {"model": model, "query": "kvtierd", "documents": ["kvtierd"]}
         bodies = {"/v1/embeddings": text, "/rerank": pair, "/classify": text, "/pooling": text}
@@ -112,7 +115,8 @@ class VllmServer:
         return EmbeddingApi(calls=calls, result_fields=("data", "results"))
 
     def generated(self, body: bytes) -> str:
-        """The completion's text. It may be empty: a token need not be printable, but one must have been counted.
+        """Returns the completion's text. It may be empty: a token need not be printable, but one must have been
+        counted.
 
         Raises:
             ValueError: it is not a completion, or no token was generated.
@@ -128,10 +132,10 @@ class VllmServer:
         return text
 
     def tokens(self, body: bytes) -> TierTokens:
-        """From ``usage.prompt_tokens_details``, which vLLM fills under ``--enable-prompt-tokens-details``.
+        """Returns how many prompt tokens each tier served, from the answer's ``usage.prompt_tokens_details``.
 
-        Its ``cached_tokens`` are those of L1 and L3 together: which is which is unknown unless there are none. vLLM has
-        no L2.
+        vLLM fills that under ``--enable-prompt-tokens-details``. Its ``cached_tokens`` are those of L1 and L3
+        together: which is which is unknown unless there are none. vLLM has no L2.
 
         Raises:
             ValueError: it is not JSON.
@@ -154,7 +158,7 @@ class VllmServer:
         raise ValueError("vLLM's KV connector is there from start to end; change the settings and restart it")
 
     def readiness(self, context: EngineContext) -> Readiness:
-        """/health answers 200 once the model is loaded and the engine's processes live."""
+        """Returns a probe of /health, which answers 200 once the model is loaded and the engine's processes live."""
         return Readiness(
             probes=(HttpProbe(url=f"{context.url}/health"),),
             deadline_seconds=self.ready_seconds,
@@ -164,7 +168,7 @@ class VllmServer:
 
 
 def restart_policy(*, first_seconds: float, longest_seconds: float) -> RestartPolicy:
-    """The restart backoff, with vLLM's permanent failures."""
+    """Returns a policy with this backoff, and with the messages and exit codes of vLLM's permanent failures."""
     return RestartPolicy(
         first_seconds=first_seconds,
         longest_seconds=longest_seconds,
@@ -174,7 +178,7 @@ def restart_policy(*, first_seconds: float, longest_seconds: float) -> RestartPo
 
 
 def read_text(text: str) -> EngineObservation | None:
-    """A cleaned line as an observation; ``None`` when it says nothing.
+    """Parses a log line without colour codes into an observation; ``None`` if the line says nothing.
 
     Substring checks guard the regular expressions, which would dominate the cost of a long log.
     """
@@ -214,13 +218,16 @@ def read_text(text: str) -> EngineObservation | None:
 
 
 def ready_timeout_env(context: EngineContext, default_seconds: float) -> dict[str, str]:
-    """vLLM gives up a start after 600 s by itself. This lets it wait as long as kvtierd does at most."""
+    """Returns the variable that lets vLLM wait for its start as long as kvtierd does at most.
+
+    By itself, vLLM gives up after 600 s.
+    """
     readiness = Readiness(deadline_seconds=context.ready_within_seconds or default_seconds)
     return {"VLLM_ENGINE_READY_TIMEOUT_S": str(math.ceil(readiness.longest_seconds))}
 
 
 def flush_calls(tiers: frozenset[Tier], *, can_reset_pool: bool) -> tuple[HttpCall, ...]:
-    """vLLM's requests for these tiers, for an engine whose developer endpoints are on.
+    """Returns the requests that empty these tiers, for an engine whose developer endpoints are on.
 
     Raises:
         ValueError: a tier cannot be emptied, or not alone.
@@ -237,7 +244,10 @@ def flush_calls(tiers: frozenset[Tier], *, can_reset_pool: bool) -> tuple[HttpCa
 
 
 def quiet_access_log(context: EngineContext) -> tuple[str, ...]:
-    """The option that keeps kvtierd's own polling out of the access log, for an engine that has it."""
+    """Returns the option that keeps kvtierd's own polling out of the access log.
+
+    Returns nothing if the engine lacks the option, or the operator has configured that log.
+    """
     given = {_QUIET_OPTION, "disable-uvicorn-access-log"} & by_name(context.args).keys()
     if given or not _has_option(context, _QUIET_OPTION):
         return ()
@@ -247,7 +257,7 @@ def quiet_access_log(context: EngineContext) -> tuple[str, ...]:
 def graceful_stop(
     context: EngineContext, remarks: Remarks, *, default_seconds: int
 ) -> tuple[tuple[str, ...], StopPolicy]:
-    """The option that lets running requests finish after SIGTERM, and the stop policy that goes with it.
+    """Returns the option that lets running requests finish after SIGTERM, and the stop policy that goes with it.
 
     The signal is for the API server alone: it passes it on to the EngineCore, and kills that after --shutdown-timeout.
     The API server itself may then wait for ever for the requests that were cut off, so SIGKILL follows soon.
@@ -268,7 +278,10 @@ def graceful_stop(
 
 
 def _has_option(context: EngineContext, name: str) -> bool:
-    """A recorded profile counts only for its own version: an engine exits on an option that it does not know."""
+    """Returns whether the engine's version is known to accept the option.
+
+    A recorded profile counts only for its own version: an engine exits on an option that it does not know.
+    """
     profile = context.profile
     profile_applies = (
         not profile.recorded or profile.version.split(".")[:2] == (context.version or "").split(".")[:2]
@@ -282,12 +295,12 @@ def _served_names(model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def served_name(context: EngineContext) -> str:
-    """The name under which the engine knows its model."""
+    """Returns the first name under which the engine serves its model."""
     return _served_names(context.model, context.args)[0]
 
 
 def program_beside(python: str, name: str) -> str:
-    """A program of the interpreter's own environment: ``/venv/bin/python`` -> ``/venv/bin/vllm``."""
+    """Returns the path of a program beside the interpreter: ``/venv/bin/python`` -> ``/venv/bin/vllm``."""
     directory, slash, _ = python.rpartition("/")
     return f"{directory}{slash}{name}"
 

@@ -42,7 +42,7 @@ _OFFLOADED: Final = (
 
 
 def read_start(text: str) -> StartFacts | None:
-    """What a line without colour codes says about the engine's configuration."""
+    """Returns what a line without colour codes says about the engine's configuration, or ``None``."""
     facts = _model(text)
     is_server = "non-default args: " in text or "args: Namespace(" in text
     if is_server or ("LLM engine " in text and "with config: " in text):
@@ -80,6 +80,7 @@ def read_start(text: str) -> StartFacts | None:
 
 
 def _model(text: str) -> StartFacts:
+    """Returns what the model's name or architecture in a line implies about its cache."""
     match = _MODEL.search(text)
     name = match[1] if match else ""
     hybrid = _HYBRID_MODEL.search(name)
@@ -93,7 +94,10 @@ def _model(text: str) -> StartFacts:
 
 
 def _setting(text: str, name: str) -> int | None:
-    """A number at the top level of the logged arguments; nested configurations use the same names."""
+    """Returns the named positive number at the top level of the logged arguments, or ``None``.
+
+    Nested configurations use the same names.
+    """
     top_depth = 1 if "args: {" in text else 0
     for match in re.finditer(rf"\b{name}(?:=|': )([1-9]\d{{0,9}})(?=[,)}}]|\s*$)", text):
         depth = text.count("{", 0, match.start()) - text.count("}", 0, match.start())

@@ -43,7 +43,7 @@ class Shape:
 
     @property
     def kv_bytes_per_token(self) -> int:
-        """Keys and values of all layers in bfloat16."""
+        """The size of one token's KV over all layers, in bfloat16."""
         return 2 * self.layers * self.kv_heads * self.head_size * 2
 
 
@@ -54,7 +54,10 @@ SHAPES: Final = {
 
 
 def make(directory: Path, shape: Shape) -> bool:
-    """Writes the model atomically; False if it already exists."""
+    """Writes the model atomically, replacing one of another shape. Returns False if it already exists.
+
+    Raises ``FileExistsError`` if the directory has other contents.
+    """
     wanted = json.dumps({**dataclasses.asdict(shape), "scale": _WEIGHT_SCALE}, sort_keys=True)
     stamp = directory / STAMP
     if stamp.is_file() and stamp.read_text(encoding="ascii") == wanted:
@@ -116,7 +119,7 @@ def _write(directory: Path, shape: Shape) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command: 0 when the model is there, 1 when it cannot be made."""
+    """Makes the model that the arguments ask for. Returns 0 if it is there, and 1 if it cannot be made."""
     parser = argparse.ArgumentParser(
         prog="python -m kvtierd_vllm.tiny_model", description="Make a random model."
     )

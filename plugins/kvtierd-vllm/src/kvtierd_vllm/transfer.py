@@ -57,6 +57,7 @@ class KvTransferConfig(Record):
     kv_connector_extra_config: dict[str, Any] = Field(default_factory=dict)
 
     def fields(self) -> dict[str, Any]:
+        """Returns the fields that are not ``None``."""
         return self.model_dump(exclude_none=True)
 
     def rendered(self) -> str:
@@ -106,21 +107,21 @@ class TransferOptions(BaseModel):
     prefill_pp_layer_partition: str | None = None
 
     def named_connectors(self) -> list[dict[str, Any]]:
-        """The connector beside the pool's, and those within it if it is a MultiConnector."""
+        """Returns the connector beside the pool's, and its inner connectors if it is a MultiConnector."""
         outer = self.model_dump(include={"kv_connector", "kv_connector_extra_config"})
         inner = (self.kv_connector_extra_config or {}).get("connectors")
         inner = inner if isinstance(inner, list) else []
         return [outer, *(connector for connector in inner if isinstance(connector, dict))]
 
     def for_the_store(self) -> dict[str, Any]:
-        """The options of AscendStoreConnector among these."""
+        """Returns the options that are set and belong to AscendStoreConnector."""
         # Every field that is not excluded here goes to the store, a newly added one too.
         others = {"kv_load_failure_policy", "hybrid", "kv_connector", "kv_connector_extra_config", "kv_port"}
         return self.model_dump(exclude_none=True, exclude={*others, *SIDES, *DIRECT_FIELDS})
 
 
 def read_options(table: object, context: EngineContext, remarks: Remarks) -> TransferOptions:
-    """The operator's table, checked; what is wrong with it is refused by name."""
+    """Parses the operator's ``kv-transfer`` table, refusing wrong options by name. Invalid values give the defaults."""
     try:
         options = TransferOptions.model_validate({} if table is None else table)
     except ValidationError as error:
@@ -148,7 +149,7 @@ def read_options(table: object, context: EngineContext, remarks: Remarks) -> Tra
 def _for_the_store(
     context: EngineContext, options: TransferOptions, profile: EngineProfile, remarks: Remarks
 ) -> dict[str, Any]:
-    """The store's options under the names of this version."""
+    """Returns the store's options under the names of this version, and adds a note for each outdated name."""
     store_options = options.for_the_store()
     store_table = profile.tables.get(STORE_OPTIONS)
     for old, new in _RENAMED.items():
@@ -171,7 +172,7 @@ def _for_the_store(
 
 
 def pool_in_decode(context: EngineContext, form: Form) -> bool:
-    """Whether this engine may open the pool: decode engines on A2 and A3 fail to with an older driver."""
+    """Returns whether the engine can open the pool. From 0.31 on, decode on A2 and A3 fails with an old NPU driver."""
     driver = context.inventory.ascend.driver_version
     if not form.new or context.role != "decode" or context.series == "A5" or driver is None:
         return True
@@ -186,7 +187,7 @@ def pool_in_decode(context: EngineContext, form: Form) -> bool:
 def ascend_transfer(
     context: EngineContext, form: Form, options: TransferOptions, remarks: Remarks, *, with_pool: bool = True
 ) -> KvTransferConfig | None:
-    """The whole value for vllm-ascend: the store, another connector, both under a MultiConnector, or none."""
+    """Returns ``--kv-transfer-config``: the store, another connector, both under a MultiConnector, or ``None``."""
     role = ROLES[context.role]
     store_options = _for_the_store(context, options, context.profile, remarks)
     policy = options.kv_load_failure_policy
@@ -226,7 +227,10 @@ def ascend_transfer(
 def _direct_connector(
     context: EngineContext, options: TransferOptions, remarks: Remarks
 ) -> KvTransferConfig | None:
-    """The connector beside the pool's: the one that is named, or else the default between prefill and decode."""
+    """Returns the connector beside the pool's: the named one, or else the default between prefill and decode.
+
+    Returns ``None`` for role "both" without a named connector. Refuses options that do not fit the role.
+    """
     if context.role == "both" and options.kv_connector is None:
         for name in ("kv_port", "kv_connector_extra_config", *SIDES):
             if getattr(options, name) is not None:
@@ -256,13 +260,16 @@ def _direct_connector(
 
 
 def handover(context: EngineContext, options: TransferOptions) -> Handover:
-    """How a gateway passes a request from a prefill engine to a decode engine."""
+    """Returns how a gateway passes a request from prefill to decode; "" for role "both" or a decode-first connector."""
     names = {str(connector.get("kv_connector")) for connector in options.named_connectors()}
     return "" if context.role == "both" or names & _DECODE_FIRST else "transfer-params"
 
 
 def without_store(rendered: str) -> str | None:
-    """What is left of ``ascend_transfer`` without the pool: the connector between prefill and decode, if any."""
+    """Returns a rendered MultiConnector without the pool's connector; ``None`` for any other config.
+
+    What is left is the connector between prefill and decode.
+    """
     config = KvTransferConfig.model_validate_json(rendered)
     if config.kv_connector != "MultiConnector":
         return None
@@ -271,12 +278,15 @@ def without_store(rendered: str) -> str | None:
 
 
 def kv_port(context: EngineContext, options: TransferOptions) -> int:
-    """First port of the direct transfer between prefill and decode; apart for several engines on a host."""
+    """Returns the first port of the transfer between prefill and decode: the operator's, or the engine's default.
+
+    The defaults of a host's engines lie apart.
+    """
     return options.kv_port or default_kv_port(context)
 
 
 def wants_l3(args_by_name: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:
-    """Whether the engine is to use the pool: if the node has one, unless ``args.l3`` is "off"."""
+    """Returns ``args.l3`` as a boolean, or ``has_pool`` if it is absent or invalid. Refuses an invalid value."""
     value = args_by_name.get(L3_KEY, has_pool)
     if isinstance(value, str | int | float) and value in {"on", "off", True, False}:
         return value in {"on", True}

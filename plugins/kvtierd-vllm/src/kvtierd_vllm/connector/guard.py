@@ -1,4 +1,4 @@
-"""A timeout for MemCache calls, and a circuit breaker that skips the tier until it responds again.
+"""A timeout for MemCache calls, and a circuit breaker that skips the pool until it responds again.
 
 A call in flight when the MetaService goes away can block for 60 s and cannot be interrupted. So each call runs in its
 own thread, which is abandoned on timeout. Its buffers stay in use until it returns, which ``on_late`` signals.
@@ -21,7 +21,7 @@ _MAX_PROBE_SECONDS: Final = 30.0
 
 
 class TierUnavailableError(Exception):
-    """The tier gave no usable answer. ``late``: the call still runs, and owns its buffers."""
+    """The pool gave no usable answer. ``late``: the call still runs, and owns its buffers."""
 
     def __init__(self, message: str, *, late: bool = False) -> None:
         super().__init__(message)
@@ -41,12 +41,12 @@ class PendingCall(Generic[_Result]):
 
 
 class TierGuard:
-    """Runs calls with a limit. Thread-safe.
+    """Runs MemCache calls under a timeout and a circuit breaker. Thread-safe.
 
     Args:
         name: The prefix of log lines.
         limit_seconds: The longest that a caller waits.
-        probe: A cheap call; it returns when the tier answers as it should, else it raises. None: the tier is tried
+        probe: A cheap call; it returns when the pool answers as it should, else it raises. None: the pool is tried
             again after ``probe_seconds`` without one.
         probe_seconds: The time to the first probe; doubles with each that fails.
         clock: Monotonic seconds.
@@ -83,15 +83,16 @@ class TierGuard:
 
     @property
     def in_flight(self) -> int:
-        """Calls that have not returned, late or not."""
+        """The number of calls that have not returned, including abandoned ones."""
         with self._lock:
             return self._in_flight
 
     def shut(self) -> None:
+        """Refuses all further calls and stops probing, for good."""
         self._wake.set()
 
     def trip(self, reason: str) -> None:
-        """Skips the tier until a probe succeeds."""
+        """Opens the breaker and starts a thread that probes the pool. Does nothing if open or shut already."""
         with self._lock:
             if self._skipping or self._wake.is_set():
                 return
@@ -110,7 +111,7 @@ class TierGuard:
         """Runs the function within the timeout and returns its result.
 
         Raises:
-            TierUnavailableError: The tier is being skipped, the limit has passed or the function raised. With ``late``
+            TierUnavailableError: The pool is being skipped, the limit has passed or the function raised. With ``late``
                 the function still runs, and ``on_late`` is called when it has ended; otherwise it is not called.
         """
         pending = self.start(what, function, limit_seconds=limit_seconds, on_late=on_late)
@@ -129,7 +130,7 @@ class TierGuard:
         limit_seconds: float | None = None,
         on_late: Callable[[], None] = lambda: None,
     ) -> PendingCall[_Result]:
-        """Starts a call; :meth:`poll` returns its outcome."""
+        """Starts a call in a thread, for :meth:`poll`. Raises ``TierUnavailableError`` while calls are refused."""
         with self._lock:
             if self._refuses():
                 raise TierUnavailableError(f"{what}: the tier is being skipped")
@@ -137,7 +138,7 @@ class TierGuard:
         return self._spawn(what, function, limit, on_late)
 
     def poll(self, pending: PendingCall[_Result]) -> _Result | None:
-        """The call's result, or ``None`` while it is running within its timeout.
+        """Returns the call's result, or ``None`` while it runs. A timeout or error opens the breaker.
 
         Raises:
             TierUnavailableError: As for :meth:`call`.
@@ -173,9 +174,9 @@ class TierGuard:
         return pending
 
     def _abandon(self, pending: PendingCall[_Result]) -> bool:
-        """Gives up on a call; False if it has returned after all.
+        """Marks a call as abandoned and returns True, or returns False if the call has finished after all.
 
-        The call may return between the caller's timeout and this lock. ``_run`` finishes under the same lock, so
+        The call may return between the caller's timeout and this lock. ``_run_call`` finishes under the same lock, so
         either the caller keeps the buffers or ``on_late`` is called, never both.
         """
         with self._lock:
@@ -189,6 +190,7 @@ class TierGuard:
     def _run(
         self, function: Callable[[], _Result], pending: PendingCall[_Result], on_late: Callable[[], None]
     ) -> None:
+        """Runs the function, stores its outcome in ``pending``, and calls ``on_late`` if the call was abandoned."""
         try:
             pending.result = function()
         except Exception as error:  # noqa: BLE001 - whatever the native client raises is a failed call
@@ -204,6 +206,7 @@ class TierGuard:
         return self._skipping or self._wake.is_set() or self._late >= self.MAX_LATE
 
     def _recover(self) -> None:
+        """Probes the pool at doubling intervals and closes the breaker once it answers. Ends when the guard is shut."""
         delay = self._probe_seconds
         while not self._wake.wait(delay):
             delay = min(2 * delay, _MAX_PROBE_SECONDS)
@@ -214,6 +217,7 @@ class TierGuard:
                 return
 
     def _answers(self) -> bool:
+        """Runs the probe and returns whether it succeeded in time. Returns True if there is no probe."""
         if self._probe is None:
             return True
         with self._lock:

@@ -51,7 +51,10 @@ class Lookups:
         return len(self._pending)
 
     def loadable_blocks(self, request_id: str, prompt_tokens: int, computed_tokens: int) -> int | None:
-        """The number of loadable blocks after the computed tokens; ``None`` while the lookup is pending."""
+        """Starts or polls the request's lookup, and returns the number of loadable blocks after the computed tokens.
+
+        Returns ``None`` while the lookup is pending, and 0 if the pool is unavailable. The planner records the result.
+        """
         pending = self._pending.get(request_id)
         try:
             if pending is None:
@@ -78,13 +81,17 @@ class Lookups:
         self._pending.clear()
 
     def _start(self, request_id: str, prompt_tokens: int) -> PendingCall[list[int]] | None:
+        """Starts a lookup of the prompt's blocks.
+
+        Returns ``None`` if the request cannot load or has no block to look up.
+        """
         if not self._joined() or not self._planner.may_load(request_id):
             return None
         keys = all_rank_keys(self._planner.keys_to_look_up(request_id, prompt_tokens), self._ranks)
         return self._guard.start("exist", lambda: self._store.exists(keys)) if keys else None
 
     def _present(self, codes: Sequence[int]) -> list[bool]:
-        """Per block whether all its parts are there; empty when the pool did not answer properly."""
+        """Returns for each block whether the pool has all its parts. An error code opens the breaker and gives ``[]``."""
         failed = [code for code in codes if code < 0]
         if failed:
             self._guard.trip(f"exist answered {failed[0]}")

@@ -2,7 +2,7 @@
 
 ``init`` can fail at once (wrong configuration, world size reached) or hang (MetaService down, or an incomplete
 handshake). A failure is retried. A hang cannot be: a process has one client, and a concurrent ``init`` does nothing.
-The engine then serves without the tier and joins if ``init`` returns later.
+The engine then serves without the pool and joins if ``init`` returns later.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Membership:
 
     @property
     def state(self) -> State:
-        """``hung`` may still become ``joined``."""
+        """The current state of joining the pool. ``hung`` may still become ``joined``."""
         with self._lock:
             return self._state
 
@@ -77,7 +77,7 @@ class Membership:
         threading.Thread(target=self._watch, name=f"kvtierd-{self._name}-join-watch", daemon=True).start()
 
     def leave(self, timeout_seconds: float) -> bool:
-        """Leaves the pool. False if the client did not close within the timeout."""
+        """Leaves the pool. Returns False if the client did not close within the timeout."""
         self._leaving.set()
         self._settled.set()
         with self._lock:
@@ -91,12 +91,14 @@ class Membership:
         return not thread.is_alive()
 
     def _close(self) -> None:
+        """Closes the store, and only logs a failure."""
         try:
             self._store.close()
         except Exception as error:  # noqa: BLE001 - leaving is best effort
             _log.warning("kvtierd: %s: MemCache close failed: %s", self._name, error)
 
     def _run(self) -> None:
+        """Tries to join with backoff, updating the state, until it succeeds, fails for good or ``leave`` is called."""
         delay = self._first_retry_seconds
         while not self._leaving.is_set():
             self._set_state(State.JOINING)
@@ -119,6 +121,7 @@ class Membership:
             delay = min(2 * delay, _MAX_RETRY_SECONDS)
 
     def _set_state(self, state: State) -> None:
+        """Sets the state, unless the pool has been left."""
         with self._lock:
             if self._state != State.LEFT:
                 self._state = state
@@ -141,6 +144,7 @@ class Membership:
         return "", False
 
     def _watch(self) -> None:
+        """Sets the state to ``hung`` and warns if the first attempt to join passes its deadline."""
         if self._settled.wait(self._deadline_seconds):
             return
         with self._lock:

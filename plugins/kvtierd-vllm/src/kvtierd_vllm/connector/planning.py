@@ -19,7 +19,7 @@ class BlockRef:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LoadJob:
-    """Fill these blocks before the request runs; in the order of its tokens."""
+    """The blocks to load before a request runs, in the order of its tokens."""
 
     request_id: str
     blocks: tuple[BlockRef, ...]
@@ -81,12 +81,12 @@ class Planner:
         self._tracks.setdefault(request_id, _RequestState(hashes))
 
     def may_load(self, request_id: str) -> bool:
-        """Whether the request may load from the pool; false after one of its loads failed."""
+        """Returns whether the request may load from the pool; False after one of its loads has failed."""
         track = self._tracks.get(request_id)
         return self._loads and track is not None and track.may_load
 
     def keys_to_look_up(self, request_id: str, prompt_tokens: int) -> list[str]:
-        """The keys of all blocks of a prompt that could be hits, also those in the engine's own cache.
+        """Returns the keys of all blocks of a prompt that could be hits, also those in the engine's own cache.
 
         The last token is always computed, since its output is what is wanted. Blocks that the engine has and the pool
         lacks are saved then: so the pool fills again after it was lost.
@@ -96,7 +96,7 @@ class Planner:
         return [self._key(block_hash) for block_hash in track.hashes[:count]]
 
     def hit_blocks(self, request_id: str, present: Sequence[bool], computed_tokens: int) -> int:
-        """How many blocks after the computed tokens can be loaded: up to the first that is missing."""
+        """Records a lookup's result, and returns how many consecutive blocks after the computed tokens can be loaded."""
         track = self._tracks[request_id]
         track.stored = {number for number, there in enumerate(present) if there}
         track.saved_up_to = 0
@@ -118,7 +118,7 @@ class Planner:
         self._pending.append(LoadJob(request_id, track.loading))
 
     def loaded(self, request_id: str, invalid_block_ids: Iterable[int]) -> None:
-        """A load has ended. After a failed one the request is computed, and not looked up again.
+        """Records the end of a request's load. After a failed load the request is computed, and not looked up again.
 
         The blocks that were said to be there are saved again when they have been computed.
         """
@@ -133,7 +133,7 @@ class Planner:
         track.loading = ()
 
     def step(self, scheduled: Iterable[ScheduledRequest]) -> StepPlan:
-        """The plan for a step, in which these requests run."""
+        """Returns the queued loads and the new saves for a step with these requests. Hands out each only once."""
         plan = StepPlan(loads=self._pending)
         self._pending = []
         for request in scheduled:
@@ -149,6 +149,7 @@ class Planner:
         return plan
 
     def finished(self, request_id: str) -> None:
+        """Stops tracking the request."""
         self._tracks.pop(request_id, None)
 
     def forget_stored(self) -> None:
@@ -158,6 +159,7 @@ class Planner:
             track.saved_up_to = 0
 
     def _to_save(self, track: _RequestState, tokens: int) -> Iterator[BlockRef]:
+        """Yields the full blocks within ``tokens`` that are not stored yet, and marks them as stored."""
         full = min(tokens // self._block_tokens, len(track.hashes), len(track.block_ids))
         for number in range(track.saved_up_to, full):
             if number not in track.stored:

@@ -30,6 +30,7 @@ class _Handlers:
         self._saved = {number: self._read(number) for number in _KEPT}
 
     def _read(self, number: int) -> bytes:
+        """Returns the signal's raw ``struct sigaction``; empty if it cannot be read."""
         now = ctypes.create_string_buffer(_SIGACTION_BYTES)
         return now.raw if self._libc.sigaction(int(number), None, now) == 0 else b""
 

@@ -80,7 +80,7 @@ class Transfers:
         self._saves_refused = False
 
     def start(self) -> None:
-        """Begins to work. The threads live as long as the process: the lanes do as well."""
+        """Starts the load and save threads. Like the lanes, they live as long as the process."""
         threading.Thread(target=self._serve_loads, name="kvtierd-loads", daemon=True).start()
         threading.Thread(target=self._serve_saves, name="kvtierd-saves", daemon=True).start()
 
@@ -89,7 +89,7 @@ class Transfers:
         self._loads.put((job, self._clock() + self._guard.limit_seconds))
 
     def finished_loads(self) -> list[FinishedLoad]:
-        """Those that have ended since the last call."""
+        """Removes and returns the loads that have ended since the last call."""
         finished = []
         while not self._finished.empty():
             finished.append(self._finished.get())
@@ -115,6 +115,7 @@ class Transfers:
     # --- loads -------------------------------------------------------------------------------------------------------
 
     def _serve_loads(self) -> None:
+        """Runs queued loads for ever, and reports each as finished with the blocks that it could not fill."""
         while True:
             job, deadline = self._loads.get()
             good = 0
@@ -140,7 +141,7 @@ class Transfers:
             self._finished.put(FinishedLoad(job.request_id, failed))
 
     def _load(self, job: LoadJob, deadline: float) -> tuple[int, str]:
-        """Returns the length of the loaded prefix in blocks, and the reason if it is incomplete."""
+        """Loads the job's blocks. Returns the loaded prefix's length in blocks, and the reason if it is incomplete."""
         good = 0
         while good < len(job.blocks):
             if not self._joined():
@@ -162,7 +163,11 @@ class Transfers:
         return good, ""
 
     def _fill(self, lane: Lane, batch: Sequence[BlockRef], limit_seconds: float) -> tuple[int, str]:
-        """Gets these blocks over this lane, which is given back in any case, and copies the good ones in."""
+        """Loads blocks through the lane into the KV cache, up to the first bad one. Always releases the lane.
+
+        Returns the number of loaded blocks, and the reason if that is not all. Removes a wrong object from the pool,
+        and opens the breaker at an unexpected code.
+        """
         keys = [rank_key(block.key, self._rank, self._ranks) for block in batch]
         for index in range(len(batch)):
             lane.clear_seals(index)
@@ -176,7 +181,7 @@ class Transfers:
                 if code == SIZE_DIFFERS:
                     return index, self._reject(keys[index], "its size differs")
                 if code == KEY_GONE:
-                    # Evicted between the lookup and the get: normal for a cache, no reason to skip the tier.
+                    # Evicted between the lookup and the get: normal for a cache, no reason to skip the pool.
                     return index, "evicted meanwhile"
                 if code != 0:
                     self._guard.trip(f"get answered {code}")
@@ -187,7 +192,7 @@ class Transfers:
         return len(batch), ""
 
     def _reject(self, key: str, why: str) -> str:
-        """Removes a wrong object: a put would leave it in place."""
+        """Logs and removes a wrong object, which a put would leave in place. Returns the failed load's reason."""
         _log.error("kvtierd: object %s is wrong: %s; it is removed", key, why)
         try:
             self._guard.call("remove", lambda: self._store.remove([key]))
@@ -198,6 +203,7 @@ class Transfers:
     # --- saves -------------------------------------------------------------------------------------------------------
 
     def _serve_saves(self) -> None:
+        """Puts queued lanes into the pool for ever, and only logs failures."""
         while True:
             lane, keys = self._saves.get()
             try:
@@ -208,13 +214,14 @@ class Transfers:
                 _log.exception("kvtierd: a save failed unexpectedly")
 
     def _put(self, lane: Lane, keys: Sequence[str]) -> None:
+        """Puts the lane's objects into the pool and releases the lane. Pauses saving if the pool takes none."""
         spans = lane.spans(len(keys))
         codes = self._call("put", lambda: self._store.put(keys, spans), None, lane, self._save_lanes)
         self._save_lanes.release(lane)
         stored = sum(code == 0 for code in codes)
         _log.debug("kvtierd: saved %d of %d blocks", stored, len(keys))
         if stored == 0:
-            # Loads may well work: the tier as a whole is not skipped for this.
+            # Loads may well work: the pool as a whole is not skipped for this.
             self._save_pause_ends = self._clock() + _SAVE_PAUSE_SECONDS
             if not self._saves_refused:
                 _log.warning(
@@ -232,7 +239,7 @@ class Transfers:
         lane: Lane,
         lanes: Lanes,
     ) -> list[int]:
-        """Returns the call's codes, and the caller keeps the lane. If it raises, the lane is released here."""
+        """Runs a call under the guard and returns its codes. The caller keeps the lane, unless this raises."""
         try:
             return self._guard.call(
                 what, function, limit_seconds=limit_seconds, on_late=lambda: lanes.release(lane)

@@ -1,7 +1,7 @@
 """The connector class that vLLM loads; it delegates to the other modules of this package.
 
 Written for vLLM 0.32 and 0.35 on a CPU. Loads are asynchronous in vLLM's sense: a request waits for its blocks
-outside the running batch, failed blocks are never computed on, and a tier that hangs holds up no other request.
+outside the running batch, failed blocks are never computed on, and a pool that hangs delays no other request.
 """
 
 from __future__ import annotations
@@ -74,6 +74,7 @@ class _Tier:
         self._membership.start()
 
     def joined(self) -> bool:
+        """Returns whether this process is in the pool."""
         return self._membership is not None and self._membership.state == State.JOINED
 
     def leave(self) -> None:
@@ -96,6 +97,7 @@ class _Tier:
             _log.warning("kvtierd: MemCache close has not returned for %.0f s", _LEAVE_SECONDS)
 
     def _probe(self) -> None:
+        """Looks up a dummy key, and raises ``RuntimeError`` if the pool answers with an error code."""
         (code,) = self.store.exists([_PROBE_KEY])
         if code < 0:
             raise RuntimeError(f"exist answered {code}")
@@ -143,7 +145,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
 
     @property
     def requires_kv_delivery(self) -> bool:
-        """A dropped save is a future miss, nothing worse."""
+        """Always False: a dropped save is a future miss, nothing worse."""
         return False
 
     def shutdown(self) -> None:
@@ -153,7 +155,11 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
     # --- scheduler ---------------------------------------------------------------------------------------------------
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
-        """How many tokens the pool has after the computed ones. None: not known yet."""
+        """Tracks the request, and starts or polls its lookup in the pool.
+
+        Returns how many tokens the pool has after the computed ones (``None``: not known yet), and whether an
+        asynchronous load will follow.
+        """
         self._planner.track(request.request_id, request.block_hashes)
         if reads_no_external_kv(request):
             return 0, False
@@ -163,28 +169,28 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         return blocks * self._block_tokens, blocks > 0
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
-        """The blocks for the tokens that were offered."""
+        """Schedules the load of the accepted tokens, if any, into the blocks that vLLM has allocated."""
         if num_external_tokens > 0:
             (block_ids,) = blocks.get_block_ids()
             self._planner.allocated(request.request_id, block_ids, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> StepMetadata:
-        """The plan for one step."""
+        """Takes this step's loads and saves from the planner, and returns them for the workers."""
         return StepMetadata(self._planner.step(_scheduled(scheduler_output)))
 
     def update_connector_output(self, connector_output: Any) -> None:
-        """Learns which loads have ended, and how."""
+        """Tells the planner which loads have ended, and which blocks have failed."""
         for request_id in connector_output.finished_recving or ():
             self._planner.loaded(request_id, connector_output.invalid_block_ids or ())
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
-        """The blocks can be freed at once: pending saves were copied to lanes."""
+        """Forgets the request, and tells vLLM to free its blocks at once: pending saves were copied to lanes."""
         self._lookups.forget(request.request_id)
         self._planner.finished(request.request_id)
         return False, None
 
     def reset_cache(self) -> bool:
-        """Makes the pool's blocks unknown to this engine, until it ends.
+        """Switches to a random key prefix, which hides the pool's blocks from this engine. Returns True.
 
         This is asked for when the weights have changed under the model's name: then other engines must not find what
         is saved from now on, and this one not what was saved before. The old objects age out of the pool.
@@ -198,7 +204,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
     # --- worker ------------------------------------------------------------------------------------------------------
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
-        """Learns where the KV cache is, makes the lanes and joins the pool."""
+        """Allocates lanes for these KV caches, starts the transfer threads and begins to join the pool."""
         memory = KvMemory(kv_caches, self._kv_cache_config.num_blocks, self._options.lane_bytes)
         self._transfers = Transfers(
             self._tier.store,
@@ -231,7 +237,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         """No-op: blocks are saved whole, after the step."""
 
     def wait_for_save(self) -> None:
-        """Copies what the step has completed; the pool gets it in the background."""
+        """Copies the blocks that the step has completed to lanes. The pool gets them in the background."""
         blocks = self._get_connector_metadata().plan.saves
         if blocks and self._transfers is not None:
             dropped = self._transfers.save(blocks)
@@ -239,7 +245,10 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
                 _log.debug("kvtierd: %d of %d blocks are not saved", dropped, len(blocks))
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        """The requests whose loads have ended, well or not."""
+        """Returns ``None`` for saves, and the requests whose loads have ended since the last call (or ``None``).
+
+        Keeps their failed blocks for ``get_block_ids_with_load_errors``.
+        """
         if self._transfers is None:
             return None, None
         finished = self._transfers.finished_loads()
@@ -248,15 +257,15 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         return None, {load.request_id for load in finished} or None
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """The failed blocks of the loads that ``get_finished`` named last."""
+        """Returns and forgets the failed blocks of the loads that ``get_finished`` has reported."""
         invalid = self._invalid
         self._invalid = set()
         return invalid
 
 
 def _scheduled(output: Any) -> Iterator[ScheduledRequest]:
-    """The requests of one step, in vLLM's form."""
-    # vLLM lists block ids by KV cache group. [0] is the only group: _refuse_what_cannot_work allows no more.
+    """Yields the new and the continuing requests in one step's output of vLLM's scheduler."""
+    # vLLM lists block ids by KV cache group. [0] is the only group: _require_supported_config allows no more.
     tokens = output.num_scheduled_tokens
     for new in output.scheduled_new_reqs:
         yield ScheduledRequest(
