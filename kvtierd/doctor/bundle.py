@@ -92,7 +92,7 @@ async def write_bundle(
     """Gathers everything and writes ``output``, a ``.tar.gz`` that only its owner can read.
 
     Raises:
-        KvtierError: It cannot be written.
+        KvtierError: ``output`` exists already or cannot be written.
     """
     collector = _Collector(context, tuple(checks), client, max_bytes)
     await collector.collect()
@@ -148,7 +148,11 @@ class _Collector:
             await self._part(name, functools.partial(asyncio.to_thread, tail, path))
 
     async def _part(self, name: str, make: Callable[[], Awaitable[Any]]) -> None:
-        """Adds one part, text or JSON. JSON is redacted by key name, so it stays valid."""
+        """Awaits ``make`` and adds its redacted result as a file, or records why the part is missing.
+
+        A part is missing if it fails, is late or exceeds the size limit. JSON is redacted by field name, so it stays
+        valid.
+        """
         name = readable(name)  # units choose the names of their logs
         try:
             async with asyncio.timeout(PART_SECONDS):
@@ -177,7 +181,7 @@ class _Collector:
         self.parts.append(Part(name, len(data)))
 
     def write(self, output: Path) -> int:
-        """Writes the archive and returns its size in bytes."""
+        """Writes the manifest and the parts to a new archive of mode 0600, and returns its size in bytes."""
         listing = f"Secrets are ***; {PROMPTS}.\n\n" + "".join(
             f"{part.size_bytes:>10}  {part.name}{f'  NOT THERE: {part.problem}' if part.problem else ''}\n"
             for part in self.parts
@@ -194,14 +198,17 @@ class _Collector:
         return output.stat().st_size
 
     async def _versions(self) -> dict[str, Any]:
+        """Returns the versions of kvtierd, Python, the platform and all installed packages."""
         return await asyncio.to_thread(_versions)
 
     async def _doctor(self) -> list[dict[str, Any]]:
+        """Runs the checks and returns their results as JSON values."""
         # The checks end before the part's own deadline, or one slow check would cost the results of all.
         results = await examine(self._context, self._checks, all_seconds=PART_SECONDS - 1)
         return [result.as_dict() for result in results]
 
     async def _settings(self) -> str:
+        """Returns the text of the settings file and its drop-ins, and the names of the ``KVTIERD_`` variables."""
         file = self._context.settings_file
         if file is None:
             raise KvtierError("there is no settings file")
@@ -211,6 +218,7 @@ class _Collector:
         return "\n".join([*texts, f"# ---- variables that are set: {', '.join(variables) or 'none'}", ""])
 
     async def _plan(self) -> Any:
+        """Returns the daemon's plan as JSON values, or a locally made plan if asking the daemon fails."""
         try:
             return json.loads((await asyncio.to_thread(self._client.get_plan, all_fields=True)).plan_json)
         except KvtierError:
@@ -226,12 +234,14 @@ class _Collector:
         return await asyncio.to_thread(lambda: list(map(message_dict, self._client.events(last=EVENTS))))
 
     async def _journal(self) -> list[dict[str, Any]]:
+        """Returns the newest rows of the action journal. Raises ``KvtierError`` without settings or a journal."""
         settings = self._context.settings
         if settings is None:
             raise KvtierError("there are no settings that say where it is")
         return await asyncio.to_thread(journal_lines, Path(settings.paths.state) / JOURNAL)
 
     async def _exporter(self) -> str:
+        """Returns the text of kvtierd's own metrics. Raises ``KvtierError`` without settings or an exporter."""
         settings = self._context.settings
         if settings is None:
             raise KvtierError("there are no settings that say where it is")
@@ -240,6 +250,7 @@ class _Collector:
         return await _scrape(f"http://{settings.observe.exporter}/metrics")
 
     async def _engine_metrics(self) -> list[tuple[str, str]]:
+        """Returns the metrics URL and name of each planned unit, MetaService and gateway; none without a plan."""
         try:
             plan = await self._context.plan()
         except Exception:  # noqa: BLE001 - already reported for plan.json
@@ -252,6 +263,7 @@ class _Collector:
         return urls
 
     async def _command(self, argv: tuple[str, ...]) -> str:
+        """Returns the command's stdout and stderr, after a comment line if it failed. Raises if it cannot be run."""
         result = await self._context.run(*argv, seconds=5.0)
         if result.error:
             raise KvtierError(result.error)
@@ -259,7 +271,10 @@ class _Collector:
         return (f"# {problem}\n" if problem else "") + result.stdout + result.stderr
 
     def _logs_and_confs(self) -> list[tuple[Path, str]]:
-        """Log files by age, newest first, and MemCache's rendered files. No links are followed."""
+        """Returns the path and archive name of the logs, newest first, and then of MemCache's rendered files.
+
+        No links are followed.
+        """
         settings = self._context.settings
         if settings is None:
             return []
@@ -276,7 +291,9 @@ class _Collector:
 
 
 def tail(path: Path, max_bytes: int = TAIL_BYTES) -> str:
-    """The end of a file, from a whole line on; undecodable bytes are replaced. Never waits for a pipe.
+    """Returns the end of a file from a whole line on, under a line that says so if the file was cut.
+
+    Undecodable bytes are replaced. Never waits for a pipe.
 
     Raises:
         OSError: It cannot be read, or is no regular file.
@@ -291,7 +308,10 @@ def tail(path: Path, max_bytes: int = TAIL_BYTES) -> str:
 
 
 def journal_lines(path: Path) -> list[dict[str, Any]]:
-    """The newest entries of the action journal, opened read-only so that the daemon is not disturbed."""
+    """Returns the action journal's newest rows, oldest first. Raises ``KvtierError`` if there is no journal.
+
+    The file is opened read-only, so that the daemon is not disturbed.
+    """
     if not path.exists():
         raise KvtierError("there is no journal yet")
     with sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=2.0) as db:
@@ -301,6 +321,8 @@ def journal_lines(path: Path) -> list[dict[str, Any]]:
 
 
 def _json_of(ask: Callable[[], Any]) -> Callable[[], Awaitable[dict[str, Any]]]:
+    """Returns an async function that calls ``ask`` in a thread and converts the reply to a dict."""
+
     async def asking() -> dict[str, Any]:
         return message_dict(await asyncio.to_thread(ask))
 
@@ -313,11 +335,12 @@ async def _scrape(url: str) -> str:
 
 
 def _state_files(state_dir: str) -> Iterator[Path]:
-    """The files of the state directory, without what units keep in their homes."""
+    """Yields the files below the state directory, without what units keep in their homes."""
     return _files(Path(state_dir), DEPTH, skip=homes_directory(state_dir))
 
 
 def _files(directory: Path, depth: int, skip: str = "") -> Iterator[Path]:
+    """Yields the regular files down to ``depth`` levels, by name, leaving out links and the directory ``skip``."""
     try:
         entries = sorted(os.scandir(directory), key=lambda e: e.name)
     except OSError:
@@ -338,7 +361,7 @@ def _age(path: Path) -> float:
 
 
 def _known_secrets(context: CheckContext) -> set[str]:
-    """Secrets from the settings, their key files and the readable secret files under the state directory."""
+    """Returns the secrets in the settings, in their key files and in the state directory's secret files."""
     settings = context.settings
     if settings is None:
         return set()
@@ -363,6 +386,7 @@ def _known_secrets(context: CheckContext) -> set[str]:
 
 
 def _versions() -> dict[str, Any]:
+    """Returns the versions of kvtierd, Python, the platform and all installed packages."""
     packages = {d.name: d.version for d in importlib.metadata.distributions()}
     return {
         "kvtierd": __version__,

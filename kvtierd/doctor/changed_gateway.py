@@ -23,7 +23,7 @@ async def gateway_refusals(
 ) -> list[Refusal]:
     """Returns a refusal for each check that the plan's gateway fails. A check that cannot tell refuses nothing.
 
-    A gateway that ``earlier`` has too is not checked, so that its fault does not hold up the changes of other units.
+    A gateway that ``earlier`` has too is not checked, so that its fault does not block the changes of other units.
     """
     gateway = next((unit for unit in plan.units if unit.kind == "gateway"), None)
     if gateway is None:
@@ -57,7 +57,7 @@ async def gateway_refusals(
 
 
 def _checks_of_private_paths(gateway: GatewaySettings) -> set[str]:
-    """Returns the checks that a sandbox would mislead: the gateway sees the host's /tmp, and the daemon does not."""
+    """Returns the ids of the checks whose paths a sandbox hides: the gateway sees the host's /tmp, the daemon not."""
     paths_by_check = {
         "gateway.installed": [gateway.python],
         "gateway.files": [gateway.api_key_file, gateway.tls_cert_file, gateway.tls_key_file],

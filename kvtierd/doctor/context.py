@@ -76,6 +76,7 @@ def build_context(
         return await inventory_of_this_host(settings, plugins, view=view, command_seconds=COMMAND_SECONDS)
 
     async def load_plan(inventory: Inventory) -> NodePlan:
+        """Makes the node's plan. On a live host, allows for kvtierd's own processes, hugepages and last plan."""
         assert settings is not None
         owned_pids = frozenset[int]()
         owned_pages = 0

@@ -25,13 +25,13 @@ _SERVICE_PATH: Final = ("/usr/local/bin", "/usr/bin", "/bin", "/usr/local/sbin")
 
 
 async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
-    """The command given to doctor and the planned engines, with their versions where known."""
+    """Returns the command lines of the given and the planned engines, with known versions, cached for all checks."""
     lines: tuple[EngineLine, ...] = await context.once("engine-lines", lambda: _engine_lines(context))
     return lines
 
 
 async def running_lines(context: CheckContext) -> tuple[EngineLine, ...]:
-    """Engines that run on the host, without their versions. Raises ``CannotTellError``: there is no /proc."""
+    """Returns the running API servers' command lines, without versions. Raises ``CannotTellError`` without /proc."""
     lines = []
     for process in (await host_processes(context)).values():
         if not process.is_server:
@@ -43,7 +43,7 @@ async def running_lines(context: CheckContext) -> tuple[EngineLine, ...]:
 
 
 async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
-    """Engine units of the plan; none where there is no plan (another check says why)."""
+    """Returns the plan's engine units; none if there is no plan, which another check explains."""
     try:
         plan = await context.plan()
     except CannotTellError:
@@ -52,8 +52,9 @@ async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
 
 
 async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
+    """Parses the given and the planned engine commands, and adds each model's kind and the packages' versions."""
     candidates = [read_line(context.engine_argv, "the command line", "given")]
-    # "engine NAME" is not only for messages: _settings_of finds the engine's settings by it.
+    # "engine NAME" is not only for messages: ``_find_engine_settings`` finds the engine's settings by it.
     candidates += [
         read_line(unit.argv, f"engine {unit.name}", "plan", unit.env)
         for unit in await planned_engines(context)
@@ -67,7 +68,7 @@ async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
 
 
 async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLine:
-    """Adds whether the model is hybrid, if it is a directory with a readable config.json."""
+    """Returns the line with ``hybrid_by_config`` set, if its model is a directory with a readable config.json."""
     if not line.model.startswith("/"):
         return line
     path = f"{line.model}/config.json"
@@ -82,7 +83,10 @@ async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLin
 
 
 async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
-    """Adds the interpreter and its packages' versions. A version in the settings overrides the installed one."""
+    """Returns the line with its interpreter and its packages' versions, probing the interpreter if needed.
+
+    A version in the settings overrides the installed version.
+    """
     docker = read_docker_line(context.engine_argv) if line.source == "given" else None
     if docker is not None:
         # What is installed on the host says nothing about the image.
@@ -103,7 +107,7 @@ async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
 
 
 def _settings_of(context: CheckContext, line: EngineLine) -> EngineSettings | None:
-    """The ``[[engine]]`` that the line was planned from, if any."""
+    """Returns the ``[[engine]]`` that the line was planned from, or ``None``."""
     engines = context.settings.engine if context.settings else ()
     for engine in engines:
         if line.who == f"engine {engine.name}":
@@ -112,7 +116,7 @@ def _settings_of(context: CheckContext, line: EngineLine) -> EngineSettings | No
 
 
 async def _install(context: CheckContext, python: str, user: str | None) -> MemcacheInstall | None:
-    """What the interpreter has installed. It is asked only if the inventory lists none of its packages."""
+    """Returns what the interpreter has installed, or ``None``. Probes it only if the inventory lists no package."""
     inventoried = None
     with suppressed("taking the inventory", CannotTellError):
         inventoried = (await context.inventory()).install_in(python)
@@ -120,6 +124,7 @@ async def _install(context: CheckContext, python: str, user: str | None) -> Memc
         return inventoried
 
     async def probe() -> MemcacheInstall:
+        """Runs the interpreter as ``user`` and returns the versions of MemCache and the engines' packages."""
         return await probe_interpreter(
             context.view, python, packages=PACKAGES, timeout_seconds=_PROBE_SECONDS, user=user
         )
@@ -129,7 +134,7 @@ async def _install(context: CheckContext, python: str, user: str | None) -> Memc
 
 
 def _interpreter_of(context: CheckContext, program: str) -> str | None:
-    """The interpreter of a program found on a service's PATH: itself, or the first line of the script."""
+    """Returns the interpreter of a program on a service's PATH: the program itself or its shebang; else ``None``."""
     for directory in _SERVICE_PATH:
         path = f"{directory}/{program}"
         if not context.view.exists(path):

@@ -30,7 +30,7 @@ class FileFacts(NamedTuple):
 
 
 async def file_facts(context: CheckContext, path: str, *, follow: bool = False) -> FileFacts | None:
-    """Kind, mode and owner of what is at a path; ``None`` when nothing is there. Raises ``CannotTellError``."""
+    """Runs ``stat`` and returns kind, mode and owner; ``None`` if nothing is there. Raises ``CannotTellError``."""
     exists = present(context.view, path)
     if not exists and context.view.live:
         return None
@@ -46,7 +46,7 @@ async def file_facts(context: CheckContext, path: str, *, follow: bool = False) 
 
 
 def present(view: HostView, path: str) -> bool:
-    """Whether the path exists, counting dangling symbolic links. Raises ``CannotTellError``."""
+    """Returns whether the path exists, counting dangling symbolic links. Raises ``CannotTellError``."""
     try:
         parent, _, name = path.rstrip("/").rpartition("/")
         (view.path(parent or "/") / name).lstat()
@@ -58,20 +58,20 @@ def present(view: HostView, path: str) -> bool:
 
 
 def resolved(view: HostView, path: str) -> str:
-    """The path on that host with all links followed."""
+    """Returns the path on the checked host with all symbolic links followed."""
     real = local_path(view, path)
     return os.path.realpath(real) if view.live else "/" + str(real.relative_to(view.root)).removeprefix(".")
 
 
 def nearest(view: HostView, path: str) -> str:
-    """The path itself, or the nearest directory above it that is there."""
+    """Returns the path if it exists, else its nearest existing parent."""
     while path not in {"", "/"} and not view.exists(path):
         path = path.rpartition("/")[0]
     return path or "/"
 
 
 def container_mark(view: HostView) -> str | None:
-    """The marker file of docker or podman, if the checked host is a container."""
+    """Returns the marker file of docker or podman if the checked host is a container, else ``None``."""
     return next((mark for mark in CONTAINER_MARKS if view.exists(mark)), None)
 
 
@@ -89,7 +89,7 @@ class Mount(NamedTuple):
 
 
 def mounts(view: HostView) -> list[Mount]:
-    """What is mounted, in the kernel's order. Raises ``CannotTellError``."""
+    """Returns the entries of /proc/mounts in order. Raises ``CannotTellError`` if the file is unreadable."""
     text = view.text("/proc/mounts")
     if text is None:
         raise CannotTellError("/proc/mounts cannot be read")
@@ -102,19 +102,19 @@ def mounts(view: HostView) -> list[Mount]:
 
 
 def mount_of(table: list[Mount], path: str) -> Mount | None:
-    """The mount that a path is on: the longest directory above it, of those the last."""
+    """Returns the mount that a path is on: the deepest above the path, and the last of equally deep mounts."""
     above = [m for m in table if m.directory == "/" or f"{path}/".startswith(m.directory.rstrip("/") + "/")]
     longest = max((len(m.directory) for m in above), default=0)
     return next((m for m in reversed(above) if len(m.directory) == longest), None)
 
 
 def shown(view: HostView, text: str) -> str:
-    """Rewrites local paths in a text as paths of the checked host."""
+    """Returns the text with a recorded host's root removed from its paths; unchanged for a live host."""
     return text if view.live else text.replace(f"{view.root}/", "/").replace(str(view.root), "/")
 
 
 def own_name(context: CheckContext, hostname: str, addresses: frozenset[str]) -> str:
-    """This node's name, resolved as the planner does: from the settings, by peer address, or the host name."""
+    """Returns this node's name as the planner finds it: from the settings, by peer address, or the host name."""
     settings = context.settings
     if settings is None:
         return hostname
@@ -125,7 +125,7 @@ def own_name(context: CheckContext, hostname: str, addresses: frozenset[str]) ->
 
 
 def local_path(view: HostView, path: str) -> Path:
-    """The local path of a file of the checked host. Raises ``CannotTellError``."""
+    """Returns where this process finds a file of the checked host. Raises ``CannotTellError``."""
     try:
         return view.path(path)
     except OSError as error:

@@ -32,6 +32,7 @@ class PlannedImage(NamedTuple):
     has_driver: bool
 
     async def run_python(self, program: str) -> CommandResult:
+        """Runs Python source in a container of this image, without cards or network, and returns the result."""
         unit = self.unit
         # A privileged unit has no seccomp profile. Its other privileges would expose the cards to this program.
         if unit.privileged:

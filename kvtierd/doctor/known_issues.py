@@ -41,6 +41,7 @@ CONDITIONS: Final = {
 
 
 def _specifier(text: str) -> str:
+    """Returns the text. Raises ``ValueError`` unless it is a version specifier of PEP 440."""
     try:
         SpecifierSet(text)
     except InvalidSpecifier:
@@ -49,6 +50,7 @@ def _specifier(text: str) -> str:
 
 
 def _word(text: str) -> str:
+    """Returns the text. Raises ``ValueError`` unless it is one of ``CONDITIONS``."""
     if text not in CONDITIONS:
         raise ValueError(f"{text!r} is none of {', '.join(CONDITIONS)}")
     return text
@@ -87,17 +89,18 @@ class KnownIssue(BaseModel):
 
     @model_validator(mode="after")
     def _fix_ends_it(self) -> Self:
+        """Raises ``ValueError`` if ``fixed_in`` is set, but is unreadable or among the affected versions."""
         if self.fixed_in and self.concerns(self.fixed_in) is not False:
             raise ValueError(f"fixed in {self.fixed_in!r}, which is none or among the versions that have it")
         return self
 
     @property
     def fix(self) -> str:
-        """The version that fixes it, as display text."""
+        """The text "fixed in VERSION" or "no fix known"."""
         return f"fixed in {self.fixed_in}" if self.fixed_in else "no fix known"
 
     def concerns(self, version: str) -> bool | None:
-        """Whether this version has it; ``None`` when the version cannot be read."""
+        """Returns whether this version has the issue; ``None`` if the version cannot be parsed."""
         read = read_version(version)
         return None if read is None else SpecifierSet(self.versions).contains(read, prereleases=True)
 
@@ -108,12 +111,12 @@ class _Table(BaseModel):
 
 
 def known_issues() -> tuple[KnownIssue, ...]:
-    """The built-in known issues, in file order. Raises ``UsageError``."""
+    """Returns the built-in known issues, in file order. Raises ``UsageError`` if the file is invalid."""
     return parse_issues((resources.files("kvtierd.doctor") / FILE).read_text("utf-8"))
 
 
 def parse_issues(text: str) -> tuple[KnownIssue, ...]:
-    """The issues of a table in TOML.
+    """Returns the issues of a table in TOML.
 
     Raises:
         UsageError: ``usage``: it is not of the form above; an id is given twice or does not begin with its component.
@@ -137,7 +140,10 @@ def parse_issues(text: str) -> tuple[KnownIssue, ...]:
 
 
 def read_version(text: str) -> Version | None:
-    """A version as packages, driver and CANN write it (``0.22.1rc1``, ``25.0.rc1.1``, ``8.3.RC2``)."""
+    """Parses a version as packages, driver and CANN write it; ``None`` if that fails.
+
+    Examples: ``0.22.1rc1``, ``25.0.rc1.1``, ``8.3.RC2``.
+    """
     match = re.match(r"v?(\d+(?:\.\d+)*)[.-]?((?:rc|a|b|alpha|beta|post|dev)\.?\d+)?", text.strip().lower())
     try:
         return Version(text)
@@ -174,12 +180,14 @@ def evaluate_conditions(settings: Settings | None) -> dict[str, bool]:
 
 
 def _uses_pool(args: dict[str, Any], role: str) -> bool:
+    """Returns whether an engine uses the pool: its role is not decode, and its option ``l3`` is not off."""
     switch = args.get("l3")
     is_off = switch is False or switch == "off"
     return role != "decode" and not is_off
 
 
 def _parallel(args: dict[str, Any], *names: str) -> int:
+    """Returns the first of the named options that is set, as an integer; 1 if none is set or it is no number."""
     for name in names:
         value = args.get(name, args.get(name.replace("-", "_")))
         if value is not None:

@@ -43,7 +43,7 @@ class ConfFile(NamedTuple):
 
 
 def named_confs(context: CheckContext) -> list[ConfFile]:
-    """The files given with ``--conf``."""
+    """Returns the files given with ``--conf``, each with its detected kind."""
     return [
         ConfFile(shown(context.view, str(path)), path.absolute(), kind_of(path.absolute(), opener))
         for path in context.confs
@@ -51,7 +51,7 @@ def named_confs(context: CheckContext) -> list[ConfFile]:
 
 
 def confs_of(view: HostView, processes: Iterable[Process]) -> list[tuple[Process, str, ConfFile]]:
-    """Process, variable and file for each MemCache file that a running process's environment names."""
+    """Returns process, variable and file for each MemCache file that a running process's environment names."""
     confs = []
     for process in processes:
         for variable, kind in CONF_VARIABLES.items():
@@ -62,6 +62,7 @@ def confs_of(view: HostView, processes: Iterable[Process]) -> list[tuple[Process
 
 
 def _conf_of_process(view: HostView, pid: int, path: str, kind: str) -> ConfFile:
+    """Returns the file that a process names, below the process's own root if it exists there."""
     # A process in a container names a path below its own root.
     below_process_root = f"/proc/{pid}/root{path}"
     host_path = below_process_root if view.exists(below_process_root) else path
@@ -70,7 +71,7 @@ def _conf_of_process(view: HostView, pid: int, path: str, kind: str) -> ConfFile
 
 
 def local_path_unresolved(view: HostView, path: str) -> Path:
-    """The local path without resolving the last component, so that a symbolic link can be detected."""
+    """Returns the local path without resolving its last component, so that a symbolic link can be detected."""
     parent, _, name = path.rpartition("/")
     return local_path(view, parent or "/") / name
 
@@ -79,6 +80,7 @@ def lookup(view: HostView) -> PathLookup:
     """Returns a function that tells whether a path of the host exists, and its target if it is a symbolic link."""
 
     def look(path: str) -> PathInfo:
+        """Returns whether the path exists and its target if it is a link. After an error it counts as missing."""
         try:
             unresolved = local_path_unresolved(view, path)
             target = shown(view, str(view.path(path))) if unresolved.is_symlink() else None
@@ -90,7 +92,7 @@ def lookup(view: HostView) -> PathLookup:
 
 
 async def memcache_target(context: CheckContext) -> tuple[str, bool]:
-    """The MemCache that will read the files, and whether all sizes align to 1 GB (A3).
+    """Returns the version of the MemCache that will read the files, and whether all sizes align to 1 GB (A3).
 
     The version is as the settings say, as installed, else the newest known one. Files can be checked without an inventory.
     """
@@ -111,12 +113,18 @@ async def memcache_target(context: CheckContext) -> tuple[str, bool]:
 
 
 def is_memcache_file(conf: ConfFile) -> bool:
-    """Whether it contains a MemCache key. Other files are never quoted, since any user's process can name any file."""
+    """Returns whether the file contains a conf key of MemCache.
+
+    Other files are never quoted, since any user's process can name any file.
+    """
     return any(key.lower().startswith(("ock.", "ubsio.")) for key in values(conf))
 
 
 def check_file(view: HostView, conf: ConfFile, version: str, *, a3: bool) -> list[Outcome]:
-    """The problems of one file, as ``kvtierctl conf check`` reports them. Blocking."""
+    """Returns a limited number of the file's problems, failures first, as ``kvtierctl conf check`` finds them.
+
+    Blocks while it reads the file.
+    """
     if conf.kind is None:
         return [unknown(f"{conf.place}: neither its content nor its name tells what it is")]
     if not conf.path.exists() and not conf.path.is_symlink():
@@ -137,6 +145,7 @@ def check_file(view: HostView, conf: ConfFile, version: str, *, a3: bool) -> lis
 
 
 def _outcome(view: HostView, conf: ConfFile, problem: ConfProblem) -> Outcome:
+    """Returns a failure for an error in a file and a warning otherwise, with the problem's place and hint."""
     location = f"{conf.place}:{problem.line}" if problem.line else conf.place
     key = f"{problem.key}: " if problem.key and problem.key not in problem.message else ""
     text = f"{location}: {key}{shown(view, problem.message)}"
@@ -159,7 +168,10 @@ def merge_outcomes(outcomes: list[Outcome], good: str) -> Outcome:
 
 
 def values(conf: ConfFile) -> dict[str, str]:
-    """The file's values by key; empty if it is unreadable. Names in SGLang's JSON that kvtierd checks become conf keys."""
+    """Returns the file's values by conf key; none if the file is unreadable.
+
+    The names in SGLang's JSON that kvtierd checks become conf keys.
+    """
     try:
         with open(conf.path, "rb", opener=opener) as stream:
             data = stream.read(MAX_FILE_BYTES)
@@ -176,5 +188,8 @@ def values(conf: ConfFile) -> dict[str, str]:
 
 
 def is_link(view: HostView, path: str) -> bool:
-    """Whether the path itself is a symbolic link. MemCache does follow links in its parents (tried with 1.3.0)."""
+    """Returns whether the path itself is a symbolic link.
+
+    MemCache does follow links in its parents (tried with 1.3.0).
+    """
     return present(view, path) and local_path_unresolved(view, path.rstrip("/")).is_symlink()

@@ -42,12 +42,12 @@ started and `kvtierctl status` shows why. Running units are not affected. [Plugi
 
 
 def page(checks: Sequence[Check]) -> str:
-    """The whole page, in Markdown."""
+    """Returns the Markdown of docs/checks.md, with a table row for each check."""
     return HEAD + "".join(map(_row, checks))
 
 
 def _row(check: Check) -> str:
-    """A check's row. "Expected" is the first paragraph of its docstring."""
+    """Returns a check's table row. "Expected" is the first paragraph of the check's docstring."""
     expected = " ".join((check.examine.__doc__ or "").split("\n\n")[0].replace("``", "`").split())
     blocks = ", ".join(sorted(check.blocks))
     return f'| <a id="{anchor(check.id)}"></a>`{check.id}` | {check.title} | {expected} | {blocks} |\n'

@@ -64,12 +64,12 @@ class Process:
 
     @property
     def is_worker(self) -> bool:
-        """A part of an engine that holds a card, or computes for one."""
+        """Whether the process has the title of an engine's worker, which holds a card or computes for one."""
         return WORKER.match(self.command) is not None or WORKER.match(self.name) is not None
 
     @property
     def is_server(self) -> bool:
-        """An engine's API server: the process that an operator starts."""
+        """Whether the process is an engine's API server, which is what an operator starts."""
         # Not the shell, the sudo or the docker client that started it.
         ran = re.fullmatch(r"python[\d.]*|vllm|sglang", self.program) is not None
         return ran and not self.is_worker and SERVER.search(self.command) is not None
@@ -82,7 +82,7 @@ class Process:
 
 
 def read_processes(view: HostView) -> dict[int, Process]:
-    """All live processes, ordered by pid. Can block on a process in uninterruptible sleep: call it in a thread.
+    """Returns all live processes by pid. Can block on a process in uninterruptible sleep: call it in a thread.
 
     Raises:
         CannotTellError: There are too many.
@@ -94,7 +94,10 @@ def read_processes(view: HostView) -> dict[int, Process]:
 
 
 async def host_processes(context: CheckContext, *, required: bool = True) -> dict[int, Process]:
-    """``read_processes``, cached for all checks. Raises ``CannotTellError``, with ``required`` also when there are none."""
+    """Returns the host's processes by pid, read once for all checks.
+
+    Raises ``CannotTellError`` if they cannot be read, and with ``required`` also if there are none.
+    """
 
     async def read() -> dict[int, Process]:
         return await context.look("/proc", lambda: read_processes(context.view))
@@ -106,17 +109,17 @@ async def host_processes(context: CheckContext, *, required: bool = True) -> dic
 
 
 def user_processes(processes: Mapping[int, Process]) -> list[Process]:
-    """The processes that have a command line, which excludes kernel threads."""
+    """Returns the processes that have a command line, which excludes kernel threads."""
     return [process for process in processes.values() if process.argv]
 
 
 def engine_processes(processes: Mapping[int, Process]) -> tuple[Process, ...]:
-    """API servers and workers, by id."""
+    """Returns the engines' API servers and workers, sorted by pid."""
     return tuple(p for _, p in sorted(processes.items()) if p.is_server or p.is_worker)
 
 
 def orphans(processes: Mapping[int, Process]) -> tuple[Process, ...]:
-    """Workers that have lost their parent engine.
+    """Returns the workers that have lost their parent engine, sorted by pid.
 
     A killed parent's children go to process 1 or to a subreaper (systemd --user, a container's shim). Process 1 of a
     container may be the API server itself, and a script that uses vLLM as a library is its workers' parent too.
@@ -125,6 +128,7 @@ def orphans(processes: Mapping[int, Process]) -> tuple[Process, ...]:
 
 
 def _is_orphan(process: Process, processes: Mapping[int, Process]) -> bool:
+    """Returns whether the nearest non-worker ancestor is missing, or is pid 1 or a reaper but no API server."""
     top = next((a for a in ancestors(process, processes) if not a.is_worker), None)
     if top is None:
         return True
@@ -132,7 +136,7 @@ def _is_orphan(process: Process, processes: Mapping[int, Process]) -> bool:
 
 
 def families(processes: Mapping[int, Process]) -> dict[int, tuple[Process, ...]]:
-    """API server -> itself and its workers."""
+    """Maps each API server's pid to the server itself and the engine processes that descend from it."""
     servers = [p for p in engine_processes(processes) if p.is_server]
     return {
         server.pid: (
@@ -144,7 +148,7 @@ def families(processes: Mapping[int, Process]) -> dict[int, tuple[Process, ...]]
 
 
 def ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[Process]:
-    """Its parent, that one's parent, and so on."""
+    """Yields the process's parent, then the parent's parent, and so on."""
     visited_pids = {process.pid}
     while (parent := processes.get(process.ppid)) is not None and parent.pid not in visited_pids:
         visited_pids.add(parent.pid)
@@ -153,6 +157,7 @@ def ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[Pr
 
 
 def _read(view: HostView, pid: int) -> Process | None:
+    """Reads one process from /proc; ``None`` if it has ended or cannot be read."""
     command = (view.text(f"/proc/{pid}/cmdline") or "").strip("\0")
     argv = tuple(command.split("\0")) if command else ()
     if view.live and pid == os.getpid():
@@ -178,12 +183,13 @@ def _read(view: HostView, pid: int) -> Process | None:
 
 
 def container_id(view: HostView, pid: int) -> str:
-    """The short id of the container that the process is in; "" on the host."""
+    """Returns the short id of the container that the process is in; "" on the host."""
     match = CONTAINER_ID.search(view.text(f"/proc/{pid}/cgroup") or "")
     return match[1][:12] if match else ""
 
 
 def _environment(view: HostView, pid: int) -> dict[str, str] | None:
+    """Returns the ``KEPT_VARIABLES`` that the process has set; ``None`` if its environment is unreadable."""
     try:
         text = view.read(f"/proc/{pid}/environ")
     except OSError:

@@ -20,7 +20,7 @@ _LONG_WORD: Final = 60
 
 
 def recording_name(argv: Sequence[str]) -> str:
-    """The name of the file with what a command printed."""
+    """Returns the name of the file that holds a command's recorded output."""
     words = ("@" if len(word) > _LONG_WORD or "\n" in word else word.replace("/", "%") for word in argv)
     return " ".join(words)
 
@@ -39,7 +39,7 @@ class DirectoryRunner:
         env: Mapping[str, str] | None = None,
         user: str | None = None,
     ) -> CommandResult:
-        """Returns the recorded result of this command."""
+        """Returns the recorded result of this command; "not installed" if there is no recording."""
         words = tuple(argv)
         file = self._directory / recording_name(argv)
         name_words = file.name.split(" ")

@@ -31,26 +31,26 @@ BLOCKING = ("ascend", "memcache", "engine_processes")
 
 
 def built_in(modules: Sequence[str] = BUILT_IN) -> tuple[Check, ...]:
-    """All built-in checks, in display order."""
+    """Imports the named group modules and returns their checks, in display order."""
     groups = (importlib.import_module(f"kvtierd.doctor.groups.{name}").GROUP for name in modules)
     return tuple(check for group in groups for check in group.checks)
 
 
 def all_checks(plugins: PluginSet) -> tuple[Check, ...]:
-    """The built-in checks, then those of plugins. A plugin cannot replace a built-in check by reusing its id."""
+    """Returns the built-in checks, then the plugins' checks, without any that reuses a built-in id."""
     ours = built_in()
     ids = {check.id for check in ours}
     return (*ours, *(check for check in plugins.checks if check.id not in ids))
 
 
 def blocking_checks(plugins: PluginSet) -> tuple[Check, ...]:
-    """The checks that can block a start."""
+    """Returns the built-in and plugin checks that can block a unit's start."""
     checks = all_checks(plugins) if any(check.blocks for check in plugins.checks) else built_in(BLOCKING)
     return tuple(check for check in checks if check.blocks)
 
 
 def chosen(checks: Sequence[Check], only: Iterable[str]) -> tuple[Check, ...]:
-    """The checks that ``only`` selects by group or id; all when it is empty.
+    """Returns the checks that ``only`` selects by group or id; all checks if ``only`` is empty.
 
     Raises:
         UsageError: A name that is neither.

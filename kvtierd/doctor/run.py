@@ -48,7 +48,7 @@ class CheckResult:
         return all(check.id != self.check.id for check in built_in())
 
     def as_dict(self) -> dict[str, Any]:
-        """The documented JSON: id, group, severity, title, found, why, fix, doc."""
+        """Returns the documented JSON: id, group, severity, title, found, why, fix, doc."""
         return {
             "id": self.check.id,
             "group": self.check.group,
@@ -62,14 +62,17 @@ class CheckResult:
 
 
 def anchor(check_id: str) -> str:
-    """The anchor of the check's row in docs/checks.md."""
+    """Returns the anchor of the check's row in docs/checks.md: the id without its dot."""
     return check_id.replace(".", "")
 
 
 async def examine(
     context: CheckContext, checks: Iterable[Check], *, all_seconds: float = ALL_SECONDS
 ) -> tuple[CheckResult, ...]:
-    """Runs the checks and returns their results in order, within ``all_seconds``. Errors in checks are not raised."""
+    """Runs the checks concurrently, and returns their redacted results in order, within ``all_seconds``.
+
+    A check that raises or is late has the outcome unknown.
+    """
     calls = DeadlineCalls()
     chosen = tuple(checks)
     deadline = asyncio.get_running_loop().time() + all_seconds
@@ -86,6 +89,7 @@ def _redacted(outcome: Outcome) -> Outcome:
 
 
 async def _outcome_of(context: CheckContext, check: Check, calls: DeadlineCalls, deadline: float) -> Outcome:
+    """Runs the check, unless it does not apply, and returns its outcome; unknown after an error or a timeout."""
     if check.group == "memcache" and context.settings is not None and not context.settings.has_pool:
         return absent("the settings have no [pool]")
     loop = asyncio.get_running_loop()

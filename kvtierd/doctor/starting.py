@@ -61,15 +61,15 @@ class StartChecks:
         self._refresh(FRESH_SECONDS)
 
     def problems(self) -> list[str]:
-        """One status line for each failed check."""
+        """Returns one status line for each failed check."""
         return [f"doctor {result.check.id}: {result.outcome.found}" for result in self._failed]
 
     def blocks(self, kind: str, unit_id: str) -> bool:
-        """Whether a check that failed in the last run keeps this unit from starting."""
+        """Returns whether a check that failed in the last run keeps this unit from starting."""
         return any(_blocks(result, kind, unit_id) for result in self._failed)
 
     def why_not(self, kind: str, unit_id: str = "") -> str | None:
-        """Why this unit may not start now; asks for a new run when the last one is old."""
+        """Returns why this unit may not start now, or ``None``. Starts a new run of the checks if the last is old."""
         if kind not in self._kinds:
             return None
         blocking = [result for result in self._failed if _blocks(result, kind, unit_id)]
@@ -86,12 +86,14 @@ class StartChecks:
         await self._job.close()
 
     def _refresh(self, oldest_seconds: float) -> None:
+        """Starts a run in the background, unless a run has ended within ``max_age_seconds`` or is under way."""
         if self._began_at is None:
             self._began_at = self._now()
         if self._ended_at is None or self._now() - self._ended_at >= oldest_seconds:
             self._job.start(self._run)
 
     async def _run(self) -> None:
+        """Runs the checks, stores the failures, and emits an event for each check that starts or stops failing."""
         examined = await examine(self._make_context(), self._checks)
         failed = tuple(result for result in examined if result.severity == "fail")
         before = {result.check.id for result in self._failed}
@@ -111,7 +113,7 @@ class StartChecks:
 
 
 def _blocks(failure: CheckResult, kind: str, unit_id: str) -> bool:
-    """Whether a failed check blocks this unit. One that names no units blocks all units of its kinds."""
+    """Returns whether a failed check blocks this unit. A failure that names no units blocks all of its kinds."""
     if kind not in failure.check.blocks:
         return False
     faulty_units = units_at_fault(failure.outcome)

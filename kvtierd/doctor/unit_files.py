@@ -23,7 +23,10 @@ DIRECTORIES: Final = (
 
 
 def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()) -> Unit:
-    """The unit of this name, with its drop-ins; ``drop_in_directories`` are further ones (``kvtier-.service.d``)."""
+    """Reads a systemd unit's file and drop-ins, and returns their assignments in the order in which they apply.
+
+    ``drop_in_directories`` are searched beside the unit's own, such as ``kvtier-.service.d``.
+    """
     file = next((f"{d}/{name}" for d in DIRECTORIES if view.exists(f"{d}/{name}")), None)
     drop_ins: dict[str, str] = {}
     for directory in DIRECTORIES:

@@ -30,7 +30,7 @@ POLL_SECONDS = 0.1
 
 
 def restart_of(proposal: Proposal) -> Restart:
-    """The request for a rule's restart; its cause is the rule."""
+    """Returns the request for the restart that a rule proposes, with the rule as its cause."""
     # ``Limits.why_not``, the executor and ``PoolSizer`` pass on only proposals of this kind.
     assert isinstance(proposal.action, RestartUnit)
     action = proposal.action
@@ -77,20 +77,20 @@ class NodeActions:
         return self._newest()
 
     def adjustments(self) -> Adjustments:
-        """The adjustments of the plan in force, which are also the saved ones."""
+        """Returns the adjustments of the plan in force, which are also the saved adjustments."""
         return self._node.adjusted
 
     async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> None:
-        """Applies the change to the plan and wakes the loop. Cancelling the caller does not interrupt it."""
+        """Applies the change to the plan and wakes the supervisor. Cancelling the caller does not stop the change."""
         await run_shielded("adjusting the plan", self._applier.adjust(change))
         self._node.supervisor.wake()
 
     def shortage(self) -> str:
-        """Why hugepages are short, or ""."""
+        """Returns the first line of the reason why hugepages are short, or ""."""
         return self._node.hugepages.problem.splitlines()[0] if self._node.hugepages.problem else ""
 
     def planned_bytes(self, unit: str) -> int | None:
-        """The planned memory of an added pool holder or of an engine's share; ``None`` for any other unit."""
+        """Returns the planned memory of an added pool holder or an engine's share; ``None`` for any other unit."""
         plan = self._node.plan
         if plan is None or plan.unit(unit) is None:
             return None
@@ -100,19 +100,20 @@ class NodeActions:
         return min(holder.dram_bytes, plan.pool.ceilings.rank_bytes) if holder is not None else None
 
     def unit(self, unit: str) -> UnitCondition | None:
+        """Returns the unit's state, running instance and reason; ``None`` if the unit is unknown."""
         view = self._node.view(unit)
         if view is None:
             return None
         return UnitCondition(view.state, view.instance if view.pid is not None else None, view.reason or "")
 
     def awaits_start(self) -> bool:
+        """Returns whether this node waits for a unit's start, or for a change that it asked of another node."""
         return self._remote_changes > 0 or self._node.awaits_start()
 
     async def stop_unit(self, unit: str) -> None:
-        """Stops it and waits until it has ended.
+        """Stops the unit, without saving that it is stopped, and waits until its process has ended.
 
-        Raises:
-            UnitError: it has not ended in time.
+        Raises ``UnitError`` if that takes longer than ``STOP_SECONDS``.
         """
         self._node.supervisor.request_stop(unit, persist=False)
         deadline = monotonic_seconds() + STOP_SECONDS
@@ -138,12 +139,12 @@ class NodeActions:
         return restart.detail
 
     async def switch_l3(self, unit: str, *, on: bool) -> str:
-        """Attaches or detaches an engine's L3, as kvtierctl l3 does."""
+        """Attaches or detaches an engine's L3, as kvtierctl l3 does, and returns the reply's note."""
         reply = await self._l3.switch(unit, on=on, wait_seconds=L3_WAIT_SECONDS, by=POLICY)
         return reply.note
 
     async def purge(self) -> float:
-        """Empties the pool. Raises ``UnitError`` if no MetaService runs here."""
+        """Empties the pool and returns the seconds that took. Raises ``UnitError`` if no MetaService runs here."""
         return await self._pool.purge(POLICY)
 
     async def change_remote_holder(
@@ -158,8 +159,10 @@ class NodeActions:
     ) -> tuple[str, int]:
         """Asks another node's daemon to add or remove a pool holder, or to resize an engine.
 
+        Returns the unit's id and its memory in bytes.
+
         Raises:
-            ClusterError: this is not the master, or the other one refuses or cannot be reached.
+            KvtierError: this node is not the master, or the other node refuses or cannot be reached.
         """
         membership = self._node.membership
         if not membership.is_master:

@@ -126,6 +126,7 @@ class PolicyController:
         return dataclasses.replace(facts, busy_groups=tuple(sorted(busy)))
 
     def _busy_peer_groups(self) -> frozenset[str]:
+        """Returns the groups in which other nodes disturb an engine, by their recent heartbeats."""
         peers = self._node.membership.peer_facts(FRESH_SECONDS)
         return frozenset(group for facts in peers.values() for group in facts.busy_groups)
 
@@ -139,7 +140,7 @@ class PolicyController:
         return f"{blocked.why}; kvtierctl restart {restart.unit} restarts it outside the budget"
 
     def restart_began(self, restart: Restart) -> None:
-        """Charges a restart to the budgets and announces it to the peers."""
+        """Charges a budgeted restart to the budgets, and sends heartbeats if this node now has a busy group."""
         if restart.budgeted:
             self.decider.limits.charge(_as_action(restart), boottime_seconds())
             self._next_save_seconds = 0.0
@@ -149,7 +150,7 @@ class PolicyController:
     # -- steps
 
     def round(self) -> None:
-        """Starts a step in the background if one is due and none is under way."""
+        """Starts a policy ``step`` in the background if a step is due and none is under way."""
         now = monotonic_seconds()
         if now < self._next_seconds or self._stepping.busy:
             return
@@ -157,12 +158,14 @@ class PolicyController:
         self._stepping.start(self._guarded_step)
 
     async def _guarded_step(self) -> None:
+        """Runs one step, logs an exception instead of raising it, and sleeps after a failure."""
         with surviving("evaluating the policy"):
             await self._step_and_report_fault()
         if self._fault:
             await asyncio.sleep(SAVE_SECONDS)  # keeps the job busy, which delays the next attempt
 
     async def _step_and_report_fault(self) -> None:
+        """Runs one step. An exception is added to the events, unless it repeats the last, and raised again."""
         try:
             await self.step()
         except Exception as error:
@@ -174,7 +177,10 @@ class PolicyController:
         self._fault = ""
 
     async def step(self) -> None:
-        """Takes one snapshot and handles the decider's proposals."""
+        """Takes a snapshot, dispatches the decider's proposals, and saves the decider's state when due.
+
+        Also applies changed policy settings, and adds a sample to ``snapshots`` every ``SNAPSHOT_SECONDS``.
+        """
         node = self._node
         policy = node.settings.effective_policy
         if policy != self.decider.policy:
@@ -197,6 +203,7 @@ class PolicyController:
             await self._save()
 
     async def _handle(self, proposal: Proposal) -> None:
+        """Adds an event for the proposal, then journals advice or a dry run, or starts the action as a task."""
         node = self._node
         unit = proposal.target if self._node.view(proposal.target) is not None else ""
         reason = f"{proposal.rule}: {proposal.reason}"
@@ -223,6 +230,7 @@ class PolicyController:
         task.add_done_callback(lambda _: self._acting.pop(proposal.id, None))
 
     async def _act(self, proposal: Proposal, unit: str) -> None:
+        """Executes the proposal, reports the outcome to counters, events and decider, and saves the state."""
         try:
             outcome = await self._executor.carry_out(proposal)
         except Exception as error:
@@ -242,11 +250,15 @@ class PolicyController:
         self._node.supervisor.wake()
 
     async def undo_all(self) -> list[str]:
-        """Reverts all adjustments and returns a line for each. Raises ``KvtierError``."""
+        """Reverts added holders, engines' shares and thresholds, and returns a line for each change.
+
+        Queues a restart of each engine whose share changes. Raises ``KvtierError`` if a step fails.
+        """
         saved = self._actions.adjustments()
         undone: list[str] = []
 
         def did(text: str) -> None:  # reported at once, since a later step may fail
+            """Adds the line to the result and to the node's events."""
             undone.append(text)
             self._node.events.add("warning", "policy.reset", f"by an operator: {text}")
 
@@ -271,7 +283,10 @@ class PolicyController:
     # -- requests from the master
 
     async def change_holders(self, change: HolderChange) -> tuple[str, int]:
-        """Handles the master's request to add or remove a pool holder. Raises ``KvtierError`` if refused or failed."""
+        """Carries out the master's request to add or remove a pool holder, or to resize an engine.
+
+        Returns the unit's id and its memory in bytes. Raises ``KvtierError`` if the request is refused or fails.
+        """
         node = self._node
         if not node.membership.knows_as_master(change.sender, change.epoch):
             raise ActionError(
@@ -294,7 +309,7 @@ class PolicyController:
         )
 
     def _journal_problem(self, text: str) -> None:
-        """Reports a problem of the journal; may be called from any thread."""
+        """Adds an error event for a problem of the journal; may be called from any thread."""
         with contextlib.suppress(RuntimeError):  # the loop has ended
             self._loop.call_soon_threadsafe(self._event, "error", "policy.journal", text)
 
@@ -311,9 +326,14 @@ class PolicyController:
         self._executor.limit = action_limit(self.decider.policy)
 
     def _restore(self) -> None:
+        """Loads the decider's saved state, and records the actions that were pending as failed.
+
+        A damaged file suspends all actions for one cool-down.
+        """
         now = boottime_seconds()
 
         def restore(saved: dict[str, Any]) -> bool:
+            """Loads the state into the decider and returns ``True``. Raises ``ValueError`` if it is unreadable."""
             if problem := self.decider.restore(saved, self._boot, now):
                 raise ValueError(problem)
             return True
@@ -326,16 +346,19 @@ class PolicyController:
             self.decider.outcome(number, ok=False, text=text, now_seconds=now)
 
     async def _save(self) -> None:
+        """Writes the decider's state in a thread, if the state has changed since the last write."""
         async with self._save_lock:  # keeps the writes in order
             saved = self._state_to_save()
             if DECIDER.encode(saved) != self._written:
                 await write_in_thread(self._write, saved)
 
     def _state_to_save(self) -> dict[str, Any]:
+        """Returns the decider's state as JSON values, and schedules the next periodic save."""
         self._next_save_seconds = monotonic_seconds() + SAVE_SECONDS
         return self.decider.save(self._boot)
 
     def _write(self, saved: dict[str, Any]) -> None:
+        """Writes the state file. After a failure, which is not raised, the next save tries again."""
         with suppressed("saving the policy's decisions", KvtierError):
             encoded = DECIDER.encode(saved)
             self._written = b""  # if the write fails, as on a full disk, the next save tries again
@@ -357,12 +380,13 @@ class PolicyController:
 
 
 def _severity_of(outcome: ActionOutcome) -> Severity:
+    """Returns "info" for a successful action, "error" for a half-done action, and otherwise "warning"."""
     if outcome.ok:
         return "info"
     return "error" if outcome.state == ActionState.HALF_DONE else "warning"
 
 
 def _as_action(restart: Restart) -> Proposal:
-    """Returns a restart that no rule has proposed, as the budgets count it."""
+    """Returns the proposal that the budgets count for a restart which no rule has proposed."""
     rule = FROZEN if restart.requester == "watchdog" else DISCONNECTED
     return Proposal(rule, restart.unit, RestartUnit(restart.unit, drained=True, rolling=True), "")

@@ -1,7 +1,7 @@
 """Evaluates the rules on each snapshot and returns the proposals that may be executed.
 
 Time comes from the snapshot. A finding fires when its condition has lasted for the rule's hold time and the limits
-allow it. A proposal is pending until ``outcome`` reports its end or its deadline passes. ``explain`` gives the reason
+allow it. A proposal is pending until ``record_outcome`` is called or its deadline passes. ``explain`` gives the reason
 for every finding that did not fire.
 """
 
@@ -38,11 +38,11 @@ class Explanation:
     Attributes:
         rule: The rule's name.
         key: The target or host that the finding is about.
-        state: Of its condition; "off" when the policy says so.
-        text: What it sees.
-        verdict: What follows from it: "fires", or why not.
+        state: The state of the rule's condition; "off" if the settings switch the rule off.
+        text: What the rule observes.
+        verdict: "fires", or why the rule does not.
         next_seconds: The earliest that it could fire if all stays as it is; ``None`` if unknown.
-        proposal: What it would do.
+        proposal: What the rule would do.
     """
 
     rule: str
@@ -69,7 +69,10 @@ class Decision:
 
 
 class Decider:
-    """Call ``step`` with each snapshot, execute the proposals, and report their results to ``outcome``."""
+    """Decides which of the rules' proposals fire.
+
+    Call ``step`` with each snapshot, execute the proposals, and report their results to ``record_outcome``.
+    """
 
     def __init__(self, policy: PolicySettings) -> None:
         self.policy = policy
@@ -81,7 +84,10 @@ class Decider:
         self._explained: tuple[Explanation, ...] = ()
 
     def step(self, snapshot: Snapshot, context: DecisionContext | None = None) -> tuple[Proposal, ...]:
-        """The proposals that fire now, advice included, the most urgent first."""
+        """Evaluates every rule, and returns the proposals that fire now, advice included, the most urgent first.
+
+        Charges the fired actions to the limits, fails overdue actions, and updates the action history.
+        """
         context = context or DecisionContext()
         now = snapshot.now_seconds
         if not math.isfinite(now):
@@ -133,18 +139,18 @@ class Decider:
             self._history.record_success(proposal, self.policy, now_seconds)
 
     def explain(self) -> tuple[Explanation, ...]:
-        """The verdicts of the last step, the most urgent rule first."""
+        """Returns the verdicts of the last step, the most urgent rule first."""
         return self._explained
 
     def why_held_back(self, rule: str) -> str:
-        """The limit that keeps a rule from acting; "" if there is none, or while the rule acts."""
+        """Returns the verdict that keeps a rule's proposal from firing; "" if none does, or while the rule acts."""
         if any(pending.proposal.rule == rule for pending in self.limits.pending.values()):
             return ""
         due = [e for e in self._explained if e.rule == rule and e.proposal is not None]
         return "" if not due or any(e.fires for e in due) else due[0].verdict
 
     def next_possible(self) -> Explanation | None:
-        """The waiting finding that would fire first if nothing changed."""
+        """Returns the explanation of the waiting finding that would fire first if nothing changed, or ``None``."""
         waiting = [
             e
             for e in self._explained
@@ -153,6 +159,10 @@ class Decider:
         return min(waiting, key=lambda e: e.next_seconds or 0.0, default=None)
 
     def _advance_time(self, now: float) -> None:
+        """Sets the current time, and resets the hold times after a long gap or if the clock went backwards.
+
+        In the latter case, recorded times that now lie in the future are clamped too.
+        """
         if now < self._now:
             # The clock went backwards, so the hold times are invalid.
             self._since.clear()
@@ -165,6 +175,7 @@ class Decider:
     def _evaluate(
         self, rule: Rule, finding: Finding, snapshot: Snapshot, context: DecisionContext
     ) -> Explanation:
+        """Starts or resets the finding's hold time, and returns the verdict: it fires, or why it does not."""
         now = snapshot.now_seconds
         name = finding.name
         if finding.state in {FindingState.UNKNOWN, FindingState.CLEAR}:
@@ -212,6 +223,10 @@ class Decider:
         )
 
     def _fire(self, finding: Finding, proposal: Proposal, now: float) -> Proposal:
+        """Returns the proposal with an id and its dry-run flag, and records it in the limits and in ``last``.
+
+        The finding's hold time starts again.
+        """
         dry = self.policy.dry_run and not proposal.is_advice
         proposal = dataclasses.replace(proposal, id=self.limits.next_id, dry_run=dry)
         self.limits.next_id += 1
@@ -225,7 +240,7 @@ class Decider:
         return proposal
 
     def save(self, boot: str) -> dict[str, Any]:
-        """The state as JSON values. ``boot`` is the boot id that its timestamps belong to."""
+        """Returns the state as JSON values. ``boot`` is the boot id that the timestamps belong to."""
         last = self.last
         return {
             "boot": boot,
@@ -237,7 +252,7 @@ class Decider:
         }
 
     def restore(self, stored: Mapping[str, Any], boot: str, now_seconds: float) -> str:
-        """Loads the result of ``save``, completely or not at all. Hold times are not saved.
+        """Loads the result of ``dump_state``, completely or not at all. Hold times are not saved.
 
         Returns "" or why the state is unreadable; actions are then suspended for one cool-down.
         """
@@ -263,5 +278,5 @@ class Decider:
 
 
 def _later(due: float, until: float | None) -> float | None:
-    """The later of the two times; ``None`` if the end of the block, ``until``, is unknown."""
+    """Returns the later of the two times; ``None`` if the end of the block, ``until``, is unknown."""
     return None if until is None else max(due, until)

@@ -70,11 +70,13 @@ class ActionLog(Protocol):
         """Records the start of an action and returns the entry's id."""
         ...
 
-    def end(self, entry_id: int, state: ActionState, outcome: str) -> None: ...
+    def end(self, entry_id: int, state: ActionState, outcome: str) -> None:
+        """Records the final state and the outcome of an action."""
+        ...
 
 
 def action_limit(policy: PolicySettings) -> WaitLimit:
-    """Returns the time for an action. A ``deadline`` that the operator has written includes the units' starts."""
+    """Returns the time limit of an action. A ``deadline`` that the operator has set includes the units' starts."""
     return WaitLimit(policy.deadline, follows_starts="deadline" not in policy.model_fields_set)
 
 
@@ -83,9 +85,9 @@ class Executor:
 
     Args:
         actions: The node.
-        holders: Its added pool holders.
+        holders: Changes the node's added pool holders and its engines' shares.
         record: The journal.
-        limit: Of one action; the restart of a unit has at least ``RESTART_SECONDS``.
+        limit: The time limit of one action; the restart of a unit has at least ``RESTART_SECONDS``.
     """
 
     def __init__(
@@ -101,7 +103,7 @@ class Executor:
         self.limit = limit
 
     async def carry_out(self, proposal: Proposal) -> ActionOutcome:
-        """Executes, verifies and journals one proposal."""
+        """Executes, verifies and journals one proposal within the time limit. A failure is returned, not raised."""
         # The journal entry begins before the action, and every outcome below must end it exactly once.
         precondition = _precondition(self._actions.snapshot(), self._actions.adjustments())
         # In a thread: a disk that hangs must not hang the daemon's loop.
@@ -138,6 +140,7 @@ class Executor:
         return outcome
 
     async def _execute(self, proposal: Proposal) -> str:
+        """Performs the proposal's action and returns a description of the result. Raises if the action fails."""
         action = proposal.action
         match action:
             case SetThresholds():
@@ -165,6 +168,10 @@ class Executor:
     # -- thresholds
 
     async def _set_thresholds(self, wanted: SetThresholds) -> str:
+        """Writes new eviction thresholds, waits for evidence that they apply, and describes that evidence.
+
+        Rolls back and raises ``UndoneError`` if the MetaService refuses the thresholds or the pool stays too full.
+        """
         before = self._actions.adjustments()
         high = wanted.high_percent
         low = wanted.low_percent
@@ -206,6 +213,7 @@ class Executor:
         return f"written; at {percent_now:.0f} % of use nothing shows yet that {high}/{low} are in force"
 
     async def _roll_back(self, before: dict[str, int | None], problem: str) -> None:
+        """Restores the earlier thresholds. Raises ``PartiallyAppliedError``, naming ``problem``, if that fails."""
         try:
             await self._actions.adjust(lambda a: a.model_copy(update=before))
         except (KvtierError, OSError) as error:
@@ -216,6 +224,10 @@ class Executor:
     # -- pool holders
 
     async def _add(self, action: AddHolder, proposal: Proposal) -> str:
+        """Adds a pool holder, waits until the pool has grown, and describes the result.
+
+        Removes the holder again and raises ``UndoneError`` if the pool does not grow.
+        """
         before = self._pool()
         unit, memory_bytes = await self._add_on(action, proposal)
         if before is None or before.capacity_bytes is None:
@@ -236,6 +248,10 @@ class Executor:
         return f"{unit} on {action.node} holds {format_size(memory_bytes)}; the pool has {_size(grown)}"
 
     async def _remove(self, action: RemoveHolder, proposal: Proposal) -> str:
+        """Removes a pool holder, waits until the pool has shrunk, and describes the result.
+
+        Raises ``PartiallyAppliedError`` if the MetaService keeps counting the holder's memory.
+        """
         before = self._pool()
         unit, memory_bytes = await self._remove_on(action, proposal)
         if before is None or before.capacity_bytes is None:
@@ -251,6 +267,7 @@ class Executor:
         return f"{unit} on {action.node} is gone; the pool has {_size(smaller)}"
 
     async def _rebalance(self, action: Rebalance, proposal: Proposal) -> str:
+        """Adds the new pool holder, then removes the old holder, and describes both results."""
         # Adding first keeps the pool from shrinking in between, and a failure of it removes no old holder.
         added = await self._add(action.add, proposal)
         try:
@@ -277,6 +294,7 @@ class Executor:
             )
 
     async def _remove_on(self, action: RemoveHolder, proposal: Proposal) -> tuple[str, int]:
+        """Removes the holder here or on another node. Returns its unit id and its memory in bytes."""
         if action.node == self._actions.node:
             return await self._holders.remove(action.unit)
         with _remote_errors(action.node):
@@ -287,6 +305,10 @@ class Executor:
     # -- engines that hold the pool
 
     async def _resize(self, action: ResizeEngine, proposal: Proposal) -> str:
+        """Restarts an engine with a new share, waits until that memory is in the pool, and describes the result.
+
+        Raises if the memory does not appear. A growth is then rolled back, but a shrink is not.
+        """
         memory_bytes = await self._resize_on(action, action.bytes, proposal)
         done = f"{action.unit} on {action.node} holds {format_size(memory_bytes)}"
         # Taken after the restart, so that only later snapshots count as evidence of the new size.
@@ -294,6 +316,7 @@ class Executor:
             return f"{done}; the pool's capacity cannot be seen from here"
 
         def has_joined(pool: PoolSnapshot) -> bool:
+            """Returns whether the engine's segments add up to at least ``MIN_CAPACITY_SHARE`` of its new share."""
             segment_sizes = [
                 s.total_bytes for s in pool.segments if (s.node, s.unit) == (action.node, action.unit)
             ]
@@ -316,6 +339,7 @@ class Executor:
         raise UndoneError(f"{problem}; it has its old size")
 
     async def _resize_on(self, action: ResizeEngine, dram_bytes: int, proposal: Proposal) -> int:
+        """Restarts the engine, here or on another node, with a new share. Returns the bytes that it got."""
         if action.node == self._actions.node:
             _, memory_bytes = await self._holders.resize_engine(action.unit, dram_bytes, proposal.reason)
             return memory_bytes
@@ -333,6 +357,7 @@ class Executor:
     # -- purging
 
     async def _purge(self, *, count_keys: bool) -> str:
+        """Empties the pool and describes the result. With ``count_keys``, raises unless most keys are then gone."""
         before = self._pool()
         seconds = await self._actions.purge()
         if not count_keys or before is None or before.stored_keys is None:
@@ -386,7 +411,7 @@ def _precondition(snapshot: Snapshot | None, adjustments: Adjustments) -> str:
 
 @contextlib.contextmanager
 def _remote_errors(node: str) -> Iterator[None]:
-    """Reports a failed request to another node as partially applied if it was, or if the reply was lost.
+    """Raises ``PartiallyAppliedError`` if the block's request to another node was half done or lost its reply.
 
     The request is not retried: a daemon that restarted in between would execute it twice.
     """
@@ -407,11 +432,12 @@ def _size(pool: PoolSnapshot) -> str:
 
 
 def _use_percent(pool: PoolSnapshot | None) -> float | None:
+    """Returns how full the pool is, in percent; ``None`` if that is unknown."""
     if pool is None or not pool.capacity_bytes or pool.used_bytes is None:
         return None
     return 100.0 * pool.used_bytes / pool.capacity_bytes
 
 
 def _refusals(pool: PoolSnapshot | None) -> int:
-    """How many values of its configuration the MetaService has refused, by its log."""
+    """Returns how many values of its configuration the MetaService has refused, by its log."""
     return pool.log_errors.get("config", 0) if pool is not None else 0

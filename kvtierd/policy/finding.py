@@ -30,8 +30,8 @@ class Finding:
 
     Attributes:
         rule: The rule's name.
-        target: What it would change.
-        state: Whether its condition holds.
+        target: What the rule would change.
+        state: Whether the rule's condition holds.
         text: Why, with the numbers.
         proposal: What should be done, when it holds; ``None`` when there is nothing to do.
         key: Separates the hold times of findings with the same target (a host, a direction).
@@ -50,7 +50,7 @@ class Finding:
 
     @property
     def name(self) -> tuple[str, str]:
-        """Identifies the finding across steps."""
+        """The rule's name and the ``key``, or else the target. The pair identifies the finding across steps."""
         return (self.rule, self.key or self.target)
 
 

@@ -74,6 +74,7 @@ class ActionHistory:
     restarted_for_handovers: set[str] = dataclasses.field(default_factory=set)
 
     def record_success(self, proposal: Proposal, policy: PolicySettings, now: float) -> None:
+        """Records what rules must later know of a successful action, such as a detached L3 or a growth's trial."""
         action = proposal.action
         hit_rate = proposal.numbers.get("hit_rate")  # a rule leaves it out when the growth needs no trial
         if isinstance(action, DetachL3):
@@ -98,7 +99,7 @@ class ActionHistory:
         self.restarted_for_handovers -= {engine.unit for engine in engines if engine.handovers == "working"}
 
     def evaluate_trial(self, hit_rate: float | None, policy: PolicySettings, now: float) -> None:
-        """Ends the trial once it is due. Repeated futile growths suspend growth for ``[policy] futile``."""
+        """Ends the growth trial once it is due. Repeated futile growths suspend growth for ``[policy] futile``."""
         trial = self.trial
         if trial is None or now - trial.at_seconds < trial.wait_seconds:
             return
@@ -114,6 +115,7 @@ class ActionHistory:
             self.futile_until_seconds = now + policy.futile
 
     def prune(self, policy: PolicySettings, now: float) -> None:
+        """Forgets the expired records of a refused threshold, hosts short of memory, and reattached engines."""
         if now - self.refused_at_seconds >= RETENTION_SECONDS:
             self.refused_high_percent = None
         self.short_nodes = {node: at for node, at in self.short_nodes.items() if now - at < policy.futile}
@@ -142,6 +144,7 @@ class ActionHistory:
             self.futile_until_seconds = latest
 
     def save(self) -> dict[str, Any]:
+        """Returns the action history as JSON values."""
         refused = self.refused_high_percent
         return {
             "detached": {unit: dataclasses.asdict(entry) for unit, entry in self.detached.items()},
@@ -154,7 +157,7 @@ class ActionHistory:
 
     @classmethod
     def restore(cls, stored: Mapping[str, Any]) -> ActionHistory:
-        """The inverse of ``save``. The caller handles the built-in errors that malformed values raise."""
+        """Builds an action history from the result of ``dump_state``. Malformed values raise built-in errors."""
         in_a_row, until = stored["futile"]
         history = cls(
             detached={unit: from_stored(Detached, entry) for unit, entry in stored["detached"].items()},
@@ -172,7 +175,10 @@ class ActionHistory:
 
 
 def _trial_seconds(proposal: Proposal, action: AddHolder | ResizeEngine, policy: PolicySettings) -> float:
-    """New memory helps only once it is filled; the pool's turnover rate gives the time for that."""
+    """Returns how long to wait before a growth's effect on the hit rate is measured.
+
+    New memory helps only once it is filled; the pool's turnover rate gives the time for that.
+    """
     turnovers = float(proposal.numbers.get("turnovers_per_hour", 0.0))
     capacity = float(proposal.numbers.get("capacity_bytes", 0))
     # The pool takes in ``capacity * turnovers`` bytes an hour.

@@ -29,7 +29,7 @@ POLL_SECONDS = 0.1
 
 
 class PoolSizer:
-    """This node's added pool holders and its engines' shares; one change at a time."""
+    """Changes this node's added pool holders and its engines' shares, one change at a time."""
 
     def __init__(self, actions: ActionInterface, *, join_seconds: float = JOIN_SECONDS) -> None:
         self._actions = actions
@@ -51,6 +51,7 @@ class PoolSizer:
             added: list[AddedHolder] = []
 
             def with_holder(before: Adjustments) -> Adjustments:
+                """Returns the adjustments with one more holder, and stores that holder in ``added``."""
                 after, holder = before.with_holder(dram_bytes)
                 added[:] = [holder]
                 return after
@@ -83,6 +84,10 @@ class PoolSizer:
     async def _undo(
         self, adjusting: asyncio.Future[None], added: list[AddedHolder], error: BaseException
     ) -> None:
+        """Waits for the pending change of the plan, then stops and removes the holder if it was added.
+
+        Raises ``PartiallyAppliedError`` if the wait or the removal fails.
+        """
         done, _ = await asyncio.wait([adjusting], timeout=ADJUST_SECONDS)
         if not done:
             raise PartiallyAppliedError(
@@ -176,18 +181,21 @@ class PoolSizer:
             return unit, memory_bytes
 
     async def _restart_engine(self, unit: str, reason: str) -> None:
+        """Queues a drained, rolling restart with the planned share, and waits until the engine serves again."""
         async with wait_timeout(WaitLimit(RESTART_SECONDS, follows_starts=True), self._actions.awaits_start):
             await self._actions.restart_unit(
                 Proposal(RESIZE_RULE, unit, RestartUnit(unit, drained=True, rolling=True), reason)
             )
 
     async def _stop_and_remove(self, name: str) -> None:
+        """Stops an added holder and removes it from the adjustments and the plan."""
         unit = pool_id(name)
         if self._actions.unit(unit) is not None:
             await self._actions.stop_unit(unit)  # first: hugepages that are in use cannot be given back
         await self._actions.adjust(lambda before: before.without_holder(name))
 
     async def _until_ready(self, unit: str) -> None:
+        """Waits until the holder is ready. Raises ``ActionError`` if it fails, or is late and not starting."""
         deadline = monotonic_seconds() + self._join_seconds
         while (condition := self._actions.unit(unit)) is None or condition.state != UnitState.READY:
             if condition is not None and condition.state == "failed":
@@ -215,7 +223,10 @@ class HolderRequests:
         self._answers: dict[str, asyncio.Task[tuple[str, int]]] = {}
 
     async def take(self, change: HolderChange, say: Callable[[str], None]) -> tuple[str, int]:
-        """Starts the request, or joins the one with the same token. Raises ``KvtierError``."""
+        """Executes the request, or joins the request with the same token. Returns the unit's id and its bytes.
+
+        Raises ``KvtierError`` if the change fails or too many are under way.
+        """
         # No await may come between this lookup and storing the task, or a repeated request could run twice.
         task = self._answers.get(change.token)
         if task is None:
@@ -230,6 +241,7 @@ class HolderRequests:
         return await run_shielded("changing pool holders for the master", task)
 
     async def _execute(self, change: HolderChange, say: Callable[[str], None]) -> tuple[str, int]:
+        """Resizes the engine, or removes or adds the holder, and reports the result. Returns unit id and bytes."""
         try:
             if change.resize_unit:
                 unit, memory_bytes = await self._holders.resize_engine(

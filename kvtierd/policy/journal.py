@@ -102,14 +102,14 @@ _COLUMNS = ", ".join(field.name for field in dataclasses.fields(JournaledAction)
 
 
 class ActionJournal:
-    """The node's actions. Open it once; one process at a time (the state directory's lock sees to that).
+    """The journal of a node's actions. Open it once; one process at a time (the state directory's lock sees to that).
 
     Args:
         directory: Where the file lives; made when needed.
         node: This node's name.
         kept_rows: How many rows to retain.
         now: Wall clock, unix seconds.
-        told: Receives messages about problems of the journal itself.
+        on_problem: Receives messages about problems of the journal itself.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class ActionJournal:
     ) -> None:
         self.path = directory / FILE_NAME
         self.problem = ""
-        """Why it cannot be written now; "" when it can."""
+        """Why the journal cannot be written now; "" when it can."""
         self.unwritten = 0
         """Entries and changes of entries that were lost."""
         self.set_aside: Path | None = None
@@ -135,7 +135,7 @@ class ActionJournal:
         self._now = now
         self._report = told or (lambda text: log.error(text, kind="act.journal"))
         # Several threads share the connection. ``__init__``, ``close``, ``_write`` and ``_read`` take this
-        # lock, and the other methods that use ``_db`` expect it held. ``told`` runs under it, so it must not
+        # lock, and the other methods that use ``_db`` expect it held. ``on_problem`` runs under it, so it must not
         # call the journal.
         self._lock = threading.Lock()
         self._db: sqlite3.Connection | None = None
@@ -152,10 +152,11 @@ class ActionJournal:
         return self._insert(proposal, ActionState.UNDER_WAY, precondition=precondition)
 
     def note(self, proposal: Proposal, state: ActionState, outcome: str = "") -> int:
-        """Records an entry without a duration: a dry run, advice or a refused action."""
+        """Records an entry without a duration: a dry run, advice or a refused action. Returns its id, or 0."""
         return self._insert(proposal, state, outcome=outcome, ended=True)
 
     def end(self, entry_id: int, state: ActionState, outcome: str) -> None:
+        """Records the final state, outcome and end time of an action. The id 0 is ignored."""
         self._update(entry_id, state=state, outcome=outcome, ended_unix_seconds=self._now())
 
     def close(self) -> None:
@@ -165,7 +166,7 @@ class ActionJournal:
     # -- reading
 
     def last(self, count: int = 100, *, target: str = "") -> list[JournaledAction]:
-        """The newest entries, oldest first; of one target when given. Empty when the file cannot be read."""
+        """Returns the newest entries, oldest first; only of ``target`` if given. Empty if the file is unreadable."""
         if target:
             newest_first = self._read("WHERE target = ? ORDER BY id DESC LIMIT ?", (target, count))
         else:
@@ -186,6 +187,7 @@ class ActionJournal:
         outcome: str = "",
         ended: bool = False,
     ) -> int:
+        """Inserts a row for the proposal. Returns the row's id, or 0 if it could not be written."""
         now = self._now()
         values = {
             "at_unix_seconds": now,
@@ -208,6 +210,7 @@ class ActionJournal:
         return 0 if cursor is None or cursor.lastrowid is None else cursor.lastrowid
 
     def _update(self, entry_id: int, **values: Any) -> None:
+        """Sets the given columns of an entry. The id 0 is ignored."""
         # 0 means that ``begin`` could not write the entry.
         if entry_id:
             assignments = ", ".join(f"{name} = ?" for name in values)
@@ -217,6 +220,10 @@ class ActionJournal:
             )
 
     def _write(self, statement: str, values: tuple[Any, ...]) -> sqlite3.Cursor | None:
+        """Executes the statement in a transaction and returns the cursor; ``None`` if the write was lost.
+
+        Reopens the database if needed, prunes it now and then, and reports a failure and the recovery from it.
+        """
         with self._lock:
             try:
                 if self._db is None:
@@ -241,6 +248,7 @@ class ActionJournal:
             return cursor
 
     def _read(self, clauses: str, values: tuple[Any, ...]) -> list[JournaledAction]:
+        """Returns the entries that the SQL clauses select; none if the database cannot be read."""
         with self._lock:
             if self._db is None:
                 return []
@@ -255,6 +263,7 @@ class ActionJournal:
         return [_entry(row) for row in rows]
 
     def _open(self) -> None:
+        """Opens the database, replacing a damaged file with a new one. A failure is reported, not raised."""
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
             self._db = self._connect()
@@ -272,6 +281,7 @@ class ActionJournal:
             self._failed(error)
 
     def _connect(self) -> sqlite3.Connection:
+        """Returns a new connection, after checking the file's integrity and creating a missing schema."""
         db = sqlite3.connect(self.path, timeout=_BUSY_SECONDS, check_same_thread=False)
         try:
             # With WAL a commit is one append; "NORMAL" loses nothing when the process is killed, and at a power cut at
@@ -297,6 +307,7 @@ class ActionJournal:
 
     @staticmethod
     def _check_columns(db: sqlite3.Connection) -> None:
+        """Raises ``sqlite3.DatabaseError`` if the table of actions lacks a column."""
         try:
             db.execute(f"SELECT {_COLUMNS} FROM actions LIMIT 1")  # noqa: S608 - our own column names
         except sqlite3.OperationalError as error:
@@ -304,6 +315,7 @@ class ActionJournal:
             raise sqlite3.DatabaseError(f"it is not a journal of actions: {error}") from error
 
     def _set_aside(self, error: Exception) -> None:
+        """Renames the unusable database together with its WAL files, and reports that."""
         target = aside_name(self.path, "set-aside", self._now())
         try:
             self.path.replace(target)
@@ -320,13 +332,14 @@ class ActionJournal:
         )
 
     def _reopen(self) -> None:
+        """Tries to open the database, at most once every ``_REOPEN_SECONDS``."""
         now = monotonic_seconds()
         if now >= self._next_try:
             self._next_try = now + _REOPEN_SECONDS
             self._open()
 
     def _failed(self, error: Exception) -> None:
-        """Reports each error once. A damaged file is reopened at the next write."""
+        """Sets ``problem`` and reports the error if it is new. Closes a damaged file, so the next write reopens it."""
         text = f"{self.path} cannot be used: {error}"
         if text != self.problem:
             self.problem = text
@@ -342,6 +355,7 @@ class ActionJournal:
             self._db = None
 
     def _mark_interrupted(self) -> None:
+        """Marks the entries still under way as half done, lists them in ``interrupted``, and prunes old rows."""
         if self._db is None:
             return
         try:
@@ -359,6 +373,7 @@ class ActionJournal:
             self._failed(error)
 
     def _prune(self) -> None:
+        """Deletes the rows beyond ``kept_rows``. Half-done actions stay twice as long, and running actions always."""
         assert self._db is not None
         self._since_prune = 0
         with self._db:
@@ -375,13 +390,14 @@ class ActionJournal:
 
 
 def _damaged(error: Exception) -> bool:
-    """Whether the file itself is at fault, and not the disk, a lock or our rights."""
+    """Returns whether the file itself is at fault, and not the disk, a lock or missing rights."""
     code = getattr(error, "sqlite_errorcode", None)
     # The low byte of an extended result code is SQLite's primary code.
     return code is not None and (code & 0xFF) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}
 
 
 def _truncated(name: str, value: Any) -> Any:
+    """Returns the value, cut to ``_MAX_TEXT`` characters if it is a text of any column but ``proposal``."""
     # The proposal is JSON, which a cut would make unreadable.
     long = isinstance(value, str) and name != "proposal" and len(value) > _MAX_TEXT
     return f"{value[:_MAX_TEXT]}..." if long else value

@@ -88,11 +88,11 @@ class Blocked:
 
 
 class Limits:
-    """``why_not`` checks a proposal against the actions recorded with ``begun`` and ``ended``."""
+    """Records started actions and given advice, and says which limit blocks a new proposal."""
 
     def __init__(self, policy: PolicySettings) -> None:
         self._policy = policy
-        # ``done`` has every action from its start, also failed ones and dry runs; ``pending`` only those not yet ended.
+        # ``charged`` has every started action, also failed ones and dry runs; ``pending`` only those not yet ended.
         self.done: list[ChargedAction] = []
         self.pending: dict[int, PendingAction] = {}
         self.failures: dict[tuple[str, str], int] = {}  # (rule, target) -> failed in a row
@@ -122,7 +122,7 @@ class Limits:
             self.pending[proposal.id] = PendingAction(now, proposal)
 
     def ended(self, proposal_id: int, *, ok: bool) -> Proposal | None:
-        """Records the end of a pending action and returns it; ``None`` if it was not pending."""
+        """Ends a pending action and updates its failures in a row. Returns its proposal; ``None`` if not pending."""
         pending = self.pending.pop(proposal_id, None)
         if pending is None:
             return None
@@ -134,7 +134,7 @@ class Limits:
         return pending.proposal
 
     def overdue(self, now: float) -> list[Proposal]:
-        """Pending actions that are past their deadline."""
+        """Returns the proposals of the pending actions that are past the policy's deadline."""
         late = self._policy.deadline
         return [f.proposal for f in self.pending.values() if now - f.at_seconds >= late]
 
@@ -157,7 +157,7 @@ class Limits:
     # -- checks
 
     def why_no_advice(self, name: tuple[str, str], now: float) -> Blocked | None:
-        """Returns why advice is not repeated yet.
+        """Returns why a finding's advice is not repeated yet; ``None`` if it may be given.
 
         It repeats after ``advise_every``, or after ``cooldown`` if its condition cleared in between.
         """
@@ -173,7 +173,7 @@ class Limits:
     def why_not(
         self, proposal: Proposal, rule: Rule, now: float, context: DecisionContext, master: str
     ) -> Blocked | None:
-        """The limit that blocks the proposal now, if any."""
+        """Returns the first limit that blocks the proposal now; ``None`` if it may be executed."""
         if context.paused:
             return Blocked("paused by the operator")
         if now < self.quiet_until_seconds:
@@ -193,6 +193,7 @@ class Limits:
         )
 
     def _conflict(self, proposal: Proposal, rule: Rule, context: DecisionContext) -> Blocked | None:
+        """Returns a block if an action is pending on the same target, or two disruptions would overlap in a group."""
         # A target is the one thing that an action changes; a group is the engines that take each other's load.
         disturbs = proposal.disruptive and not rule.target_is_down
         # The turn decides how many engines of a group are healed at once, so only the whole pool's actions count.
@@ -212,6 +213,7 @@ class Limits:
         return None
 
     def _too_soon(self, proposal: Proposal, rule: Rule, now: float) -> Blocked | None:
+        """Returns the longest remaining cool-down, settling or reversal wait on the proposal's target, or ``None``."""
         policy = self._policy
         failures = self.failures.get((proposal.rule, proposal.target), 0)
         if isinstance(proposal.action, RestartUnit):
@@ -234,7 +236,7 @@ class Limits:
         return Blocked(f"{why}: {format_duration(until - now)} more", until) if until > now else None
 
     def over_budget(self, proposal: Proposal, now: float) -> Blocked | None:
-        """The hourly budget that the proposal would exceed, if any."""
+        """Returns the hourly budget that the proposal would exceed, and when there is room again; else ``None``."""
         hour = [d for d in self.done if now - d.at_seconds < HOUR_SECONDS]
         # L3 comes back only when the budget allows to take it away again.
         spare = 1 if isinstance(proposal.action, AttachL3) else 0
@@ -266,6 +268,7 @@ class Limits:
         written = self._policy.model_fields_set
 
         def counted_by(setting: str) -> list[ChargedAction]:
+            """Returns all of the hour's actions if the operator wrote the setting, else those of the proposal's sort."""
             return hour if setting in written else of_same_sort
 
         if is_repair:
@@ -282,6 +285,7 @@ class Limits:
     # -- persistence
 
     def save(self) -> dict[str, Any]:
+        """Returns the state as JSON values."""
         return {
             "done": [dataclasses.asdict(d) for d in self.done],
             # "flights" is the stored name of ``pending``. The keys, and the order within each entry, are the
@@ -294,7 +298,7 @@ class Limits:
         }
 
     def restore(self, stored: Mapping[str, Any]) -> None:
-        """Loads the result of ``save``.
+        """Loads the result of ``dump_state``.
 
         Raises:
             StateError: ``state.decisions-damaged``.
@@ -343,4 +347,5 @@ def _once_per_incident(actions: list[ChargedAction]) -> list[ChargedAction]:
 
 
 def _groups_overlap(one: str, other: str) -> bool:
+    """Returns whether the groups are equal or either is ``EVERYTHING``."""
     return one == other or EVERYTHING in {one, other}

@@ -1,6 +1,6 @@
 """Converts snapshots to and from JSON Lines, to record a node and replay a policy on the recording.
 
-``None`` and default values are omitted. Unknown keys are ignored, so recordings of later versions can be read; a
+``None`` and default values are omitted. Unknown fields are ignored, so recordings of later versions can be read; a
 value of the wrong type is an error.
 """
 
@@ -17,13 +17,13 @@ _SNAPSHOT = TypeAdapter(Snapshot)
 
 
 def snapshot_line(snapshot: Snapshot) -> str:
-    """The snapshot as one line of JSON, without the newline."""
+    """Returns the snapshot as one line of JSON, without the newline."""
     values = _SNAPSHOT.dump_python(snapshot, exclude_defaults=True, exclude_none=True, warnings=False)
     return json.dumps(values, separators=(",", ":"))
 
 
 def read_line(line: str, number: int) -> Snapshot:
-    """One line of a recording.
+    """Returns the snapshot on one line of a recording.
 
     Raises:
         StateError: ``state.picture-unreadable``, with the line's number.

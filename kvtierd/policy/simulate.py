@@ -63,7 +63,7 @@ class Replay:
 def replay(
     snapshots: Iterable[Snapshot], policy: PolicySettings, context: DecisionContext | None = None
 ) -> Replay:
-    """Feeds the snapshots to a new decider, assuming that every action succeeds at once."""
+    """Returns what a new decider would decide on the snapshots, assuming that every action succeeds at once."""
     decider = Decider(policy)
     decided: list[Simulated] = []
     kept_back: dict[str, dict[str, int]] = {}
@@ -88,7 +88,7 @@ def replay(
 
 
 def snapshots_of(lines: Iterable[str]) -> Iterator[Snapshot]:
-    """The snapshots of a recording; empty lines are skipped.
+    """Yields the snapshots of a recording; empty lines are skipped.
 
     Raises:
         StateError: ``state.picture-unreadable``, with the line's number.

@@ -43,7 +43,7 @@ _SERIES_WITH_SAME_CHIPS: Final = frozenset({"300I-A2", "800I-A2"})
 
 
 def no_npus(context: CheckContext) -> str:
-    """The reason why the Ascend checks do not apply to this host; empty when they do."""
+    """Returns why the Ascend checks do not apply to this host; "" if they do."""
     configured_series = _configured_series(context)
     if configured_series == "emulated":
         return "the series is emulated"
@@ -322,13 +322,16 @@ def _configured_series(context: CheckContext) -> str:
 
 
 def _read_info(context: CheckContext, path: str) -> dict[str, str]:
+    """Returns the values in an Ascend ``.info`` file, by name. Raises ``CannotTellError`` if it is unreadable."""
     return parse_info(context.read(path))
 
 
 def _firmware_home(context: CheckContext, driver_home: str) -> str:
+    """Returns the firmware's installation path from /etc/ascend_install.info, or else ``driver_home``."""
     values = parse_info(context.view.text(INSTALL_INFO) or "")
     return values.get("Firmware_Install_Path_Param", "").rstrip("/") or driver_home
 
 
 def _version_numbers(version: str) -> tuple[int, ...]:
+    """Returns the first six numbers in a version, for comparing versions."""
     return tuple(int(number) for number in re.findall(r"\d+", version)[:6])

@@ -258,7 +258,7 @@ async def device_access(context: CheckContext) -> Outcome:
 
 
 async def _device_files(context: CheckContext) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Names in /dev: those that all dies share, and those of the planned engines' dies."""
+    """Returns the names in /dev that all dies share, and the names for the planned engines' dies."""
     try:
         npus = (await context.inventory()).npus
     except CannotTellError:
@@ -272,11 +272,12 @@ async def _device_files(context: CheckContext) -> tuple[tuple[str, ...], tuple[s
 
 
 def _is_partly_unread(inventory: Inventory) -> bool:
-    """Whether npu-smi ran well, but some of its output was not understood."""
+    """Returns whether npu-smi ran well, but some of its output was not understood."""
     return inventory.npu_smi_fault is None and bool(inventory.npu_problems)
 
 
 async def _with_npus(context: CheckContext) -> Inventory:
+    """Returns the inventory. Raises ``CannotTellError`` if it lists no NPU."""
     inventory = await context.inventory()
     if not inventory.npus:
         raise CannotTellError("no NPU is listed")
@@ -284,6 +285,7 @@ async def _with_npus(context: CheckContext) -> Inventory:
 
 
 async def _engines(context: CheckContext) -> tuple[UnitSpec, ...]:
+    """Returns the plan's engine units; none if there is no plan."""
     try:
         plan = await context.plan()
     except CannotTellError:  # reported by the check settings.plan
@@ -292,7 +294,7 @@ async def _engines(context: CheckContext) -> tuple[UnitSpec, ...]:
 
 
 def _all_of(outcomes: Sequence[Outcome], good: str) -> Outcome:
-    """Like ``worst``, but names every card, also those that are less bad."""
+    """Returns the worst outcome with the texts of all outcomes, so that every card is named; else ok, ``good``."""
     return worst(outcomes, good)._replace(found="; ".join(outcome.found for outcome in outcomes) or good)
 
 
@@ -301,7 +303,7 @@ def _names(npus: Iterable[Npu]) -> str:
 
 
 def _identity(context: CheckContext, user: str) -> tuple[int, frozenset[int]] | None:
-    """A user's uid and group ids, from /etc/passwd and /etc/group."""
+    """Returns a user's uid and group ids from /etc/passwd and /etc/group; ``None`` for an unknown user."""
     entries = [line.split(":") for line in (context.view.text("/etc/passwd") or "").splitlines()]
     mine = next((e for e in entries if e[0] == user and len(e) > 3), None)
     if mine is None or not mine[2].isdecimal() or not mine[3].isdecimal():
@@ -324,6 +326,7 @@ class _ListedFile(NamedTuple):
 
 
 def _parse_listing(text: str) -> dict[str, _ListedFile]:
+    """Returns the rows of the output of ``ls -ln``, by file name."""
     files = {}
     for line in text.splitlines():
         columns = line.split()
@@ -334,7 +337,10 @@ def _parse_listing(text: str) -> dict[str, _ListedFile]:
 
 
 def _may_open(row: _ListedFile, uid: int, groups: frozenset[int]) -> bool:
-    """Checks access against an ``ls -ln`` line. The first matching class (owner, group, other) decides, as in the kernel."""
+    """Returns whether the user may read and write the file. As in the kernel, the first matching class decides.
+
+    The classes are owner, group and other.
+    """
     mode = row.mode
     if row.uid == str(uid):
         return mode[1:3] == "rw"

@@ -187,7 +187,7 @@ async def certificate(context: CheckContext) -> Outcome:
 
 
 def _on_this_machine(context: CheckContext, settings: Settings) -> Settings:
-    """The same settings with the certificates' files where they are on the machine that doctor runs on."""
+    """Returns the settings with the cluster's TLS paths below a recorded host's root; unchanged for a live host."""
     if context.view.live:
         return settings
     tls = settings.cluster.tls
@@ -268,11 +268,13 @@ def clock(context: CheckContext) -> Outcome:
 
 
 def _cluster(context: CheckContext) -> ClusterSettings | None:
+    """Returns the ``[cluster]`` settings; ``None`` without settings or for a standalone node."""
     settings = context.settings
     return None if settings is None or settings.cluster.mode == "standalone" else settings.cluster
 
 
 def _peers(context: CheckContext) -> list[Mapping[str, Any]]:
+    """Returns the peers that the running daemon has reported; none without a daemon."""
     peers = context.daemon.peers.get("peers") if context.daemon is not None else None
     return [peer for peer in peers or () if isinstance(peer, Mapping)]
 
@@ -284,7 +286,7 @@ async def _own_name(context: CheckContext) -> str:
 
 
 def _reach(address: str) -> str:
-    """Why other nodes cannot reach this address; "" when they can, or when it is a host name."""
+    """Returns "loopback" or "an unspecified address" for such an address; "" for any other, or a host name."""
     if address == "localhost":
         return "loopback"
     try:

@@ -104,7 +104,7 @@ class _DiskUsage(NamedTuple):
 
 
 async def _disk_usages(context: CheckContext, option: str) -> list[_DiskUsage | Outcome]:
-    """The usage of each file system, plus an outcome for each directory for which ``df`` fails."""
+    """Returns the usage of each file system that kvtierd writes to, and an outcome for each failed ``df``."""
     usages: dict[str, _DiskUsage] = {}
     failures: list[Outcome] = []
     for path, uses in _directories(context).items():
@@ -118,7 +118,7 @@ async def _disk_usages(context: CheckContext, option: str) -> list[_DiskUsage | 
 
 
 async def _df(context: CheckContext, option: str, path: str) -> _DiskUsage | Outcome:
-    """Runs ``df`` for one directory; returns its figures or the reason for the failure."""
+    """Runs ``df`` for one directory and returns its figures, or an unknown outcome with the reason."""
     result = await context.run("df", option, path)
     line = result.stdout.strip().splitlines()[-1:] if result.ok else []
     match = re.fullmatch(r".*?\s(\d+|-)\s+(\d+|-)\s+(\d+|-)\s+(\d+%|-)\s+(/.*)", line[0]) if line else None
@@ -201,6 +201,7 @@ async def ssd(context: CheckContext) -> Outcome:
 
 
 async def _ssd_usable(context: CheckContext, name: str) -> Outcome:
+    """Checks that the plan accepts a disk of ``[pool] ssd``, or that another disk is an unmounted block device."""
     # Lazy: the daemon loads the checks too, and most nodes have no SSD tier.
     from kvtierd.host.disks import inspect_disk, mount_points
     from kvtierd.plan.disks import refusal
@@ -238,6 +239,7 @@ async def ssd_health(context: CheckContext) -> Outcome:
 
 
 async def _ssd_health(context: CheckContext, name: str) -> Outcome:
+    """Reads a disk's SMART data. Fails if the SMART check does, and warns of wear, heat and errors."""
     from kvtierd.pool.ssd.health import complaints
     from kvtierd.pool.ssd.smart import read_health
 
@@ -261,6 +263,7 @@ async def _ssd_health(context: CheckContext, name: str) -> Outcome:
 
 
 def _ssd_names(context: CheckContext) -> list[str]:
+    """Returns the distinct disks in ``[pool] ssd`` and in the conf key ``ubsio.disk.path``."""
     if context.settings is None:
         return []
     by_hand = re.findall(r"[^\s,;:]+", context.settings.meta.local_conf.get(DISK_KEY, ""))
@@ -302,7 +305,7 @@ def _wanted(context: CheckContext) -> dict[str, str]:
 
 
 def _directories(context: CheckContext) -> dict[str, list[str]]:
-    """Maps each existing directory to the kinds of data stored in it."""
+    """Maps each data directory, or its nearest existing parent, to the kinds of data stored there."""
     directories: dict[str, list[str]] = {}
     for what, path in _wanted(context).items():
         directories.setdefault(nearest(context.view, path), []).append(what)

@@ -34,7 +34,7 @@ else:
 
 
 class _Container(NamedTuple):
-    """``transfers_kv`` is ``None`` if the command shows no engine, as when it starts a shell."""
+    """A container to check. ``transfers_kv`` is ``None`` if its command shows no engine, as for a shell."""
 
     who: str
     line: DockerLine
@@ -43,6 +43,7 @@ class _Container(NamedTuple):
 
 
 async def _check_each(context: CheckContext, check: Callable[[_Container], Outcome]) -> Outcome:
+    """Applies ``check`` to the planned engines' containers and a given ``docker run``; returns the worst outcome."""
     containers = [
         _Container(f"engine {unit.name}", line, unit.uses_pool, planned=True)
         for unit in await planned_engines(context)
@@ -114,6 +115,7 @@ async def memcache(context: CheckContext) -> Outcome:
 
 
 async def _try_in_images(images: list[PlannedImage], statement: str, success: str) -> Outcome:
+    """Runs a Python statement in each image. The outcome fails if it raises, and is unknown without an answer."""
     if not images:
         return absent("no such unit is planned in an image that can be run here")
     program = _TRY_STATEMENT.format(statement=statement, mark=_RESULT_MARK)
@@ -144,6 +146,7 @@ async def hccn_conf(context: CheckContext) -> Outcome:
     roce = not context.engine_argv or bool(no_npus(context)) or not await roce_unused(context)
 
     def check(container: _Container) -> Outcome:
+        """Fails or warns if a container that may transfer KV between NPUs does not mount /etc/hccn.conf."""
         if container.line.binds(hccn.CONF):
             return ok("mounted")
         if not container.line.has_npus or container.transfers_kv is False:
@@ -166,6 +169,7 @@ async def shm(context: CheckContext) -> Outcome:
     """A container has at least 4 GiB of /dev/shm, or the host's."""
 
     def check(container: _Container) -> Outcome:
+        """Warns if the container's /dev/shm is smaller than ``SMALL_SHM_BYTES``."""
         if (ipc := container.line.value("ipc")).startswith("container:"):
             return unknown(f"/dev/shm is that of {ipc}")
         fix = 'in [[engine]]: shm_size = "32g"' if container.planned else ""
@@ -194,6 +198,7 @@ async def network(context: CheckContext) -> Outcome:
     """A container that transfers KV uses the host's network."""
 
     def check(container: _Container) -> Outcome:
+        """Warns if a container that may transfer KV does not use the host's network."""
         name = container.line.network
         if name == "host" or container.transfers_kv is False:
             return ok(f"network {name}")

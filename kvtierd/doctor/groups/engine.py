@@ -40,13 +40,13 @@ _MEMCACHE_RECONNECTS: Final = (1, 1)
 
 
 async def by_rules(context: CheckContext, name: str, kind: str, does_not_apply: str) -> Outcome:
-    """The outcome of a check that consists of the rule ``name`` for one kind of engine."""
+    """Runs the driver's rule ``name`` on the command lines of one kind of engine, and returns the worst outcome."""
     lines = [line for line in await engine_lines(context) if line.kind == kind]
     return _combined(await _findings(context, name, lines), does_not_apply)
 
 
 async def _findings(context: CheckContext, name: str, lines: Sequence[EngineLine]) -> list[Outcome]:
-    """What the engines' drivers find in these command lines with their rule ``name``."""
+    """Returns the outcomes of each driver's rule ``name`` for these lines; unknown if a plugin is missing or old."""
     outcomes: list[Outcome] = []
     for kind in dict.fromkeys(line.kind for line in lines):
         lines_of_kind = [line for line in lines if line.kind == kind]
@@ -67,6 +67,7 @@ async def _plugins(context: CheckContext) -> PluginSet:
 
 
 def _combined(outcomes: Sequence[Outcome], does_not_apply: str) -> Outcome:
+    """Returns the worst outcome, or the joined texts if all passed; "does not apply" if there are no outcomes."""
     passed_texts = dict.fromkeys(outcome.found for outcome in outcomes if outcome.severity == "ok")
     return worst(outcomes, "; ".join(passed_texts)) if outcomes else absent(does_not_apply)
 
@@ -137,6 +138,7 @@ async def options(context: CheckContext) -> Outcome:
 
 
 def _describe(line: EngineLine) -> str:
+    """Returns a line with the engine's name, its kind, and its KV connectors or storage backend."""
     tier = " + ".join(str(c.get("kv_connector")) for c in line.connectors)
     if line.kind == "sglang":
         tier = line.flags.get("hicache-storage-backend", "no L3")
@@ -239,7 +241,7 @@ async def port(context: CheckContext) -> Outcome:
 
 
 def _metrics_ports(context: CheckContext) -> dict[int, str]:
-    """HTTP ports in hand-written MetaService files."""
+    """Maps each MetaService HTTP port in the ``--conf`` files to the file that sets it."""
     ports: dict[int, str] = {}
     for path in context.confs:
         try:

@@ -47,6 +47,7 @@ async def hash_seed(context: CheckContext) -> Outcome:
 
 
 def _seed_of(line: EngineLine, unit_id: str | None) -> Outcome | None:
+    """Returns a failure for an invalid PYTHONHASHSEED, a warning or note if a vLLM has none, else ``None``."""
     seed = line.env.get(SEED)
     if seed is None:
         if line.kind != "vllm":
@@ -132,5 +133,6 @@ async def stale_workers(context: CheckContext) -> Outcome:
 
 
 def _some(users: list[Process]) -> str:
+    """Returns the names and pids of the first three processes, and how many more there are."""
     shown = ", ".join(p.shown for p in users[:3])
     return shown if len(users) <= 3 else f"{shown} and {len(users) - 3} more"

@@ -25,7 +25,7 @@ NOT_HERE: Final = "no gateway runs on this node"
 
 
 async def _local_gateway(context: CheckContext) -> GatewaySettings | None:
-    """The settings with the user that it runs as; ``None`` if no gateway runs on this node."""
+    """Returns the gateway's settings with its default user filled in; ``None`` if no gateway runs on this node."""
     if context.settings is None or context.settings.gateway is None:
         return None
     gateway = context.settings.gateway
@@ -91,6 +91,7 @@ async def files(context: CheckContext) -> Outcome:
 
 
 def _key_problem(context: CheckContext, path: str) -> str:
+    """Returns why the gateway would reject this API key file, or ""."""
     try:
         read_secret(str(local_path(context.view, path)))
     except (OSError, ValueError) as error:
@@ -128,7 +129,11 @@ async def certificate(context: CheckContext) -> Outcome:
 
 
 def _server_validity(cert: Path, key: Path) -> tuple[float, float]:
-    """The validity period, from an in-memory handshake with a client that trusts the certificate itself."""
+    """Returns the start and end of the certificate's validity, in Unix seconds.
+
+    They come from an in-memory handshake with a client that trusts the certificate itself. Raises ``ssl.SSLError`` if
+    the private key does not match.
+    """
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server.load_cert_chain(cert, key, password=lambda: b"")

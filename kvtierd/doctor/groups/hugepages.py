@@ -24,7 +24,7 @@ KEY = re.compile(r"^\s*-?\s*vm[./]nr_hugepages\s*=\s*(\S+)\s*$", flags=re.MULTIL
 
 
 class _Setting(NamedTuple):
-    """A place that sets vm.nr_hugepages, in the order in which they are applied: the last one wins."""
+    """A place that sets vm.nr_hugepages. ``pages`` is ``None`` if the value is not a number."""
 
     place: str
     pages: int | None
@@ -211,7 +211,7 @@ def _pool(inventory: Inventory, size: int | None) -> HugepagePool | None:
 
 
 def _pieces(buddyinfo: str, page_bytes: int, wanted_bytes: int) -> int:
-    """How many blocks of ``wanted_bytes`` the kernel's free lists hold; a larger block counts as several."""
+    """Returns how many blocks of ``wanted_bytes`` the kernel's free lists hold; a larger block counts as several."""
     total = 0
     for line in buddyinfo.splitlines():
         counts = re.findall(r"(?<=\s)\d+", line.partition("zone")[2])
@@ -221,11 +221,15 @@ def _pieces(buddyinfo: str, page_bytes: int, wanted_bytes: int) -> int:
 
 
 def _describe(settings: list[_Setting]) -> str:
+    """Returns each place with its number of pages in brackets, separated by commas."""
     return ", ".join(f"{s.place} ({'?' if s.pages is None else s.pages})" for s in settings)
 
 
 def _boot_pages(cmdline: str, default_bytes: int | None) -> list[int | None]:
-    """Each ``hugepages=N`` or ``hugepages=0:N,1:N`` that counts pages of the default size; ``None``: malformed."""
+    """Returns the total of each ``hugepages=N`` or ``hugepages=0:N,1:N`` that is for pages of the default size.
+
+    A malformed value gives ``None``.
+    """
     counts: list[int | None] = []
     of_default_size = True
     for word in cmdline.partition(" -- ")[0].split():
@@ -242,7 +246,10 @@ def _boot_pages(cmdline: str, default_bytes: int | None) -> list[int | None]:
 
 
 def _settings(context: CheckContext) -> list[_Setting]:
-    """Who sets vm.nr_hugepages, in the order of application: kernel command line, then files by name."""
+    """Returns the places that set vm.nr_hugepages: the kernel command line, then the sysctl files by name.
+
+    They are applied in this order, so the last wins.
+    """
     view = context.view
     default_bytes = parse_meminfo(view.text("/proc/meminfo") or "").get("Hugepagesize")
     at_boot = _boot_pages(view.text("/proc/cmdline") or "", default_bytes)

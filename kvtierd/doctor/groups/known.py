@@ -41,6 +41,7 @@ async def issues(context: CheckContext) -> Outcome:
 
 
 def _outcome(issue: KnownIssue, version: str, unsure: list[str]) -> Outcome:
+    """Returns an outcome with the issue's severity and advice; only a note if some conditions are undecided."""
     make = {"note": note, "warn": warn, "fail": fail}[issue.severity] if not unsure else note
     condition = f", if {' and '.join(CONDITIONS[word] for word in unsure)}" if unsure else ""
     return make(
@@ -53,6 +54,7 @@ def installed(inventory: Inventory, settings: Settings | None) -> dict[str, list
     by_package: dict[str, dict[str, None]] = {}
 
     def add(component: str, version: str | None) -> None:
+        """Records a version of the component, unless the version is unknown or recorded already."""
         if version:
             by_package.setdefault(component, {})[version] = None
 

@@ -89,6 +89,7 @@ async def wheels(context: CheckContext) -> Outcome:
 
 
 async def _check_install(context: CheckContext, install: MemcacheInstall) -> Outcome:
+    """Checks that an installation is usable and that its MemFabric version suits its MemCache."""
     if install.problem:
         return (note if context.settings is None else fail)(install.problem)
     detail = (
@@ -112,7 +113,7 @@ async def _check_install(context: CheckContext, install: MemcacheInstall) -> Out
 
 
 async def _memfabric_range(context: CheckContext, python: str) -> SpecifierSet | None:
-    """The unconditional requirement on MemFabric in the metadata of this interpreter's MemCache."""
+    """Asks the interpreter which MemFabric versions its MemCache unconditionally requires; ``None`` if unknown."""
     # Imported late: the daemon loads this module and never runs this check.
     from packaging.requirements import InvalidRequirement, Requirement
     from packaging.utils import canonicalize_name
@@ -235,6 +236,7 @@ async def per_rank(context: CheckContext) -> Outcome:
 
 
 def _fits_memory(detail: str, total: int, inventory: Inventory) -> Outcome:
+    """Fails if ``total_bytes`` exceeds the host's memory, and warns if it exceeds free memory and hugepages."""
     memory = inventory.memory_total_bytes
     if total > memory:
         return fail(f"{detail}, and the host has {format_size(memory)}")
@@ -258,6 +260,7 @@ async def env_confs(context: CheckContext) -> Outcome:
     listed = user_processes(await host_processes(context, required=False))
 
     def look() -> Outcome:
+        """Checks each MemCache file that a running process names, and merges the outcomes. Blocking."""
         process_confs = confs_of(view, listed)
         hidden = sum(p.env is None for p in listed)
         outcomes = []
@@ -322,12 +325,16 @@ async def one_meta(context: CheckContext) -> Outcome:
 
 
 def _has_private_lock(context: CheckContext) -> bool:
+    """Returns whether kvtierd's MetaService has a lock file of its own, as in a container or the emulation."""
     settings = context.settings
     return settings is not None and (settings.meta.runner == "docker" or settings.node.series == "emulated")
 
 
 def _shares_lock(context: CheckContext, process: Process) -> bool:
-    """Whether kvtierd's MetaService would share its lock file: both on the host, neither in a container or the emulation."""
+    """Returns whether the process and kvtierd's MetaService would use the same lock file.
+
+    They do if both run on the host, and neither in a container or the emulation.
+    """
     if context.settings is None or _has_private_lock(context):
         return False
     try:
@@ -338,13 +345,16 @@ def _shares_lock(context: CheckContext, process: Process) -> bool:
 
 
 def _is_meta(process: Process) -> bool:
-    """Arguments count only for Python: grep or an editor may name the same words."""
+    """Returns whether the process is a MetaService, by its command line.
+
+    Arguments count only for Python: grep or an editor may name the same words.
+    """
     arguments = process.argv[1:4] if process.program.startswith("python") else ()
     return any(_META_WORDS.search(word) for word in (process.program, *arguments))
 
 
 def _is_ours(context: CheckContext, process: Process) -> bool:
-    """Whether kvtierd started it, judging by its cgroup, our wrapper script, or the path of its configuration."""
+    """Returns whether the process has kvtierd's cgroup, wrapper script or a configuration in its directories."""
     if "/kvtierd.slice/" in (context.view.text(f"/proc/{process.pid}/cgroup") or ""):
         return True
     given = (process.env or {}).get("MMC_META_CONFIG_PATH", "")
@@ -424,7 +434,10 @@ async def tls(context: CheckContext) -> Outcome:
 async def _tls_problems(
     context: CheckContext, where: str, ca: str, cert: str, key: str, *, copied: bool
 ) -> list[Outcome]:
-    """``copied``: kvtierd makes copies with the modes that MemCache wants, so those of the originals do not matter."""
+    """Returns the faults of one set of TLS files: missing, linked, not private, mismatched, expiring or too weak.
+
+    ``copied``: kvtierd makes copies with the modes that MemCache wants, so those of the originals do not matter.
+    """
     view = context.view
     outcomes = []
     missing = [path or "(not set)" for path in (ca, cert, key) if not path or not present(view, path)]
@@ -469,6 +482,7 @@ async def exposed(context: CheckContext) -> Outcome:
     listed = user_processes(await host_processes(context, required=False))
 
     def look() -> list[ConfFile]:
+        """Returns the distinct MemCache files that ``--conf`` or running processes name."""
         process_confs = [conf for _, _, conf in confs_of(context.view, listed)]
         return list(dict.fromkeys((*named_confs(context), *process_confs)))
 

@@ -133,6 +133,7 @@ async def peers(context: CheckContext) -> Outcome:
 
 
 async def _peer(context: CheckContext, peer: PeerSettings, *, ours: bool) -> Outcome:
+    """Checks that the peer's address is local if the peer is this node, and otherwise remote and routable."""
     address = await _numeric(context, peer.address)
     if address is None:
         return warn(f"{peer.name}: {peer.address} is a name that does not resolve here")
@@ -161,7 +162,7 @@ async def _peer(context: CheckContext, peer: PeerSettings, *, ours: bool) -> Out
 
 
 async def _numeric(context: CheckContext, host: str) -> str | None:
-    """The address itself, or what the host's resolver makes of a name."""
+    """Returns an IP address as it is, or resolves a name with ``getent``; ``None`` if that fails."""
     text = host.strip("[]")
     if not _is_address(text):
         answer = await context.run("getent", "hosts", host)

@@ -38,7 +38,7 @@ _NOT_TRIED: Final = {"init", "uninit", "thread wait"}
 
 
 async def roce_unused(context: CheckContext) -> str:
-    """Why the cards' RoCE ports do not matter here; empty when they do, or may."""
+    """Returns why the cards' RoCE ports do not matter on this host; "" if they do, or may."""
     if reason := no_npus(context):
         return reason
     try:
@@ -55,6 +55,7 @@ async def roce_unused(context: CheckContext) -> str:
 
 
 async def _devices(context: CheckContext) -> tuple[int, ...]:
+    """Returns the driver's number of each NPU. Raises ``CannotTellError`` if there is no NPU."""
     devices = tuple(driver_number(npu) for npu in (await context.inventory()).npus)
     if not devices:
         raise CannotTellError("no NPU is listed")
@@ -62,7 +63,7 @@ async def _devices(context: CheckContext) -> tuple[int, ...]:
 
 
 async def _conf(context: CheckContext) -> dict[int, hccn.CardAddress]:
-    """Raises ``OSError``: the file cannot be read."""
+    """Returns the addresses in hccn.conf by device, cached for all checks. Raises ``OSError`` if unreadable."""
 
     async def asking() -> dict[int, hccn.CardAddress]:
         return hccn.parse_conf(await context.look(hccn.CONF, lambda: context.view.read(hccn.CONF)))
@@ -79,7 +80,9 @@ async def _conf_or_none(context: CheckContext) -> dict[int, hccn.CardAddress]:
 
 
 async def _ask(context: CheckContext, *words: str) -> dict[int, CommandResult]:
-    """Runs the same query for every card. Calls are serialised across all checks, since the tool serves one at a time.
+    """Runs the same hccn_tool query for every card, and returns the results by device.
+
+    Calls are serialised across all checks, since the tool serves one at a time.
 
     Raises ``CannotTellError`` when the tool is not there.
     """
@@ -105,7 +108,10 @@ async def _ask(context: CheckContext, *words: str) -> dict[int, CommandResult]:
 
 
 async def _run_tool(context: CheckContext, argv: tuple[str, ...]) -> CommandResult:
-    """One call, repeated while another program, such as an exporter, keeps the tool busy."""
+    """Runs hccn_tool, retrying a few times while another program, such as an exporter, keeps the tool busy.
+
+    If the tool stays busy, the result has an error.
+    """
     for pause_seconds in (0.0, *BUSY_PAUSES_SECONDS):
         await asyncio.sleep(pause_seconds)
         answer = await run_outside(context.view, argv, timeout_seconds=COMMAND_SECONDS)
@@ -228,6 +234,7 @@ async def hccn_link(context: CheckContext) -> Outcome:
 
 
 async def _ports_of_950(context: CheckContext) -> Outcome:
+    """Warns of a 950 card whose ports are all down, and gives a note if only some are."""
     answers = await _ask(context, "-g", "-dev_info")
     outcomes = []
     up = 0

@@ -70,6 +70,7 @@ async def keys(context: CheckContext) -> Outcome:
 
 
 def _key_files(settings: Settings) -> dict[str, str]:
+    """Maps the path of each private key and API key in use to the setting that names it."""
     cluster = settings.cluster
     files = dict[str, str]()
     if settings.meta.tls or (cluster.mode != "standalone" and not cluster.insecure):
@@ -291,7 +292,7 @@ def secrets(context: CheckContext) -> Outcome:
 
 
 def secret_flags(argv: tuple[str, ...]) -> list[str]:
-    """The names of options that carry a secret in this command line, with a value of their own or behind ``=``."""
+    """Returns the options of this command line that carry a secret, in the next word or after ``=``."""
     flags = []
     for word, following in zip(argv, (*argv[1:], ""), strict=False):
         flag, equals, value = word.partition("=")

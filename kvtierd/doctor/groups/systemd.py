@@ -122,6 +122,7 @@ def sandbox(context: CheckContext) -> Outcome:
 
 
 def _sandbox_problems(unit: Unit) -> list[Outcome]:
+    """Returns an outcome for each option of the unit that blocks what the daemon needs, or opens the cards."""
     outcomes = []
     for key, harm in SWITCHES.items():
         assignment = unit.last(key)
@@ -201,6 +202,7 @@ async def commands(context: CheckContext) -> Outcome:
 
 
 def _may_write_output(unit: Unit) -> bool:
+    """Returns whether the unit's sandbox lets it write to the directory for commands' output."""
     protection = unit.last("ProtectSystem")
     if protection is None or protection.value != "strict":
         return True
@@ -210,6 +212,7 @@ def _may_write_output(unit: Unit) -> bool:
 
 
 async def _try_from_a_service(context: CheckContext, argv: tuple[str, ...]) -> Outcome:
+    """Runs the command from a sandboxed service and directly. Fails if only the direct run works."""
     # SELinux allows a shell more than a service, so systemd-run is itself run by a sandboxed service.
     sandboxed = ServiceRunner(context.view.runner, ("NoNewPrivileges=yes", "ProtectSystem=strict"))
     from_service, from_here = await asyncio.gather(
@@ -375,6 +378,7 @@ def memlock(context: CheckContext) -> Outcome:
 
 
 def _memlock_of(view: HostView, pid: int) -> str | None:
+    """Returns a process's soft limit of locked memory, as bytes or "unlimited"; ``None`` if unreadable."""
     match = re.search(
         r"^Max locked memory\s+(\S+)", view.text(f"/proc/{pid}/limits") or "", flags=re.MULTILINE
     )
@@ -409,5 +413,6 @@ async def hugepages_service(context: CheckContext) -> Outcome:
 
 
 def _describe(assignment: Assignment | None, harm: str) -> str:
+    """Returns ``FILE: KEY=VALUE`` followed by the harm. ``assignment`` must not be ``None``."""
     assert assignment is not None
     return f"{assignment.file}: {assignment.key}={assignment.value} {harm}"

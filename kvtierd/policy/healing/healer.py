@@ -44,10 +44,10 @@ class _Stored(Record):
 
 
 class Healer:
-    """Call ``round`` before and after the supervisor's step.
+    """Tracks this node's incidents of wrong blocks. Call ``run_round`` before and after the supervisor's step.
 
     Args:
-        why_policy_waits: Returns the limit that holds the rule back, or "".
+        why_policy_waits: Returns the limit that blocks the rule ``wrong-blocks``, or "".
     """
 
     def __init__(
@@ -89,6 +89,7 @@ class Healer:
         self._next_poll_seconds = 0.0
 
     def round(self) -> None:
+        """Updates the incidents and the quarantine, isolates engines with replaced weights, and tells the peers."""
         self._update()
         is_wanted = bool(self.incidents.open) and why_not_heal(self._node.settings.policy) is None
         self.quarantine.round(wanted=is_wanted)
@@ -96,7 +97,7 @@ class Healer:
         self._tell_peers()
 
     def weights_changed(self, unit: str, load: UnprovenLoad, why: str) -> None:
-        """Opens an incident for the keys of a run that has ended, and whose weights changed during its start."""
+        """Opens and saves an incident, with an error event, for an ended run whose weights changed during its start."""
         node = self._node
         node.events.add(
             "error", "engine.weights-changed", f"it may have saved wrong blocks: {why}", unit=unit
@@ -106,6 +107,7 @@ class Healer:
         self._save()
 
     def _update(self) -> None:
+        """Opens, advances and heals incidents from what engines, peers and pool report, adds events, and saves."""
         node = self._node
         if not self._keys.own and self._planned_engines():
             return  # the first round has not found the engines' keys yet
@@ -147,6 +149,7 @@ class Healer:
         return [unit for unit in plan.units if unit.kind == "engine"] if plan is not None else []
 
     def _read_runs(self) -> list[EngineRun]:
+        """Returns the running engines that can get KV from others, and records each as its unit's last run."""
         node = self._node
         roles = {engine_id(engine.name): engine.role for engine in node.engine_settings()}
         weights_by_unit = {keys.unit: keys.in_use for keys in self._keys.own}
@@ -180,6 +183,7 @@ class Healer:
         return list(self._node.membership.peer_facts(FRESH_SECONDS).values())
 
     def _take_flushes(self) -> None:
+        """Tracks the restart queue's healing flushes, and clears each suspect that was flushed while not exposed."""
         for request in self._node.restarts.requests:
             if request.pending and request.heals:
                 self._flushes.setdefault(request, False)
@@ -192,6 +196,7 @@ class Healer:
                 self.incidents.emptied(request.unit, request.before.instance or "")
 
     def _take_purge(self) -> None:
+        """Notes since when a purge would heal each open incident, and marks it healed if a purge began after that."""
         keeper = self._pool.keeper
         earlier = self._purgeable_since
         self._purgeable_since = {}
@@ -205,12 +210,12 @@ class Healer:
                 self._purgeable_since[incident.id] = since
 
     def _why_not_purge(self, incident: Incident) -> str | None:
-        """Why a purge from this node would not heal the incident now."""
+        """Returns why a purge from this node would not heal the incident now, or ``None``."""
         why_not_here = None if self._node.membership.is_master else "the master purges the pool"
         return self._why_purge_is_early(incident) or why_not_here
 
     def _why_purge_is_early(self, incident: Incident) -> str | None:
-        """Why the incident's blocks could return after a purge now."""
+        """Returns why the incident's blocks could come back after a purge now, or ``None``."""
         engines = sorted(incident.suspects)
         engines += [
             f"{unit} on {peer.node}" for peer in self._peers() for unit in remaining_on(peer, incident)
@@ -224,7 +229,7 @@ class Healer:
         return None
 
     def _is_pool_empty(self) -> bool:
-        """Whether every node is known to run no member of the pool, as after a reboot."""
+        """Returns whether every node is known to run no member of the pool, as after a reboot."""
         peers = self._peers()
         knows_all_peers = len(peers) == len(self._node.membership.network.links)
         members_run = self._node.pool_members() or any(peer.members_run or peer.ranks for peer in peers)
@@ -235,7 +240,7 @@ class Healer:
         return tier.phase == "serving" and tier.state != "down"
 
     def _silent_peers(self) -> list[str]:
-        """Nodes whose clients use the pool while their daemon says nothing of them."""
+        """Returns the nodes whose clients are connected to the pool but whose daemon sent no recent heartbeat."""
         status = self._pool.status
         connected = {peer.name for peer in status.peers if peer.links} if status is not None else set()
         return sorted(connected - {peer.node for peer in self._peers()})
@@ -243,6 +248,7 @@ class Healer:
     # -- what others are told
 
     def _save(self) -> None:
+        """Writes the healing state to its file if it has changed. A failed write is not raised."""
         # In one file, so that no line counts as seen while its incident is lost.
         counted_lines = self._failed_loads.save()
         loads = self.unconfirmed.lasting
@@ -261,6 +267,7 @@ class Healer:
             self._saved = stored
 
     def _tell_peers(self) -> None:
+        """Sends heartbeats when the incidents change, and on the master periodically while an incident is open."""
         membership = self._node.membership
         now = monotonic_seconds()
         poll_is_due = membership.is_master and bool(self.incidents.open) and now >= self._next_poll_seconds
@@ -272,7 +279,7 @@ class Healer:
             self._next_poll_seconds = now + POLL_SECONDS
 
     def snapshot(self) -> HealingSnapshot | None:
-        """What is left to do; ``None`` if no incident is open."""
+        """Returns the suspects that are left to empty and why the purge must wait; ``None`` if no incident is open."""
         incidents = self.incidents.open
         if not incidents:
             return None
@@ -285,7 +292,7 @@ class Healer:
         return HealingSnapshot(cause, suspects, next(reasons, ""), incident=f"{number} of {opened_by}")
 
     def is_suspect(self, node: str, unit: str) -> bool:
-        """Whether an engine of any node may hold the blocks of an incident that is open here."""
+        """Returns whether an engine of any node may hold the blocks of an incident that is open here."""
         incidents = self.incidents.open
         if node == self._node.name:
             return any(unit in incident.suspects for incident in incidents)
@@ -293,6 +300,7 @@ class Healer:
         return any(unit in remaining_on(peer, incident) for peer in peers for incident in incidents)
 
     def _why_not_empty(self, unit: str) -> str | None:
+        """Returns why a suspect's caches cannot be emptied yet, by flush or restart; ``None`` if they can."""
         if unit in self.replaced.runs:
             return "a restart would undo the replacement of its weights, so its L3 must be detached"
         if not self.quarantine.in_force:
@@ -308,6 +316,7 @@ class Healer:
         return None
 
     def problems(self) -> list[str]:
+        """Returns a status line for each engine with replaced weights, open incident and unconfirmed failed load."""
         return [
             *self.replaced.problems(),
             *map(self._describe, self.incidents.open),
@@ -323,6 +332,7 @@ class Healer:
         return text
 
     def _describe(self, incident: Incident) -> str:
+        """Returns an open incident's status line: its cause, what blocks the policy, and how to heal it by hand."""
         text = f"{incident.cause}, so cached blocks and answers may be wrong"
         if self.quarantine.in_force:
             text += "; the pool gives no hits until they are gone"
@@ -333,7 +343,7 @@ class Healer:
         return f"{text}. To remove them by hand: {', then '.join(commands)}"
 
     def _commands(self, incident: Incident, *, must_stop: bool) -> list[str]:
-        """The steps that heal the incident, in order."""
+        """Returns the operator's steps that heal the incident, in order. ``must_stop``: a restart is not enough."""
         verb = "stop" if must_stop else "restart --now"
         units = sorted(incident.suspects, key=lambda unit: (unit in self.incidents.exposed, unit))
         commands = [f"kvtierctl {verb} {unit_name(unit)}" for unit in units]

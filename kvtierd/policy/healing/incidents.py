@@ -30,7 +30,7 @@ from kvtierd.cluster.peers.facts import MAX_INCIDENTS, Incident, NodeFacts
 
 
 class EngineRun(NamedTuple):
-    """A running engine that can get KV from others. ``weights`` is the id in its keys, or "" if that is not known."""
+    """A running engine that can get KV from others. ``weights`` is its identity, or "" if that is not known."""
 
     unit: str
     instance: str
@@ -40,7 +40,7 @@ class EngineRun(NamedTuple):
 
 
 def remaining_on(peer: NodeFacts, incident: Incident) -> list[str]:
-    """The engines of another node that may still hold the incident's blocks."""
+    """Returns the engines of another node that may still hold the incident's blocks."""
     report = _report_of(peer, incident)
     if report is not None:
         return sorted(report.suspects)
@@ -52,7 +52,6 @@ def remaining_on(peer: NodeFacts, incident: Incident) -> list[str]:
 
 
 def takes_part(peer: NodeFacts, incident: Incident) -> bool:
-    """Whether another node tracks the incident."""
     return _report_of(peer, incident) is not None
 
 
@@ -79,10 +78,11 @@ class Incidents:
 
     @property
     def open(self) -> list[Incident]:
+        """The incidents that are not healed yet."""
         return [incident for incident in self.all if not incident.healed]
 
     def load_ignored(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> bool:
-        """Records that the run has ignored a failed load. Returns whether that opens an incident."""
+        """Opens an incident for the run's ignored load, unless the run is a suspect. Returns whether it opened one."""
         known = self._by_keys.get((run.plugin, run.weights))
         if known is not None and known.suspects.get(run.unit) == run.instance:
             return False
@@ -91,25 +91,25 @@ class Incidents:
         return True
 
     def weights_changed(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> None:
-        """Records that a run may have saved blocks of other weights than its keys name."""
+        """Opens an incident for a run that may have saved blocks of other weights than its keys name."""
         cause = f"{run.unit} on {node} may have loaded other weights than its keys named"
         self._reopen(node, Incident(run.plugin, run.weights, cause=cause), runs)
 
     def emptied(self, unit: str, instance: str) -> None:
-        """Records a flush. The unit must not have been ``exposed`` since the flush began."""
+        """Removes a flushed run from all suspects. The unit must not have been ``exposed`` since the flush began."""
         for incident in self.open:
             if incident.suspects.get(unit) == instance:
                 others = {name: run for name, run in incident.suspects.items() if name != unit}
                 self._put(dataclasses.replace(incident, suspects=others))
 
     def purged(self, incident: Incident) -> None:
-        """Records a purge. No node may have had a suspect of this incident since the purge began."""
+        """Marks the incident as healed. No node may have had a suspect of it since the purge began."""
         self._put(dataclasses.replace(incident, healed=True))
 
     def update(
         self, node: str, runs: Sequence[EngineRun], peers: Sequence[NodeFacts], *, pool_is_readable: bool
     ) -> None:
-        """Takes over what the peers report, and brings the suspects up to date."""
+        """Merges the incidents that the peers report, and brings the suspects and ``exposed`` up to date."""
         # Newest first, so that a healing which is already superseded is not taken for one that was missed.
         reports = [report for peer in peers for report in peer.incidents]
         for report in sorted(reports, key=lambda report: report.id, reverse=True):
@@ -119,6 +119,7 @@ class Incidents:
             self._update_suspects(node, incident, runs, peers, pool_is_readable)
 
     def _learn(self, node: str, report: Incident, runs: Sequence[EngineRun]) -> None:
+        """Adopts a peer's incident, with this node's suspects, if it is newer or heals the known incident."""
         known = self._by_keys.get(report.keys)
         if known is not None and report.id <= known.id:
             if report.id == known.id and report.healed and not known.healed:
@@ -137,6 +138,7 @@ class Incidents:
             self._put(_with_suspects(report, _sharing(report, runs)))
 
     def _take_healing(self, node: str, report: Incident, runs: Sequence[EngineRun], *, missed: bool) -> None:
+        """Stores a peer's healed incident, and opens a new incident if this node has ``missed`` the healing."""
         self._put(_with_suspects(report, ()))
         if missed:
             self._reopen(node, report, runs)
@@ -149,6 +151,10 @@ class Incidents:
         peers: Sequence[NodeFacts],
         pool_is_readable: bool,
     ) -> None:
+        """Drops the incident's ended suspects, and adds the runs that can get wrong blocks, also to ``exposed``.
+
+        An incident that had no suspects and gains some is opened again under a higher number.
+        """
         sharing = _sharing(incident, runs)
         remaining = [run for run in sharing if incident.suspects.get(run.unit) == run.instance]
         hands_over_here = any(run.role == "prefill" for run in remaining)
@@ -162,11 +168,13 @@ class Incidents:
             self._put(_with_suspects(incident, suspects))
 
     def _reopen(self, node: str, incident: Incident, runs: Sequence[EngineRun]) -> None:
+        """Stores the incident as open under a new number. The runs that may share its identity are the suspects."""
         number = max((known.number for known in self.all), default=0) + 1
         newer = dataclasses.replace(incident, number=number, opened_by=node, healed=False)
         self._put(_with_suspects(newer, _sharing(incident, runs)))
 
     def _put(self, incident: Incident) -> None:
+        """Stores the incident by plugin and identity. Beyond ``MAX_INCIDENTS``, drops the oldest, healed first."""
         self._by_keys[incident.keys] = incident
         if len(self._by_keys) > MAX_INCIDENTS:
             oldest = min(self.all, key=lambda known: (not known.healed, known.id))
@@ -174,16 +182,18 @@ class Incidents:
 
 
 def _may_be_equal(weights: str, other: str) -> bool:
+    """Returns whether two identities are equal or either is unknown ("")."""
     return weights == other or "" in {weights, other}
 
 
 def _sharing(incident: Incident, runs: Sequence[EngineRun]) -> list[EngineRun]:
-    """The runs that may have the incident's keys."""
+    """Returns the runs that have the incident's plugin and may have its identity."""
     of_plugin = [run for run in runs if run.plugin == incident.plugin]
     return [run for run in of_plugin if _may_be_equal(run.weights, incident.weights)]
 
 
 def _with_suspects(incident: Incident, runs: Sequence[EngineRun]) -> Incident:
+    """Returns a copy of the incident with these runs as suspects, and ``hands_over`` if any is a prefill run."""
     return dataclasses.replace(
         incident,
         suspects={run.unit: run.instance for run in runs},
@@ -192,9 +202,11 @@ def _with_suspects(incident: Incident, runs: Sequence[EngineRun]) -> Incident:
 
 
 def _report_of(peer: NodeFacts, incident: Incident) -> Incident | None:
+    """Returns the peer's own record of this incident; ``None`` if the peer does not track it."""
     return next((r for r in peer.incidents if (r.keys, r.id) == (incident.keys, incident.id)), None)
 
 
 def _may_hand_over(peer: NodeFacts, incident: Incident) -> bool:
+    """Returns whether a suspect on the peer may hand wrong KV to a decode engine."""
     report = _report_of(peer, incident)
     return bool(remaining_on(peer, incident)) if report is None else report.hands_over

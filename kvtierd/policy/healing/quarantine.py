@@ -12,7 +12,7 @@ from kvtierd.pool.link import PoolLink
 
 
 class Quarantine:
-    """Call ``round`` in each round of the daemon.
+    """Switches the endpoint's quarantine and tracks its state. Call ``run_round`` in each round of the daemon.
 
     Args:
         take_suspects: Is called when the pool has become unreadable, just before ``in_force`` says so.
@@ -30,6 +30,10 @@ class Quarantine:
         self.job = Job("set the pool's quarantine")
 
     def round(self, *, wanted: bool) -> None:
+        """Starts a background job that syncs the endpoint's quarantine, if a quarantine is wanted or on.
+
+        Otherwise, and without an endpoint, sets ``in_force`` to ``False``.
+        """
         endpoint = self._pool.endpoint
         status = self._pool.status
         if endpoint is None:
@@ -42,6 +46,7 @@ class Quarantine:
             self.in_force = False
 
     async def _set(self, endpoint: EndpointControl, *, wanted: bool) -> None:
+        """Switches the quarantine and closes the connection. A failure only sets ``in_force`` to ``None``."""
         with suppressed("set the endpoint's quarantine", KvtierError):  # tried again in the next round
             try:
                 await self._command(endpoint, wanted=wanted)
@@ -52,6 +57,7 @@ class Quarantine:
                 await endpoint.close()
 
     async def _command(self, endpoint: EndpointControl, *, wanted: bool) -> None:
+        """Switches the endpoint's quarantine if needed and possible, and updates ``in_force`` and ``obstacle``."""
         status = EndpointStatus.model_validate(await endpoint.status())
         self.in_force = wanted and bool(status.quarantined)
         self.obstacle = _obstacle(status)
@@ -63,6 +69,7 @@ class Quarantine:
 
 
 def _obstacle(status: EndpointStatus) -> str:
+    """Returns why the endpoint cannot put the pool in quarantine, or ""."""
     if status.quarantined is None:
         return "the endpoint is of an earlier release"
     if status.plain_links:

@@ -38,7 +38,7 @@ class ReplacedRun(Record):
 
 
 class ReplacedWeights:
-    """Finds such runs, detaches their L3, and empties their own caches.
+    """Finds the engine runs with replaced weights, detaches their L3, and empties their own caches.
 
     Attributes:
         runs: By unit. The healer saves them: a new daemon must spare these runs before it has scraped them.
@@ -54,7 +54,7 @@ class ReplacedWeights:
         self._next_try_seconds = 0.0
 
     def update(self) -> list[str]:
-        """Reads the latest scrapes. Returns the units that are newly found to have replaced weights and the pool."""
+        """Updates ``runs`` from the latest scrapes, and returns the newly found units that still use the pool."""
         supervisor = self._node.supervisor
         runs = {unit: run for unit, run in self.runs.items() if supervisor.instance(unit) == run.instance}
         found = []
@@ -71,17 +71,18 @@ class ReplacedWeights:
         return found
 
     def round(self) -> None:
-        """Starts to detach and flush in the background, where the settings and the engine allow that."""
+        """Starts to detach and flush the affected engines in the background, where settings and engine allow that."""
         due = [unit for unit, run in self._list_affected_runs() if not run.is_flushed]
         possible = [unit for unit in due if not self._why_not_detach(unit)]
         if possible and not self.job.busy and monotonic_seconds() >= self._next_try_seconds:
             self.job.start(self._isolate_all, possible)
 
     def is_isolated(self, unit: str) -> bool:
-        """Whether the unit has replaced weights and exchanges no blocks with the pool."""
+        """Returns whether the unit has replaced weights and exchanges no blocks with the pool."""
         return unit in self.runs and not self._has_pool(unit)
 
     def problems(self) -> list[str]:
+        """Returns a status line for each running engine whose weights were replaced while it used the pool."""
         return [self._describe(unit, run) for unit, run in self._list_affected_runs()]
 
     def _list_affected_runs(self) -> list[tuple[str, ReplacedRun]]:
@@ -92,6 +93,7 @@ class ReplacedWeights:
         ]
 
     def _describe(self, unit: str, run: ReplacedRun) -> str:
+        """Returns the run's status line: how far it is isolated from the pool, and what the operator should do."""
         why = self._why_not_detach(unit) or self._errors.get(unit, "that is under way")
         if self._has_pool(unit):
             state = f"Its L3 is not detached ({why})"
@@ -116,6 +118,7 @@ class ReplacedWeights:
         return why_not_heal(self._node.settings.policy)
 
     async def _isolate_all(self, units: list[str]) -> None:
+        """Isolates the units one by one, records each ``UnitError``, and sets the time of the next try."""
         try:
             for unit in units:
                 try:
@@ -126,6 +129,7 @@ class ReplacedWeights:
             self._next_try_seconds = monotonic_seconds() + RETRY_SECONDS
 
     async def _isolate(self, unit: str) -> None:
+        """Detaches the engine's L3, flushes its own caches, and marks its run as flushed."""
         run = self.runs.get(unit)
         spec = self._find_spec(unit)
         if run is None or spec is None:

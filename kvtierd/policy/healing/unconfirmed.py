@@ -1,4 +1,4 @@
-"""Keeps the reports of failed loads that nothing confirms as problems, and never acts on them."""
+"""Shows failed loads that only an engine's log reports as problems, and never acts on them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class UnconfirmedLoad(Record):
 
 
 class UnconfirmedLoads:
-    """Call ``update`` in each round.
+    """Tracks the reports of failed loads that nothing confirms. Call ``update`` in each round.
 
     A report that may have left wrong blocks outlasts its run and the daemon. It ends when those blocks are gone, or when an
     incident takes them over. Any other report ends with its run or after the policy's window.
@@ -78,7 +78,10 @@ class UnconfirmedLoads:
         ignoring_runs: Mapping[tuple[str, str], EngineRun],
         open_incidents: Sequence[Incident],
     ) -> None:
-        """``ignoring_runs`` has the runs that ignore failed loads, also those that have just ended, by unit and instance."""
+        """Collects new reports, drops those whose blocks are gone or in an incident, and rebuilds the problems.
+
+        ``ignoring_runs`` has the runs that ignore failed loads, also those that have just ended, by unit and instance.
+        """
         now = monotonic_seconds()
         self._take_reports(runs, ignoring_runs, now)
         for load in self.lasting:
@@ -92,6 +95,7 @@ class UnconfirmedLoads:
     def _take_reports(
         self, runs: Sequence[EngineRun], ignoring_runs: Mapping[tuple[str, str], EngineRun], now: float
     ) -> None:
+        """Makes the reports that may have left wrong blocks persistent, and drops other reports that have expired."""
         for unit, reports in list(self._reports.items()):
             run = ignoring_runs.get((unit, reports.instance))
             is_running = any((each.unit, each.instance) == (unit, reports.instance) for each in runs)
@@ -104,6 +108,10 @@ class UnconfirmedLoads:
                 del self._reports[unit]
 
     def _are_blocks_gone(self, load: UnconfirmedLoad, runs: Sequence[EngineRun], now: float) -> bool:
+        """Returns whether the load's blocks are gone: the pool is empty or was purged, with no suspect left.
+
+        Notes since when a purge would count, and may start a request to the master.
+        """
         incident = assume_ignored_load(load.plugin, load.weights, runs)
         if not incident.suspects and self._is_pool_empty():
             return True
@@ -113,7 +121,10 @@ class UnconfirmedLoads:
         return self._last_purge_seconds(now) > self._purgeable_since.setdefault(load, now)
 
     def _last_purge_seconds(self, now: float) -> float:
-        """Returns the time of the last purge. A follower asks the master, which knows nothing of the report."""
+        """Returns the monotonic time of the last known purge, or minus infinity.
+
+        A follower asks the master in the background, since the master knows nothing of the report.
+        """
         if self._node.membership.is_master:
             return self._pool.keeper.purge_began_seconds if self._pool.keeper is not None else -math.inf
         if now >= self._next_poll_seconds and self.job.start(self._read_masters_purge):
@@ -121,6 +132,7 @@ class UnconfirmedLoads:
         return self._masters_purge_seconds
 
     async def _read_masters_purge(self) -> None:
+        """Reads the master's events, and stores the time of its last purge by this node's monotonic clock."""
         membership = self._node.membership
         with suppressed("ask the master for its last purge", KvtierError):  # tried again at the next poll
             link = membership.network.link(membership.master)
@@ -133,6 +145,7 @@ class UnconfirmedLoads:
     def _update_problems(
         self, runs: Sequence[EngineRun], ignoring_runs: Mapping[tuple[str, str], EngineRun], now: float
     ) -> None:
+        """Rebuilds the problems from the reports that stayed unconfirmed, with a warning event for each new unit."""
         due_seconds = now - self._node.settings.observe.interval - SIGN_DELAY_SECONDS
         problems = {
             (load.unit, self._describe(load.unit, assume_ignored_load(load.plugin, load.weights, runs)))
@@ -151,7 +164,10 @@ class UnconfirmedLoads:
                 self._node.events.add("warning", "engine.load-unconfirmed", text, unit=unit)
 
     def _describe(self, unit: str, incident: Incident | None) -> str:
-        """``incident`` is what a real failure would have opened; ``None`` if the engine does not ignore one."""
+        """Returns the problem's text for an unconfirmed failed load, with the remedy.
+
+        ``incident`` is what a real failure would have opened; ``None`` if the engine does not ignore failed loads.
+        """
         name = unit_name(unit)
         text = (
             "its log tells of a failed load that nothing confirms; a client may have written that line, so kvtierd"

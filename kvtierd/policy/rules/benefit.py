@@ -14,7 +14,7 @@ from kvtierd.settings.policy import PolicySettings
 
 
 def pool_harms(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """An engine's first token comes later with the pool than without."""
+    """Yields a finding for each engine, with advice if its first token comes later with the pool than without."""
     rule = "pool-harms"
     for engine in snapshot.engines:
         benefit = engine.benefit

@@ -37,7 +37,10 @@ RECENT_SECONDS = 60
 def engine_unregistered(
     snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
 ) -> Iterator[Finding]:
-    """A ready engine that has no links with the MetaService."""
+    """Yields a finding for each engine, with a remedy if it is ready but not registered with the MetaService.
+
+    If several engines use the pool and all are unregistered, an engine that still dials only gets advice.
+    """
     rule = "engine-unregistered"
     using = [e for e in snapshot.engines if e.uses_pool and not e.l3_detached and e.instance is not None]
     lost = [e for e in using if e.registered is False]
@@ -85,6 +88,7 @@ def engine_unregistered(
 
 
 def _pool_problem(snapshot: Snapshot) -> str:
+    """Returns why the pool is unavailable, for lack of a master or of the MetaService's answer; else ""."""
     if not snapshot.master:
         return "there is no master"
     if snapshot.is_master and (snapshot.pool is None or snapshot.pool.hung_seconds):
@@ -93,7 +97,10 @@ def _pool_problem(snapshot: Snapshot) -> str:
 
 
 def _remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
-    """The action for the setting ``how``. With "detach", an engine that cannot switch its L3 is restarted."""
+    """Returns the action that the setting ``how`` asks for: advice, detaching L3, or a drained restart.
+
+    With "detach", an engine that cannot switch its L3 is restarted.
+    """
     if how == "advise":
         return Advise(f"{engine.unit}: {advice}")
     if how == "detach" and engine.can_switch_l3:
@@ -102,7 +109,7 @@ def _remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
 
 
 def _exemption(engine: EngineSnapshot, policy: PolicySettings) -> str:
-    """Why these rules leave an engine's failed loads alone, or ""."""
+    """Returns why these rules leave an engine's failed loads alone, or ""."""
     if not engine.uses_pool or engine.l3_detached:
         return "it does not use L3 now"
     if engine.ignores_failed_loads and why_not_heal(policy) is None:
@@ -111,7 +118,7 @@ def _exemption(engine: EngineSnapshot, policy: PolicySettings) -> str:
 
 
 def _outlook(engine: EngineSnapshot, policy: PolicySettings) -> str:
-    """What the rule does if the engine's loads go on failing."""
+    """Tells the operator what the rule will do if the engine's loads go on failing."""
     most = policy.failed_loads_most
     if policy.failed_loads == "advise":
         return f"kvtierctl logs {engine.unit} may say why"
@@ -126,6 +133,10 @@ def _outlook(engine: EngineSnapshot, policy: PolicySettings) -> str:
 
 
 def _awaits_lasting_failures(engine: EngineSnapshot, policy: PolicySettings) -> bool:
+    """Returns whether only lasting failures restart the engine: the policy says "detach", but it cannot.
+
+    That also needs a window longer than ``RECENT_SECONDS``.
+    """
     return (
         policy.failed_loads == "detach"
         and not engine.can_switch_l3
@@ -134,7 +145,7 @@ def _awaits_lasting_failures(engine: EngineSnapshot, policy: PolicySettings) -> 
 
 
 def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSnapshot], int]:
-    """Engines whose loads keep failing, and the number of pool users with usable metrics."""
+    """Returns the engines whose loads keep failing, and the number of non-exempt engines with usable metrics."""
     observed = [
         e for e in snapshot.engines if not _exemption(e, policy) and not engine_problem(e, snapshot, policy)
     ]
@@ -147,7 +158,7 @@ def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSna
 
 
 def _spares_restart(engine: EngineSnapshot, policy: PolicySettings, failed: float) -> bool:
-    """Whether an engine that cannot detach its L3 keeps running, since one fault of the pool explains its failures.
+    """Returns whether an engine that cannot detach L3 keeps running, as one pool fault explains its failures.
 
     Such a fault fails all open loads at once. Loads keep failing if many did so both in the last minute and before.
     """
@@ -158,7 +169,7 @@ def _spares_restart(engine: EngineSnapshot, policy: PolicySettings, failed: floa
 
 
 def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Reports the first failed load from L3, and acts when failures continue."""
+    """Yields two findings for each engine: advice at its first failed L3 load, and a remedy if failures go on."""
     rule = "failed-loads"
     failing, engine_count = _failing(snapshot, policy)
     purge_instead = policy.failed_loads_everywhere == "purge" and len(failing) == engine_count > 1
@@ -219,7 +230,10 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
 def failed_loads_everywhere(
     snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
 ) -> Iterator[Finding]:
-    """All engines' loads fail: the pool is at fault."""
+    """Yields one finding, with a purge or advice if the loads of all engines, at least two, keep failing.
+
+    The pool is then at fault.
+    """
     rule = "failed-loads-everywhere"
     failing, engine_count = _failing(snapshot, policy)
     if not engine_count:
@@ -268,7 +282,10 @@ def failed_loads_everywhere(
 
 
 def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
-    """Reattaches an L3 that a rule detached, with exponential back-off."""
+    """Yields a finding for each engine, proposing to reattach an L3 that a rule detached.
+
+    The wait before that doubles with each detachment.
+    """
     rule = "l3-attach"
     for engine in snapshot.engines:
         detached = history.detached.get(engine.unit)
@@ -317,6 +334,7 @@ def _finding(
     expected: str = "",
     verified_by: str = "",
 ) -> Finding:
+    """Returns a finding in the state ``HOLDS`` that proposes the action for the engine."""
     proposal = Proposal(
         rule,
         engine.unit,

@@ -20,7 +20,10 @@ MAX_STEPS = 64
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GrowthForecast:
-    """``steps``: the fewest added holders that gain ``grow_gain`` each on average; 0 if no number within reach does."""
+    """The predicted gain in hit rate from a larger pool.
+
+    ``steps`` is the fewest added holders that gain ``grow_gain`` each on average; 0 if no number within reach does.
+    """
 
     steps: int
     gain: float
@@ -29,13 +32,13 @@ class GrowthForecast:
 
 
 def forecast_addition(snapshot: Snapshot, capacity_bytes: int, added_bytes: int) -> GrowthForecast | None:
-    """Predicts what so much more memory would gain; ``None`` if there is no hit-rate curve for this pool."""
+    """Predicts what ``added_bytes`` more would gain; ``None`` if there is no hit-rate curve for this pool."""
     curve = curve_of(snapshot, capacity_bytes)
     return None if curve is None else _forecast(curve, capacity_bytes + added_bytes)
 
 
 def curve_of(snapshot: Snapshot, capacity_bytes: int) -> PoolCurve | None:
-    """The hit-rate curve, if there is one for a pool of this size and it knows the current hit rate."""
+    """Returns the hit-rate curve if it is for a pool of this size and has the current hit rate; else ``None``."""
     curve = snapshot.curve
     if curve is None or not capacity_bytes or curve.capacity_bytes != capacity_bytes:
         return None
@@ -43,11 +46,13 @@ def curve_of(snapshot: Snapshot, capacity_bytes: int) -> PoolCurve | None:
 
 
 def _current_rate(curve: PoolCurve) -> float | None:
+    """Returns the hit rate at the pool's present size: measured if the pool has an SSD, else from the curve."""
     # What an SSD serves is a hit already.
     return known(curve.measured_hit_rate if curve.ssd else curve.at(1))
 
 
 def _forecast(curve: PoolCurve, size_bytes: float, steps: int = 0) -> GrowthForecast:
+    """Returns the gain in hit rate, never negative, that the curve predicts for a pool of ``size_bytes``."""
     current_rate = _current_rate(curve) or 0.0
     # ``curve_of`` passes no curve of capacity 0. The curve ends at ``FACTORS[-1]`` times the pool's size, and
     # counts as flat beyond.
@@ -66,7 +71,10 @@ def prediction(added: str, current_rate: float, new_rate: float) -> str:
 def forecast_growth(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, capacity_bytes: int
 ) -> GrowthForecast | None:
-    """Predicts what a larger pool would gain; ``None`` if there is no hit-rate curve for this pool."""
+    """Returns the forecast for the fewest added holders that gain enough; ``None`` without a usable curve.
+
+    If no size within reach gains enough, the forecast has 0 steps.
+    """
     curve = curve_of(snapshot, capacity_bytes)
     if curve is None:
         return None
@@ -95,7 +103,7 @@ def forecast_growth(
 def _reachable_sizes(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, capacity_bytes: int
 ) -> Iterator[int]:
-    """The pool's size after each holder that the hosts could take, as far as the curve goes."""
+    """Yields the pool's size after each further holder that the hosts could take, as far as the curve goes."""
     size_bytes = capacity_bytes
     for _ in range(MAX_STEPS):
         step = step_bytes(size_bytes, policy)
@@ -112,6 +120,7 @@ def _reachable_sizes(
 
 
 def _with_holder(host: HostSnapshot, place: AddHolder) -> HostSnapshot:
+    """Returns the host with one more holder and less room, or unchanged if ``place`` is on another node."""
     if host.node != place.node:
         return host
     # ``place_for_holder`` only counts the holders, so this one needs no name.

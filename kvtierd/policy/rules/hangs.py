@@ -13,7 +13,10 @@ from kvtierd.settings.policy import PolicySettings
 
 
 def engine_hung(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Restarts without draining, since the engine's requests would never finish."""
+    """Yields a finding for each engine, proposing a restart if the engine is hung.
+
+    The restart is not drained, since the engine's requests would never finish.
+    """
     rule = "engine-hung"
     for engine in snapshot.engines:
         if engine.instance is None:

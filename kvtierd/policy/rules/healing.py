@@ -13,7 +13,7 @@ from kvtierd.settings.policy import PolicySettings
 
 
 def why_not_heal(policy: PolicySettings) -> str | None:
-    """The setting that leaves the healing to an operator."""
+    """Returns which setting leaves the healing to an operator; ``None`` if the policy may heal."""
     if WRONG_BLOCKS in policy.off:
         return f"[policy] off has {WRONG_BLOCKS}"
     if policy.failed_loads == "advise":
@@ -24,7 +24,10 @@ def why_not_heal(policy: PolicySettings) -> str | None:
 
 
 def wrong_blocks(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Empties the engines that may hold wrong blocks, and then the pool."""
+    """Yields findings that propose to empty each suspect engine and then to purge the pool.
+
+    Yields one clear finding if no incident is open.
+    """
     healing = snapshot.healing
     if healing is None:
         yield Finding(WRONG_BLOCKS, POOL, FindingState.CLEAR, "no ignored failed load has left wrong blocks")
@@ -61,5 +64,6 @@ def wrong_blocks(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
 
 
 def _finding(proposal: Proposal, waiting: str) -> Finding:
+    """Returns a finding in the state ``HOLDS``, without the proposal if there is a reason to wait."""
     due = None if waiting else proposal
     return Finding(WRONG_BLOCKS, proposal.target, FindingState.HOLDS, proposal.reason, due, waiting=waiting)

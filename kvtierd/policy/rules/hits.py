@@ -29,7 +29,7 @@ class _KeyParameters:
 
 
 def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """L3 is asked for much and never hits, while L1 or L2 show that prefixes repeat."""
+    """Yields a finding for each engine, with advice if many L3 lookups never hit although L1 or L2 do."""
     rule = "zero-hits"
     for engine in snapshot.engines:
         why = engine_problem(engine, snapshot, policy)
@@ -75,7 +75,7 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
 
 
 def _repeats(engine: EngineSnapshot) -> float | None:
-    """How much prefixes repeat, judged by the better of the L1 and L2 hit rates in the last hour."""
+    """Returns the better of the engine's L1 and L2 hit rates in the last hour; ``None`` if neither is known."""
     rates = []
     for tier in ("L1", "L2"):
         queried_tokens, hit = tokens(tier_of(engine, HOUR_SECONDS, tier))
@@ -85,7 +85,7 @@ def _repeats(engine: EngineSnapshot) -> float | None:
 
 
 def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
-    """The most certain of the detectable causes, as text."""
+    """Describes the most certain cause of no L3 hits: the hash seed, model name, block size or the pool's state."""
     others = list(_others(engine, snapshot))
     # A seed or block size of ``None`` and an empty model name are unknown, and never count as a cause.
     if engine.hash_seed in {"", "random"}:
@@ -113,6 +113,7 @@ def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySe
 
 
 def _others(engine: EngineSnapshot, snapshot: Snapshot) -> Iterable[_KeyParameters]:
+    """Yields the parameters that go into the keys of every other engine, on this node and elsewhere."""
     for e in snapshot.engines:
         if e.unit != engine.unit:
             yield _KeyParameters(e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
@@ -121,6 +122,7 @@ def _others(engine: EngineSnapshot, snapshot: Snapshot) -> Iterable[_KeyParamete
 
 
 def _cause_in_pool(snapshot: Snapshot, policy: PolicySettings) -> str:
+    """Describes what in the pool's state explains zero hits, or what to compare if nothing does."""
     pool = pool_of(snapshot, policy)
     if not isinstance(pool, str):
         if pool.capacity_bytes == 0:
@@ -139,7 +141,7 @@ def _cause_in_pool(snapshot: Snapshot, policy: PolicySettings) -> str:
 
 
 def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Host memory in L2 that hits far less than the same memory does in the pool.
+    """Yields a finding for each engine, with advice if its L2 hits far less per GiB than the pool does.
 
     This node's hits are divided by the capacity of the whole pool, which favours L2 in a cluster.
     """

@@ -23,7 +23,7 @@ DEFAULT_LOW_PERCENT = 80
 
 
 def meta_hung(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Restarts a MetaService that is running but does not respond."""
+    """Yields one finding, proposing a restart if the MetaService has not answered for ``[policy] meta_hung``."""
     rule = "meta-hung"
     pool = snapshot.pool
     hung = None if pool is None else known(pool.hung_seconds)
@@ -59,7 +59,10 @@ def meta_hung(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
 
 
 def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Allocations fail though there is room for them."""
+    """Yields one finding, proposing to restart the MetaService if allocations fail although there is room.
+
+    A pool without any memory only gets advice.
+    """
     rule = "alloc-failing"
     watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):

@@ -27,11 +27,12 @@ class HolderUsage:
 
     @property
     def removal(self) -> RemoveHolder:
+        """The action that removes this holder."""
         return RemoveHolder(self.node, self.unit, self.bytes)
 
 
 def holders_of(host: HostSnapshot, pool: PoolSnapshot) -> list[HolderUsage]:
-    """A host's added holders: the least used first, those without a known segment last."""
+    """Returns a host's added holders: the least used first, those without a known segment last."""
     segments = {(s.node, s.unit): s for s in pool.segments if s.unit}
     holders = []
     for unit in host.holders:
@@ -45,7 +46,7 @@ def holders_of(host: HostSnapshot, pool: PoolSnapshot) -> list[HolderUsage]:
 
 
 def holder_to_relieve(host: HostSnapshot, pool: PoolSnapshot, missing_bytes: float) -> HolderUsage | None:
-    """The smallest added holder that frees ``missing_bytes``, else the largest."""
+    """Returns the smallest added holder that frees ``missing_bytes``, else the largest; ``None`` without any."""
     holders = holders_of(host, pool)
     enough = [h for h in holders if h.bytes >= missing_bytes]
     if enough:
@@ -54,7 +55,7 @@ def holder_to_relieve(host: HostSnapshot, pool: PoolSnapshot, missing_bytes: flo
 
 
 def step_bytes(capacity_bytes: int, policy: PolicySettings) -> int:
-    """Size of one more holder: as the policy says, or a quarter of the pool."""
+    """Returns the aligned size of one more holder: ``[policy] grow_step``, or else a quarter of the pool."""
     return aligned(policy.grow_step or capacity_bytes // 4)
 
 
@@ -72,7 +73,9 @@ def place_for_holder(
     min_bytes: int,
     exclude: str = "",
 ) -> AddHolder | str:
-    """Places a holder on the host with the most spare memory (this one on a tie), or says why none can take it.
+    """Returns the action that adds a holder where most memory is spare, or why no host can take a holder.
+
+    This host wins a tie.
 
     The holder gets ``size_bytes`` if that fits, and at least ``min_bytes``. The host ``exclude`` is skipped, and so
     are hosts that were recently short of memory.

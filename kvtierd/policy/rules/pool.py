@@ -1,7 +1,7 @@
 """Rules for the size of the pool and the hosts' memory.
 
 A pool is too small when it has both a high turnover and a low hit rate. A scan causes both in a pool of any size, so
-the hit-rate curve is asked first (``growth``), and each growth is evaluated afterwards (``history``): two in a row that
+the hit-rate curve is asked first (``growth``), and each growth is evaluated later (``action_history``): two in a row that
 do not raise the hit rate suspend growth. Where the memory lies does not matter: MemCache writes to any rank that has
 room, and evicts by the use of the whole pool.
 """
@@ -41,7 +41,7 @@ Numbers = dict[str, float | int | str]
 
 
 def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
-    """Sustained turnover with a poor or falling hit rate."""
+    """Yields one finding, with a growth or advice if the pool turns over fast at a poor or falling hit rate."""
     rule = "pool-small"
     watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
@@ -111,6 +111,7 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
 
 
 def _advice_against_growth(snapshot: Snapshot, history: ActionHistory) -> Advise | None:
+    """Returns advice if the pool only slows the engines down or recent growths were futile; else ``None``."""
     verdicts = {engine.benefit.verdict for engine in snapshot.engines if engine.benefit is not None}
     if "harms" in verdicts and "pays" not in verdicts:
         return Advise("the pool is not grown: it slows this node's engines down; see kvtierctl status")
@@ -125,6 +126,10 @@ def _advice_against_growth(snapshot: Snapshot, history: ActionHistory) -> Advise
 def _grow_engines(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, text: str, numbers: Numbers
 ) -> Finding:
+    """Returns the finding for a small pool that engines hold: a resize, advice, or a wait for a prediction.
+
+    Adds the predicted gain to ``numbers``, and removes "hit_rate" if the growth needs no trial.
+    """
     curve = curve_of(snapshot, int(numbers["capacity_bytes"]))
     if curve is None:
         reason = snapshot.curve.reason if snapshot.curve is not None else ""
@@ -159,6 +164,10 @@ def _grow_engines(
 def _add_holder(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, text: str, numbers: Numbers
 ) -> Finding:
+    """Returns the finding for a small pool of holders: one more holder, advice, or a wait for more data.
+
+    Adds the predicted gain to ``numbers``, and removes "hit_rate" if the growth needs no trial.
+    """
     action: Action
     step = step_bytes(int(numbers["capacity_bytes"]), policy)
     forecast = forecast_growth(snapshot, policy, history, int(numbers["capacity_bytes"]))
@@ -194,7 +203,7 @@ def _add_holder(
 
 
 def _no_room_advice(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: str) -> str:
-    """Tells a lack of memory from a pool that cannot take another holder."""
+    """Returns the advice when no holder can be placed: memory is lacking, or ``[pool] dram`` should be raised."""
     # Growth leaves a host twice its reserve; this must match ``NodeSources._room_bytes``.
     spare_bytes = max(((host.available_bytes or 0) - 2 * host.headroom_bytes for host in hosts), default=0)
     if spare_bytes < step_bytes:
@@ -207,7 +216,10 @@ def _no_room_advice(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: st
 
 
 def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Proposes to remove an added holder when the pool is hardly used and evicts nothing."""
+    """Yields one finding, proposing to remove an added holder if the pool is hardly used and evicts nothing.
+
+    Without an added holder, the finding advises a smaller ``[pool] dram``.
+    """
     rule = "pool-idle"
     watched = watched_pool(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):
@@ -254,7 +266,7 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
 
 
 def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
-    """Takes added memory back from a host whose available memory is below its reserve."""
+    """Yields a finding for each host, proposing to take added memory back if the host is below its reserve."""
     # ``ActionHistory.record_success`` knows this name, and keeps growth away from such a host for a while.
     rule = "host-short"
     pool = pool_of(snapshot, policy)
@@ -293,6 +305,7 @@ def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
 def _relieve(
     host: HostSnapshot, pool: PoolSnapshot, snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
 ) -> Action:
+    """Returns the action that frees the host's memory: move or remove a holder, shrink an engine, or advise."""
     victim = holder_to_relieve(
         host, pool, host.headroom_bytes * SHORT_CLEAR - (known(host.available_bytes) or 0)
     )
@@ -314,7 +327,10 @@ def _relieve(
 
 
 def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Advises a larger pool when a host's memory stays unused while the pool evicts, unless it would gain too little."""
+    """Yields a finding for each host, advising a larger pool if its memory is unused while the pool evicts.
+
+    There is no advice if the hit-rate curve predicts too little gain.
+    """
     rule = "idle-memory"
     watched = watched_pool(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):
@@ -369,6 +385,7 @@ def _finding(
     expected: str = "",
     verified_by: str = "",
 ) -> Finding:
+    """Returns a finding about the pool, in the state ``HOLDS``, that proposes the action."""
     # An engine takes long to start, and must not hold up other actions on the pool, such as a MetaService's restart.
     target = f"{action.unit} on {action.node}" if isinstance(action, ResizeEngine) else POOL
     proposal = Proposal(

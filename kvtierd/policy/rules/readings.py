@@ -25,14 +25,14 @@ _FUTURE_SECONDS = 1.0  # a sample from further in the future was timed by anothe
 
 
 def known(value: float | None) -> float | None:
-    """The value if it is finite and not negative, else ``None``."""
+    """Returns the value if it is finite and not negative, else ``None``."""
     if value is None or not math.isfinite(value) or value < 0:
         return None
     return value
 
 
 def share(part: float | None, whole: float | None) -> float | None:
-    """``part / whole``, capped at 1; ``None`` if either is unknown or the whole is zero."""
+    """Returns ``part / whole``, capped at 1; ``None`` if either is unknown or the whole is zero."""
     part = known(part)
     whole = known(whole)
     if part is None or not whole:
@@ -41,7 +41,7 @@ def share(part: float | None, whole: float | None) -> float | None:
 
 
 def age_problem(what: str, at_seconds: float | None, snapshot: Snapshot, policy: PolicySettings) -> str:
-    """Why a sample is too old to act on; "" if it is fresh."""
+    """Returns why a sample cannot be acted on, being missing, too old or from the future; "" if it is fresh."""
     if at_seconds is None or not math.isfinite(at_seconds):
         return f"{what} has not been seen yet"
     age = snapshot.now_seconds - at_seconds
@@ -53,7 +53,7 @@ def age_problem(what: str, at_seconds: float | None, snapshot: Snapshot, policy:
 
 
 def pool_of(snapshot: Snapshot, policy: PolicySettings) -> PoolSnapshot | str:
-    """The pool as it is now, or why it is not known."""
+    """Returns the pool's snapshot if this node is the master and the snapshot is fresh; else the reason why not."""
     pool = snapshot.pool
     if not snapshot.is_master:
         return "the master decides about the pool"
@@ -66,7 +66,7 @@ def pool_of(snapshot: Snapshot, policy: PolicySettings) -> PoolSnapshot | str:
 
 
 def window_of(pool: PoolSnapshot, seconds: int) -> PoolWindow | str:
-    """The pool's figures over a window, or why there are none."""
+    """Returns the pool's figures over a window, or why there are none."""
     window = pool.windows.get(seconds)
     return window if window is not None else f"it has not been watched for {format_duration(seconds)} yet"
 
@@ -74,7 +74,7 @@ def window_of(pool: PoolSnapshot, seconds: int) -> PoolWindow | str:
 def watched_pool(
     snapshot: Snapshot, policy: PolicySettings, seconds: int
 ) -> tuple[PoolSnapshot, PoolWindow] | str:
-    """The pool as it is now and its figures over a window, or why either is not known."""
+    """Returns the pool's fresh snapshot and its figures over a window, or why either is not known."""
     pool = pool_of(snapshot, policy)
     if isinstance(pool, str):
         return pool
@@ -83,12 +83,12 @@ def watched_pool(
 
 
 def hit_rate(window: PoolWindow | None) -> float | None:
-    """Keys found over keys looked up."""
+    """Returns the keys found divided by the keys looked up; ``None`` if unknown or without lookups."""
     return None if window is None else share(window.hit_keys, window.query_keys)
 
 
 def engine_problem(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
-    """Why an engine's metrics cannot be used now; "" if they can."""
+    """Returns why an engine's metrics cannot be used now; "" if they can."""
     if engine.instance is None:
         return "it does not run"
     if not engine.ready:
@@ -99,19 +99,19 @@ def engine_problem(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySet
 
 
 def tier_of(engine: EngineSnapshot, seconds: int, tier: Tier) -> TierWindow | None:
-    """One tier of one engine over a window."""
+    """Returns the engine's figures for one tier over a window; ``None`` if there are none."""
     return engine.windows.get(seconds, {}).get(tier)
 
 
 def tokens(window: TierWindow | None) -> tuple[float | None, float | None]:
-    """Queried and hit tokens, each ``None`` if unknown."""
+    """Returns the numbers of queried and of hit tokens, each ``None`` if unknown."""
     if window is None:
         return None, None
     return known(window.query_tokens), known(window.hit_tokens)
 
 
 def hosts_of(snapshot: Snapshot, policy: PolicySettings) -> Iterator[HostSnapshot]:
-    """The hosts that have a fresh sample, this one first."""
+    """Yields the hosts that have a fresh sample: this host first, then the peers by name."""
     hosts = [snapshot.host] if snapshot.host else []
     hosts += sorted(snapshot.peers, key=lambda peer: peer.node)
     for host in hosts:
@@ -120,5 +120,5 @@ def hosts_of(snapshot: Snapshot, policy: PolicySettings) -> Iterator[HostSnapsho
 
 
 def unit_group(engine: EngineSnapshot) -> str:
-    """The group whose load it shares; an engine without one is its own."""
+    """Returns the group whose load the engine shares, or the engine's unit id if it has no group."""
     return engine.group or engine.unit

@@ -16,7 +16,7 @@ RULES: Mapping[RuleName, Rule] = {
     "handover-failing": Rule(
         handovers.handover_failing, cooldown_factor=0.005, needs_master=False, target_is_down=True
     ),
-    # Answers are wrong until it has acted, so only the budgets hold it back for long.
+    # Answers are wrong until it has acted, so only the budgets block it for long.
     "wrong-blocks": Rule(healing.wrong_blocks, cooldown_factor=0.005),
     "failed-loads": Rule(engines.failed_loads),
     "failed-loads-everywhere": Rule(engines.failed_loads_everywhere),

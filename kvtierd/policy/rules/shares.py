@@ -59,6 +59,7 @@ class _HostSize:
 
     @property
     def fits_running_pool(self) -> bool:
+        """Whether the size is within the sum of the ceilings of the host's engines."""
         return self.dram_bytes <= sum(share.ceiling_bytes for share in self.host.shares)
 
 
@@ -77,7 +78,10 @@ def grow_engines(
 
 
 def shrink_engine(host: HostSnapshot, hosts: Sequence[HostSnapshot]) -> ResizeEngine | Advise | None:
-    """Takes back from one engine of the host what the policy has added; ``None`` if it has added nothing."""
+    """Returns the action that shrinks the host's most grown restartable engine to its minimum share.
+
+    Returns advice if no grown engine can be restarted, and ``None`` if the policy has grown no engine there.
+    """
     grown_shares = [share for share in host.shares if share.added_bytes > 0]
     if not grown_shares:
         return None
@@ -95,7 +99,7 @@ def shrink_engine(host: HostSnapshot, hosts: Sequence[HostSnapshot]) -> ResizeEn
 
 
 def _can_restart(share: EngineShare, hosts: Sequence[HostSnapshot]) -> bool:
-    """Whether the engine serves, and another one of its group does too."""
+    """Returns whether the engine serves, and another engine of its group does too."""
     if not share.serving or not share.group:
         return False
     group = [member for host in hosts for member in host.shares if member.group == share.group]
@@ -103,7 +107,7 @@ def _can_restart(share: EngineShare, hosts: Sequence[HostSnapshot]) -> bool:
 
 
 def _candidates(hosts: Sequence[HostSnapshot], history: ActionHistory) -> list[_Candidate]:
-    """The engines that can grow now, the one with the most room first.
+    """Returns the engines that can grow now, sorted by their room, the largest first.
 
     A host's room is handed out only once, beginning with the engine that is furthest below its limit.
     """
@@ -128,7 +132,7 @@ def _bytes_below_limit(share: EngineShare) -> int:
 def _next_restart(
     candidates: Sequence[_Candidate], curve: PoolCurve, policy: PolicySettings
 ) -> EngineGrowth | None:
-    """The first restart of the shortest series that gains ``grow_gain`` per restart, if there is such a series.
+    """Returns the first restart of the shortest series that gains ``grow_gain`` per restart, or ``None``.
 
     A series is judged as a whole, because the curve may be flat at first and rise only after several restarts.
     """
@@ -151,7 +155,7 @@ def _next_restart(
 
 
 def _resize(candidate: _Candidate, added_bytes: int) -> ResizeEngine:
-    """The action that adds this much to the engine, rounded up to its step, as far as it has room."""
+    """Returns the action that adds ``added_bytes`` to the engine, rounded up to its step, within its room."""
     share = candidate.share
     wanted_bytes = align_up(share.dram_bytes + added_bytes, share.step_bytes)
     largest_bytes = share.dram_bytes + candidate.room_bytes
@@ -162,7 +166,7 @@ def _resize(candidate: _Candidate, added_bytes: int) -> ResizeEngine:
 
 
 def _hit_rate(curve: PoolCurve, added_bytes: int) -> float:
-    """The predicted hit rate with this much more memory. Beyond its last point, the curve counts as flat."""
+    """Returns the hit rate with ``added_bytes`` more memory. Beyond its last point, the curve counts as flat."""
     # Every curve in this module comes from ``growth.curve_of``, which passes none of capacity 0.
     size_factor = 1 + added_bytes / curve.capacity_bytes
     return curve.at(min(size_factor, FACTORS[-1])) or 0.0
@@ -173,7 +177,7 @@ def _gain(curve: PoolCurve, added_bytes: int) -> float:
 
 
 def _worthwhile_bytes(curve: PoolCurve, most_bytes: int, policy: PolicySettings) -> int:
-    """The least memory that gains nearly as much as ``most_bytes`` would; 0 if that gains too little."""
+    """Returns the least memory that gains nearly as much as ``most_bytes`` would; 0 if that gains too little."""
     best_gain = _gain(curve, most_bytes)
     if best_gain <= 0 or best_gain < policy.grow_gain:
         return 0
@@ -187,6 +191,7 @@ def _worthwhile_bytes(curve: PoolCurve, most_bytes: int, policy: PolicySettings)
 
 
 def _prediction(curve: PoolCurve, added_bytes: int) -> str:
+    """Returns a sentence on how ``added_bytes`` more memory would change the hit rate."""
     return prediction(format_size(added_bytes), _hit_rate(curve, 0), _hit_rate(curve, added_bytes))
 
 
@@ -196,7 +201,7 @@ def _prediction(curve: PoolCurve, added_bytes: int) -> str:
 def _advise_larger_setting(
     hosts: Sequence[HostSnapshot], curve: PoolCurve, policy: PolicySettings, *, has_candidates: bool
 ) -> EngineGrowth | None:
-    """Advises a larger ``[pool] dram``, if the hosts have room for one that gains enough."""
+    """Returns advice to raise ``[pool] dram`` if the hosts have room for a size that gains enough, or ``None``."""
     wanted_bytes = _worthwhile_bytes(curve, _spare_bytes(hosts), policy)
     if not wanted_bytes:
         return None
@@ -211,7 +216,7 @@ def _advise_larger_setting(
 def _explain_no_growth(
     hosts: Sequence[HostSnapshot], curve: PoolCurve, policy: PolicySettings
 ) -> EngineGrowth:
-    """Says whether memory is lacking, it is too early to tell, or more memory would not help."""
+    """Returns advice that memory is lacking or would not help, or no action if it is too early to tell."""
     bytes_to_end_of_curve = int((FACTORS[-1] - 1) * curve.capacity_bytes)
     wanted_bytes = _worthwhile_bytes(curve, bytes_to_end_of_curve, policy)
     if wanted_bytes:
@@ -230,12 +235,12 @@ def _spare_bytes(hosts: Sequence[HostSnapshot]) -> int:
 
 
 def _held_bytes(host: HostSnapshot) -> int:
-    """How much of the pool the host's engines hold."""
+    """Returns the pool memory that the host's engines provide together."""
     return sum(share.dram_bytes for share in host.shares)
 
 
 def _host_sizes(hosts: Sequence[HostSnapshot], growth_fraction: float) -> list[_HostSize]:
-    """The new size of each host that can grow, if all grow by this fraction as far as they have room."""
+    """Returns the new size of each host that can grow, if all grow by this fraction as far as they have room."""
     sizes = []
     for host in hosts:
         if not host.shares:
@@ -252,7 +257,7 @@ def _host_sizes(hosts: Sequence[HostSnapshot], growth_fraction: float) -> list[_
 
 
 def _advice_text(sizes: Sequence[_HostSize], hosts: Sequence[HostSnapshot], *, has_candidates: bool) -> str:
-    """Says what to write and what that costs."""
+    """Returns the advice on which ``[pool] dram`` to write on each host, and which restarts that costs."""
     values = [f'"{size_setting(size.dram_bytes)}" on {size.host.node}' for size in sizes[:MAX_NAMED_HOSTS]]
     advice = f"write [pool] dram = {', '.join(values)}"
     if len(sizes) > MAX_NAMED_HOSTS:

@@ -28,7 +28,10 @@ RAISE_TURNOVERS = 0.25  # per hour: a pool that evicts less gains nothing
 
 
 def thresholds(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
-    """Lowers the thresholds when allocations fail, and raises them when they leave more free than is needed."""
+    """Yields two findings: to lower the thresholds if allocations fail, and to raise them if memory is wasted.
+
+    Yields one unknown finding if the pool's figures are missing.
+    """
     watched = watched_pool(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
         yield Finding(RULE, POOL, FindingState.UNKNOWN, watched, key="lower")
@@ -52,7 +55,7 @@ def thresholds(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
 
 
 def _need_percent(pool: PoolSnapshot, policy: PolicySettings) -> float | None:
-    """The room that values need above the threshold, in percent of the mean segment."""
+    """Returns the room that values need above the threshold, in percent of the mean segment; ``None`` if unknown."""
     mean = known(pool.mean_value_bytes)
     sizes = [s.total_bytes for s in pool.segments if s.total_bytes > 0]
     room = sum(sizes) / len(sizes) if sizes else known(pool.capacity_bytes)
@@ -64,6 +67,10 @@ def _need_percent(pool: PoolSnapshot, policy: PolicySettings) -> float | None:
 def _lower(
     pool: PoolSnapshot, window: PoolWindow, policy: PolicySettings, high: int, low: int, need: float
 ) -> Finding:
+    """Returns a finding that proposes lower thresholds if allocations fail in a nearly full pool.
+
+    At the lowest threshold that the policy allows, the finding gives advice.
+    """
     allocations = known(window.allocations)
     failing = share(window.failed_allocations, window.allocations or window.failed_allocations)
     use = share(pool.used_bytes, pool.capacity_bytes)
@@ -114,6 +121,10 @@ def _raise(
     low: int,
     need: float,
 ) -> Finding:
+    """Returns a finding that proposes higher thresholds if the pool has evicted for an hour without failures.
+
+    Enough headroom must remain, and a pool that has flushed blocks to an SSD is left alone.
+    """
     if pool.totals.get("flushed_bytes"):
         return Finding(
             RULE, POOL, FindingState.CLEAR, "blocks that are read from the SSD need the room", key="raise"
@@ -170,6 +181,7 @@ def _finding(
     expected: str,
     severity: Severity = "warning",
 ) -> Finding:
+    """Returns a finding about the pool, in the state ``HOLDS``, that proposes the action."""
     proposal = Proposal(
         RULE,
         POOL,
