@@ -14,7 +14,7 @@ from kvtierd.command_lines.script import Command, Script
 from kvtierd.command_lines.words import NOT_READ, NOT_SET, Unknown
 
 _STEPS_PER_NODE: Final = 12  # what parsing one value of YAML costs
-# Keys of a service, and their options of docker run. Those in _SAME keep their name, with dashes.
+# Compose keys of a service, and their options of docker run. Those in the set below keep their name, with dashes.
 _OPTIONS: Final = {
     "container_name": "name",
     "volumes": "volume",
@@ -58,14 +58,17 @@ _VARIABLE: Final = re.compile(
 
 
 def is_compose(text: str) -> bool:
-    """Whether the text is a compose file and no script."""
+    """Returns whether the text is a compose file, judged by a line that begins with ``services:``."""
     return re.search(r"""^[ \t]*+\{?[ \t]*+["']?services["']?[ \t]*:""", text, re.MULTILINE) is not None
 
 
 def read_compose(
     text: str, variables: Mapping[str, str] = {}, *, budget: ExpansionBudget | None = None
 ) -> Script:
-    """One command for each service. ``variables`` are those of the ``.env`` file. Raises ``ValueError``."""
+    """Returns one ``docker run`` command for each service. Raises ``ValueError`` for an invalid file.
+
+    ``variables`` are those of the ``.env`` file.
+    """
     budget = budget or ExpansionBudget()
     budget.spend(1, steps=text.count("\n"), chars=len(text))
     try:
@@ -100,6 +103,7 @@ class _BoundedLoader(yaml.SafeLoader):
         self._budget = budget
 
     def fetch_more_tokens(self) -> None:
+        """Scans like PyYAML, but raises ``ValueError`` with the line for an escape whose number is out of range."""
         try:
             super().fetch_more_tokens()
         except (OverflowError, ValueError):  # PyYAML passes the number of "\UFFFFFFFF" to chr()
@@ -120,7 +124,7 @@ class _Reader:
         self._budget = budget
 
     def entries(self, node: Any) -> dict[str, Any]:
-        """A mapping's nodes by key, with those that ``<<`` merges in."""
+        """Returns a mapping's value nodes by name, with those that ``<<`` merges in; empty for any other node."""
         if not isinstance(node, yaml.MappingNode):
             return {}
         line = _line_of(node)
@@ -139,6 +143,7 @@ class _Reader:
         return merged | own
 
     def service(self, node: Any) -> Command:
+        """Returns the ``docker run`` command of a service. Unsupported entries become ``--compose-key=NAME``."""
         entries = self.entries(node)
         words = ["docker", "run"]
         for key, value in entries.items():
@@ -163,6 +168,7 @@ class _Reader:
         return Command(line, (*words, str(image), *entrypoint[1:], *command))
 
     def _words(self, node: Any) -> list[str]:
+        """Returns the words of ``command`` or ``entrypoint``: a list's items, or a text split as by a shell."""
         value = self._value(node) if node is not None else None
         if isinstance(value, str):
             self._budget.spend(_line_of(node), steps=len(value))  # shlex goes character by character
@@ -172,6 +178,7 @@ class _Reader:
             raise ValueError(f"a quote of the command in line {_line_of(node)} is not closed") from None
 
     def _items(self, key: str, value: Any, node: Any) -> Iterator[str]:
+        """Yields the values of the ``docker run`` option for a compose key, one for each item of a list or mapping."""
         if isinstance(value, dict):
             for name, item in value.items():
                 text = f"{item.get('soft')}:{item.get('hard')}" if isinstance(item, dict) else item
@@ -192,6 +199,7 @@ class _Reader:
                 yield (item.get("path") or Unknown(_line_of(node), key, "has a form that is not read").mark())
 
     def _value(self, node: Any) -> Any:
+        """Converts a node to dicts, lists, ``None`` and strings, with variables interpolated."""
         with self._budget.nested(_line_of(node)):
             if isinstance(node, yaml.MappingNode):
                 return {key: self._value(value) for key, value in self.entries(node).items()}
@@ -202,12 +210,13 @@ class _Reader:
         return self._interpolated(self._scalar(node), _line_of(node))
 
     def _scalar(self, node: Any) -> str:
+        """Returns a scalar's text without the control characters of marks. Raises ``ValueError`` for another node."""
         if not isinstance(node, yaml.ScalarNode):
             raise ValueError(f"line {_line_of(node)} has a list or mapping where a text belongs")
         self._budget.spend_on_word(_line_of(node), node.value)
         if re.search(r"[\ud800-\udfff]", node.value):
             raise ValueError(f"line {_line_of(node)} has an escape that stands for no character")
-        # The words module reserves these characters for its marks.
+        # These characters are reserved for the marks of unknown parts.
         return re.sub(r"[\0-\4]", "", node.value)
 
     def _interpolated(self, text: str, line: int) -> str:
@@ -221,6 +230,7 @@ class _Reader:
         return result
 
     def _variable(self, reference: re.Match[str], line: int) -> str:
+        """Returns the value of one ``$`` reference, or a mark if unknown. A default that is taken goes to ``assumed``."""
         written = reference[0]
         name = reference["bare_name"] or reference["name"]
         if name is None:

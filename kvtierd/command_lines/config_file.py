@@ -67,7 +67,10 @@ def join_config_file(line: EngineLine, command: EngineCommand, profile: EnginePr
 
 
 def _words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
-    """What the engine makes of one entry of the file."""
+    """Returns the command-line words that the engine makes of one entry of the file; may add to ``remarks``.
+
+    Raises ``ValueError`` for an invalid name, or a value of the wrong kind.
+    """
     if not re.fullmatch(r"[a-z][a-z0-9_-]*(\.[^=\s]+)?", key):
         raise ValueError(
             f"{redact(key)[:60]!a} is not the name of an option; write NAME: VALUE, as in port: 8000"
@@ -94,7 +97,11 @@ def _words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: lis
 
 
 def _switched_off(key: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
-    """vLLM looks for the opposite switch by the key as it is written, and so finds none for one with underscores."""
+    """Returns ``["--no-KEY"]`` and adds a remark if the engine has that switch; else returns no words.
+
+    vLLM looks for the opposite switch by the name as it is written, and so finds none for a name with underscores. That
+    case gets a remark too.
+    """
     if profile.has(f"no-{key}"):
         remarks.append(f"{key}: false becomes --no-{key}, as in vLLM 0.30; 0.23 and older ignored that line")
         return [f"--no-{key}"]

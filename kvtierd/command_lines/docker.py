@@ -30,22 +30,22 @@ class DockerLine:
     client_options: tuple[str, ...] = ()  # the words between the client and its verb
 
     def values(self, name: str) -> list[str]:
-        """All values of an option."""
+        """Returns all values of an option, in order."""
         return [value for option, value in self.options if option == name]
 
     def value(self, name: str) -> str:
-        """The last value of an option; empty without it."""
+        """Returns the last value of an option; "" if the option is absent."""
         return next(reversed(self.values(name)), "")
 
     @property
     def network(self) -> str:
-        """The name or mode of its network."""
+        """The name or mode of the container's network; ``bridge`` by default."""
         text = self.value("network") or "bridge"
         return _fields(text).get("name", text)
 
     @property
     def has_npus(self) -> bool:
-        """Whether it gets Ascend devices: by file, from Ascend's container runtime, or as a privileged container."""
+        """Whether the container gets Ascend devices: by file, from Ascend's runtime, or by being privileged."""
         text = " ".join(f"{name}={value}" for name, value in self.options)
         if re.search(r"/dev/davinci|ASCEND_VISIBLE_DEVICES|runtime=ascend", text):
             return True
@@ -53,21 +53,21 @@ class DockerLine:
 
     @property
     def versions(self) -> dict[str, str]:
-        """The engine's version, where the tag of its official image states it."""
+        """The engine's version by distribution name, if the tag of its official image states it; else empty."""
         match = re.search(
             r"(?:^|/)(vllm-ascend|vllm|sglang)(?:-openai)?:v?(\d+\.\d+\.\d+(?:rc\d+)?)", self.image
         )
         return {match[1]: match[2]} if match else {}
 
     def binds(self, path: str) -> bool:
-        """Whether this path in the container, or a directory above it, is mounted from the host."""
+        """Returns whether this path in the container, or a directory above it, is mounted from the host."""
         volumes = [volume.split(":") for volume in self.values("volume")]
         targets = [v[1] for v in volumes if len(v) > 1 and v[0].startswith(("/", ".", "~", "$"))]
         targets += [_target(m) for m in map(_fields, self.values("mount")) if m.get("type") == "bind"]
         return any(PurePosixPath(path).is_relative_to(target) for target in targets if target)
 
     def shm_bytes(self) -> int | None:
-        """The size of /dev/shm; ``None`` if the host determines it. Raises ``ValueError`` for an invalid size."""
+        """Returns the size of /dev/shm; ``None`` if the host determines it. Raises ``ValueError`` for an invalid size."""
         if self.value("ipc") == "host" or self.binds(SHM):
             return None
         # Rewrites --tmpfs /dev/shm:size=8g in the form of --mount: target=/dev/shm,size=8g.
@@ -78,7 +78,7 @@ class DockerLine:
         return _size_bytes(self.value("shm-size") or "0") or DEFAULT_SHM_BYTES
 
     def host_port(self, port: int) -> int | None:
-        """The host's port for a port of the container; ``None`` if no single fixed one is published."""
+        """Returns the host's port for a port of the container; ``None`` if no single fixed port is published."""
         if self.network == "host":
             return port
         # 9000:8000 or 127.0.0.1:9000:8000/tcp, where 9000 is the host's port.
@@ -87,7 +87,10 @@ class DockerLine:
 
 
 def read_docker_line(argv: Sequence[str], verbs: Collection[str] = ("run", "create")) -> DockerLine | None:
-    """The container that a command creates; ``None`` if it creates none. For ``exec``, ``image`` is its name."""
+    """Parses a command of docker or a similar client; returns ``None`` unless it has one of ``verbs``.
+
+    For ``exec``, ``image`` is the container's name.
+    """
     client_at = None
     for at, word in enumerate(argv):
         if client_at is not None and word in verbs:
@@ -102,6 +105,7 @@ def read_docker_line(argv: Sequence[str], verbs: Collection[str] = ("run", "crea
 
 
 def _parse(argv: Sequence[str]) -> DockerLine:
+    """Splits the words after docker's verb into options, image and command."""
     options: list[tuple[str, str]] = []
     words = iter(argv)
     for word in words:
@@ -120,13 +124,14 @@ def _parse(argv: Sequence[str]) -> DockerLine:
 
 
 def mount_fields(text: str) -> tuple[str, str, str]:
-    """The source, target and mode of a value of ``--mount``."""
+    """Returns the source, target and mode ("ro" or "") in a value of ``--mount``."""
     mount = _fields(text)
     read_only = mount.get("readonly", mount.get("ro", "false")) not in {"false", "0"}
     return mount.get("source") or mount.get("src", ""), _target(mount), "ro" if read_only else ""
 
 
 def _fields(text: str) -> dict[str, str]:
+    """Parses ``a=1,b=2`` into a dict. A field without ``=`` gets ""."""
     return {key: value for key, _, value in (field.partition("=") for field in text.split(","))}
 
 
@@ -135,7 +140,10 @@ def _target(mount: dict[str, str]) -> str:
 
 
 def _size_bytes(text: str) -> int:
-    """Docker's units are binary however they are spelt, and a bare number is bytes."""
+    """Returns the bytes of one of docker's sizes, or raises ``ValueError``.
+
+    Docker's units are binary however they are spelt, and a bare number is bytes.
+    """
     match = re.fullmatch(r"(\d{1,20}(?:\.\d+)?) ?([kmgtp]?)i?b?", text.lower())
     if match is None:
         raise ValueError(f"{text!r} is not a size")

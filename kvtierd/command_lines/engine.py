@@ -71,7 +71,7 @@ class EngineLine:
     hybrid_by_config: bool | None = None
 
     def number(self, name: str, default: int) -> int:
-        """An option that is a whole number; the default where it is something else (the engine refuses that itself)."""
+        """Returns an option as a whole number; ``default`` if it is absent or no number (which the engine refuses)."""
         text = self.flags.get(name, "")
         return int(text) if re.fullmatch(r"[0-9]{1,9}", text) else default
 
@@ -89,7 +89,7 @@ class EngineLine:
 
     @property
     def transfer(self) -> Mapping[str, Any] | None:
-        """vLLM's KV transfer, ``None`` without one. Raises ``ValueError``: it is not a JSON object."""
+        """vLLM's parsed ``--kv-transfer-config``; ``None`` if absent. Raises ``ValueError`` if it is no JSON object."""
         text = self.flags.get(TRANSFER)
         parts = {k.partition(".")[2]: v for k, v in self.flags.items() if k.startswith(f"{TRANSFER}.")}
         if text is None and not parts:
@@ -112,7 +112,7 @@ class EngineLine:
 
     @property
     def connectors(self) -> tuple[Mapping[str, Any], ...]:
-        """The outermost connector first, then those of a MultiConnector; empty without, or where they cannot be read."""
+        """The KV connectors: the outermost, then a MultiConnector's inner ones; empty if absent or unreadable."""
         try:
             outer = self.transfer
         except ValueError:
@@ -124,12 +124,12 @@ class EngineLine:
 
     @property
     def stores(self) -> list[Mapping[str, Any]]:
-        """vllm-ascend's pool connectors among them, whatever their back end."""
+        """vllm-ascend's pool connectors among ``connectors``, whatever their back end."""
         return [connector for connector in self.connectors if connector.get("kv_connector") in STORES]
 
     @property
     def store(self) -> Mapping[str, Any] | None:
-        """The options of the connector to MemCache's pool; ``None``: it does not use one."""
+        """The ``kv_connector_extra_config`` of the connector to MemCache's pool; ``None`` without that connector."""
         return next(
             (_extra(store) for store in self.stores if _extra(store).get("backend") == "memcache"), None
         )
@@ -141,20 +141,23 @@ class EngineLine:
 
     @property
     def transfers_kv(self) -> bool:
-        """Whether it is told to exchange KV with a pool or another engine."""
+        """Whether an option tells the engine to exchange KV with a pool or another engine."""
         names = (TRANSFER, "hicache-storage-backend", "disaggregation-mode")
         return any(flag.startswith(names) for flag in self.flags)
 
     @property
     def uses_memcache(self) -> bool:
-        """Whether its L3 is MemCache."""
+        """Whether the engine's L3 is MemCache."""
         if self.kind == "sglang":
             return self.flags.get("hicache-storage-backend", "") in {"npu_memcache", "ascend_memcache"}
         return self.store is not None or any("Kvtierd" in str(c.get("kv_connector")) for c in self.connectors)
 
 
 def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str] = {}) -> EngineLine | None:
-    """The engine in a command line, ``None`` when there is none. Whatever stands in front (env, docker run) is skipped."""
+    """Parses the vLLM or SGLang command in ``argv``; returns ``None`` if there is none.
+
+    Whatever stands in front (env, docker run) is skipped, except that its ``NAME=VALUE`` words join ``env``.
+    """
     words = list(argv)
     for index, word in enumerate(words):
         program = word.rsplit("/", 1)[-1]
@@ -176,14 +179,17 @@ def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str]
 
 
 def with_words(line: EngineLine, words: Sequence[str]) -> EngineLine:
-    """The same engine with these options in place of its own."""
+    """Returns a copy of the line whose options are parsed from ``words``."""
     flags, _ = _flags(words, line.kind)
     model = line.model or flags.get("model") or flags.get("model-path", "")
     return dataclasses.replace(line, model=model, flags=flags, words=tuple(words))
 
 
 def _interpreter(before: Sequence[str]) -> str | None:
-    """The program in front of ``-m``, past Python's own options. kvtierd's units have ``-c PROGRAM`` there."""
+    """Returns the program in the words before ``-m``, past Python's own options; ``None`` if there is none.
+
+    kvtierd's units have ``-c PROGRAM`` there.
+    """
     for index in reversed(range(len(before))):
         is_value = index > 0 and before[index - 1] in {"-c", "-W", "-X"}
         if not is_value and not before[index].startswith("-"):
@@ -206,6 +212,7 @@ def _line(
 
 
 def _flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
+    """Returns the options' values by canonical name ("" for a switch), and the positional words."""
     flags: dict[str, str] = {}
     plain: list[str] = []
     name = None  # the option that waits for its value
@@ -232,6 +239,7 @@ def _flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
 
 
 def _canonical(written: str, kind: str) -> str:
+    """Returns the name in lower case with dashes, and with SGLang's aliases resolved. A ``.suffix`` is kept."""
     name, dot, rest = written.partition(".")
     name = name.replace("_", "-").lower()
     if kind == "sglang":
@@ -241,7 +249,7 @@ def _canonical(written: str, kind: str) -> str:
 
 
 def _env(words: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
-    """NAME=VALUE words in front of the program, docker's ``-e`` and ``--env`` included."""
+    """Returns ``given`` updated with the NAME=VALUE words, docker's ``-e`` and ``--env`` included."""
     env = dict(given)
     for word in words:
         match = re.fullmatch(r"(?:--env=|-e)?([A-Z_][A-Z0-9_]*)=(.*)", word, flags=re.DOTALL)

@@ -30,7 +30,7 @@ class Options(NamedTuple):
     repeated: list[str]
 
     def as_args(self) -> dict[str, Any]:
-        """As ``[engine.args]``: a number or table wherever that gives the engine the same value again.
+        """Returns the options as ``[engine.args]``, with a number or table wherever the engine gets the same value.
 
         Raises:
             ValueError: The JSON in an option is nested too deeply.
@@ -57,6 +57,7 @@ def _is_too_deep(text: str) -> bool:
 
 
 def _as_setting(texts: list[str]) -> Any:
+    """Returns ``True`` for no value, a table, number or text for one, and a list of numbers or texts for several."""
     if not texts:
         return True
     if len(texts) == 1:
@@ -65,7 +66,10 @@ def _as_setting(texts: list[str]) -> Any:
 
 
 def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
-    """Reads the words after the program. An option that the profile lacks takes all values that follow it."""
+    """Splits the words after the program into options and positional words.
+
+    An option that the profile lacks takes all values that follow it.
+    """
     options_by_name = {name: option for option in profile.options for name in option.names}
     options = Options({}, [], [])
     values: list[str] = []  # of the latest option
@@ -102,6 +106,7 @@ def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
 
 
 def _long_name(written: str, options_by_name: dict[str, EngineOption]) -> tuple[str, EngineOption | None]:
+    """Returns the long name, without dashes, of a short or abbreviated option, and its profile entry or ``None``."""
     name = written.replace("_", "-")
     if name == "-O" and name not in options_by_name:
         return "optimization-level", None
@@ -116,13 +121,14 @@ def _long_name(written: str, options_by_name: dict[str, EngineOption]) -> tuple[
 
 
 def _count(option: EngineOption | None, many: int) -> int:
-    # The most values that an option takes: `many` for a list or an unknown option, 0 for a switch, else 1.
+    """Returns the most values that an option takes: ``many`` for a list or unknown option, 0 for a switch, else 1."""
     if option is None or option.count not in {"", "?"}:
         return many
     return int(bool(option.accepts or option.count))
 
 
 def _typed(text: str) -> Any:
+    """Returns a dict for a non-empty JSON object that TOML can express, else a number or the text itself."""
     try:
         value = json.loads(text) if text.lstrip().startswith("{") else None
     except ValueError:
@@ -131,6 +137,7 @@ def _typed(text: str) -> Any:
 
 
 def _fits_toml(value: Any) -> bool:
+    """Returns whether TOML can express a JSON value: it has no null and no number beyond 64 bits."""
     if isinstance(value, dict | list):
         return all(map(_fits_toml, value.values() if isinstance(value, dict) else value))
     if isinstance(value, int | float):
@@ -139,13 +146,14 @@ def _fits_toml(value: Any) -> bool:
 
 
 def _number(text: str) -> int | float | str:
+    """Returns the text as an int or float if that prints as the same text; else the text."""
     if re.fullmatch(r"0|-?[1-9][0-9]{0,17}", text):
         return int(text)
     return float(text) if re.fullmatch(r"-?[0-9]+\.[0-9]+", text) and str(float(text)) == text else text
 
 
 def flatten_options(options: Mapping[str, list[str]]) -> dict[str, str]:
-    """Returns one text for each option, or for each key of one that holds a JSON object."""
+    """Returns one text for each option; an option with a JSON object gives one ``OPTION.KEY`` for each leaf."""
     flat: dict[str, str] = {}
     for name, values in options.items():
         try:
@@ -157,6 +165,7 @@ def flatten_options(options: Mapping[str, list[str]]) -> dict[str, str]:
 
 
 def _leaves(name: str, value: Any) -> dict[str, str]:
+    """Returns the text of each leaf of a JSON value by its dotted path. A list without objects is one leaf."""
     if isinstance(value, list) and any(isinstance(item, dict) for item in value):
         value = dict(enumerate(value))
     if isinstance(value, dict):

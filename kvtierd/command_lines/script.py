@@ -55,7 +55,7 @@ class Command:
     """One command.
 
     Attributes:
-        words: They may have marks of what is unknown; see ``words.unknowns``.
+        words: They may have marks of what is unknown; see ``find_unknown_parts``.
         env: The variables that the script has exported to it, if it is a program.
         directory: Where it runs; empty if that is not known.
         within: ``LOOP`` if it stands in one, else ``CONDITION`` if it stands in one that the script does not decide.
@@ -102,7 +102,9 @@ def read_script(
     budget: ExpansionBudget | None = None,
     sourced: SourcedFiles = lambda _name, _directory: None,
 ) -> Script:
-    """Reads a script that starts with these variables. Raises ``ValueError`` with what is wrong and its line.
+    """Returns the commands that a script would run with these variables, without running any.
+
+    Raises ``ValueError`` with what is wrong and its line.
 
     ``arguments`` are ``$1`` and the following, if they are known. A script that another starts shares its ``budget``.
     """
@@ -138,7 +140,7 @@ class _ScriptPlace(NamedTuple):
     Attributes:
         is_tested: The script provides for the failure of this very command.
         survives_errors: ``set -e`` does not apply, as anywhere within a condition.
-        loops: How many of them ``break`` can leave.
+        loops: How many loops ``break`` can leave.
     """
 
     within: BlockKind | None = None
@@ -150,9 +152,11 @@ class _ScriptPlace(NamedTuple):
     subshells: tuple[int, ...] = ()
 
     def as_condition(self) -> _ScriptPlace:
+        """Returns the context of a condition, whose failure is provided for and does not trigger ``set -e``."""
         return self._replace(is_tested=True, survives_errors=True)
 
     def as_branch(self) -> _ScriptPlace:
+        """Returns the context of a command that may not run: ``within`` is ``CONDITION``, unless it is ``LOOP``."""
         return self._replace(within=self.within or BlockKind.CONDITION)
 
 
@@ -165,7 +169,7 @@ class _Jump(NamedTuple):
 
 
 class _ScriptFollower:
-    """Goes every way that a shell might go through a script."""
+    """Follows every path that a shell might take through a script, and collects the commands on them."""
 
     def __init__(self, budget: ExpansionBudget, sourced: SourcedFiles) -> None:
         self.commands: list[Command] = []
@@ -177,7 +181,10 @@ class _ScriptFollower:
         self._subshell_numbers = itertools.count()
 
     def run(self, node: tree.ShellNode, state: ShellState | None, place: _ScriptPlace) -> CommandOutcome:
-        """Follows one command. ``state`` is ``None`` if no way leads to it."""
+        """Records the commands of a node, and returns the states after its success and its failure.
+
+        ``state`` is ``None`` if no path leads to the node.
+        """
         line = node.line
         self._budget.spend(line, chars=state.size if state else 0)
         if state is None:
@@ -210,7 +217,7 @@ class _ScriptFollower:
         return outcome
 
     def _run_fallible(self, node: tree.ShellNode, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
-        """Follows a command whose failure ends the script after ``set -e``."""
+        """Simulates a simple command, subshell, pipeline or test, whose failure ends the script after ``set -e``."""
         expander = WordExpander(state, self._budget, self.assumed)
         succeeds = None
         match node:
@@ -231,6 +238,7 @@ class _ScriptFollower:
         return CommandOutcome.of(node.line, expander.state, succeeds)
 
     def _merged(self, line: int, states: Iterable[ShellState | None]) -> ShellState | None:
+        """Merges the states that are not ``None``, so that differences become unknown; ``None`` if there is no state."""
         result = None
         for state in states:
             if result is None:
@@ -240,9 +248,11 @@ class _ScriptFollower:
         return result
 
     def _after(self, outcome: CommandOutcome) -> ShellState | None:
+        """Returns the merged states of success and failure; ``None`` if execution does not go on after the command."""
         return self._merged(outcome.line, (outcome.success, outcome.failure))
 
     def _one_of(self, line: int, outcomes: Sequence[CommandOutcome]) -> CommandOutcome:
+        """Merges alternative outcomes: all their success states into one, and all their failure states into one."""
         possible = [outcome for outcome in outcomes if outcome.success or outcome.failure]
         if len(possible) == 1:
             return possible[0]
@@ -251,7 +261,7 @@ class _ScriptFollower:
         return CommandOutcome(line, success, failure)
 
     def _take_jumps(self, since: int, keyword: str, loop: int = 0) -> list[CommandOutcome]:
-        """Removes the jumps that end here, and returns their outcomes."""
+        """Removes the pending jumps with this keyword and loop, from index ``since`` on, and returns their outcomes."""
         recent = self._jumps[since:]
         self._jumps[since:] = [jump for jump in recent if (jump.keyword, jump.loop) != (keyword, loop)]
         return [jump.outcome for jump in recent if (jump.keyword, jump.loop) == (keyword, loop)]
@@ -342,7 +352,7 @@ class _ScriptFollower:
         return outcome
 
     def _loop(self, node: tree.LoopCommand, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
-        """Reads the body again until a round makes nothing more unknown. That round stands for all of them."""
+        """Simulates the body until a round makes nothing more unknown. Only that round's commands are kept."""
         place = place._replace(within=BlockKind.LOOP, is_tested=False, loops=place.loops + 1)
         commands_before = len(self.commands)
         jumps_before = len(self._jumps)
@@ -361,7 +371,7 @@ class _ScriptFollower:
         return CommandOutcome(node.line, after, after)
 
     def _subshell(self, body: tree.ShellNode, state: ShellState, place: _ScriptPlace) -> bool | None:
-        """Returns whether it succeeds, since nothing else gets out of it."""
+        """Records a subshell's commands and returns whether it succeeds; ``None`` if unknown. No state gets out."""
         jumps_before = len(self._jumps)
         inside = place._replace(loops=0, subshells=(*place.subshells, next(self._subshell_numbers)))
         ends = [self.run(body, state, inside)]
@@ -419,6 +429,7 @@ class _ScriptFollower:
         return self._leave_scope(outcome)
 
     def _leave_scope(self, outcome: CommandOutcome) -> CommandOutcome:
+        """Returns the outcome with the innermost variable scope closed in both of its states."""
         line, success, failure = outcome
         self._budget.spend(line, chars=sum(state.size for state in (success, failure) if state))
         if success and success is failure:
@@ -444,7 +455,7 @@ class _ScriptFollower:
         state: ShellState,
         place: _ScriptPlace,
     ) -> CommandOutcome:
-        """Follows a command that is no function."""
+        """Simulates a command that is no function: a jump, ``source``, ``eval``, a builtin or an external program."""
         line = node.line
         if words[0] in {"builtin", "command", "time"} and words[1:] and words[1] in BUILTINS:
             words = words[1:]
@@ -498,7 +509,10 @@ class _ScriptFollower:
         return CommandOutcome(outcome.line, success, failure)
 
     def _parse_eval(self, text: str, line: int) -> tree.CommandList | None:
-        """``None`` if the text is incomplete without its unknown parts, which may close a quote."""
+        """Parses the text of ``eval``, and adds each unknown part to ``assumed``.
+
+        Returns ``None`` if the text is incomplete without its unknown parts, which may close a quote.
+        """
         for unknown in unknowns(text):
             self.assumed.append(
                 Unknown(line, f"eval {unknown.text}", "may set variables, which are not read")
@@ -513,6 +527,10 @@ class _ScriptFollower:
     def _jump(
         self, keyword: str, arguments: list[str], line: int, state: ShellState, place: _ScriptPlace
     ) -> CommandOutcome:
+        """Records ``exit``, ``return``, ``break`` or ``continue`` as pending, and returns an outcome without states.
+
+        Outside the loop or function that the keyword needs, nothing is recorded and the script goes on.
+        """
         has_number = bool(arguments) and re.fullmatch(r"[0-9]{1,2}", arguments[0])
         number = int(arguments[0]) if has_number else None
         if keyword in {"break", "continue"}:
@@ -530,6 +548,7 @@ class _ScriptFollower:
     def _record(
         self, node: tree.SimpleCommand, words: list[str], state: ShellState, place: _ScriptPlace
     ) -> None:
+        """Appends the command to ``commands``, unless it is an option that has lost its line continuation."""
         if self._join_lost_option(node.line, words):
             return
         names = dict.fromkeys(assignment.name for assignment in (*node.assignments, *node.declared))
@@ -555,7 +574,7 @@ class _ScriptFollower:
         )
 
     def _join_lost_option(self, line: int, words: list[str]) -> bool:
-        """If a command begins with an option or JSON, turns it into a mark on the previous one."""
+        """Appends a mark to the previous command if the words begin with an option or JSON; returns whether it did."""
         if not (self.commands and words and _LOST_OPTION.match(words[0])):
             return False
         why = "follows a line without a backslash, so a shell would start the command without it and the rest"
@@ -572,7 +591,7 @@ def _is_unset(command: tree.ShellNode) -> bool:
 
 
 def _is_question(command: tree.ShellNode) -> bool:
-    """Whether a command before ``&&`` is there for its answer, and not as a step that is expected to work."""
+    """Returns whether a command before ``&&`` is there for its exit status, and not as a step expected to work."""
     if isinstance(command, tree.ShellPipeline):
         command = command.commands[-1]
     if not isinstance(command, tree.SimpleCommand):

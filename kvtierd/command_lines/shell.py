@@ -28,18 +28,20 @@ def command_words(argv: Sequence[str]) -> tuple[str, ...]:
 
 
 def lost_backslashes(argv: Sequence[str]) -> tuple[str, ...]:
-    """Says where a shell would end a command of a script that is given as one word, although it goes on."""
+    """Returns a message for each missing or broken line continuation of a script that is given as one word."""
     words = (word for command in _commands(argv[0]) for word in command.words) if len(argv) == 1 else ()
     return tuple(f"line {u.line}: {u.text} {u.why}" for word in words for u in unknowns(word) if u.cuts_short)
 
 
 def _begins_command(word: str) -> bool:
+    """Returns whether the word is an assignment, or names a container client, an engine or Python."""
     return (
         re.fullmatch(r"[A-Z_]+=.*|(.*/)?(docker|podman|nerdctl|vllm|sglang|python[\d.]*)", word) is not None
     )
 
 
 def _commands(text: str) -> list[Command]:
+    """Returns the commands of a script or compose file; empty if the text cannot be parsed."""
     text = text.removeprefix("\ufeff")
     try:
         return (read_compose(text) if is_compose(text) else read_script(text)).commands
@@ -48,7 +50,10 @@ def _commands(text: str) -> list[Command]:
 
 
 def _split(text: str) -> list[str]:
-    """The words of all commands of a script or compose file, with unknown parts as written; empty if it is unreadable."""
+    """Returns the words of a script's or compose file's commands in one list; empty if the text is unreadable.
+
+    Unknown parts stay as written. Commands that read from a pipe are left out.
+    """
     words = (
         word
         for command in _commands(text)

@@ -24,7 +24,7 @@ _ESCAPE: Final = re.compile(
 )
 _REFERENCE: Final = re.compile(r"\$\$|\$\{([^}:$]*+)\}")
 _OF_A_SHELL: Final = re.compile(r"&&?|\|\|?|[12&]?>|#")
-# By custom these hold further options, and are left unset when there are none.
+# By custom these contain further options, and are left unset when there are none.
 _FURTHER_OPTIONS: Final = re.compile(r"\w*(ARGS|OPTS|OPTIONS|FLAGS|EXTRA)")
 _SHELL: Final = re.compile(r"(^|/)(ba|da|z)?sh$")
 
@@ -37,7 +37,7 @@ class UnitCommand(NamedTuple):
 
 
 def name_specifiers(name: str) -> dict[str, str]:
-    """The specifiers that follow from a unit's name."""
+    """Returns the values of the specifiers that follow from a unit's name, such as %n and %i, by letter."""
     stem = name.removesuffix(".service")
     prefix, _, instance = stem.partition("@")
     escaped = {"p": prefix, "j": prefix.rpartition("-")[2], "i": instance}
@@ -50,6 +50,7 @@ def _unescaped_name(part: str) -> str:
 
 
 def _escaped_bytes(escape: re.Match[bytes]) -> bytes:
+    """Returns the bytes that a backslash escape stands for; an unknown escape stays as written."""
     if escape["of_c"]:
         return escape[0].decode("unicode_escape").encode("latin-1")
     if escape["unicode"]:
@@ -58,6 +59,7 @@ def _escaped_bytes(escape: re.Match[bytes]) -> bytes:
 
 
 def _written_words(text: str, where: str) -> Iterator[str]:
+    """Yields the words with their quotes and escapes. Raises ``ValueError`` for an unclosed quote."""
     for word in _WORD.finditer(text):
         if word["unclosed"]:
             raise ValueError(f"{where}: a quote is not closed, or a backslash escapes nothing")
@@ -81,17 +83,17 @@ class DirectiveReader:
         self._remarks = remarks
 
     def text(self, directive: Assignment) -> str:
-        """A value that is taken whole, such as a path. Quotes are a part of it."""
+        """Returns a value that is taken whole, such as a path, with specifiers expanded and quotes kept."""
         return self._with_specifiers(directive.value, directive.where)
 
     def words(self, directive: Assignment) -> list[str]:
-        """A value that is a list."""
+        """Returns the words of a list value, with quotes, escapes and specifiers resolved."""
         return [
             self._word(word, directive.where) for word in _written_words(directive.value, directive.where)
         ]
 
     def variables(self, directive: Assignment) -> Iterator[Assignment]:
-        """What an ``Environment`` line sets."""
+        """Yields each variable that an ``Environment`` line sets. Raises ``ValueError`` where systemd misreads it."""
         where = directive.where
         # A command keeps an unknown escape as it is, but here systemd gives up the rest of the line.
         if any(escape["unknown"] for escape in _ESCAPE.finditer(directive.value.encode())):
@@ -114,7 +116,7 @@ class DirectiveReader:
                 )
 
     def accepted(self, variable: Assignment) -> Assignment:
-        """A variable of the unit or of an environment file, unless a word processor has changed it."""
+        """Returns the variable, or raises ``ValueError`` for a control character or a word processor's character."""
         if odd := PASTE_MARK.search(self._checked(variable.value, variable.where)):
             raise ValueError(
                 f"{variable.where}: {variable.key} has the character U+{ord(odd[0]):04X}; retype it"
@@ -122,7 +124,10 @@ class DirectiveReader:
         return variable
 
     def command(self, directive: Assignment, env: Mapping[str, str]) -> UnitCommand:
-        """The words that the program gets."""
+        """Returns the command of an ``Exec`` directive, with specifiers and variables expanded.
+
+        Raises ``ValueError`` for shell syntax, an unset variable or an invalid program path.
+        """
         where = directive.where
         words: list[str] = []
         for written in _written_words(directive.value, where):
@@ -154,6 +159,7 @@ class DirectiveReader:
         return UnitCommand((program, *arguments), "+" in prefixes or prefixes.count("!") == 1)
 
     def _word(self, written: str, where: str) -> str:
+        """Returns the word with its quotes, escapes and specifiers resolved."""
         try:
             word = _ESCAPE.sub(_escaped_bytes, _unquoted(written).encode()).decode()
         except UnicodeError:
@@ -161,6 +167,8 @@ class DirectiveReader:
         return self._with_specifiers(word, where)
 
     def _with_specifiers(self, text: str, where: str) -> str:
+        """Returns the text with ``%i`` and the like replaced. Raises ``ValueError`` for an unknown specifier."""
+
         def value_of(specifier: re.Match[str]) -> str:
             if specifier[1] in self.specifiers:
                 return self._checked(self.specifiers[specifier[1]], where)
@@ -171,7 +179,11 @@ class DirectiveReader:
         return self._checked(re.sub(r"%([%A-Za-z0-9])", value_of, text), where)
 
     def _with_variables(self, word: str, env: Mapping[str, str], where: str) -> list[str]:
-        """``$NAME`` counts only as a whole word, and is split at blanks. ``${NAME}`` counts anywhere, and is not."""
+        """Returns the words that one word becomes once its variables are replaced.
+
+        ``$NAME`` counts only as a whole word, and is split at blanks. ``${NAME}`` counts anywhere, and is not. An unset
+        variable raises ``ValueError``, except that one like ``$EXTRA_ARGS`` gives no words and a remark.
+        """
         if not word.startswith("$") or word.startswith(("${", "$$")):
             return [
                 _REFERENCE.sub(lambda ref: "$" if ref[1] is None else self._value(ref[1], env, where), word)
@@ -184,6 +196,7 @@ class DirectiveReader:
         return [self._checked(re.sub(r"(?s)\\(.)", r"\1", _unquoted(part)), where) for part in parts]
 
     def _value(self, name: str, env: Mapping[str, str], where: str) -> str:
+        """Returns the variable's value. Raises ``ValueError`` if the name is invalid or not in ``env``."""
         if not VARIABLE_NAME.fullmatch(name):
             raise ValueError(
                 f"{where}: systemd drops a $ that is followed by more than a name; write ${{NAME}}, or $$ for a $"
@@ -193,7 +206,10 @@ class DirectiveReader:
         return self._checked(env[name], where)
 
     def _checked(self, value: str, where: str) -> str:
-        """Pays for a value. Control characters are refused, since the reader of scripts keeps its marks in some."""
+        """Charges the budget for a value and returns it. Raises ``ValueError`` at the limit or for a control character.
+
+        The reader of scripts keeps its marks in some control characters.
+        """
         if control := re.search(r"[\0-\x08\x0e-\x1f]", value):
             raise ValueError(f"{where}: a value has the control character U+{ord(control[0]):04X}")
         try:

@@ -1,6 +1,6 @@
 """Words with parts that cannot be known. Pure.
 
-A *mark* stands in a word for a part such as ``$(hostname)``, and holds its line and reason. It travels through
+A *mark* stands in a word for a part such as ``$(hostname)``, and encodes its line and reason. It travels through
 variables like other text, so it matters only if it reaches a command that somebody asks about.
 """
 
@@ -33,7 +33,10 @@ class Unknown(NamedTuple):
     cuts_short: bool = False  # a shell would end the command here
 
     def mark(self) -> str:
-        """Encodes it as a part of a word, without blanks or quotes: it stays whole if ``sh -c`` reads the word again."""
+        """Returns the fields encoded as a mark, a text that can stand within a word.
+
+        A mark has no blanks or quotes, so it stays whole if ``sh -c`` reads the word again.
+        """
         fields = (str(self.line), _encode(as_written(self.text)), _encode(self.why), f"{self.cuts_short:d}")
         return MARK_EDGE + _SEPARATOR.join(fields) + MARK_EDGE
 
@@ -45,6 +48,7 @@ class UnknownWords(str):
 
 
 def _encode(text: str) -> str:
+    """Returns the text cut to ``_MAX_FIELD_CHARS``, with blanks and the shell's special characters escaped."""
     return re.sub(r"\s", " ", text[:_MAX_FIELD_CHARS]).translate(_ESCAPES)
 
 
@@ -53,18 +57,18 @@ def _decode(field: str) -> str:
 
 
 def is_known(*words: str) -> bool:
-    """Whether none of the words has a mark."""
+    """Returns whether none of the words has the mark of an unknown part."""
     return not any(MARK_EDGE in word for word in words)
 
 
 def first_mark(word: str) -> str:
-    """The mark to pass on to what is derived from this word; empty if it has none."""
+    """Returns the word's first mark, still encoded, to pass on to what is derived from it; "" if it has none."""
     match = _MARK.search(word)
     return match[0] if match else ""
 
 
 def unknowns(word: str) -> list[Unknown]:
-    """What is not known of a word."""
+    """Returns the unknown parts that the word's marks encode, in order."""
     return [
         Unknown(int(line), _decode(text), _decode(why), cuts_short == "1")
         for line, text, why, cuts_short in _MARK.findall(word)
@@ -72,5 +76,5 @@ def unknowns(word: str) -> list[Unknown]:
 
 
 def as_written(word: str) -> str:
-    """The word with its unknown parts as the file has them."""
+    """Returns the word with each mark replaced by the text that the file has there, such as ``$(hostname)``."""
     return _MARK.sub(lambda match: _decode(match[2]), word)

@@ -17,7 +17,7 @@ _USUAL_HOMES: Final = (f"{DEFAULT_HOME}/cann", f"{DEFAULT_HOME}/ascend-toolkit/l
 def keep_cann(engine: EngineTable, newest: str | None) -> None:
     """Sets ``cann_home`` unless the engine would get its toolkit anyway, or remarks that the toolkit is lost.
 
-    ``newest`` is the home of the host's default toolkit.
+    ``default_home`` is the home of the host's default toolkit.
     """
     found = engine.found
     if found.container is not None:
@@ -46,6 +46,7 @@ def keep_cann(engine: EngineTable, newest: str | None) -> None:
 
 
 def _find_home_in_variables(engine: FoundEngine) -> tuple[str, ...]:
+    """Returns the CANN home that the engine's variables name, as a tuple of one; empty if they name none."""
     for name in _HOME_VARIABLES:
         if value := engine.env.get(name):
             return (normalize_cann_home(value),)
@@ -53,6 +54,10 @@ def _find_home_in_variables(engine: FoundEngine) -> tuple[str, ...]:
 
 
 def _is_default(home: str, newest: str | None) -> bool:
+    """Returns whether ``home`` is the host's default toolkit, or a usual path that no longer exists.
+
+    On a host without a toolkit (``None``), every usual path counts as the default.
+    """
     if newest is None:
         return home in _USUAL_HOMES
     # Scripts keep the usual path of an earlier release. That line fails, and the login's CANN is used.

@@ -13,7 +13,10 @@ from kvtierd.quantities import format_cpu_list, parse_cpu_list
 
 
 def use_logical_numbers(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> None:
-    """Corrects the ``devices`` that came from device files, whose numbers are higher on a host that lacks a card."""
+    """Replaces the driver's numbers in ``devices`` with logical ones, if a container limited the dies.
+
+    The numbers of device files are higher on a host that lacks a card.
+    """
     logical = {driver_number(npu): npu.device for npu in npus}
     for engine in engines:
         if engine.dies is not None:
@@ -21,7 +24,7 @@ def use_logical_numbers(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> 
 
 
 def use_cpus_of_nodes(engines: Sequence[EngineTable], nodes: Sequence[NumaNode]) -> None:
-    """Sets ``cpus`` for the engines that were bound to NUMA nodes."""
+    """Sets ``cpus`` for each engine that was bound to NUMA nodes, or adds a remark if this host lacks one."""
     cpus_by_node = {node.node: node.cpus for node in nodes if node.cpus}
     for engine in engines:
         wanted = engine.found.numa_nodes

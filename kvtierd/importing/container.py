@@ -37,7 +37,7 @@ _RELATIVE_SOURCES: Final = {
 
 
 def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
-    """The keys of ``[[engine]]`` for this container. What is left out is added to ``remarks``."""
+    """Returns the ``[[engine]]`` settings for a container, and adds what is lost or changed to ``remarks``."""
     settings: dict[str, Any] = {"runner": "docker", "image": line.image}
     lists: dict[str, list[str]] = {"mounts": [], "extra_devices": [], "docker_args": []}
     dropped = []
@@ -87,7 +87,10 @@ def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
 
 
 def resolve_mounts(line: DockerLine, directory: str) -> DockerLine:
-    """Makes the relative sources of its mounts absolute. ``directory`` is "" if it is not known."""
+    """Returns the line with the relative sources of its mounts made absolute.
+
+    The line is unchanged if ``directory`` is unknown (""), relative, or contains a colon or comma.
+    """
     has_separator = re.search("[:,]", directory)  # it would split the option's value
     if not directory.startswith("/") or has_separator:
         return line
@@ -103,14 +106,20 @@ def resolve_mounts(line: DockerLine, directory: str) -> DockerLine:
 
 
 def container_dies(line: DockerLine, env: dict[str, str]) -> list[int] | None:
-    """The driver's numbers of the dies in the container, in the order of their numbers there. ``None``: it has all."""
+    """Returns the driver's numbers of the container's dies, in the order of their numbers inside.
+
+    ``None`` means no limit: the container is privileged or names no die.
+    """
     for_runtime = f"ASCEND_VISIBLE_DEVICES={env.get('ASCEND_VISIBLE_DEVICES', '')}"
     dies = dies_given_by([*line.values("device"), for_runtime])
     return None if line.value("privileged") == "true" or not dies else sorted(dies)
 
 
 def published(line: DockerLine, port: int) -> tuple[str, int] | None:
-    """The host's address and port for a port of a container that has a network of its own."""
+    """Returns the host's address and port under which a container's port is published.
+
+    Returns ``None`` if it is not published under one fixed number, or the container uses the host's network.
+    """
     for value in line.values("publish") if line.network != "host" else ():
         # 9000:8000, 127.0.0.1:9000:8000/tcp or [::1]:9000:8000
         if match := re.fullmatch(rf"(?:\[?(.*?)\]?:)?(\d{{1,5}}):{re.escape(str(port))}(?:/tcp)?", value):
@@ -119,7 +128,7 @@ def published(line: DockerLine, port: int) -> tuple[str, int] | None:
 
 
 def port_remarks(line: DockerLine, port: int) -> list[str]:
-    """What the move to the host's network does to the engine's port, and to the others that were published."""
+    """Returns remarks on how the move to the host's network affects the engine's port and other published ports."""
     if line.network == "host":
         return []
     remarks = []
@@ -138,7 +147,7 @@ def port_remarks(line: DockerLine, port: int) -> list[str]:
 
 
 def _dropped_mount_options(name: str, value: str) -> list[str]:
-    """Of a bind mount's options, ``mounts`` has only ``ro``."""
+    """Returns one phrase that names a bind mount's lost options, if any: ``mounts`` supports only ``ro``."""
     source, target, mode = _mount_parts(name, value)
     fields = (value if name == "mount" else mode).split(",")
     kept = {"", "ro", "rw", "readonly", "type", "source", "src", "target", "destination", "dst"}
@@ -147,11 +156,16 @@ def _dropped_mount_options(name: str, value: str) -> list[str]:
 
 
 def _mount_parts(name: str, value: str) -> tuple[str, ...]:
+    """Returns the source, target and mode in the value of ``--volume`` or ``--mount``."""
     # A volume is SOURCE:TARGET:MODE; missing parts become "".
     return mount_fields(value) if name == "mount" else (*value.split(":"), "", "")[:3]
 
 
 def _add_mount(name: str, value: str, lists: dict[str, list[str]]) -> None:
+    """Appends a bind mount to ``lists["mounts"]``, and any other mount to ``lists["docker_args"]``.
+
+    Skips bind mounts of the Ascend driver's paths. Raises ``ValueError`` for a relative source.
+    """
     source, target, mode = _mount_parts(name, value)
     if source.startswith((".", "~")):
         raise ValueError(

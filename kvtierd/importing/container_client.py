@@ -16,7 +16,11 @@ _OTHER_DAEMON: Final = re.compile(r"-H|-c|--(host|context|remote|url)\b|DOCKER_(
 
 
 def beyond_client(command: Invocation, line: DockerLine, from_files: Mapping[str, str]) -> Invocation:
-    """The surroundings of the command in ``docker run`` or ``docker exec``. ``from_files`` are ``--env-file``'s."""
+    """Returns the invocation with only the variables that ``docker run`` or ``docker exec`` passes inside.
+
+    The client's interpreter, CANN and limits are cleared. Unknown variables and a remote daemon become faults.
+    ``from_files`` has the variables of each ``--env-file``.
+    """
     faults = [f"{word} {NOT_SET}" for word in line.values("variable")]
     matches = map(_OTHER_DAEMON.match, (*line.client_options, *command.env))
     faults += [f"with {match[0]}, the container may be on another host" for match in matches if match]
@@ -43,7 +47,7 @@ def beyond_client(command: Invocation, line: DockerLine, from_files: Mapping[str
 
 
 def file_variables(text: str, client_env: Mapping[str, str], *, for_compose: bool) -> dict[str, str]:
-    """The variables of an ``--env-file``. A bare name takes the client's value."""
+    """Returns the variables of an ``--env-file``. A bare name takes its value from ``client_env``."""
     variables = {}
     for line in map(str.strip, re.sub(r"[\0-\4]", "", text).splitlines()):
         if assignment := ASSIGNMENT.fullmatch(line.removeprefix("export ")):
@@ -54,6 +58,6 @@ def file_variables(text: str, client_env: Mapping[str, str], *, for_compose: boo
 
 
 def _compose_value(text: str) -> str:
-    """Unlike docker, compose removes quotes and comments from the values in a file."""
+    """Returns an env file's value without quotes and comment, which compose removes and docker does not."""
     quoted = re.fullmatch(r"""(['"])(.*?)\1(\s+#.*)?""", text)
     return quoted[2] if quoted else text.partition(" #")[0].strip()

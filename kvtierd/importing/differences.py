@@ -34,7 +34,7 @@ class Difference(NamedTuple):
 
 
 def planned_env(unit: UnitSpec) -> dict[str, str]:
-    """The variables that kvtierd gives to the engine itself, also within a container."""
+    """Returns the variables that kvtierd gives the engine: the unit's own, and a container's ``--env`` options."""
     inside = (re.fullmatch(r"--env=(\w+)=(.*)", word, re.DOTALL) for word in unit.argv)
     return unit.env | {match[1]: match[2] for match in inside if match}
 
@@ -42,7 +42,7 @@ def planned_env(unit: UnitSpec) -> dict[str, str]:
 def differences(
     engine: EngineTable, options: Mapping[str, list[str]], env: Mapping[str, str]
 ) -> Iterator[Difference]:
-    """What differs in the planned ``options`` and ``env``."""
+    """Yields each option and variable that differs between the old command and the planned one."""
     reasons = engine.imported.reasons
     old = flatten_options(engine.imported.options)
     new = flatten_options(options)

@@ -55,7 +55,7 @@ _SWITCH: Final = re.compile(
 
 
 def directive_faults(unit: Unit) -> Iterator[str]:
-    """The lines that systemd does not read as they were meant, and the directives that cannot be left out."""
+    """Yields a message for each line that systemd misreads, and each directive that cannot be left out."""
     for directive in unit.assignments:
         if mistake := _mistake(directive):
             yield f"{directive.where}: {mistake}"
@@ -70,6 +70,7 @@ def directive_faults(unit: Unit) -> Iterator[str]:
 
 
 def _mistake(directive: Assignment) -> str:
+    """Returns why systemd does not read the line as it was meant, such as a typo; "" if the line is fine."""
     key = directive.key
     if directive.section == "Container":
         return "podman makes a service of this file; import what systemctl cat prints for that service"
@@ -97,13 +98,16 @@ def _mistake(directive: Assignment) -> str:
 
 
 def _effective(unit: Unit) -> list[Assignment]:
-    """The last line of each directive that is not reset. An empty CapabilityBoundingSet is the strictest one."""
+    """Returns the last line of each directive, unless that line resets it with an empty value.
+
+    An empty CapabilityBoundingSet is kept, since it is the strictest one.
+    """
     last = {directive.key: directive for directive in unit.assignments}
     return [directive for key, directive in last.items() if directive.value or key == "CapabilityBoundingSet"]
 
 
 def dropped_directives(unit: Unit) -> list[str]:
-    """A remark for each kind of directive that is not taken over."""
+    """Returns one remark for each kind of directive that is not taken over."""
     names: dict[str, list[str]] = {remark: [] for remark in _DROPPED.values()}
     for directive in _effective(unit):
         is_off = _SWITCH.fullmatch(directive.key) and directive.value.lower() in _OFF
@@ -114,7 +118,10 @@ def dropped_directives(unit: Unit) -> list[str]:
 
 
 def resource_settings(unit: Unit, remarks: list[str]) -> dict[str, Any]:
-    """``cpus``, ``nice`` and ``memory_max`` of ``[[engine]]``. Raises ``ValueError`` with the line."""
+    """Returns the ``cpus``, ``nice`` and ``memory_max`` that the unit sets, as ``[[engine]]`` settings.
+
+    A ``MemoryMax`` in percent only adds a remark. Raises ``ValueError``, with the line, for an invalid value.
+    """
     settings: dict[str, Any] = {}
     wanted = _cpus(unit, "CPUAffinity")
     allowed = _cpus(unit, "AllowedCPUs")
@@ -135,6 +142,7 @@ def resource_settings(unit: Unit, remarks: list[str]) -> dict[str, Any]:
 
 
 def _cpus(unit: Unit, key: str) -> set[int]:
+    """Returns the CPUs in all lines of a directive. Raises ``ValueError`` for invalid or too many ranges."""
     cpus: set[int] = set()
     range_count = 0
     for directive in unit.all(key):

@@ -56,7 +56,10 @@ class EngineTable:
 
 
 def read_engine_file(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
-    """A file as the engine sees it; ``None`` if it may not read it, or this host cannot tell."""
+    """Returns a file's text as the engine sees it; ``None`` if it may not read it, or this host cannot tell.
+
+    Unless the engine is a running process, a file that was read is appended to ``engine.files_read``.
+    """
     path = posixpath.join(engine.directory, path)
     if not path.startswith("/"):
         return None
@@ -78,7 +81,10 @@ def engine_table(
     *,
     keep_store: bool = False,
 ) -> EngineTable:
-    """Asks the drivers to convert the command. Raises ``KvtierError`` (``import.unknown``) if it cannot be understood."""
+    """Converts a found engine to settings with the first driver that recognises its command.
+
+    Raises ``KvtierError`` (``import.unknown``) if the command cannot be understood.
+    """
     remarks = list(engine.remarks)
     try:
         container = container_settings(engine.container, remarks) if engine.container else {}
@@ -136,12 +142,15 @@ def _is_file(engine: FoundEngine, mounts: Collection[str], path: str) -> bool:
 
 
 def _peek_at_file(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
-    """Reads a file from which no secret is taken, and which so does not count among the engine's ``files_read``."""
+    """Reads like ``read_engine_file`` without adding to ``files_read``, for a file from which no secret is taken."""
     return read_engine_file(dataclasses.replace(engine, files_read=[]), mounts, path)
 
 
 def _command_with_files(engine: FoundEngine, mounts: Collection[str], paths: RelativePaths) -> EngineCommand:
-    """The command, with the text of each readable file that ``EngineCommand.files`` describes."""
+    """Returns the engine's command with the text of each readable file that ``EngineCommand.files`` describes.
+
+    Raises ``ValueError`` if the file of ``--config`` cannot be read.
+    """
     references = {word[word.index("@") :] for word in engine.argv if re.match(r"(--[\w-]+=)?@", word)}
     variables = [name for name in engine.env if name.endswith("_CONFIG_PATH") and name not in OWN_VARIABLES]
     references.update(f"@{engine.env[name]}" for name in variables[:_MAX_FILE_VARIABLES])
@@ -176,7 +185,7 @@ def _has_secret(values: dict[str, Any]) -> bool:
 
 
 def _name(imported: ImportedEngine, taken: Collection[str]) -> str:
-    """Names the engine after its model, with a number if that name is taken."""
+    """Returns a name made from the served name or the model, with a number appended if that name is taken."""
     served = imported.options.get("served-model-name") or [str(imported.settings["model"])]
     model_name = posixpath.basename(served[0].rstrip("/")).lower()
     base = re.sub(r"[^a-z0-9._-]+", "-", model_name).strip("-._")[:40] or "engine"
@@ -189,7 +198,10 @@ def _name(imported: ImportedEngine, taken: Collection[str]) -> str:
 
 
 def _address(engine: FoundEngine, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Where clients reach the engine."""
+    """Returns the ``host`` and ``port`` at which clients reach the engine; a published address comes first.
+
+    Raises ``ValueError`` if the port is not an integer.
+    """
     if not isinstance(settings.get("port"), int):
         raise ValueError(f"{settings.get('port')!r} is not a port")
     published_address = published(engine.container, settings["port"]) if engine.container else None
@@ -200,7 +212,7 @@ def _address(engine: FoundEngine, settings: Mapping[str, Any]) -> dict[str, Any]
 def _with_absolute_paths(
     imported: ImportedEngine, driver: BoundedDriver, paths: RelativePaths
 ) -> ImportedEngine:
-    """The engine with absolute paths for its model and in its options, under the name that its clients use."""
+    """Returns a copy with absolute paths in the model and options, still served under the name that clients use."""
     old_model = str(imported.settings["model"])
     old_args = imported.settings.get("args") or {}
     model = paths.model(old_model)
@@ -219,7 +231,10 @@ def _with_absolute_paths(
 
 
 def _devices(engine: FoundEngine, dies: list[int] | None, imported: ImportedEngine) -> list[int]:
-    """The host's numbers of the dies that the engine uses: one for each worker, by default the first that it sees."""
+    """Returns the host's numbers of the engine's dies: one for each worker, by default the first that it sees.
+
+    Raises ``ValueError`` if their count is unknown, or an option asks for a die that the engine does not see.
+    """
     visible = _visible_devices(engine, dies)
     indexes = imported.device_indexes
     if visible is None and imported.workers is None:
@@ -236,7 +251,10 @@ def _devices(engine: FoundEngine, dies: list[int] | None, imported: ImportedEngi
 
 
 def _visible_devices(engine: FoundEngine, dies: list[int] | None) -> list[int] | None:
-    """The host's numbers of the dies that the engine sees; ``None`` if nothing limits them."""
+    """Returns the host's numbers of the dies that the engine sees; ``None`` if nothing limits them.
+
+    Raises ``ValueError`` if ``ASCEND_RT_VISIBLE_DEVICES`` is malformed or does not fit the container's ``dies``.
+    """
     visible = engine.env.get(VISIBLE_DEVICES, "")
     if not visible:
         return dies

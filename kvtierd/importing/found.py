@@ -29,9 +29,9 @@ class FoundEngine:
         user: The account that runs it, or docker's client; "" for root.
         remarks: What import could not take over.
         sources: The files that its command and variables came from.
-        settings: Further keys of ``[[engine]]`` that its surroundings give, such as ``cpus``.
-        numa_nodes: Those to whose CPUs it is bound.
-        disable_command: What keeps its systemd service from starting it again.
+        settings: Further settings of ``[[engine]]`` that its surroundings give, such as ``cpus``.
+        numa_nodes: The NUMA nodes to whose CPUs it is bound.
+        disable_command: The shell command that keeps its systemd service from starting it again.
         script_directory: Where ``plan --scripts`` has written its script; "" for any other engine.
         process_ids: The uid, gid and groups of its process.
         files_read: The files of this host that ``read_engine_file`` has read for it; copies share the list.
@@ -62,7 +62,7 @@ class FoundEngine:
 
 
 def read_named(path: str | Path, named_by: Path) -> str | None:
-    """A file that another file names; ``None`` if the owner of that other file cannot read it.
+    """Returns the text of a file that ``named_by`` names; ``None`` if the owner of ``named_by`` cannot read it.
 
     Raises:
         KvtierError: ``import.rights``.
@@ -71,7 +71,7 @@ def read_named(path: str | Path, named_by: Path) -> str | None:
 
 
 def unknown_error(reasons: Iterable[str], *, first_hint: str = "") -> KvtierError:
-    """The error for what cannot be known. Each reason begins with its place."""
+    """Returns the ``import.unknown`` error, for input that needs a guess. Each reason begins with its place."""
     hint = "correct these places in a copy, or run kvtierctl import without a file while the engine runs"
     return KvtierError(
         "nothing is imported, since kvtierctl would have to guess",

@@ -18,14 +18,14 @@ _LINES_PER_FILE: Final = 2 * MAX_FILE_BYTES
 
 
 class GivenFiles:
-    """Holds their texts.
+    """The paths and texts of the files of one import. The constructor reads them.
 
     Values and functions travel from one script to another with only their line. So each script is read with a range
-    of line numbers of its own, from ``first_line`` on, and ``place`` turns such a number back.
+    of line numbers of its own, from ``first_line`` on, and ``format_place`` turns such a number back.
 
     Attributes:
-        paths: Those that the operator has named, each once.
-        texts: Of these, and of the scripts that units name.
+        paths: The files that the operator has named, each once.
+        texts: The texts of these files, and of the scripts that units name.
     """
 
     def __init__(self, paths: Sequence[Path]) -> None:
@@ -37,6 +37,7 @@ class GivenFiles:
             self.add(path, read_given(file_or_template(path), max_bytes=MAX_FILE_BYTES))
 
     def add(self, path: Path, text: str) -> None:
+        """Stores a file's text. Raises ``KvtierError`` (``import.unknown``) for too many files or binary content."""
         if len(self.texts) >= MAX_FILES:
             raise unknown_error([f"{path}: at most {MAX_FILES} files are read"])
         if control_character := re.search(r"[\0-\4]", text):
@@ -45,18 +46,22 @@ class GivenFiles:
         self.texts[path] = text
 
     def first_line(self, path: Path) -> int:
+        """Returns the start of the file's own range of line numbers; 1 for a file that is not stored."""
         if path not in self.texts:
             return 1
         return (list(self.texts).index(path) + 1) * _LINES_PER_FILE + 1
 
     def place(self, line: int, otherwise: Path) -> str:
-        """``FILE:LINE``. A number below all ranges, as of a compose file, is a line of ``otherwise``."""
+        """Returns ``FILE:LINE`` for a number in one of the files' ranges.
+
+        A number below all ranges, as of a compose file, is a line of ``default_file``.
+        """
         number, own_line = divmod(line, _LINES_PER_FILE)
         paths = list(self.texts)
         return f"{paths[number - 1] if 0 < number <= len(paths) else otherwise}:{own_line}"
 
     def explain(self, error: ValueError, otherwise: Path) -> str:
-        """A reader's error with its file, and with the line as that file counts it."""
+        """Returns ``FILE: MESSAGE`` for a parser's error, with the line number as that file counts it."""
         text = str(error)
         number = re.search(r"(?<=\bline )[0-9]{1,9}\b", text)
         if number is None:
@@ -65,7 +70,9 @@ class GivenFiles:
         return f"{file}: {text.replace(number[0], line)}"
 
     def find(self, name: str, directory: str, *, besides: Collection[Path]) -> Path | None:
-        """The given file that a command names. It may be a copy, so the longest equal end of the paths decides.
+        """Returns the given file that a command names; ``None`` if no file has that base name.
+
+        The given file may be a copy, so the longest common end of the paths decides.
 
         Raises:
             ValueError: Several fit equally well.

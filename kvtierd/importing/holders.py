@@ -23,7 +23,8 @@ def count_holder_bytes(
 ) -> int:
     """Returns the memory that pool holders gave in place of the engines; 0 if there were none or it is not known.
 
-    Only the size is taken from a holder's file, since that may belong to another user than the engines.
+    Only the size is taken from a holder's file, since that may belong to another user than the engines. Adds to
+    ``remarks`` what is taken and what is not.
     """
     given = [_HolderConf(str(path), conf_values(text)) for path, text in engine.given_confs.items()]
     # A given file without memory is taken for a copy of the engines' file.
@@ -60,7 +61,10 @@ def count_holder_bytes(
 
 
 def _read_named_confs(commands: Sequence[FoundEngine], remarks: list[str]) -> Iterator[_HolderConf]:
-    """Yields each file once: wrappers, the MetaService and other commands inherit the variable that names it."""
+    """Yields each mmc-local.conf that the commands name, and adds a remark for each unreadable one.
+
+    Each file comes once: wrappers, the MetaService and other commands inherit the variable that names it.
+    """
     files = dict.fromkeys((command.env[LOCAL_CONF], _read_conf(command)) for command in commands)
     readable_paths = {path for path, text in files if text is not None}
     for path, text in files:
@@ -71,6 +75,7 @@ def _read_named_confs(commands: Sequence[FoundEngine], remarks: list[str]) -> It
 
 
 def _read_conf(command: FoundEngine) -> str | None:
+    """Returns the text of the mmc-local.conf that the command names; ``None`` if it cannot be read."""
     try:
         container = container_settings(command.container, []) if command.container else {}
         return read_engine_file(command, container.get("mounts", ()), command.env[LOCAL_CONF])

@@ -16,7 +16,8 @@ def find_interpreter(
 ) -> str:
     """Returns the engine's interpreter; "" for the default one.
 
-    ``from_driver`` is the one in its command. For a program such as ``/opt/bin/vllm``, that is only a guess.
+    ``from_driver`` is the interpreter in the command. For a program such as ``/opt/bin/vllm`` that is only a guess, so
+    the program's shebang decides. If the guess must do, a remark is added.
     """
     if not from_driver.startswith("/"):
         return engine.python
@@ -38,6 +39,7 @@ def find_interpreter(
 
 
 def _search_path(engine: FoundEngine, name: str) -> str | None:
+    """Returns the program's path in the engine's ``PATH``; ``None`` if it is missing, or for a container."""
     if engine.container is not None:
         return None
     path = engine.env.get("PATH", SYSTEM_PATH)

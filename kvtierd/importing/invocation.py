@@ -36,21 +36,21 @@ class Invocation(FoundEngine):
 
     @property
     def program(self) -> str:
-        """The base name of its first word."""
+        """The base name of the first word; only ``NAME=`` if that word is an assignment."""
         word = as_written(self.argv[0]) if self.argv else ""
         misplaced_assignment = re.match(r"\w+=", word)  # its value may be a secret
         return misplaced_assignment[0] if misplaced_assignment else posixpath.basename(word)
 
     @property
     def file(self) -> Path:
-        """The file in which it stands."""
+        """The file that contains the command."""
         return Path(self.where.rpartition(":")[0])
 
     def with_source(self, file: Path) -> Self:
         return dataclasses.replace(self, sources=tuple(dict.fromkeys((*self.sources, file))))
 
     def path_of(self, name: str) -> str:
-        """The absolute path for a name in its directory; "" if that is not known."""
+        """Resolves a path against the command's directory; returns "" if the result is not known."""
         if unknowns(name):
             return ""
         path = posixpath.join(self.directory, name)
@@ -60,7 +60,7 @@ class Invocation(FoundEngine):
         return dataclasses.replace(self, argv=tuple(argv))
 
     def dropping(self, *words: str) -> Self:
-        """Lists these words as one item that is not taken over."""
+        """Returns a copy that lists these words in ``dropped``, as one item that is not taken over."""
         text = as_written(" ".join(word for word in words if word))
         if len(self.dropped) >= MAX_NOTED:
             text = "further commands"
@@ -69,6 +69,7 @@ class Invocation(FoundEngine):
         return dataclasses.replace(self, dropped={**self.dropped, text: self.where})
 
     def with_remark(self, text: str) -> Self:
+        """Returns a copy with one more remark, prefixed with the command's place."""
         return dataclasses.replace(self, remarks=(*self.remarks, f"{self.where}: {text}"))
 
     def with_faults(self, *faults: str) -> Self:
@@ -81,7 +82,10 @@ class Invocation(FoundEngine):
         return dataclasses.replace(self, directory=self.path_of(name))
 
     def as_user(self, user: str) -> Self:
-        """Changes the account. In a container that is docker's ``--user``, since ``user`` runs docker's client."""
+        """Returns a copy that runs as this user.
+
+        In a container that sets docker's ``--user``, since the field ``user`` is who runs docker's client.
+        """
         if self.container is None:
             return dataclasses.replace(self, user="" if user in {"root", "0"} else user)
         others = [option for option in self.container.options if option[0] != "user"]
@@ -89,17 +93,17 @@ class Invocation(FoundEngine):
         return dataclasses.replace(self, container=container)
 
     def without_variables(self, names: Iterable[str]) -> Self:
-        """Removes variables, and notes that its program has done so."""
+        """Returns a copy without these variables, noting in ``lost_variables`` that this program removed them."""
         lost = dict.fromkeys((name for name in names if name in self.env), self.program)
         env = {name: value for name, value in self.env.items() if name not in lost}
         return dataclasses.replace(self, env=env, lost_variables={**self.lost_variables, **lost})
 
     def variables_removed_by(self, wrapper: str) -> list[str]:
-        """Those that the wrapper has removed, and that nothing has set again."""
+        """Returns the names of the variables that the wrapper has removed and nothing has set again."""
         return [name for name, by in self.lost_variables.items() if by == wrapper and name not in self.env]
 
     def all_remarks(self) -> tuple[str, ...]:
-        """Its remarks, with those on what is removed and dropped."""
+        """Returns ``remarks`` plus remarks on the removed variables and dropped items, without duplicates."""
         remarks = list(self.remarks)
         for wrapper in dict.fromkeys(self.lost_variables.values()):
             names = self.variables_removed_by(wrapper)

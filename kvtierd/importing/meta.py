@@ -16,7 +16,10 @@ _RIGHTS_OPTIONS: Final = ("--user=", "--group-add=", "--userns=", "--cap-drop=",
 
 
 def meta_runner(engines: Sequence[Table], *, has_pool: bool) -> dict[str, Any]:
-    """The keys of ``[meta]`` that give it the MemCache of an engine, and that engine's rights."""
+    """Returns the ``[meta]`` settings (runner, image, python, user) that give it an engine's MemCache and rights.
+
+    The result is empty if there is no pool and all engines have one user.
+    """
     if len(_users(engines)) == 1:
         return _runner_of(engines[0]) if has_pool else {}
     # Every engine on the host loads MemCache's libraries from [meta] python, or else from any engine's interpreter.
@@ -34,7 +37,7 @@ def meta_runner(engines: Sequence[Table], *, has_pool: bool) -> dict[str, Any]:
 
 
 def meta_remarks(meta: Table, engines: Sequence[Table]) -> Iterator[str]:
-    """What the operator must do about the users before the pool works."""
+    """Yields what the operator must do about user accounts before the pool works."""
     users = _users(engines)
     if len(users) > 1:
         yield (
@@ -50,7 +53,7 @@ def meta_remarks(meta: Table, engines: Sequence[Table]) -> Iterator[str]:
 
 
 def user_inside(unit: Table) -> str:
-    """The name or number in ``--user`` of a unit's container; "" for root or the image's own user."""
+    """Returns the name or number in ``--user`` of a unit's container; "" for root or the image's own user."""
     user = ""
     for word in unit.get("docker_args", ()):
         if word.startswith("--user="):
@@ -63,6 +66,7 @@ def _users(engines: Sequence[Table]) -> list[str]:
 
 
 def _runner_of(engine: Table) -> dict[str, Any]:
+    """Returns the engine's runner, image, python and user, and those ``docker_args`` that set rights."""
     runner = {key: value for key, value in engine.items() if key in {"runner", "image", "python", "user"}}
     if options := [word for word in engine.get("docker_args", ()) if word.startswith(_RIGHTS_OPTIONS)]:
         runner["docker_args"] = options

@@ -19,7 +19,7 @@ COPY_HINT = "read it, and if you trust it, copy it into your own home directory 
 
 
 def rights_error(why: str, hint: str = COPY_HINT) -> KvtierError:
-    """The error for input that cannot be kept within its owner's rights."""
+    """Returns the ``import.rights`` error, for input that cannot be kept within its owner's rights."""
     return KvtierError(
         "nothing is imported, since that could give a user more rights",
         why=why,
@@ -29,7 +29,7 @@ def rights_error(why: str, hint: str = COPY_HINT) -> KvtierError:
 
 
 def other_owner(file: Path) -> Account | None:
-    """The user who decides what is in this file; ``None`` if that is root or the caller.
+    """Returns the user who controls the file's content; ``None`` if that is root or the caller.
 
     The owner of a directory above it counts too, who could exchange the file between our reading and this look at it.
 
@@ -51,12 +51,16 @@ def other_owner(file: Path) -> Account | None:
 
 
 def _check_still_exists(file: Path, components: Sequence[os.stat_result]) -> None:
+    """Raises ``KvtierError`` (``import.rights``) if the stats of the path's components do not end in a file."""
     if not components or stat.S_ISDIR(components[-1].st_mode):
         raise rights_error(f"{file} was removed while it was read, so its owner is not known")
 
 
 def _is_out_of_reach(file: Path) -> bool:
-    """Whether it is below a directory that only root can enter or replace, so that its own mode does not matter."""
+    """Returns whether the file is below a directory that only root can enter or replace.
+
+    The file's own mode then does not matter. A path through a link never counts.
+    """
     if file.resolve() != file.absolute():
         return False
     return any(
@@ -66,7 +70,7 @@ def _is_out_of_reach(file: Path) -> bool:
 
 
 def is_public(file: str | Path) -> bool:
-    """Whether every user of this host can read it."""
+    """Returns whether this is a regular file that every user of this host can reach and read."""
     components = stat_components(str(Path(file).absolute()))
     if not components:
         return False
@@ -98,7 +102,11 @@ def read_given(file: Path, *, max_bytes: int) -> str:
 
 
 def _check_user_can_read(uid: int, file: Path, content: bytes) -> None:
-    """Compares contents and not modes, since the user may have exchanged the file after root has read it."""
+    """Raises ``KvtierError`` (``import.rights``) unless reading the file as this user gives ``content``.
+
+    Compares contents and not modes, since the user may have exchanged the file after root has read it. A uid without an
+    account passes.
+    """
     try:
         account = find_account(str(uid))
     except HostError:
@@ -109,7 +117,7 @@ def _check_user_can_read(uid: int, file: Path, content: bytes) -> None:
 
 
 def read_as(account: Account | None, path: str | Path) -> str | None:
-    """The text of a file that this account, or else the caller, may read; ``None`` if it cannot be read."""
+    """Returns a file's text, read with the account's rights or else the caller's; ``None`` if it is unreadable."""
     absolute = str(Path(path).absolute())
     if account is not None and os.geteuid() == 0:
         return _read_in_child(absolute, account.ids)
@@ -123,11 +131,12 @@ def read_as(account: Account | None, path: str | Path) -> str | None:
 
 
 def read_as_process(pid: int, ids: Sequence[int], path: str) -> str | None:
-    """The text of a file as a process with this uid, gid and groups sees it; ``None`` if it cannot be read."""
+    """Returns a file's text as the process sees it with ``ids`` (uid, gid, groups); ``None`` if it is unreadable."""
     return _read_in_child(path, ids if os.geteuid() == 0 else (), f"/proc/{pid}/root")
 
 
 def _read_in_child(path: str, ids: Sequence[int], root: str = "") -> str | None:
+    """Returns a file's text, read by a child process with these ids; ``None`` if it is unreadable or no UTF-8."""
     try:
         answer = asyncio.run(look_at(path, with_text=True, ids=ids, root=root))
     except HostError:
@@ -139,6 +148,7 @@ def _read_in_child(path: str, ids: Sequence[int], root: str = "") -> str | None:
 
 
 def _text(path: str, content: bytes) -> str | None:
+    """Returns the content as text; ``None`` if it is not text or may have been cut off."""
     try:
         # Content of the full length may have been cut off.
         return read_text(Path(path), max_bytes=MAX_TEXT_BYTES - 1, content=content) if content else ""

@@ -17,7 +17,10 @@ def find_script_directory(text: str) -> str:
 
 
 def restore_command(engine: FoundEngine, script: str) -> FoundEngine:
-    """Returns the engine of a script without its fixed identity, which would keep it from other engines' blocks."""
+    """Returns the engine without the fixed identity that ``plan --scripts`` wrote, and with ``script_directory``.
+
+    That identity would keep it from other engines' blocks. The engine of any other script is returned unchanged.
+    """
     directory = find_script_directory(script)
     if not directory:
         return engine
@@ -34,6 +37,7 @@ def remove_planned_options(table: dict[str, Any], directory: str, planned_argv: 
     named_paths = str((table["args"], table["env"]))
 
     def is_needless(word: str) -> bool:
+        """Returns whether the word is an unused mount from the scripts' directory, or is planned anyway."""
         source, _, _ = word.partition(":")
         is_unused_mount = source.startswith(f"{directory}/") and source not in named_paths
         return is_unused_mount or f" {word} " in planned or f" {word.replace('=', ' ', 1)} " in planned

@@ -20,7 +20,7 @@ from kvtierd.settings import PoolSettings
 
 _URL: Final = re.compile(r"tcp://\[?(.*?)\]?:(\d{1,5})/?")
 _PORTS: Final = {META_URL: ("port", 5000), LOCAL_STORE_URL: ("config_store_port", 6000)}
-# Keys that kvtierd sets from its own settings, and those of features that it sets up itself.
+# Conf keys that kvtierd sets from its own settings, and those of features that it sets up itself.
 _OWN: Final = re.compile(
     "|".join(map(re.escape, (DRAM, MAX_OF[DRAM], PROTOCOL, WORLD_SIZE, LOG_LEVEL, HIGH, LOW, LEASE_TTL)))
     + r"|.*(_url|log_path)"
@@ -29,12 +29,12 @@ _NOT_TAKEN: Final = re.compile(r".*(\.tls\.|hbm\.size|ubsio|\.storage\.|\.ha\.).
 
 
 def conf_values(text: str) -> dict[str, str]:
-    """The keys and values of one of MemCache's files."""
+    """Returns the values in a MemCache conf file by conf key, without trailing comments."""
     return {entry.key: entry.value.partition("#")[0].strip() for entry in parse_conf(text.encode()).entries}
 
 
 def is_local_conf(text: str) -> bool:
-    """Whether the text is a mmc-local.conf with a size. A script that writes one is not."""
+    """Returns whether the text is a mmc-local.conf with a DRAM size. A script that writes such a file is not."""
     lines = map(str.strip, text.splitlines())
     first = next((line for line in lines if line and not line.startswith("#")), "")
     return first.startswith(("ock.", "ubsio.")) and DRAM in conf_values(text)
@@ -43,7 +43,10 @@ def is_local_conf(text: str) -> bool:
 def old_pool(
     local: Mapping[str, str], meta: Mapping[str, str], dram_bytes: int, remarks: list[str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """``[pool]`` and ``[meta]`` for the keys of mmc-local.conf and mmc-meta.conf, and the memory of all ranks."""
+    """Returns the ``[pool]`` and ``[meta]`` tables for the values of mmc-local.conf and mmc-meta.conf.
+
+    ``dram_bytes`` is the memory of all ranks. What is not taken over is added to ``remarks``.
+    """
     pool: dict[str, Any] = {"dram": size_setting(dram_bytes)} if dram_bytes else {}
     if PROTOCOL in local:
         pool["protocol"] = local[PROTOCOL].lower()
@@ -68,7 +71,7 @@ def old_pool(
 
 
 def rank_bytes(local: Mapping[str, str]) -> int:
-    """The memory that each rank gave to the old pool; 0 if that is not known."""
+    """Returns the memory that each rank gave to the old pool; 0 if that is not known."""
     try:
         return parse_mmc_size(local.get(DRAM, "0"))
     except ValueError:
@@ -76,7 +79,7 @@ def rank_bytes(local: Mapping[str, str]) -> int:
 
 
 def gives_no_memory(local: Mapping[str, str]) -> bool:
-    """Whether the size is written as 0, as for a client of a pool that other processes hold."""
+    """Returns whether the DRAM size is written as 0, as for a client of a pool in other processes' memory."""
     try:
         return DRAM in local and parse_mmc_size(local[DRAM]) == 0
     except ValueError:
@@ -84,7 +87,7 @@ def gives_no_memory(local: Mapping[str, str]) -> bool:
 
 
 def meta_port(local: Mapping[str, str]) -> int:
-    """The port of the MetaService, which tells the pools of one host apart."""
+    """Returns the MetaService's port in a mmc-local.conf, or the default. It tells the pools of one host apart."""
     _, default = _PORTS[META_URL]
     url = _URL.fullmatch(local.get(META_URL, ""))
     return int(url[2]) if url else default
@@ -104,7 +107,10 @@ def describe_ssd(local: Mapping[str, str]) -> list[str]:
 
 
 def proposed_dram(inventory: Inventory, ranks: int, l2_bytes: int) -> str:
-    """The ranks' share of half the memory that the host can spare, in whole GiB each; "" if that is too little."""
+    """Returns a pool size: the ranks' share of half the host's spare memory, in whole GiB for each rank.
+
+    Returns "" if a rank would get less than 1 GiB.
+    """
     defaults = PoolSettings(dram=0)
     spare_bytes = (
         inventory.memory_available_bytes
@@ -117,7 +123,10 @@ def proposed_dram(inventory: Inventory, ranks: int, l2_bytes: int) -> str:
 
 
 def _further(kind: FileKind, values: Mapping[str, str], remarks: list[str]) -> dict[str, str]:
-    """The known keys that differ from MemCache's defaults and have no setting of their own."""
+    """Returns the known conf keys that differ from MemCache's defaults and have no setting of their own.
+
+    Secrets and features that kvtierd sets up itself are left out, with a remark unless the value is off or a path.
+    """
     extra_keys = {}
     for key, value in values.items():
         spec = find_key(kind, key)

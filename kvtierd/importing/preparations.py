@@ -24,7 +24,7 @@ _HANDLES_TEXT_OR_FILES: Final = re.compile(
     r"p?kill|killall|trap|alias|sed|tee|cp|scp|rsync|mv|rm|ln|install|touch|chmod|chown|dos2unix|vim?|nano|curl|wget"
     r"|systemctl|journalctl"
 )
-# These shape the process or the host. Their arguments are shown, since they say what to set elsewhere.
+# These tune the process or the host. Their arguments are shown, since they say what to set elsewhere.
 _SHAPES: Final = re.compile(r"ulimit|umask|renice|taskset|prlimit|sysctl|cpupower|swapoff|modprobe")
 _KERNEL_SETTING: Final = re.compile(r"(^|[> \"'])/(proc/)?sys/")
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -39,14 +39,17 @@ LIBRARY_SCRIPT: Final = re.compile(
 
 
 def only_mentions(command: Invocation) -> bool:
-    """Whether its program never starts what its arguments name."""
+    """Returns whether the program never starts what its arguments name, like ``echo``, ``cp`` or ``pkill``."""
     return bool(
         _WITHOUT_EFFECT.fullmatch(command.program) or _HANDLES_TEXT_OR_FILES.fullmatch(command.program)
     )
 
 
 def after_command(surroundings: Invocation, command: Invocation, redirections: Sequence[str]) -> Invocation:
-    """Lists a command that has started no engine. It is given without its wrappers."""
+    """Returns the context after a command that started no engine, listing it as dropped if it has an effect.
+
+    ``command`` comes without its wrappers. An ``export`` or ``unset`` behind a wrapper becomes a fault.
+    """
     words = (*map(as_written, command.argv), *redirections)
     writes_to_kernel = command.program in {"echo", "printf", "tee"} and any(
         map(_KERNEL_SETTING.search, words)
@@ -68,7 +71,10 @@ def after_command(surroundings: Invocation, command: Invocation, redirections: S
 
 
 def after_conditional_activation(surroundings: Invocation, python_before: str) -> Invocation:
-    """The only environment that a script may activate is taken; import does not choose between two."""
+    """Returns the context with a remark that its Python depends on a condition, or a fault if it had one before.
+
+    The only environment that a script may activate is taken; import does not choose between two.
+    """
     doubt = "which Python runs the engine depends on a condition"
     if python_before:
         return surroundings.with_faults(f"{surroundings.where}: {doubt}")
@@ -76,13 +82,16 @@ def after_conditional_activation(surroundings: Invocation, python_before: str) -
 
 
 def after_conditional_cann(surroundings: Invocation, homes_before: Sequence[str]) -> Invocation:
-    """Keeps the earlier toolkits as possible ones, since the command that has replaced them may not run."""
+    """Returns the context with the earlier toolkits still possible, since the replacing command may not run."""
     homes = tuple(dict.fromkeys((*homes_before, *surroundings.sourced_cann)))
     return dataclasses.replace(surroundings, sourced_cann=homes[:MAX_NOTED])
 
 
 def after_source(surroundings: Invocation, command: Invocation) -> Invocation:
-    """The surroundings after ``conda activate``, or ``source`` of a file that was not given."""
+    """Returns the context after ``conda activate``, or ``source`` of a file that was not given.
+
+    Takes the Python or CANN home that the path shows. For an unknown file, adds a remark that it is not read.
+    """
     arguments = command.argv[1:]
     is_conda = arguments[:1] == ("activate",)
     what = " ".join(command.argv if is_conda else arguments)
@@ -113,7 +122,10 @@ def _is_atb_of_another_cann(script: str, surroundings: Invocation) -> bool:
 
 
 def with_interpreter_of_path(engine: Invocation) -> Invocation:
-    """Finds the virtual environment, or else the program, that was put at the front of PATH."""
+    """Returns the engine with the interpreter, or else the program, from a directory at the front of its PATH.
+
+    Adds a remark if no such directory has the program. The engine is unchanged if PATH does not choose its Python.
+    """
     is_started_by_systemd = (
         bool(engine.disable_command) and engine.depth == 0
     )  # which ignores the unit's PATH

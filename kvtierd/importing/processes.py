@@ -56,7 +56,7 @@ _OPTIONS: Final = {
 def running_engines(
     processes: Mapping[int, Process], starts_engine: StartsEngine, view: HostView, ours: frozenset[int]
 ) -> tuple[list[FoundEngine], str]:
-    """The engines that kvtierd does not run, and the client that knows their containers.
+    """Returns the running engines that are not kvtierd's, and their containers' client (docker or podman).
 
     Raises:
         KvtierError: ``import.unknown``: an engine's environment or container cannot be read.
@@ -98,7 +98,10 @@ def running_engines(
 def running_meta_conf(
     processes: Iterable[Process], engines: Sequence[FoundEngine], view: HostView, remarks: list[str]
 ) -> str:
-    """The text of the MetaService's file, as a process of root or of the engines' one user reads it; "" without one."""
+    """Returns the text of the mmc-meta.conf that a process of root or of the engines' one user names.
+
+    The file is read with that process's rights. Without one, returns "" and adds a remark for each skipped file.
+    """
     engine_uids = {engine.process_ids[0] for engine in engines}
     skipped = {}
     for process in processes:
@@ -138,7 +141,10 @@ def add_possible_holders(
 
 
 def _ids(view: HostView, pid: int) -> tuple[int, ...]:
-    """A process's uid, gid and groups. Empty if it has ended, or if they need not be those of whoever started it."""
+    """Returns a process's real uid, gid and groups; empty if it has ended or its program is setuid or setgid.
+
+    Such a program's ids need not be those of whoever started it.
+    """
     status = view.text(f"/proc/{pid}/status") or ""
     fields = dict(re.findall(r"^(Uid|Gid|Groups):(.*)$", status, re.MULTILINE))
     if len(fields) != 3:
@@ -159,7 +165,11 @@ def _ids(view: HostView, pid: int) -> tuple[int, ...]:
 def _with_user_of(
     process: Process, ids: Sequence[int], container: DockerLine, first_pid: int, view: HostView
 ) -> DockerLine:
-    """Adds ``--user`` if the process has another user than its container's, as after ``docker exec -u`` or ``su``."""
+    """Returns the container with ``--user`` set to the process's user, if that differs from the container's.
+
+    It does after ``docker exec -u`` or ``su``. Raises ``KvtierError`` (``import.rights``) if the process is outside the
+    container's PID namespace.
+    """
     # A user can name a cgroup after somebody else's container, but cannot enter its namespace.
     with contextlib.suppress(OSError):  # it has ended, or its environment cannot be read either
         if not Path(f"/proc/{process.pid}/ns/pid").samefile(f"/proc/{first_pid}/ns/pid"):
@@ -181,7 +191,7 @@ def _with_user_of(
 
 
 def _inner_id(on_host: int, id_map: str) -> int:
-    """A uid or gid as a container sees it, by the text of its uid_map or gid_map."""
+    """Returns a uid or gid as a container sees it, by the text of its uid_map or gid_map; unchanged if unmapped."""
     for line in id_map.splitlines():
         inner_start, host_start, count = map(int, line.split())
         if host_start <= on_host < host_start + count:
@@ -192,6 +202,10 @@ def _inner_id(on_host: int, id_map: str) -> int:
 def _engine(
     process: Process, ids: tuple[int, ...], container: DockerLine | None, image_env: Mapping[str, str]
 ) -> FoundEngine:
+    """Returns a process as an engine, without the variables of its login, its image or docker's client.
+
+    Raises ``KvtierError`` (``import.unknown``) if its environment cannot be read.
+    """
     try:
         live = psutil.Process(process.pid)
         env = live.environ()
@@ -236,7 +250,7 @@ def _user_name(uid: int) -> str:
 
 
 def _scheduling(engine: FoundEngine) -> dict[str, Any]:
-    """The settings for what ``taskset``, ``nice`` and their like have done to a process."""
+    """Returns the ``cpus`` and ``nice`` settings for what ``taskset``, ``nice`` and their like did to a process."""
     live = psutil.Process(engine.pid)
     settings: dict[str, Any] = {}
     cpus = set(live.cpu_affinity() or ())
@@ -248,12 +262,19 @@ def _scheduling(engine: FoundEngine) -> dict[str, Any]:
 
 
 def _prefix(live: psutil.Process) -> str:
-    """The environment whose ``python`` the shell has found for a command that does not name its directory."""
+    """Returns the directory of the process's virtual or conda environment, else its Python's prefix, else "".
+
+    That is where the shell has found ``python`` for a command that does not name its directory.
+    """
     env = live.environ()
     return env.get("VIRTUAL_ENV") or env.get("CONDA_PREFIX") or live.exe().rpartition("/bin/python")[0]
 
 
 def _inspect(name: str, who: str) -> tuple[str, dict[str, Any], dict[str, str]]:
+    """Returns the first client that knows the container, its ``inspect`` output, and the image's variables.
+
+    Raises ``KvtierError`` (``import.unknown``) if neither docker nor podman can inspect it.
+    """
     errors = []
     for program in CLIENTS:
         try:
@@ -267,7 +288,7 @@ def _inspect(name: str, who: str) -> tuple[str, dict[str, Any], dict[str, str]]:
 
 
 def _options(inspected: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """The options of ``docker run`` that would make this container."""
+    """Yields the name and value of each ``docker run`` option that would make this container."""
     host = inspected["HostConfig"]
     config = inspected["Config"]
     yield "name", inspected["Name"].lstrip("/")

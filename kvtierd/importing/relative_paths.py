@@ -39,7 +39,10 @@ _SIGNS: Final = (
 
 
 class RelativePaths:
-    """The relative paths of one engine. ``is_file`` looks as the engine would, and ``remarks`` gains what is assumed."""
+    """Makes one engine's relative paths absolute.
+
+    ``is_file`` checks a path as the engine would see it. Each assumption is appended to ``remarks``.
+    """
 
     def __init__(self, engine: FoundEngine, is_file: Callable[[str], bool], remarks: list[str]) -> None:
         self._engine = engine
@@ -47,7 +50,7 @@ class RelativePaths:
         self._remarks = remarks
 
     def required(self, what: str, path: str) -> str:
-        """The absolute path. Raises ``ValueError`` if it cannot be known."""
+        """Returns the absolute path. Raises ``ValueError``, naming ``what``, if its directory is not known."""
         absolute = self._absolute(path)
         if absolute is None:
             raise ValueError(
@@ -56,13 +59,16 @@ class RelativePaths:
         return absolute
 
     def model(self, model: str) -> str:
-        """An absolute path for a relative one; a hub's name stays."""
+        """Returns the model with a relative path made absolute; a name on a hub is returned unchanged."""
         if model.startswith("."):
             return self.required("the model", model)
         return self._in_text("model", model)
 
     def in_value(self, name: str, value: Any) -> Any:
-        """The value of an option or JSON key, with absolute paths. Raises ``ValueError`` for an input that would be lost."""
+        """Returns the value of an option or JSON key with absolute paths, also within lists, dicts and JSON text.
+
+        Raises ``ValueError`` for an input that would be lost.
+        """
         if isinstance(value, dict):
             return {key: self.in_value(f"{name}.{key}", item) for key, item in value.items()}
         if isinstance(value, list):
@@ -79,7 +85,10 @@ class RelativePaths:
         return value if changed == parsed else json.dumps(changed)
 
     def note_variables(self, env: Mapping[str, str]) -> None:
-        """Variables stay as they are, since nothing tells which of them hold paths."""
+        """Adds a remark for each variable that seems to have a relative path.
+
+        Variables stay as they are, since nothing tells which of them contain paths.
+        """
         for name, value in env.items():
             if _RELATIVE_ENTRY.search(value):
                 self._remarks.append(
@@ -87,6 +96,11 @@ class RelativePaths:
                 )
 
     def _in_text(self, name: str, text: str) -> str:
+        """Returns an option's text with a relative ``PATH``, ``NAME=PATH`` or ``@PATH`` made absolute.
+
+        If the directory is unknown, raises ``ValueError`` for an input of an engine on the host, and otherwise adds a
+        remark and returns the text unchanged.
+        """
         match = _RELATIVE.fullmatch(text)
         if match is None or not self._is_path(name, match["path"]):
             return text
@@ -104,6 +118,7 @@ class RelativePaths:
         return text
 
     def _is_path(self, name: str, value: str) -> bool:
+        """Returns whether an option's value is a path; adds a remark if ``a/b`` is taken for a name on a hub."""
         if _NEVER_A_PATH.search(name) or value == "None":
             return False
         if value.startswith(("./", "../")):
@@ -122,6 +137,10 @@ class RelativePaths:
         return False
 
     def _absolute(self, path: str) -> str | None:
+        """Returns the absolute path; ``None`` if its directory is not known.
+
+        If the engine's directory is unknown and the path exists beside the script, takes that and adds a remark.
+        """
         if path.startswith("/"):
             return path
         if not self._engine.directory.startswith("/"):
@@ -131,11 +150,12 @@ class RelativePaths:
         return posixpath.normpath(posixpath.join(self._directory(), path))
 
     def _is_there(self, path: str) -> bool:
+        """Returns whether the relative path is a file, or the directory of a model, adapter or tokenizer."""
         directory = self._directory()
         return bool(directory) and any(self._is_file(f"{directory}/{path}{sign}") for sign in _SIGNS)
 
     def _directory(self) -> str:
-        """The engine's directory, else that of its script on this host, else ""."""
+        """Returns the engine's directory, else that of its script on this host, else ""."""
         engine = self._engine
         if engine.directory.startswith("/"):
             return engine.directory

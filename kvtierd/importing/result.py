@@ -60,12 +60,12 @@ def import_engines(
     meta_conf: str = "",
     keep_store: bool = False,
 ) -> ImportResult:
-    """Converts the engines.
+    """Converts the found engines to settings with a pool, plans them, and compares the plan with the old commands.
 
     Args:
         take_inventory: Asks the host, also about the images and interpreters that the settings name.
         secret_directory: Where the files with secrets will be.
-        node: Keys of ``[node]``.
+        node: The settings of ``[node]``.
         meta_conf: The text of the running MetaService's file.
         keep_store: Engines with another store than MemCache keep it. One that cannot use the pool always does.
 
@@ -125,7 +125,7 @@ def import_engines(
 
 
 def gets_pool(engine: EngineTable, plan: NodePlan) -> bool:
-    """Whether it uses the plan's pool. One that is left out of the plan is taken to."""
+    """Returns whether the engine uses the plan's pool; true also for an engine that the plan leaves out."""
     unit = plan.unit(engine_id(engine.table["name"]))
     return unit is None or unit.uses_pool
 
@@ -143,7 +143,10 @@ def _engine_tables(
 def _tables(
     node: Mapping[str, Any], engines: Sequence[EngineTable], pool_users: Sequence[EngineTable]
 ) -> dict[str, Any]:
-    """The settings without the pool. The engines' tables are shared, not copied: later steps change them in place."""
+    """Returns the ``node``, ``meta`` and ``engine`` tables, with an empty ``pool``.
+
+    The engines' tables are shared, not copied: later steps change them in place.
+    """
     # The pool's users come first, since the others' images and interpreters need not have MemCache.
     users_first = sorted(engines, key=lambda engine: engine not in pool_users)
     return {
@@ -157,12 +160,14 @@ def _tables(
 def _ask_host(
     tables: dict[str, Any], engines: Sequence[EngineTable], take_inventory: Callable[[Settings], Inventory]
 ) -> Inventory:
+    """Returns the host's inventory for these tables, without what root would run or read for another user."""
     # The pool's size may depend on the inventory, so 0 stands in for it here.
     host = take_inventory(safe_to_ask(_settings(tables | {"pool": {"dram": 0}}, engines)))
     return host.model_copy(update={"option_files": {}})  # those with the secrets are not written yet
 
 
 def _store_remarks(engine: EngineTable, plan: NodePlan) -> list[str]:
+    """Returns a remark on keeping the engine's store other than MemCache; empty if it has no such store."""
     store = engine.imported.other_store
     if not store:
         return []
@@ -174,6 +179,7 @@ def _store_remarks(engine: EngineTable, plan: NodePlan) -> list[str]:
 
 
 def _settings(tables: Mapping[str, Any], engines: Sequence[EngineTable]) -> Settings:
+    """Returns the tables and the engines' secrets as ``Settings``, or raises ``KvtierError`` (``import.unknown``)."""
     with_secrets = [
         table | {part: table[part] | values for part, values in engine.secrets.items()}
         for table, engine in zip(tables["engine"], engines, strict=True)
@@ -203,6 +209,7 @@ def _add_pool(
     l2_bytes: int,
     remarks: list[str],
 ) -> None:
+    """Fills ``pool`` and ``meta`` in ``tables`` from MemCache's old files; proposes a size if they give none."""
     confs = [(_local_conf(engine), len(engine.table["devices"])) for engine in engines]
     # There is one pool: the first engine with a configuration gives its settings, and all add to its size.
     local = next((conf for conf, _ in confs if conf), {})
@@ -223,7 +230,10 @@ def _add_pool(
 
 
 def _local_conf(engine: EngineTable) -> dict[str, str]:
-    """The keys of mmc-local.conf that the engine has run with."""
+    """Returns the mmc-local.conf values that the engine has run with, those in its command included.
+
+    Adds a remark to the engine if the file cannot be read.
+    """
     path = engine.found.env.get(LOCAL_CONF) if engine.imported.uses_pool else None
     # "" if the engine names no file; None if it names one that cannot be read.
     text = read_engine_file(engine.found, engine.table.get("mounts", ()), path) if path else ""
@@ -235,9 +245,10 @@ def _local_conf(engine: EngineTable) -> dict[str, str]:
 def _keep_own_variables(
     engines: Sequence[EngineTable], bare: Settings, host: Inventory, plugins: PluginSet
 ) -> None:
-    """Removes the variables that the plan gives anyway, which a process and a script from ``plan`` have too.
+    """Removes from each engine's table the variables that the plan or the image gives anyway.
 
-    ``bare`` has no ``env``.
+    A process and a script from ``plan`` have these too. The image's variables are also removed from ``found``. ``bare``
+    is the settings without any engine's ``env``.
     """
     plan = plan_for(bare, host, plugins)
     for engine, settings in zip(engines, bare.engine, strict=True):
@@ -255,6 +266,7 @@ def _without_docker_options(table: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _keep_own_docker_options(engines: Sequence[EngineTable], bare_plan: NodePlan) -> None:
+    """Removes the mounts and docker options that the plan gives anyway from the engines of ``plan --scripts``."""
     for engine in engines:
         unit = bare_plan.unit(engine_id(engine.table["name"]))
         if unit is not None and engine.found.script_directory:
@@ -262,7 +274,7 @@ def _keep_own_docker_options(engines: Sequence[EngineTable], bare_plan: NodePlan
 
 
 def _without(env: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
-    """The variables, and the entries of search paths, that are not given anyway."""
+    """Returns the variables, and the entries of search paths, that ``given`` does not already have."""
     remaining = {}
     for name, value in env.items():
         if is_search_path(name) and name in given:
@@ -275,6 +287,7 @@ def _without(env: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]
 
 
 def _compare(engine: EngineTable, plan: NodePlan, plugins: PluginSet) -> list[Difference]:
+    """Returns how the planned command differs from the old one; if none is planned, adds a remark and returns []."""
     unit = plan.unit(engine_id(engine.table["name"]))
     driver = plugins.bounded[engine.table["plugin"]]
     planned = driver.import_command(EngineCommand(argv=unit.argv, keep_store=True)) if unit else None

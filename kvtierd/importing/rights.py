@@ -19,7 +19,9 @@ from kvtierd.settings import EngineSettings, Settings
 
 
 def author_of(engine: FoundEngine) -> tuple[Account, Path] | None:
-    """The user, other than root and the caller, who can change one of the engine's sources, and that source.
+    """Returns the user, besides root and the caller, who can change a source of the engine, and that source.
+
+    Returns ``None`` if there is no such user.
 
     Raises:
         KvtierError: ``import.rights``: there are several such users.
@@ -33,21 +35,23 @@ def author_of(engine: FoundEngine) -> tuple[Account, Path] | None:
 
 
 def account_of(engine: FoundEngine | EngineSettings) -> Account | None:
-    """The account of the engine's user; ``None`` if it names none, or this host does not have it."""
+    """Returns the account of the engine's user; ``None`` if it names no user, or this host lacks the account."""
     with contextlib.suppress(HostError):
         return find_account(engine.user) if engine.user else None
     return None
 
 
 def reader_of(engine: FoundEngine) -> Account | None:
-    """Whose rights count for the files that an engine of a script names; ``None``: the caller's."""
+    """Returns the account with whose rights the files named by a script's engine are read; ``None``: the caller."""
     if author := author_of(engine):
         return author[0]
     return account_of(engine) if os.geteuid() == 0 else None
 
 
 def within_its_rights(engine: FoundEngine) -> FoundEngine:
-    """An engine from another user's file runs as that user, even if the file asks for root.
+    """Returns the engine set to run as the other user who can change its files, even if they ask for root.
+
+    Without such a user, the engine keeps its account. An engine that names a third user is refused.
 
     Raises:
         KvtierError: ``import.rights``.
@@ -84,13 +88,18 @@ def check_can_be_asked(engine: FoundEngine) -> None:
 
 
 def safe_to_ask(settings: Settings) -> Settings:
-    """The settings for the inventory, without what root would run or read for another user."""
+    """Returns the settings without what root would run or read for another user; unchanged for other callers."""
     if os.geteuid() != 0:
         return settings
     return settings.model_copy(update={"engine": tuple(map(_engine_to_ask, settings.engine))})
 
 
 def _engine_to_ask(engine: EngineSettings) -> EngineSettings:
+    """Returns the engine's settings without what root must not use for the inventory.
+
+    Root's engine on the host loses the search path entries and ``cann_home`` that others can change. A container loses
+    a model that its user cannot read.
+    """
     if engine.runner == "host" and engine.user is None:
         env = dict(engine.env)
         for name in SEARCH_PATHS & env.keys():
@@ -106,14 +115,14 @@ def _engine_to_ask(engine: EngineSettings) -> EngineSettings:
 
 
 def _is_roots(entry: str) -> bool:
-    """Whether only root decides what is found in this entry of a search path."""
+    """Returns whether only root decides what is found in this entry of a search path."""
     if entry.startswith("$"):  # one of kvtierd's or CANN's own paths
         return True
     return entry.startswith("/") and os.access(entry, os.F_OK) and not who_can_change(entry)
 
 
 def _is_roots_cann(home: str) -> bool:
-    """Whether only root can change this toolkit's scripts, or create those that are missing."""
+    """Returns whether only root can change this toolkit's scripts, or create the missing ones."""
     for script in map(Path, cann_scripts(home, {})):
         existing = next(path for path in (script, *script.parents) if os.access(path, os.F_OK))
         if who_can_change(str(existing)) or existing.stat().st_mode & stat.S_IWOTH:
@@ -122,5 +131,5 @@ def _is_roots_cann(home: str) -> bool:
 
 
 def is_private(engine: FoundEngine) -> bool:
-    """Whether it comes from something that not every user can read, such as a process's environment."""
+    """Returns whether the engine comes from a process's environment, or a file that not every user can read."""
     return bool(engine.pid) or not all(map(is_public, (*engine.sources, *engine.files_read)))

@@ -61,7 +61,10 @@ _SHEBANG: Final = re.compile(rf"#!.*\b{SHELL.pattern}\b")
 def engines_in_files(
     paths: Sequence[Path], starts_engine: StartsEngine, argument_lists: Sequence[Sequence[str]] = ()
 ) -> list[FoundEngine]:
-    """The engines of these files, in whatever order. A container without an engine takes those of the scripts.
+    """Returns the engines that these files start; the files may be given in any order.
+
+    If exactly one container with cards starts no engine, and no engine has a container, the scripts are taken to run in
+    it.
 
     The first file is read once with each of ``argument_lists``.
 
@@ -135,6 +138,7 @@ def engines_in_files(
 
 
 def _check_takes_arguments(files: GivenFiles, started: Collection[Path]) -> None:
+    """Raises ``KvtierError`` (``import.arguments``) if the first file is no script, or another file starts it."""
     first = files.paths[0]
     text = files.texts[first]
     if is_drop_in(first, text) or is_unit(first, text) or is_compose(text) or is_local_conf(text):
@@ -144,7 +148,7 @@ def _check_takes_arguments(files: GivenFiles, started: Collection[Path]) -> None
 
 
 def _why_unused(path: Path, engines: Sequence[FoundEngine]) -> str:
-    """A remark on a given file; "" if an engine has come from it."""
+    """Returns a remark that a given file starts no engine; "" if an engine has come from the file."""
     if any(file_or_template(path) in engine.sources for engine in engines):
         return ""
     for engine in engines:
@@ -155,12 +159,12 @@ def _why_unused(path: Path, engines: Sequence[FoundEngine]) -> str:
 
 
 class _Search:
-    """Reads files once.
+    """One pass over the given files, which collects engines and faults. Nothing is executed.
 
     Attributes:
-        idle: The containers with cards in which no engine starts, by their names or places.
+        idle_containers: The containers with cards in which no engine starts, by their names or places.
         without_engine: The places of all containers that no engine is known to run in, likewise.
-        started: The given files that another one starts or reads.
+        started_files: The given files that another one starts or reads.
         dead_ends: Where an engine may be that the search has not reached.
         possible_holders: The other commands that name a mmc-local.conf, one for each way to find that file.
         texts_without_arguments: The scripts whose arguments are not known.
@@ -193,6 +197,7 @@ class _Search:
         self._waiting: list[Invocation] = []  # "docker exec" into containers that are not known yet
 
     def read_files(self, paths: Sequence[Path]) -> _Search:
+        """Searches the files and their deferred ``docker exec`` lines, records errors as faults, and returns ``self``."""
         for path in paths:
             try:
                 self.read_file(path)
@@ -216,6 +221,7 @@ class _Search:
         return self
 
     def read_file(self, file: Path) -> None:
+        """Follows the commands of a unit, compose file or script. A lone drop-in is recorded as a fault."""
         text = self._files.texts[file]
         self._open_files = []
         start = Invocation(f"{file}:1", (), {}, sources=(file,))
@@ -237,6 +243,7 @@ class _Search:
             self._run_outermost_script(self._inside or start, file)
 
     def _run_outermost_script(self, start: Invocation, file: Path) -> None:
+        """Follows the first given file once for each ``--args``; otherwise, the script once with unknown arguments."""
         if self._argument_lists and file == self._files.paths[0]:
             for arguments in self._argument_lists:
                 self._run_file(start, file, arguments)
@@ -245,6 +252,7 @@ class _Search:
             self._run_file(start, file, None)
 
     def _read_service(self, file: Path) -> None:
+        """Follows the commands of a systemd service, and records its engines without the login variables."""
         service = read_service(file, self._files, self._budget)
         self._services.append(service.commands[-1])
         first = len(self.engines)
@@ -254,7 +262,10 @@ class _Search:
         self.engines[first:] = map(service.completed, self.engines[first:])
 
     def _check_services(self) -> None:
-        """A unit that seems to start no engine may start that of another file, with its own user and variables."""
+        """Records a dead end for each unit that reaches no engine, and a fault too if some engine has no unit.
+
+        Such a unit may start the engine of another file, with its own user and variables.
+        """
         has_engine_without_unit = any(not engine.disable_command for engine in self.engines)
         for command in self._services:
             if not any(command.file in engine.sources for engine in self.engines):
@@ -268,7 +279,7 @@ class _Search:
         """Records the engines that a command starts, through its wrappers, containers and scripts.
 
         Returns:
-            The command without its wrappers, if that is another program and so is not taken over.
+            The command without its wrappers, if that is another program and so is not taken over; else ``None``.
 
         Raises:
             ValueError: A script cannot be read.
@@ -304,7 +315,7 @@ class _Search:
         return self._stop_at(command, f"the engine is started through {command.program}, which is not read")
 
     def faults_in(self, command: Invocation, words: Iterable[str], env: Mapping[str, str]) -> Iterator[str]:
-        """What is not known in these words and variables of a command."""
+        """Yields a message for each unknown value, placeholder or pasted odd character in these words and variables."""
         nameless_words = [("", word) for word in words]
         for name, word in (*nameless_words, *env.items()):
             for unknown in unknowns(word):
@@ -318,6 +329,7 @@ class _Search:
                 yield f"{command.where}: the command has the character U+{ord(odd[0]):04X}; retype that word"
 
     def _place_of(self, word: str, command: Invocation) -> str:
+        """Returns ``FILE:LINE`` of the word's first occurrence in the command's sources, else the command's place."""
         for file in command.sources:
             before, occurrence, _ = self._files.texts.get(file, "").partition(word)
             if occurrence:
@@ -325,9 +337,11 @@ class _Search:
         return command.where
 
     def _line_of(self, command: Invocation) -> int:
+        """Returns the command's line number within the range that ``GivenFiles`` assigns to its file."""
         return self._files.first_line(command.file) - 1 + int(command.where.rpartition(":")[2])
 
     def _add_engine(self, engine: Invocation) -> None:
+        """Appends the engine, with its program's path resolved, to ``engines``, and its faults to ``faults``."""
         steps = _STEPS_PER_ENGINE + _STEPS_PER_ARGUMENT * (len(engine.argv) + len(engine.env))
         self._budget.spend(self._line_of(engine), steps=steps)
         self.faults += engine.faults
@@ -347,6 +361,7 @@ class _Search:
         self.engines.append(with_interpreter_of_path(engine))
 
     def _note_possible_holder(self, command: Invocation) -> None:
+        """Adds the command to ``possible_holders`` if its variables name a mmc-local.conf."""
         path = as_written(command.env.get(LOCAL_CONF, ""))
         if path and len(self.possible_holders) < MAX_POSSIBLE_HOLDERS:
             holder = dataclasses.replace(command, env={LOCAL_CONF: command.path_of(path) or path})
@@ -355,7 +370,10 @@ class _Search:
             )
 
     def _stop_at(self, command: Invocation, why: str) -> Invocation:
-        """Stops the import if a command that cannot be followed names an engine, or a given script with one."""
+        """Records faults if a command that cannot be followed names an engine, or a given script with one.
+
+        Also records the command as a possible pool holder, and an unknown program as a dead end. Returns ``command``.
+        """
         self._note_possible_holder(command)
         words = _plain_words(command.argv)
         reasons = [*command.faults, *self.faults_in(command, command.argv, {}), f"{command.where}: {why}"]
@@ -376,15 +394,20 @@ class _Search:
         return command
 
     def _check_continuations(self, command: Invocation) -> None:
+        """Records a fault for each word at which a broken line continuation cuts the command short."""
         broken_words = [word for word in command.argv if any(part.cuts_short for part in unknowns(word))]
         self.faults += self.faults_in(command, broken_words, {})
 
     def _given(self, command: Invocation, name: str) -> Path | None:
+        """Returns the given file that the command means by ``name``, or ``None``. Files being read do not count."""
         directory = command.directory or str(command.file.absolute().parent)
         return self._files.find(name, directory, besides=(*self._open_files, command.file))
 
     def _using(self, command: Invocation, name: str, file: Path) -> Invocation:
-        """Notes that the command starts or reads a given file, and says so if that may be a copy."""
+        """Marks a given file as started or read, and returns the command with the file among its sources.
+
+        The command gets a remark if the file may be a copy.
+        """
         self.started.add(file)
         named = command.path_of(name) or command.file.absolute().parent / name
         if posixpath.normpath(named) != posixpath.normpath(file.absolute()):
@@ -393,13 +416,19 @@ class _Search:
         return command.with_source(file)
 
     def _read_named(self, command: Invocation, path: Path) -> str | None:
-        """Any of the command's files may have chosen the path, so the owners of all must be able to read it."""
+        """Returns the text of a file that the command names; ``None`` unless all its sources' owners can read it.
+
+        Any of those sources may have chosen the path.
+        """
         self._budget.spend(self._line_of(command), steps=_STEPS_PER_READ * len(command.sources))
         texts = {read_named(path, source) for source in command.sources}
         return texts.pop() if len(texts) == 1 else None
 
     def _start_script(self, command: Invocation, name: str, arguments: Sequence[str]) -> bool:
-        """Follows a command into a given script, or into that of a unit. Returns whether there is one."""
+        """Follows a command into a given script, or one on disk that a unit names.
+
+        Returns whether ``name`` is a script. A script that is not available is recorded as a dead end.
+        """
         path = command.path_of(name)
         is_script = SHELL.fullmatch(command.program) or name.endswith(".sh")
         if file := self._given(command, name):
@@ -425,9 +454,11 @@ class _Search:
     def _run_text(
         self, command: Invocation, text: str, first_line: int, arguments: Sequence[str] | None
     ) -> None:
+        """Evaluates a script's text, with the given files that it sources, and follows each of its commands."""
         sourced_files: dict[Path, str] = {}
 
         def sourced(name: str, directory: str) -> tuple[str, int] | None:
+            """Returns the text and first line number of the given file to source, and notes its use; else ``None``."""
             file = self._given(dataclasses.replace(command, directory=directory), name)
             # CANN's set_env.sh is not meant by a given file that happens to have its name.
             if file is None or TOOLKIT_SCRIPT.search(name) or LIBRARY_SCRIPT.search(name):
@@ -449,6 +480,7 @@ class _Search:
         self._read(script, command)
 
     def _read(self, script: Script, surroundings: Invocation) -> None:
+        """Follows each command of an evaluated script, and records unreached engine commands as dead ends."""
         file = surroundings.file
         assumed = [f"{self._files.place(u.line, file)}: {u.text} {u.why}" for u in script.assumed]
         surroundings = dataclasses.replace(surroundings, remarks=(*surroundings.remarks, *assumed))
@@ -481,7 +513,7 @@ class _Search:
                 self.dead_ends.append(f"the script never reaches the command at {place}")
 
     def _read_command(self, command: Command, surroundings: Invocation) -> Invocation:
-        """Follows one command of a script, and returns the surroundings of the next."""
+        """Follows one command of a script, and returns the context for the next command."""
         invocation = dataclasses.replace(
             surroundings,
             argv=command.words,
@@ -520,6 +552,7 @@ class _Search:
         return after_command(surroundings, other, command.redirections)
 
     def _follow_docker(self, command: Invocation) -> Invocation | None:
+        """Follows a command that makes or enters a container, and returns ``None``; returns any other command."""
         if container := read_docker_line(command.argv):
             self._make_container(command, container)
             return None
@@ -542,6 +575,7 @@ class _Search:
         return "" if _DIRECTORY_OF_STREAMS.fullmatch(str(directory)) else str(directory.resolve())
 
     def _make_container(self, command: Invocation, written: DockerLine) -> None:
+        """Records the container by name and follows its command; notes the container if that starts no engine."""
         made = self._through_client(command, written)
         directory = self._find_mount_directory(command)
         container = resolve_mounts(written, directory)
@@ -575,6 +609,10 @@ class _Search:
                 self.idle[name] = self._containers[name]
 
     def _enter_container(self, command: Invocation, *, may_wait: bool) -> None:
+        """Follows the command of ``docker exec`` with the options and variables of the container that it names.
+
+        For an unknown container, the command is deferred if ``may_defer``, and otherwise followed with a fault.
+        """
         entered = read_docker_line(command.argv, verbs={"exec"})
         assert entered is not None
         name = as_written(entered.image)
@@ -616,7 +654,10 @@ class _Search:
             self.idle[name] = other  # the operator types the engine's command into this shell
 
     def _through_client(self, command: Invocation, line: DockerLine) -> Invocation:
-        """What a command in a container gets from ``docker run`` or ``docker exec``, and from what stands before it."""
+        """Returns the invocation with what ``docker run`` or ``docker exec`` passes into the container.
+
+        Reads each ``--env-file``. Unreadable files and unknown option values become the invocation's faults.
+        """
         # The container's name does not matter, and its variables are checked by their names.
         values = [value for option, value in line.options if option not in {"env", "name"}]
         faults = list(self.faults_in(command, values, {}))
@@ -632,7 +673,7 @@ class _Search:
     def _env_file(
         self, command: Invocation, name: str, *, may_be_copy: bool
     ) -> tuple[Invocation, dict[str, str]] | None:
-        """The command with this file among its sources, and the file's variables; ``None`` if it cannot be read."""
+        """Returns the command with the env file among its sources, and the file's variables; ``None`` if unreadable."""
         path = Path(command.path_of(name) or command.file.parent / as_written(name))
         given = self._given(command, name)
         if given and (may_be_copy or given.absolute() == path.absolute()):
@@ -649,7 +690,7 @@ class _Search:
 
 
 def _plain_words(words: Sequence[str]) -> tuple[str, ...]:
-    """Splits words that may be whole scripts, only to see what they name."""
+    """Splits words that may be whole scripts at blanks, quotes and operators, only to see what they name."""
     return tuple(PASTE_MARK.sub(" ", re.sub(r"[;&|'\"]", " ", " ".join(words))).split())
 
 
@@ -662,4 +703,5 @@ def _is_interactive(command: Invocation) -> bool:
 
 
 def _with_references(env: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables with each unknown part restored to its source text, such as ``$PATH``."""
     return {name: as_written(value) for name, value in env.items()}

@@ -39,7 +39,7 @@ class ServiceFiles(NamedTuple):
 
 
 def is_unit(path: Path, text: str) -> bool:
-    """Whether this is a unit or a drop-in, and not a script that writes one."""
+    """Returns whether the file is a systemd unit or drop-in, and not a script that writes one."""
     if path.suffix == ".service":
         return True
     if sign := _FIRST_SIGN.search(text):
@@ -49,6 +49,7 @@ def is_unit(path: Path, text: str) -> bool:
 
 
 def writes_unit(script: str) -> bool:
+    """Returns whether a line of the script is ``[Unit]`` or ``[Service]``, or begins with ``ExecStart=``."""
     return _FIRST_SIGN.search(script) is not None
 
 
@@ -57,7 +58,7 @@ def is_drop_in(path: Path, text: str) -> bool:
 
 
 def file_or_template(path: Path) -> Path:
-    """The file itself, or ``chat@.service`` for a ``chat@a.service`` that is no file."""
+    """Returns the path, or the existing template ``chat@.service`` for a ``chat@a.service`` that is no file."""
     if "@" not in path.name or os.path.lexists(path):
         return path
     template = path.with_name(_template_of(path.name))
@@ -110,19 +111,22 @@ def load_service(path: Path, given: Mapping[Path, str]) -> ServiceFiles:
 
 
 def bounded_text(file: Path, text: str) -> str:
-    """The text of a unit, a drop-in or an environment file. Raises ``ValueError`` if it is too long for one."""
+    """Returns the text of a unit, drop-in or environment file. Raises ``ValueError`` if it is too long."""
     if len(text) > MAX_UNIT_CHARS:
         raise ValueError(f"{file}: it has more than {MAX_UNIT_CHARS:,} characters")
     return text
 
 
 def is_for_users(directory: Path) -> bool:
-    """Whether its units are run by ``systemctl --user``."""
+    """Returns whether the directory's units are run by ``systemctl --user``."""
     return directory.match("systemd/user") or directory.is_relative_to("/run/user")
 
 
 def _is_installed(file: Path, directory: Path) -> bool:
-    """Whether this host's systemd loads this very file, perhaps through a link."""
+    """Returns whether this host's systemd loads this very file, perhaps through a link.
+
+    Raises ``ValueError`` if the file is in one of systemd's directories, but another file overrides it.
+    """
     for system_directory in SYSTEM_DIRECTORIES:
         loaded = Path(system_directory, file.name)
         if os.path.lexists(loaded):
@@ -134,7 +138,7 @@ def _is_installed(file: Path, directory: Path) -> bool:
 
 
 def _parse_listing(file: str, text: str) -> Iterator[Assignment]:
-    """Each drop-in in the output of ``systemctl cat`` begins outside any section."""
+    """Yields the directives in the output of ``systemctl cat``, where each drop-in begins outside any section."""
     first_line = 1
     for part in _DROP_IN_HEADING.split(text):
         yield from parse(file, part, first_line)
@@ -142,6 +146,10 @@ def _parse_listing(file: str, text: str) -> Iterator[Assignment]:
 
 
 def _name(path: Path, original: Path, assignments: Sequence[Assignment]) -> str:
+    """Returns the service's name, such as ``chat@a.service``; "" if the file's name is not a valid one.
+
+    A template gets its ``DefaultInstance``, and raises ``ValueError`` without one.
+    """
     # For an instance, systemctl cat names only the template.
     name = path.name if _template_of(path.name) == original.name else original.name
     if name.endswith("@.service"):
@@ -155,7 +163,10 @@ def _name(path: Path, original: Path, assignments: Sequence[Assignment]) -> str:
 
 
 def _drop_in_directories(name: str) -> list[str]:
-    """Of ``a-b@c.service``: its own, and those of ``a-b@.service``, ``a-@c.service`` and so on."""
+    """Returns the names of a service's drop-in directories, its own first.
+
+    Those of ``a-b@c.service`` include the ones for ``a-b@.service``, ``a-@c.service`` and so on.
+    """
     prefix, at, instance = name.removesuffix(".service").partition("@")
     prefixes = [prefix[: dash.end()] for dash in re.finditer("-", prefix)][::-1]
     stems = [prefix + at + instance, prefix + at, *prefixes]
@@ -164,7 +175,7 @@ def _drop_in_directories(name: str) -> list[str]:
 
 
 def _drop_ins(names: Sequence[str], searched: Sequence[Path]) -> dict[str, Path]:
-    """By their file names. Of two with one name, the first that is found hides the other."""
+    """Returns the drop-ins of these services by file name. Of two with one name, the first found wins."""
     own = [each for name in names if name.endswith(".service") for each in _drop_in_directories(name)]
     directories = [directory / each for directory in searched for each in own]
     directories += [directory / "service.d" for directory in searched]
@@ -177,7 +188,10 @@ def _drop_ins(names: Sequence[str], searched: Sequence[Path]) -> dict[str, Path]
 
 
 def _given_drop_ins(name: str, given: Mapping[Path, str]) -> dict[str, Path]:
-    """A given drop-in belongs to the unit that its directory names, or else to the only unit."""
+    """Returns the given drop-ins that belong to this service, by file name.
+
+    A drop-in belongs to the unit that its directory names, or else to the only unit.
+    """
     drop_ins = [path for path, text in given.items() if is_drop_in(path, text)]
     unit_count = sum(is_unit(path, text) for path, text in given.items()) - len(drop_ins)
     own = {}
@@ -190,7 +204,10 @@ def _given_drop_ins(name: str, given: Mapping[Path, str]) -> dict[str, Path]:
 
 
 def entries_of(directory: Path) -> list[Path]:
-    """Its entries other than hidden ones, in order; none if it is missing. Raises ``ValueError`` if it is closed."""
+    """Returns a directory's sorted entries without hidden ones; empty if the directory is missing.
+
+    Raises ``ValueError`` if it cannot be listed.
+    """
     try:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             return sorted(entry for entry in directory.iterdir() if not entry.name.startswith("."))

@@ -54,7 +54,7 @@ class ImportedService(NamedTuple):
     login_variables: Mapping[str, str]
 
     def completed(self, engine: Invocation) -> Invocation:
-        """An engine that its commands start, without the login variables."""
+        """Returns the engine without the variables that systemd set for ``User``; a container's is unchanged."""
         if engine.container is not None:  # it has only what was passed on purpose
             return engine
         env = {name: value for name, value in engine.env.items() if self.login_variables.get(name) != value}
@@ -88,6 +88,7 @@ class _ServiceReader:
         self._values.specifiers |= self._manager_specifiers()
 
     def read(self) -> ImportedService:
+        """Returns the service's commands, each with its user, directory, variables, limits and remarks."""
         own_variables = self._variables()
         login = {name: value for name, value in self._login_variables().items() if name not in own_variables}
         unset = {word for line in self._unit.all("UnsetEnvironment") for word in self._values.words(line)}
@@ -124,6 +125,10 @@ class _ServiceReader:
         return ImportedService(invocations, login)
 
     def _command_lines(self) -> list[Assignment]:
+        """Returns the ``ExecStartPre`` lines that make a container, and then the ``ExecStart`` lines.
+
+        Raises ``ValueError`` if there is no ``ExecStart``, or a second one that systemd refuses.
+        """
         starts = self._unit.all("ExecStart")
         kind = self._unit.last("Type")
         if not starts:
@@ -136,6 +141,10 @@ class _ServiceReader:
         return [*(line for line in before if read_docker_line(line.value.lstrip("-+").split())), *starts]
 
     def _find_user(self) -> str:
+        """Returns the unit's ``User``, else the account whose home has this user unit, else "".
+
+        Raises ``ValueError`` for an invalid name, or for a user unit whose owner is not known.
+        """
         directory = self._service.directory
         if line := self._unit.last("User"):
             user = self._values.text(line)
@@ -159,6 +168,7 @@ class _ServiceReader:
         return ""
 
     def _manager_specifiers(self) -> dict[str, str]:
+        """Returns the known values of the specifiers that depend on who runs systemd, such as %t and %h, by letter."""
         specifiers = {} if self._is_user_unit else dict(_SYSTEM_SPECIFIERS)
         # %h and %u mean whoever runs systemd. Beside another User, their author has probably not meant root.
         if self._account and (self._is_user_unit or self._account.pw_uid == 0):
@@ -170,6 +180,7 @@ class _ServiceReader:
         return specifiers
 
     def _login_variables(self) -> dict[str, str]:
+        """Returns ``HOME``, ``USER`` and ``LOGNAME`` of the unit's user; empty without a user that this host has."""
         if not self._user or self._account is None:
             return {}
         return {"HOME": self._account.pw_dir, "USER": self._account.pw_name, "LOGNAME": self._account.pw_name}
@@ -182,6 +193,7 @@ class _ServiceReader:
         return home if line.value.removeprefix("-") == "~" else self._path(line)
 
     def _path(self, line: Assignment) -> str:
+        """Returns the directive's path without a leading ``-``. Raises ``ValueError`` unless it is plain and absolute."""
         path = self._values.text(line).removeprefix("-")
         if not path.startswith("/") or re.search(r"[ \t][#;]|\$", path):
             raise ValueError(
@@ -190,7 +202,10 @@ class _ServiceReader:
         return posixpath.normpath(path)
 
     def _variables(self) -> dict[str, str]:
-        """The files override ``Environment``, wherever they stand."""
+        """Returns the variables of ``Environment`` and ``EnvironmentFile``; the files win, wherever they stand.
+
+        Adds a remark for each value with a ``$`` reference, which systemd does not expand.
+        """
         variables = [each for line in self._unit.all("Environment") for each in self._values.variables(line)]
         files = [(path, line) for line in self._unit.all("EnvironmentFile") for path in self._matches(line)]
         if len(files) > MAX_NAMED_FILES:
@@ -205,7 +220,7 @@ class _ServiceReader:
         return {name: variable.value for name, variable in effective.items()}
 
     def _matches(self, line: Assignment) -> list[Path]:
-        """The files of an ``EnvironmentFile``, which may be a pattern."""
+        """Returns the files that an ``EnvironmentFile`` pattern matches, or else the path itself."""
         path = Path(self._path(line))
         if re.search(r"[*?[]", str(path.parent)):
             raise ValueError(f"{line.where}: a pattern for directories is not read; name each file")
@@ -214,6 +229,10 @@ class _ServiceReader:
         return [entry for entry in entries_of(path.parent) if entry.match(path.name)] or [path]
 
     def _environment_file(self, path: Path, line: Assignment) -> list[Assignment]:
+        """Returns the variables of an environment file, or of its given copy, and adds that file to the sources.
+
+        A missing optional file gives a remark and no variables. Any other unreadable file raises ``ValueError``.
+        """
         if given := self._files.find(str(path), "/", besides=()):
             if given.absolute() != path:
                 self._remarks.append(f"{line.where}: {given} is taken for {path}")
@@ -235,13 +254,17 @@ class _ServiceReader:
         return []
 
     def _user_remarks(self) -> Iterator[str]:
+        """Yields a remark if this host lacks the unit's user, and one on the variables that a user unit loses."""
         if self._account is None:
             yield f"{self._unit.file}: this host has no user {self._user}; make it before the engine starts here"
         if self._is_user_unit:
             yield f"{self._unit.file}: the variables that systemctl --user show-environment lists are not taken over"
 
     def _lost_groups(self) -> Iterator[str]:
-        """kvtierd gives an engine the groups of its account, and no others."""
+        """Yields a remark for each directive that names a group which the account is not in.
+
+        kvtierd gives an engine the groups of its account, and no others.
+        """
         own = set()
         if self._account is not None:
             for gid in os.getgrouplist(self._account.pw_name, self._account.pw_gid):
@@ -271,7 +294,7 @@ def _account(user: str) -> pwd.struct_passwd | None:
 
 
 def _is_missing(path: Path) -> bool:
-    """False also for a file in a directory that the caller cannot enter."""
+    """Returns whether the path is known not to exist; false in a directory that the caller cannot enter."""
     try:
         path.stat()
     except OSError as error:

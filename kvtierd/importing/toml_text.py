@@ -11,7 +11,7 @@ _OWN_TABLES = frozenset({"args", "env", "kv-transfer", "conf", "local_conf"})
 
 
 def toml_text(settings: Mapping[str, Any]) -> str:
-    """The text of a settings file with these tables."""
+    """Returns the text of a settings file with these tables. Empty tables are left out."""
     blocks: list[str] = []
     for name, value in settings.items():
         if isinstance(value, list):
@@ -23,6 +23,7 @@ def toml_text(settings: Mapping[str, Any]) -> str:
 
 
 def _blocks(header: str, path: str, table: Mapping[str, Any]) -> Iterator[str]:
+    """Yields the text of the table, and then that of each non-empty sub-table such as ``args`` or ``env``."""
     below = {key: value for key, value in table.items() if key in _OWN_TABLES and isinstance(value, dict)}
     yield "".join(
         f"{line}\n" for line in (header, *(_entry(k, v) for k, v in table.items() if k not in below))

@@ -70,7 +70,7 @@ _DROPPED_WHOLE: Final = {
 
 
 def unwrap(command: Invocation) -> Invocation | None:
-    """The command that a wrapper starts; ``None`` if the program is no known wrapper.
+    """Returns the command behind one wrapper or pasted prompt; ``None`` if the program is no known wrapper.
 
     Raises:
         ValueError: The wrapper has an option or a value that is not understood.
@@ -84,7 +84,10 @@ def unwrap(command: Invocation) -> Invocation | None:
 
 
 def steps_to_unwrap(command: Invocation) -> int:
-    """What ``unwrap`` may cost of the budget. Each option can copy the variables, and each range lists its CPUs."""
+    """Returns how many steps of the budget ``unwrap`` may cost.
+
+    Each option can copy the variables, and each range lists its CPUs.
+    """
     text = " ".join(command.argv)
     steps = 4 + len(command.argv) // 4 + len(text) // 32
     if command.program in _READERS:
@@ -95,7 +98,7 @@ def steps_to_unwrap(command: Invocation) -> int:
 
 
 def bare_engine(command: Invocation, starts_engine: StartsEngine) -> Invocation | None:
-    """The command without its interpreter's options; ``None`` unless its own program is an engine."""
+    """Returns the command without its interpreter's options; ``None`` unless its own program is an engine."""
     program_words = 1
     if _INTERPRETER.fullmatch(command.program):
         try:
@@ -110,7 +113,10 @@ def bare_engine(command: Invocation, starts_engine: StartsEngine) -> Invocation 
 
 
 def shell_call(command: Invocation) -> ShellCall | None:
-    """What a shell is told to run; ``None`` for another program. Raises ``ValueError`` for an unknown option."""
+    """Returns what a shell is told to run; ``None`` for another program.
+
+    Raises ``ValueError`` for an option that is unknown or changes what the script does.
+    """
     if not SHELL.fullmatch(command.program):
         return None
     known = "-c -l|--login -i -a -e -u -x -v -E -m -o= --norc --noprofile"
@@ -172,12 +178,14 @@ def _split_options(
 
 
 def _known(word: str) -> str:
+    """Returns the word. Raises ``ValueError`` if a part of its value is unknown."""
     if unknowns(word):
         raise ValueError("one of its values is not known")
     return word
 
 
 def _user(word: str) -> str:
+    """Returns a user's name or uid without a leading ``#``. Raises ``ValueError`` if it is empty or unknown."""
     user = _known(word).removeprefix("#")
     if not user:
         raise ValueError("its user is empty")  # which must not be taken for root
@@ -185,7 +193,7 @@ def _user(word: str) -> str:
 
 
 def _after_assignments(command: Invocation, words: Sequence[str]) -> Invocation:
-    """Runs ``NAME=VALUE... PROGRAM...``."""
+    """Returns the command with the leading ``NAME=VALUE`` words added to ``env``, and the rest as ``argv``."""
     env = dict(command.env)
     rest = collections.deque(words)
     while rest and (assignment := ASSIGNMENT.fullmatch(rest[0])):
@@ -195,6 +203,7 @@ def _after_assignments(command: Invocation, words: Sequence[str]) -> Invocation:
 
 
 def _drop_whole(command: Invocation, syntax: _Syntax) -> Invocation:
+    """Returns the inner command, with the wrapper and all its options listed as dropped."""
     _, rest = _split_options(command.argv[1:], syntax.options)
     inner = rest[syntax.operands :]
     command = command.dropping(*map(_known, command.argv[: len(command.argv) - len(inner)]))
@@ -203,7 +212,7 @@ def _drop_whole(command: Invocation, syntax: _Syntax) -> Invocation:
 
 
 def _flock(command: Invocation) -> Invocation:
-    """Drops the lock of ``flock FILE COMMAND`` and of ``flock FILE -c SCRIPT``."""
+    """Returns the inner command of ``flock FILE COMMAND`` or ``flock FILE -c SCRIPT``; the lock is dropped."""
     known = (
         "-s|--shared -x|-e|--exclusive -u|--unlock -n|--nb|--nonblocking|--nonblock -w|--wait|--timeout="
         " -E|--conflict-exit-code= -o|--close -F|--no-fork --verbose"
@@ -218,7 +227,7 @@ def _flock(command: Invocation) -> Invocation:
 
 
 def _exec(command: Invocation) -> Invocation:
-    """The shell's ``exec`` and ``command``."""
+    """Returns the command behind the shell's ``exec`` or ``command``."""
     options, inner = _split_options(command.argv[1:], "-c -l -a= -p")
     if "-c" in dict(options):
         command = command.without_variables(command.env)
@@ -248,6 +257,7 @@ def _env(command: Invocation) -> Invocation:
 
 
 def _sudo(command: Invocation) -> Invocation:
+    """Returns the command behind ``sudo``, with its new user and only the variables that sudo passes on."""
     known = (
         "-u|--user= -g|--group= -D|--chdir= -E|--preserve-env -i|--login -s|--shell -H|--set-home -b|--background"
         " -n|--non-interactive -S|--stdin -A|--askpass -k|--reset-timestamp -P|--preserve-groups -p|--prompt="
@@ -283,7 +293,7 @@ def _sudo(command: Invocation) -> Invocation:
 
 
 def _su(command: Invocation) -> Invocation:
-    """``su`` and ``runuser``."""
+    """Returns the command or shell that ``su`` or ``runuser`` starts, with its new user and remaining variables."""
     known = (
         "-u|--user= -|-l|--login -c|--session-command|--command= -m|-p|--preserve-environment -s|--shell="
         " -w|--whitelist-environment= -g|--group= -G|--supp-group= -f|--fast -P|--pty"
@@ -310,7 +320,10 @@ def _su(command: Invocation) -> Invocation:
 
 
 def _logged_in(command: Invocation) -> Invocation:
-    """A login starts in the user's home, and with that user's own search path."""
+    """Returns the command with its directory and interpreter unknown, and a remark on the unread profile.
+
+    A login starts in the user's home, and with that user's own search path.
+    """
     return _with_unread_profile(dataclasses.replace(command, directory="", python=""))
 
 
@@ -351,10 +364,12 @@ def _taskset(command: Invocation) -> Invocation:
 
 
 def _on_cpus(command: Invocation, cpus: Collection[int]) -> Invocation:
+    """Returns the command with its ``cpus`` setting in place of any binding to NUMA nodes."""
     return dataclasses.replace(command, numa_nodes=()).with_setting("cpus", format_cpu_list(cpus))
 
 
 def _numactl(command: Invocation) -> Invocation:
+    """Returns the command behind ``numactl``, bound to its CPUs or NUMA nodes. Other options are dropped."""
     known = (
         "-C|--physcpubind= -N|-c|--cpubind|--cpunodebind= -m|--membind= -i|--interleave= -p|--preferred="
         " -P|--preferred-many= -l|--localalloc -b|--balancing -a|--all"
@@ -373,6 +388,10 @@ def _numactl(command: Invocation) -> Invocation:
 
 
 def _nice(command: Invocation) -> Invocation:
+    """Returns the command behind ``nice``, with the adjustment added to its ``nice`` setting.
+
+    The adjustment is dropped in a container, and if it is negative for a user other than root.
+    """
     words = list(command.argv[1:])
     if words and re.fullmatch(r"-[-+]?[0-9]+", words[0]):  # the old form: -5 is 5, and --5 is -5
         words[0] = f"-n{words[0][1:]}"
@@ -426,7 +445,7 @@ def _uv(command: Invocation) -> Invocation | None:
 
 
 def _in_environment(command: Invocation, prefix: str) -> Invocation:
-    """Takes the interpreter of the environment with this directory, or asks for it."""
+    """Returns the command with ``PREFIX/bin/python3``; for an unknown prefix, with no interpreter and a remark."""
     if prefix and (path := command.path_of(prefix)):
         return dataclasses.replace(command, python=posixpath.join(path, "bin/python3"))
     return dataclasses.replace(command, python="").with_remark(

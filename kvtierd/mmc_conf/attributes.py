@@ -28,7 +28,7 @@ class Attribute:
     since: MmcVersion = V1_1
 
     def known_in(self, version: MmcVersion) -> bool:
-        """Whether the class of this release has the attribute."""
+        """Returns whether this release's ``MetaConfig`` or ``LocalConfig`` has the attribute."""
         return self.since <= version and (self.spec is None or self.spec.known_in(version))
 
 
@@ -141,7 +141,7 @@ STORAGE_ATTRIBUTES: Mapping[str, Attribute] = {
 
 
 def class_defaults(kind: FileKind, version: MmcVersion) -> Mapping[str, str]:
-    """The defaults of ``LocalConfig`` that a conf file does not have, by conf key."""
+    """Returns the defaults of ``LocalConfig`` that a conf file does not have, by conf key; empty for "meta"."""
     if kind == "meta":
         return {}
     return {
@@ -153,7 +153,7 @@ def class_defaults(kind: FileKind, version: MmcVersion) -> Mapping[str, str]:
 
 
 def json_type_of(value: Any) -> str:
-    """The JSON name of a decoded value's type; a boolean is no integer here."""
+    """Returns the JSON name of a decoded value's type; a boolean is no integer here."""
     match value:
         case bool():
             return "boolean"
@@ -172,7 +172,7 @@ def json_type_of(value: Any) -> str:
 
 
 def fits(value: Any, types: tuple[JsonType, ...]) -> bool:
-    """Whether a decoded value has one of the types. An integer is a number too, and 0 and 1 are booleans."""
+    """Returns whether a decoded value has one of the types. An integer is a number too, and 0 and 1 are booleans."""
     json_type = json_type_of(value)
     if json_type == "integer" and "boolean" in types:
         return value in {0, 1}

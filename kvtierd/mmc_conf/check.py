@@ -38,14 +38,14 @@ def check_meta(
     allow_exposed: bool = False,
     assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """What is wrong with an mmc-meta.conf, by line.
+    """Returns the errors and warnings of an mmc-meta.conf, sorted by line.
 
     Args:
         data: The file's bytes.
         version: The MemCache that will read it.
         path_info: Looks a path up (symbolic links, missing files); None: paths are judged by their text alone.
         allow_exposed: An HTTP service or port that other hosts can reach is only a warning.
-        assume_version: The known version whose keys to use when ``version`` is unknown.
+        assume_version: The known version whose conf keys to use when ``version`` is unknown.
 
     Raises:
         ConfError: ``conf.version``, when the version is unknown and nothing is assumed.
@@ -67,7 +67,9 @@ def check_local(
     a3: bool = False,
     assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """What is wrong with an mmc-local.conf, by line. ``a3``: the host is an A3, where all sizes align to 1 GB.
+    """Returns the errors and warnings of an mmc-local.conf, sorted by line.
+
+    ``a3`` says that the host is an A3, where all sizes align to 1 GB.
 
     The other arguments and the error are those of ``check_meta``.
     """
@@ -81,7 +83,10 @@ def check_local(
 def _read(
     data: bytes, kind: FileKind, version: MmcVersion, path_info: PathLookup | None
 ) -> tuple[ConfView | None, list[ConfProblem]]:
-    """The file's valid entries as a view, and the problems of its lines. No view: nothing could be read."""
+    """Returns a view of the entries that this release knows, and the problems of the single lines.
+
+    The view is ``None`` if the file cannot be parsed at all.
+    """
     parsed = parse_conf(data, drops_foreign_keys=version >= V1_2)
     problems = list(parsed.problems)
     if not parsed.readable:
@@ -130,7 +135,7 @@ def _duplicate(first: ConfEntry, second: ConfEntry) -> ConfProblem:
 def _check_key(
     entry: ConfEntry, kind: FileKind, version: MmcVersion, problems: list[ConfProblem]
 ) -> KeySpec | None:
-    """The key's specification when this release knows it in this file; else a problem is added."""
+    """Returns the conf key's spec if this release knows it in this file; else adds a problem and returns ``None``."""
     spec = find_key(kind, entry.key)
     if spec is not None and spec.known_in(version):
         return spec
@@ -139,6 +144,8 @@ def _check_key(
 
 
 def _unknown_key(entry: ConfEntry, spec: KeySpec | None, kind: FileKind, version: MmcVersion) -> ConfProblem:
+    """Returns the problem that says why a conf key is unknown: too new, removed, in the wrong file or misspelt."""
+
     def problem(code: str, message: str, hint: str) -> ConfProblem:
         return ConfProblem(entry.line, entry.shown, code, message, hint, column=entry.column)
 

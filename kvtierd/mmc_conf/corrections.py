@@ -37,7 +37,7 @@ _JSON_PAIR = re.compile(rf'"([^"\\\n]*)"([ \t]*:[ \t]*)({_STRING}|[\w.+-]+)')
 
 
 def correct_conf(data: bytes, check: Check, kind: FileKind, version: MmcVersion) -> tuple[ConfProblem, ...]:
-    """The problems of a conf file, with corrected lines where the intent is clear."""
+    """Returns the problems of a conf file, with a corrected line in the hint where the intent is clear."""
     problems = check(data)
     old = _lines(data)
     wrong = {line for line, _ in _errors(problems)}
@@ -48,7 +48,7 @@ def correct_conf(data: bytes, check: Check, kind: FileKind, version: MmcVersion)
 def correct_json(
     data: bytes, check: Check, kind: FileKind, version: MmcVersion, attributes: Mapping[str, Attribute]
 ) -> tuple[ConfProblem, ...]:
-    """The problems of SGLang's JSON, with corrected lines where the intent is clear."""
+    """Returns the problems of SGLang's JSON, with a corrected line in the hint where the intent is clear."""
     problems = check(data)
     old = _lines(data)
     if not old or not _errors(problems):
@@ -60,6 +60,7 @@ def correct_json(
     wrong = {p.key for p in check(_encode(text)) if p.severity == "error"}
 
     def pair(match: re.Match[str]) -> str:
+        """Returns a faulty ``"name": value`` with its name and value corrected; any other is returned unchanged."""
         name = nearest(match[1], attributes, _TYPO_SIMILARITY) if match[1] in wrong else None
         if name is None:
             return match[0]
@@ -78,7 +79,7 @@ def correct_json(
 
 
 def _lines(data: bytes) -> list[str]:
-    """The lines to correct; none for a file that must be converted first, or is too large to be hand-written."""
+    """Returns the file's lines; empty if it must be converted first, or is too large to be hand-written."""
     if len(data) > MAX_CORRECTED_BYTES or b"\0" in data or re.search(rb"\r[^\n]", data):
         return []
     lines = data.decode("utf-8-sig", "surrogateescape").split("\n")
@@ -90,6 +91,7 @@ def _encode(text: str) -> bytes:
 
 
 def _errors(problems: tuple[ConfProblem, ...]) -> set[tuple[int | None, str]]:
+    """Returns the line and code of each error, except that of a byte order mark."""
     # A byte order mark is reported for line 1, but rewriting that line does not remove it.
     return {(p.line, p.code) for p in problems if p.severity == "error" and p.code != "bom"}
 
@@ -97,7 +99,10 @@ def _errors(problems: tuple[ConfProblem, ...]) -> set[tuple[int | None, str]]:
 def _attach(
     problems: tuple[ConfProblem, ...], old: list[str], new: list[str], check: Check
 ) -> tuple[ConfProblem, ...]:
-    """Adds the changed lines that pass, unless they cause an error in another line."""
+    """Returns the problems with each changed line that passes ``check`` as their hint and replacement.
+
+    The problems are returned unchanged if the corrections cause an error in another line.
+    """
     changes = {
         number: after.strip()
         for number, (before, after) in enumerate(zip(old, new, strict=True), 1)
@@ -105,9 +110,10 @@ def _attach(
     }  # zmq.private_key is a secret
 
     def remaining() -> set[tuple[int | None, str]]:
+        """Returns the line and code of each error that the file has with the current changes applied."""
         return _errors(check(_encode("\n".join(changes.get(n, line) for n, line in enumerate(old, 1)))))
 
-    # Dropping one change can make another fail, so this repeats; remaining() sees the current `changes`.
+    # Dropping one change can make another fail, so this repeats; each check sees the current `changes`.
     while changes:
         failed = {line for line, _ in remaining()} & changes.keys()
         if not failed:
@@ -139,6 +145,7 @@ def _visible(text: str) -> str:
 
 
 def _conf_line(line: str, kind: FileKind, version: MmcVersion) -> str:
+    """Returns ``key = value`` with common typos fixed; a comment, unknown conf key or empty value stays as it is."""
     match = _ENTRY.match(line)
     if match is None or _ascii(match[1]).startswith(("#", ";", "//")):
         return line
@@ -154,6 +161,7 @@ def _conf_line(line: str, kind: FileKind, version: MmcVersion) -> str:
 
 
 def _value(spec: KeySpec, text: str, kind: FileKind, version: MmcVersion) -> str:
+    """Returns the value without comment and quotes, and in the spelling that MemCache wants for its type."""
     is_text = spec.type in {ValueType.PATH, ValueType.TEXT}
     value = _visible(text) if is_text else _ascii(text)
     value = without_comment(spec, value.strip()).rstrip(";,\uff1b\uff0c ")
@@ -181,6 +189,7 @@ def _value(spec: KeySpec, text: str, kind: FileKind, version: MmcVersion) -> str
 
 
 def _json_token(match: re.Match[str]) -> str:
+    """Returns the token as JSON: with straight double quotes, JSON's constants and ASCII signs; "" for a comment."""
     if match["text"] is not None:
         return f'"{match["text"]}"'
     if match["comment"]:

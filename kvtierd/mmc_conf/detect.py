@@ -63,7 +63,7 @@ def kind_by_name(name: str) -> str | None:
 
 
 def detect_kind(data: bytes, name: str) -> str | None:
-    """The kind of file; the name counts only where the content fits several kinds. ``None``: neither tells.
+    """Returns the file's kind by its content, or else by its name; ``None`` if neither tells.
 
     Kinds: settings, meta, local, sglang-meta, sglang-storage, and of other programs mooncake, lmcache, kv-transfer
     and other.
@@ -73,7 +73,7 @@ def detect_kind(data: bytes, name: str) -> str | None:
     conf_keys = set(_CONF_KEY.findall(text))
     line_keys = set(_LINE_KEY.findall(text))
 
-    # Settings may hold MemCache's keys as extras, and a conf file may have a stray [meta], so the majority decides.
+    # Settings may have MemCache's conf keys as extras, and a conf file may have a stray [meta], so the majority decides.
     table_count = len(_TABLE.findall(text))
     is_mostly_settings = table_count + len(line_keys - conf_keys) > len(conf_keys)
     if table_count and (name.endswith(".toml") or is_mostly_settings):
@@ -102,7 +102,7 @@ def _normalised_text(data: bytes) -> str:
 
 
 def _conf_kind(keys: set[str], name: str) -> str:
-    """Chooses the conf file that knows more of the keys. The name breaks a tie."""
+    """Returns "local" or "meta", whichever file knows more of the conf keys. The file's name breaks a tie."""
     local_count = len(keys & _LOCAL_KEYS)
     meta_count = len(keys & _META_KEYS)
     if local_count == meta_count and kind_by_name(name) == "local":
@@ -111,7 +111,7 @@ def _conf_kind(keys: set[str], name: str) -> str:
 
 
 def _foreign_kind(keys: set[str]) -> str | None:
-    """Names the other program to which the keys belong, if any."""
+    """Returns "kv-transfer", "lmcache" or "mooncake" if the names are that program's; else ``None``."""
     if keys & _MEMCACHE_JSON_KEYS:
         return None
     for kind, pattern in _FOREIGN_KEYS.items():
@@ -121,7 +121,10 @@ def _foreign_kind(keys: set[str]) -> str | None:
 
 
 def _json_kind(keys: set[str]) -> str:
-    """Chooses the file of SGLang that knows more of the keys."""
+    """Returns "sglang-storage" or "sglang-meta", whichever knows more of the JSON keys.
+
+    Returns "other" for more than two JSON keys of which none is MemCache's.
+    """
     storage_count = len(keys & STORAGE_ATTRIBUTES.keys())
     meta_count = len(keys & META_ATTRIBUTES.keys())
     has_memcache_key = storage_count > 0 or meta_count > 0 or any("mmc." in key for key in keys)

@@ -36,7 +36,7 @@ _FOREIGN = {
 def check_content(
     data: bytes, path: str, kind: str, version: str, *, path_info: PathLookup | None = None, a3: bool = False
 ) -> tuple[ConfProblem, ...]:
-    """The problems of a file, with corrected lines and commands as hints. ``path`` is not opened."""
+    """Returns the problems of a file, with corrected lines and commands as hints. ``path`` is not opened."""
     if kind in _FOREIGN:
         return (ConfProblem(None, None, "foreign-file", *_FOREIGN[kind]),)
     release = resolve_version(version)
@@ -58,6 +58,7 @@ def check_content(
 
 
 def _misleading_name(path: str, kind: str) -> list[ConfProblem]:
+    """Returns a warning if a local file is named mmc-meta.conf, or a meta file mmc-local.conf; else empty."""
     other = {"meta": "local", "local": "meta"}.get(kind)
     if PurePath(path).name != f"mmc-{other}.conf":
         return []
@@ -67,6 +68,7 @@ def _misleading_name(path: str, kind: str) -> list[ConfProblem]:
 
 
 def _with_command(problem: ConfProblem, path: str) -> ConfProblem:
+    """Returns the problem with a ``sed`` command as its hint, if it is about line ends or a byte order mark."""
     script = {"bom": r"1s/^\xef\xbb\xbf//", "crlf": r"s/\r$//", "lone-cr": r"s/\r/\n/g"}.get(problem.code)
     if script:
         return replace(problem, hint=f"convert it: sed -i '{script}' {shlex.quote(path)}")

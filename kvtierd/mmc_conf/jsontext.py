@@ -24,7 +24,7 @@ _DECODER = json.JSONDecoder()
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One key of the object. ``line`` and ``column`` count from 1."""
+    """One name and value of a JSON object, with its position. ``line`` and ``column`` count from 1."""
 
     name: str
     value: Any
@@ -42,7 +42,7 @@ class _JsonError(Exception):
 
 
 def read_object(data: bytes) -> tuple[tuple[Member, ...], tuple[ConfProblem, ...]]:
-    """The members of a JSON object in their order, or the one problem that ends reading. Never raises."""
+    """Returns a JSON object's members in order and no problem, or no members and the first problem. Never raises."""
     text, problem = _decode(data)
     if text is None:
         return (), (problem,) if problem else ()
@@ -61,6 +61,8 @@ def read_object(data: bytes) -> tuple[tuple[Member, ...], tuple[ConfProblem, ...
 
 
 def _decode(data: bytes) -> tuple[str | None, ConfProblem | None]:
+    """Returns the UTF-8 text and ``None``, or ``None`` and the problem with the file's size or encoding."""
+
     def problem(code: str, message: str, hint: str, line: int | None = 1) -> ConfProblem:
         return ConfProblem(line, None, code, message, hint)
 
@@ -95,6 +97,7 @@ def _skip(text: str, position: int) -> int:
 
 
 def _members(text: str) -> list[tuple[str, Any, int]]:
+    """Returns the name, value and name's offset of each member. Raises ``_JsonError`` at the first mistake."""
     members: list[tuple[str, Any, int]] = []
     position = _skip(text, 0)
     if text[position : position + 1] != "{":
@@ -139,6 +142,7 @@ def _members(text: str) -> list[tuple[str, Any, int]]:
 
 
 def _value(text: str, position: int) -> tuple[Any, int]:
+    """Returns the JSON value at ``position`` and the offset after it, or raises ``_JsonError``."""
     if not text[position : position + 1]:
         raise _unexpected(text, position, "a value")
     try:
@@ -158,12 +162,14 @@ def _value(text: str, position: int) -> tuple[Any, int]:
 
 
 def _expect_end(text: str, position: int) -> None:
+    """Raises ``_JsonError`` if anything but whitespace follows ``position``."""
     position = _skip(text, position)
     if position != len(text):
         raise _unexpected(text, position, "the end of the file")
 
 
 def _unexpected(text: str, position: int, expected: str) -> _JsonError:
+    """Returns the error for what stands at ``position``, naming comments, wrong quotes and Python's constants."""
     rest = text[position : position + 2]
     if rest in {"//", "/*"} or rest[:1] == "#":
         mark = rest if rest[:1] == "/" else "#"

@@ -1,4 +1,4 @@
-"""The key table: every key of mmc-meta.conf and mmc-local.conf, by MemCache release.
+"""The table of all conf keys of mmc-meta.conf and mmc-local.conf, by MemCache release.
 
 Where the facts come from:
 
@@ -48,6 +48,7 @@ PROTOCOLS_1_2 = (*PROTOCOLS_1_0_2, "device_urma", "device_uboe")
 
 
 def _always(default: str | None) -> tuple[tuple[MmcVersion, str | None], ...]:
+    """Returns ``KeySpec.defaults`` for a default that is the same in every release."""
     return ((V1_0, default),)
 
 
@@ -85,7 +86,10 @@ def _text(
 def _tls(
     prefix: str, kinds: tuple[FileKind, ...], since: MmcVersion, *, package: bool = True
 ) -> tuple[KeySpec, ...]:
-    """The keys of one TLS block. Key, certificate and CA must be real files, no symbolic links."""
+    """Returns the specs of one TLS block: its ``enable`` switch and its paths.
+
+    Private key, certificate and CA must be real files, no symbolic links.
+    """
     names = ["ca.path", "ca.crl.path", "cert.path", "key.path", "key.pass.path", "decrypter.path"]
     if package:
         names.append("package.path")

@@ -1,4 +1,4 @@
-"""The type of a key table entry: a key's files, type, range, defaults and the releases that support it."""
+"""The specification of a conf key: its files, type, range, defaults and the releases that support it."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class KeySpec:
 
     Attributes:
         name: The key as it is written.
-        kinds: The files that may hold it.
+        kinds: The files that may contain it.
         type: How its value is read.
         since: The first release that knows it.
         until: The last one, or None.
@@ -86,7 +86,6 @@ class KeySpec:
     note: str = ""
 
     def known_in(self, version: MmcVersion) -> bool:
-        """Whether this release knows the key."""
         return self.since <= version and (self.until is None or version <= self.until)
 
     def default_in(self, version: MmcVersion) -> str | None:
@@ -96,19 +95,20 @@ class KeySpec:
         return _at(self.choices, version, ())
 
     def required_in(self, version: MmcVersion) -> bool:
-        """Whether this release refuses a file without the key."""
+        """Returns whether this release refuses a file without the conf key."""
         if self.required is None:
             return False
         first, last = self.required
         return first <= version and (last is None or version <= last)
 
     def hot_in(self, kind: FileKind, version: MmcVersion) -> bool:
-        """Whether this release reloads the key from this file without a restart."""
+        """Returns whether this release reloads the conf key from this file without a restart."""
         first = (self.hot_since or {}).get(kind)
         return first is not None and first <= version
 
 
 def _at(steps: tuple[tuple[MmcVersion, _T], ...], version: MmcVersion, otherwise: _T) -> _T:
+    """Returns the value of the last (release, value) pair that is not newer than ``version``, else ``default``."""
     latest = otherwise
     for since, value in steps:
         if since <= version:

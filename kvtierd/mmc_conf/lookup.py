@@ -1,4 +1,4 @@
-"""Looks up keys in the key table and suggests the nearest one for a misspelt key."""
+"""Looks up conf keys in their table, and suggests the nearest one for a misspelt name."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ _TABLE = {(kind, spec.name): spec for spec in (*KEYS, *UBSIO_KEYS) for kind in s
 
 
 def find_key(kind: FileKind, name: str) -> KeySpec | None:
-    """The key of this name in this kind of file, in any release."""
+    """Returns the spec of a conf key in this kind of file, in any release; ``None`` if there is none."""
     return _TABLE.get((kind, name))
 
 
 @cache
 def keys_of(kind: FileKind, version: MmcVersion) -> tuple[KeySpec, ...]:
-    """All keys that this file may hold in this release, in the table's order."""
+    """Returns the specs of all conf keys that this file may have in this release, in the table's order."""
     return tuple(spec for (of, _), spec in _TABLE.items() if of == kind and spec.known_in(version))
 
 
 def has_known_prefix(name: str) -> bool:
-    """Whether MemCache 1.2 and later parse the key at all; they silently drop keys with other prefixes."""
+    """Returns whether the name begins with ``ock.mmc.`` or ``ubsio.``; MemCache 1.2 and later silently drop others."""
     return name.startswith((PREFIX, UBSIO_PREFIX))
 
 
 def nearest_key(name: str, kind: FileKind, version: MmcVersion) -> str | None:
-    """The known key that was probably meant, or None.
+    """Returns the known conf key that was probably meant, or ``None``.
 
     Case, quotes, invisible and look-alike characters, hyphens for underscores and a missing or misspelt prefix do
     not count as differences.
@@ -44,7 +44,7 @@ def nearest_key(name: str, kind: FileKind, version: MmcVersion) -> str | None:
 
 
 def nearest(name: str, known: Iterable[str], min_similarity: float = 0.72) -> str | None:
-    """The name of ``known`` that is most like ``name``, or None when none is much like it."""
+    """Returns the name in ``known`` that is most like ``name``; ``None`` if none is similar enough."""
     wanted = _normalise(name)
     if not wanted:
         return None
@@ -58,7 +58,7 @@ def nearest(name: str, known: Iterable[str], min_similarity: float = 0.72) -> st
 
 
 def _normalise(name: str) -> str:
-    """Normalises a key for comparison by removing common typing mistakes."""
+    """Returns a conf key for comparison: in lower case, without its prefix and common typing mistakes."""
     words = unicodedata.normalize("NFKC", name[:_MAX_COMPARED_CHARS]).split()
     text = words[-1].lower().translate(_LOOKALIKES) if words else ""  # the last word: "export KEY"
     text = "".join(c for c in text.replace("-", "_") if c.isalnum() or c in "._")

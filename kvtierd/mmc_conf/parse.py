@@ -46,7 +46,7 @@ class ParsedConf:
 
 
 def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
-    """Entries and text problems of a conf file. Never raises; takes time linear in the file's size.
+    """Returns a conf file's entries and its syntax and encoding problems. Never raises; takes linear time.
 
     ``drops_foreign_keys``: the release ignores keys with an unknown prefix, as 1.2 and later do.
     """
@@ -81,6 +81,7 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
 
 
 def _bom(first_line: bytes, *, drops_foreign_keys: bool) -> ConfProblem:
+    """Returns an error if the byte order mark spoils a first line that MemCache reads; else a warning."""
     hint = "save the file as UTF-8 without a byte order mark"
     if b"=" not in first_line or (first_line.startswith(b"#") and drops_foreign_keys):
         message = (
@@ -94,6 +95,7 @@ def _bom(first_line: bytes, *, drops_foreign_keys: bool) -> ConfProblem:
 
 
 def _whole_file_problem(data: bytes) -> ConfProblem | None:
+    """Returns the problem of a file that is too big, or is UTF-16 or UTF-32; else ``None``."""
     if len(data) > MAX_FILE_BYTES:
         return ConfProblem(
             None,
@@ -127,6 +129,7 @@ def _lines(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEntry | None:
+    """Returns the line's entry; ``None`` for a blank line, a comment, or a bad line, which adds to ``problems``."""
     line = raw.strip(_BLANKS)
     if not line or (line.startswith(b"#") and b"\rock." not in line):  # a lone CR does not end a comment
         return None
@@ -165,7 +168,7 @@ def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEnt
 
 
 def _decode(number: int, line: bytes, problems: list[ConfProblem]) -> str | None:
-    """The line as text, or None if it cannot be decoded."""
+    """Returns the line as text; adds a problem and returns ``None`` for a NUL, a lone CR or invalid UTF-8."""
     if b"\x00" in line:
         problems.append(
             ConfProblem(
@@ -204,13 +207,13 @@ def _decode(number: int, line: bytes, problems: list[ConfProblem]) -> str | None
 
 
 def is_foreign_comment(text: str) -> bool:
-    """Whether it looks like a comment or an empty line to a person, though not to MemCache."""
+    """Returns whether the text looks like a comment or an empty line to a person, though not to MemCache."""
     text = text.replace("\u200b", "").replace("\ufeff", "").strip()
     return not text or text.startswith((";", "//", "#", "\uff03", "```"))
 
 
 def _no_equals(number: int, text: str) -> ConfProblem:
-    """A line that MemCache drops. It is harmless when it is only a comment in another language's style."""
+    """Returns the error for a line that MemCache drops; only a warning for a foreign comment or section header."""
     if is_foreign_comment(text) or (text.startswith("[") and text.endswith("]")):
         what = (
             "a section header" if text.startswith("[") else f"a line that begins with '{printable(text[0])}'"
@@ -236,13 +239,13 @@ def _no_equals(number: int, text: str) -> ConfProblem:
 
 
 def printable(text: str, limit: int = 120) -> str:
-    """Text for a message: control and invisible characters escaped, cut off when long."""
+    """Returns the text with control and invisible characters escaped, and cut off with "..." after ``limit``."""
     shown = "".join(c if c.isprintable() and c != "\xa0" else f"\\u{ord(c):04x}" for c in text[:limit])
     return shown + "..." if len(text) > limit else shown
 
 
 def odd_character(text: str) -> str | None:
-    """A description of the first character outside printable ASCII, or None."""
+    """Returns the code point and name of the first character outside printable ASCII, or ``None``."""
     for character in text:
         if not " " <= character <= "~":
             name = unicodedata.name(character, "a control character")

@@ -49,14 +49,14 @@ def render_meta(
     allow_exposed: bool = False,
     assume_version: str | None = None,
 ) -> str:
-    """The text of an mmc-meta.conf for this release of MemCache.
+    """Returns the validated text of an mmc-meta.conf for this release of MemCache.
 
     Args:
         conf: What to set.
         version: The MemCache that will read the file.
         allow_exposed: Allow an HTTP service on all interfaces or a public address. It has no authentication and can
             write, so that is refused otherwise.
-        assume_version: The known version whose keys to use when ``version`` is unknown.
+        assume_version: The known version whose conf keys to use when ``version`` is unknown.
 
     Raises:
         ConfError: ``conf.<code>`` with the checker's code: the version is unknown, a value is wrong, or a key of
@@ -86,7 +86,9 @@ def render_meta(
 def render_local(
     conf: LocalConf, version: str | MmcVersion, *, a3: bool = False, assume_version: str | None = None
 ) -> str:
-    """The text of an mmc-local.conf for this release of MemCache. ``a3``: the host is an A3 (all sizes align to 1 GB).
+    """Returns the validated text of an mmc-local.conf for this release of MemCache.
+
+    ``a3`` says that the host is an A3, where all sizes align to 1 GB.
 
     Raises:
         ConfError: as for ``render_meta``; also for a size that is not aligned, since MemCache would take more.
@@ -114,6 +116,10 @@ def render_local(
 def _render(
     kind: FileKind, version: MmcVersion, settings: Mapping[str, str | None], extra: Mapping[str, str]
 ) -> str:
+    """Returns a conf file's text: a heading, the set values that this release knows, and then ``extra``.
+
+    Raises ``ConfError`` if ``extra`` repeats a conf key of ``settings``.
+    """
     overlap = sorted(settings.keys() & extra.keys())
     if overlap:
         raise ConfError(
@@ -134,7 +140,7 @@ def _render(
 
 
 def _line(name: str, value: str) -> str:
-    """One entry. A value must not be able to end its line, begin a comment or lose blanks."""
+    """Returns ``name = value``. Raises ``ConfError`` if either would end the line, begin a comment or lose blanks."""
     for what, text in (("key", name), ("value", value)):
         would_be_misread = not text.isprintable() or text != text.strip() or "#" in text
         is_invalid_key = what == "key" and ("=" in text or not text)
@@ -153,6 +159,7 @@ def _line(name: str, value: str) -> str:
 
 
 def _size(name: str, size_bytes: int) -> str:
+    """Returns a size in MemCache's notation. Raises ``ConfError``, with the conf key's name, if it is negative."""
     if size_bytes < 0:
         raise ConfError(
             f"{name} cannot be negative ({size_bytes})", hint="give 0 or more bytes", code="conf.bad-size"
@@ -161,6 +168,7 @@ def _size(name: str, size_bytes: int) -> str:
 
 
 def _refuse(kind: FileKind, problems: Iterable[ConfProblem]) -> None:
+    """Raises ``ConfError`` for the first error, or warning that a generated file must not have."""
     for problem in problems:
         if problem.severity == "error" or problem.code in _ALSO_REFUSED:
             where = f"{problem.key}: " if problem.key and problem.key not in problem.message else ""

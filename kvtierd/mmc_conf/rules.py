@@ -1,4 +1,4 @@
-"""Rules over several keys of one file: ports, thresholds, memory, TLS, exposure.
+"""Rules over several conf keys of one file: ports, thresholds, memory, TLS, exposure.
 
 A rule applies only when the values it needs are readable; unreadable ones have been reported already. Values that
 a file does not set take part with their defaults, since MemCache uses them: a port may collide with a default one.
@@ -53,7 +53,7 @@ class ConfView:
     problems: list[ConfProblem] = field(default_factory=list)
 
     def text(self, name: str) -> str | None:
-        """The value as written, else the default of this release; None when the release has no such key."""
+        """Returns a conf key's value as written, else its default; ``None`` if this release has no default for it."""
         entry = self.entries.get(name)
         if entry is not None:
             return entry.value
@@ -63,7 +63,7 @@ class ConfView:
         return spec.default_in(self.version) if spec is not None and spec.known_in(self.version) else None
 
     def number(self, name: str) -> int | None:
-        """The value as an integer, None when it is none."""
+        """Returns the value or default as an integer; ``None`` if it is missing or no integer."""
         text = self.text(name)
         try:
             return int(text) if text is not None and len(text) < 20 else None
@@ -71,7 +71,7 @@ class ConfView:
             return None
 
     def size(self, name: str) -> int | None:
-        """The value in bytes, None when it is no size or not set."""
+        """Returns the value or default in bytes; ``None`` if it is missing or no size."""
         text = self.text(name)
         try:
             return parse_mmc_size(text) if text is not None else None
@@ -79,12 +79,12 @@ class ConfView:
             return None
 
     def flag(self, name: str) -> bool:
-        """Whether a boolean is on."""
+        """Returns whether a boolean conf key is true, as written or by default."""
         text = self.text(name)
         return text is not None and parse_bool(text) is True
 
     def url(self, name: str) -> MmcUrl | None:
-        """The value as an address, None when it is none. A bare metrics_url counts, as MemCache takes it."""
+        """Returns the value or default as an address, or ``None``. A bare metrics_url counts, as MemCache takes it."""
         text = self.text(name)
         spec = find_key(self.kind, name)
         if text is None or spec is None:
@@ -100,19 +100,19 @@ class ConfView:
             return None
 
     def report(self, name: str, code: str, message: str, hint: str, severity: Severity = "error") -> None:
-        """Adds a problem at the line of the key, or without a line when the file does not set it."""
+        """Adds a problem at the conf key's line, or without a line if the file does not set that conf key."""
         entry = self.entries.get(name)
         line, column, shown = (entry.line, entry.column, entry.shown) if entry else (None, None, name)
         self.problems.append(ConfProblem(line, shown, code, message, hint, severity, column))
 
     def last_set(self, *names: str) -> str:
-        """The key to blame: the one of these that stands last in the file, else the first."""
+        """Returns the name that stands last in the file; the first name if the file sets none of them."""
         present = [name for name in names if name in self.entries]
         return max(present, key=lambda n: self.entries[n].line or 0) if present else names[0]
 
 
 def check_meta_rules(view: ConfView, *, allow_exposed: bool) -> None:
-    """All rules of the meta file; problems are added to the view."""
+    """Applies all rules of mmc-meta.conf, and adds what they find to ``view.problems``."""
     _check_required(view)
     _check_thresholds(view)
     _check_meta_ports(view)
@@ -123,14 +123,14 @@ def check_meta_rules(view: ConfView, *, allow_exposed: bool) -> None:
 
 
 def all_defaults(view: ConfView) -> ConfProblem:
-    """The warning for a meta file that sets nothing."""
+    """Returns the warning for a meta file that sets nothing."""
     addresses = ", ".join(str(view.text(name)) for name in (META_URL, META_STORE_URL, METRICS_URL))
     message = f"the file sets nothing, so all values are defaults: the MetaService listens on {addresses}"
     return ConfProblem(None, None, "all-defaults", message, "check that it is the right file", "warning")
 
 
 def check_local_rules(view: ConfView, *, a3: bool) -> None:
-    """All rules of the local file; problems are added to the view."""
+    """Applies all rules of mmc-local.conf, and adds what they find to ``view.problems``."""
     _check_required(view)
     _check_memory(view, a3=a3)
     _check_tls(view)
@@ -152,6 +152,7 @@ def check_local_rules(view: ConfView, *, a3: bool) -> None:
 
 
 def _check_required(view: ConfView) -> None:
+    """Adds an error to the view for each required conf key that is not set."""
     for spec in keys_of(view.kind, view.version):
         if (
             spec.required_in(view.version)
@@ -167,6 +168,7 @@ def _check_required(view: ConfView) -> None:
 
 
 def _check_thresholds(view: ConfView) -> None:
+    """Adds an error to the view if the low eviction threshold is not below the high one."""
     high = view.number(HIGH)
     low = view.number(LOW)
     # A value out of range has been reported already.
@@ -183,6 +185,7 @@ def _check_thresholds(view: ConfView) -> None:
 
 
 def _check_meta_ports(view: ConfView) -> None:
+    """Adds an error to the view for each of the MetaService's three addresses that repeats another's port."""
     names = (META_URL, META_STORE_URL, METRICS_URL)
     used: dict[int, str] = {}
     for name in names:
@@ -195,6 +198,7 @@ def _check_meta_ports(view: ConfView) -> None:
 
 
 def _report_same_port(view: ConfView, first: str, second: str, port: int) -> None:
+    """Adds an error, which proposes a free port, at whichever of the two conf keys stands later in the file."""
     blamed = view.last_set(first, second)
     other = first if blamed == second else second
     other_entry = view.entries.get(other)
@@ -210,6 +214,10 @@ def _report_same_port(view: ConfView, first: str, second: str, port: int) -> Non
 
 
 def _check_exposure(view: ConfView, *, allow_exposed: bool) -> None:
+    """Adds a problem for each address that is public or on all interfaces, and for HTTP beyond loopback.
+
+    The former is an error unless ``allow_exposed``. HTTP on a private address or a host name is a warning.
+    """
     severity: Severity = "warning" if allow_exposed else "error"
     for name in (META_URL, META_STORE_URL, METRICS_URL):
         url = view.url(name)
@@ -235,7 +243,7 @@ def _check_exposure(view: ConfView, *, allow_exposed: bool) -> None:
 
 
 def _check_tls(view: ConfView) -> None:
-    """Checks the enabled TLS blocks; like MemCache, ignores the disabled ones."""
+    """Adds errors for the missing or unusable files of enabled TLS blocks. Like MemCache, ignores disabled ones."""
     for prefix in TLS_PREFIXES:
         if not view.flag(f"{prefix}.enable"):
             continue
@@ -256,8 +264,9 @@ def _check_tls(view: ConfView) -> None:
 
 
 def _check_https(view: ConfView) -> None:
+    """Adds an error to the view if ``metrics_url`` has https while TLS for metrics is off."""
     url = view.url(METRICS_URL)
-    # text() is None for a release without this key, to which the rule does not apply.
+    # The text is None for a release without this conf key, to which the rule does not apply.
     if url is not None and url.scheme == "https" and view.text(METRICS_TLS) and not view.flag(METRICS_TLS):
         view.report(
             METRICS_URL,
@@ -268,6 +277,7 @@ def _check_https(view: ConfView) -> None:
 
 
 def _check_tls_file(view: ConfView, name: str) -> None:
+    """Adds an error to the view if the conf key's path is relative, a symbolic link or missing."""
     path = view.text(name)
     if path and not path.startswith("/"):
         message = "TLS is on, so MemCache starts only in a working directory where it finds this path"
@@ -292,6 +302,7 @@ def _check_tls_file(view: ConfView, name: str) -> None:
 
 
 def _check_meta_details(view: ConfView) -> None:
+    """Adds problems for a bad shard count or rewarm watermark, KV events without an address, and MemCache's HA."""
     shards = view.number("ock.mmc.meta_service.lru_shard_count")
     if shards is not None and 1 <= shards <= 1024 and shards & (shards - 1):
         view.report(
@@ -328,6 +339,7 @@ def _check_meta_details(view: ConfView) -> None:
 
 
 def _check_memory(view: ConfView, *, a3: bool) -> None:
+    """Adds problems for sizes that are unaligned, above their ceiling, unusably 0, or HBM with ``host_shm``."""
     protocol = (view.text(PROTOCOL) or "").lower()
     dram = view.size(DRAM)
     hbm = view.size(HBM)
@@ -357,6 +369,7 @@ def _check_memory(view: ConfView, *, a3: bool) -> None:
 
 
 def _check_alignment(view: ConfView, name: str, protocol: str, step_bytes: int, *, a3: bool) -> None:
+    """Adds a warning, or on A3 an error, if the file sets this size to no multiple of ``step_bytes``."""
     size = view.size(name)
     entry = view.entries.get(name)
     if not size or entry is None or size % step_bytes == 0:
@@ -378,6 +391,7 @@ def _check_alignment(view: ConfView, name: str, protocol: str, step_bytes: int, 
 
 
 def _check_client_only(view: ConfView) -> None:
+    """Adds an error for a rank without memory, if the release refuses such ranks or no ceiling is set."""
     limit = view.size(MAX_OF[DRAM])
     if view.version <= NO_CLIENT_ONLY_RANKS_UNTIL:
         view.report(

@@ -30,7 +30,7 @@ def check_sglang_meta(
     allow_exposed: bool = False,
     assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """What is wrong with SGLang's metaservice_config.json, by line and column. Arguments as for ``check_meta``.
+    """Returns the problems of SGLang's metaservice_config.json, by line and column. Arguments as for ``check_meta``.
 
     Unknown keys are errors: SGLang only warns of them and goes on with the default.
     """
@@ -52,7 +52,10 @@ def check_sglang_storage(
     a3: bool = False,
     assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """What is wrong with the JSON of ``--hicache-storage-backend-extra-config``. Arguments as for ``check_local``."""
+    """Returns the problems in the JSON of ``--hicache-storage-backend-extra-config``, by line and column.
+
+    The arguments are those of ``check_local``.
+    """
     release = resolve_version(version, assume=assume_version)
     view, problems = _read(data, "local", STORAGE_ATTRIBUTES, release, path_info)
     if view is not None:
@@ -73,6 +76,10 @@ def _read(
     version: MmcVersion,
     path_info: PathLookup | None,
 ) -> tuple[ConfView | None, list[ConfProblem]]:
+    """Returns a view of the members under their conf keys, and the problems of the single members.
+
+    The view is ``None`` for invalid JSON, or a MemCache before 1.1.
+    """
     members, syntax_problems = read_object(data)
     problems = list(syntax_problems)
     if problems:
@@ -131,6 +138,7 @@ def _problem(member: Member, code: str, message: str, hint: str) -> ConfProblem:
 def _unknown(
     member: Member, attribute: Attribute | None, attributes: Mapping[str, Attribute], version: MmcVersion
 ) -> ConfProblem:
+    """Returns the error for a member that is too new for this release, removed from it, or misspelt."""
     name = _shown(member)
     if attribute is not None:
         since = max(attribute.since, attribute.spec.since) if attribute.spec else attribute.since
@@ -183,7 +191,7 @@ def _article(name: str) -> str:
 
 
 def _renamed(problems: list[ConfProblem], attributes: Mapping[str, Attribute]) -> list[ConfProblem]:
-    """Translates the ``ock.mmc.*`` keys in the problems to their JSON names."""
+    """Returns the problems with each ``ock.mmc.*`` conf key replaced by its JSON name."""
     names = {a.spec.name: a.name for a in attributes.values() if a.spec is not None}
     longest_first = sorted(names, key=len, reverse=True)
 

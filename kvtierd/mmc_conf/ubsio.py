@@ -15,6 +15,7 @@ _PREFIX = "ubsio."
 
 
 def _default(value: str | None) -> tuple[tuple[MmcVersion, str | None], ...]:
+    """Returns ``KeySpec.defaults`` for a default that is the same in every release from 1.2 on."""
     return ((V1_2, value),)
 
 

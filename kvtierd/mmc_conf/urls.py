@@ -77,7 +77,7 @@ def is_ip_address(text: str) -> bool:
 
 
 def parse_url(text: str, schemes: tuple[str, ...], *, min_port: int = MIN_PORT) -> MmcUrl:
-    """An address in one of the given forms; the scheme "" stands for the bare ``host:port``.
+    """Parses an address that has one of the schemes; the scheme "" stands for the bare ``host:port``.
 
     Raises:
         UrlError: ``url-scheme``, ``url-host``, ``url-port``, ``url-trailing`` or ``url``.
@@ -113,6 +113,7 @@ def parse_url(text: str, schemes: tuple[str, ...], *, min_port: int = MIN_PORT) 
 
 
 def _check_host(text: str, host: str, *, bracketed: bool, example: str) -> None:
+    """Raises ``UrlError`` unless the host is an IPv6 address in brackets, an IPv4 address or a host name."""
     if bracketed:
         try:
             ipaddress.IPv6Address(host)
@@ -134,5 +135,6 @@ def _check_host(text: str, host: str, *, bracketed: bool, example: str) -> None:
 
 
 def _example(schemes: tuple[str, ...]) -> str:
+    """Returns the forms for a hint, such as ``tcp://HOST:PORT``, joined by "or". Leaves out etcd."""
     forms = [f"{scheme}://HOST:PORT" if scheme else "HOST:PORT" for scheme in schemes if scheme != "etcd"]
     return " or ".join(forms)

@@ -35,14 +35,14 @@ def check_value(
     version: MmcVersion,
     path_info: PathLookup | None = None,
 ) -> list[ConfProblem]:
-    """What is wrong with one value. At most a few problems; a secret's value is never in a message."""
+    """Returns the problems of one value, at most a few. A secret's value is never in a message."""
     check = _ValueCheck(spec, entry, version, kind, path_info)
     check.run()
     return check.problems
 
 
 def parse_bool(text: str) -> bool | None:
-    """The value as MemCache reads it, or None when it refuses it."""
+    """Returns the boolean for true, false, 1 or 0 in any case; ``None`` for other texts, which MemCache refuses."""
     return _BOOLS.get(text.lower())
 
 
@@ -53,7 +53,7 @@ def without_comment(spec: KeySpec, value: str) -> str:
 
 
 def url_schemes(spec: KeySpec, kind: FileKind, version: MmcVersion) -> tuple[str, ...]:
-    """The schemes that an address key takes; "" is the bare ``host:port``."""
+    """Returns the schemes that an address's conf key takes, the preferred one first; "" is a bare ``host:port``."""
     # The first scheme is the one that hints and corrected lines propose.
     if spec.type is ValueType.METRICS_URL:
         return ("",) if version <= BARE_METRICS_VERSION else ("http", "https")
@@ -63,7 +63,7 @@ def url_schemes(spec: KeySpec, kind: FileKind, version: MmcVersion) -> tuple[str
 
 
 def read_url(spec: KeySpec, value: str, kind: FileKind, version: MmcVersion) -> MmcUrl:
-    """An address value in parts.
+    """Parses an address with the schemes and lowest port that its conf key allows.
 
     Raises:
         UrlError: it is not in the form that this release documents.
@@ -95,9 +95,11 @@ class _ValueCheck:
 
     @property
     def shown(self) -> str:
+        """The value, quoted and escaped for a message; the words "the value" for a secret."""
         return "the value" if self.spec.secret else repr(printable(self.value))
 
     def run(self) -> None:
+        """Applies the general checks and then the one for the value's type, and adds what they find to ``problems``."""
         if self.spec.secret and self.value:
             self.report(
                 "secret-inline",
@@ -134,6 +136,7 @@ class _ValueCheck:
     # -- what is wrong whatever the type
 
     def _check_empty(self) -> None:
+        """Adds an error for an empty value, unless it is a text, a ZeroMQ endpoint or a path other than the log's."""
         if self.spec.name == LOG_PATH:
             self.report(
                 "empty-value",
@@ -150,6 +153,7 @@ class _ValueCheck:
             )
 
     def _inline_comment(self) -> bool:
+        """Adds an error if a comment follows the value, and returns whether it did."""
         if without_comment(self.spec, self.value) == self.value:
             return False
         self.report(
@@ -160,6 +164,7 @@ class _ValueCheck:
         return True
 
     def _quoted(self) -> bool:
+        """Adds an error if the value stands in quotes, and returns whether it did."""
         if len(self.value) < 2 or self.value[0] not in QUOTES or self.value[-1] not in QUOTES:
             return False
         self.report(
@@ -168,6 +173,10 @@ class _ValueCheck:
         return True
 
     def _odd_character(self) -> bool:
+        """Adds a problem for a character outside printable ASCII, and returns whether that problem is an error.
+
+        A printable character is allowed in a text, and only a warning in a path.
+        """
         if self.spec.type is ValueType.TEXT and self.value.isprintable():
             return False
         odd = odd_character(self.value)
@@ -187,12 +196,14 @@ class _ValueCheck:
     # -- by type
 
     def _check_bool(self) -> None:
+        """Adds an error unless the value is true, false, 1 or 0."""
         if parse_bool(self.value) is None:
             self.report(
                 "bad-bool", f"{self.shown} is not a boolean; MemCache refuses the file", "write true or false"
             )
 
     def _check_int(self) -> None:
+        """Adds an error if the value is no whole number, is out of range, or is a zero not written as ``0``."""
         low = self.spec.low
         high = self.spec.high
         if not _INT.fullmatch(self.value):
@@ -214,6 +225,7 @@ class _ValueCheck:
             )
 
     def _check_choice(self) -> None:
+        """Adds an error if the value is no choice in this release, or has capitals where case matters."""
         choices = self.spec.choices_in(self.version)
         if self.value.lower() in choices:
             if self.spec.case_sensitive and self.value not in choices:
@@ -229,6 +241,7 @@ class _ValueCheck:
         )
 
     def _check_size(self) -> None:
+        """Adds an error if the value is no size, or is more than 1TB."""
         try:
             size_bytes = parse_mmc_size(self.value)
         except ValueError as error:
@@ -243,10 +256,11 @@ class _ValueCheck:
             )
 
     def _check_url(self) -> None:
+        """Adds an error for an invalid address, or a warning for etcd or an unusual form that still works."""
         try:
             url = read_url(self.spec, self.value, self.kind, self.version)
         except UrlError as error:
-            # If _bare_metrics_url returns True, it has reported a warning in place of this error.
+            # A bare metrics_url gets a warning in place of this error.
             if error.code == "url-scheme" and self._bare_metrics_url():
                 return
             # The HTTP service ignores what follows the port; the client library refuses it in the other addresses.
@@ -268,7 +282,10 @@ class _ValueCheck:
             self.report("url-form", f"{self.shown} is an unusual form of {url}", f"write {url}", "warning")
 
     def _bare_metrics_url(self) -> bool:
-        """The old form without ``http://`` in a new release: 1.3.0 takes it."""
+        """Adds a warning if the value is a metrics_url without ``http://``, and returns whether it did.
+
+        That is the old form, which 1.3.0 still takes.
+        """
         if self.spec.type is not ValueType.METRICS_URL or "://" in self.value:
             return False
         try:
@@ -284,6 +301,7 @@ class _ValueCheck:
         return True
 
     def _check_endpoint(self) -> None:
+        """Adds an error if the value is no ZeroMQ endpoint, or a warning if it listens on all interfaces."""
         if not re.fullmatch(r"(tcp|ipc|inproc)://\S+", self.value):
             self.report(
                 "bad-endpoint", f"{self.shown} is not a ZeroMQ endpoint", "write tcp://127.0.0.1:PORT"
@@ -297,6 +315,7 @@ class _ValueCheck:
             )
 
     def _check_path(self) -> None:
+        """Adds a problem for PEM text or a relative path; an absolute log path gets its own further checks."""
         if "-----BEGIN" in self.value:
             self.report(
                 "secret-inline", "the value is a certificate or key, not a path", "write the path of a file"
@@ -313,6 +332,7 @@ class _ValueCheck:
             self._check_log_path()
 
     def _check_log_path(self) -> None:
+        """Adds an error if the path ends in ``/logs`` or is a symbolic link, and a warning if it contains ``..``."""
         path = self.value.rstrip("/")
         if path.endswith("/logs"):
             self.report(
@@ -325,6 +345,7 @@ class _ValueCheck:
         self._check_symlink()
 
     def _check_symlink(self) -> None:
+        """Adds an error if the path is a symbolic link. Does nothing without ``path_info``."""
         if self.path_info is None:
             return
         info = self.path_info(self.value)
@@ -336,6 +357,7 @@ class _ValueCheck:
             )
 
     def _check_text(self) -> None:
+        """Adds an error if the conf key has a ``form`` that the text does not match."""
         if self.spec.form and not re.fullmatch(self.spec.form[0], self.value, re.ASCII):
             self.report(
                 "bad-text", f"with {self.shown} MemCache fails to join the pool", f"write {self.spec.form[1]}"

@@ -32,7 +32,7 @@ _VERSION = re.compile(r"\s*v?(\d{1,4})\.(\d{1,4})(?:\.(\d{1,4}))?(?:[-.+]?[A-Za-
 
 
 def resolve_version(text: str | MmcVersion, *, assume: str | None = None) -> MmcVersion:
-    """The known release that stands for ``text``.
+    """Returns the known MemCache release that stands for ``text``.
 
     "1.3" means the newest known patch of 1.3, and so does a patch newer than the newest known one. A minor
     version that is not known is refused, since MemCache exits on a key it does not know; the caller may name
@@ -66,6 +66,7 @@ def resolve_version(text: str | MmcVersion, *, assume: str | None = None) -> Mmc
 
 
 def _nearest(match: re.Match[str] | None) -> MmcVersion:
+    """Returns the oldest known release for a version before it; otherwise, and for ``None``, the newest."""
     if match is None:
         return KNOWN_VERSIONS[-1]
     wanted = (int(match[1]), int(match[2]), 0)

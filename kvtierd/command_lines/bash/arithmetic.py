@@ -20,7 +20,7 @@ _ASSIGNED: Final = re.compile(
 
 
 def _divide(dividend: int, divisor: int) -> int:
-    """Rounds towards zero, unlike Python."""
+    """Returns the quotient rounded towards zero, as in bash and unlike Python."""
     quotient = abs(dividend) // abs(divisor)
     return quotient if (dividend < 0) == (divisor < 0) else -quotient
 
@@ -41,12 +41,12 @@ _OPERATORS: Final[Mapping[type, Callable[[int, int], int]]] = {
 
 
 def assigned_names(expression: str) -> list[str]:
-    """The variables that the expression changes."""
+    """Returns the names of the variables that the expression assigns, increments or decrements."""
     return [before or after for before, after in _ASSIGNED.findall(as_written(expression))]
 
 
 def calculate(expression: str, state: ShellState) -> str | None:
-    """Returns the result, or the mark of a variable in it; ``None`` for any other reason why it is not known."""
+    """Returns the result as text, or the mark of an unknown part; ``None`` if it is unknown for another reason."""
     if mark := first_mark(expression):
         return mark
     if len(expression) > _MAX_CHARS or assigned_names(expression):
@@ -64,6 +64,7 @@ def calculate(expression: str, state: ShellState) -> str | None:
 
 
 def _value(node: ast.expr) -> int:
+    """Returns the value of an integer expression. Raises for unsupported syntax, overflow or division by zero."""
     match node:
         case ast.Constant(int(number)):
             result = number

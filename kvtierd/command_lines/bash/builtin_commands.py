@@ -41,13 +41,16 @@ class BuiltinCall(NamedTuple):
 
     @property
     def operands(self) -> list[str]:
+        """The arguments that do not begin with ``-`` or ``+``, and a lone ``-``."""
         return [word for word in self.arguments if word == "-" or not word.startswith(("-", "+"))]
 
     def flags(self, sign: str = "-") -> set[str]:
+        """Returns the letters of all arguments that begin with ``sign``."""
         return {letter for word in self.arguments if word.startswith(sign) for letter in word[1:]} - {"-"}
 
 
 def _declare(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    """Returns the outcome of ``declare``, ``typeset``, ``local``, ``export`` or ``readonly``."""
     flags = call.flags()
     removed_flags = call.flags("+")
     if flags & set("fFp"):
@@ -87,7 +90,10 @@ def _declare(call: BuiltinCall, state: ShellState) -> CommandOutcome:
 
 
 def _choose_scope(name: str, line: int, state: ShellState, *, is_global: bool) -> ShellState:
-    """Prepares a declaration within a function."""
+    """Returns the state with the variable made local, for a declaration within a function.
+
+    With ``is_global`` nothing becomes local, and a variable that a local one hides becomes unknown for good.
+    """
     outer = state.get(name)
     if is_global:
         is_hidden = any(name in scope for scope in state.hidden)
@@ -105,6 +111,7 @@ def _choose_scope(name: str, line: int, state: ShellState, *, is_global: bool) -
 def _declare_one(
     name: str, new: NewValue | None, flags: set[str], call: BuiltinCall, state: ShellState
 ) -> ShellState:
+    """Returns the state with one variable's value and flags applied; an unsupported flag makes it unknown."""
     if "n" in flags and new and isinstance(new.value, str):
         state = state.without_track_of(new.value, call.line)  # the variable that it refers to
     if flags - set("agirx"):
@@ -127,7 +134,10 @@ def _declare_one(
 
 
 def _with_unknown_names(word: str, state: ShellState) -> ShellState:
-    """After ``export $(cat FILE)``, the environment of every later command has that mark."""
+    """Returns the state with an exported stand-in variable for an unknown word; unchanged for a known word.
+
+    After ``export $(cat FILE)``, the environment of every later command so has that word's mark.
+    """
     if is_known(word):
         return state
     return state.with_variable(as_written(word), ShellVariable((first_mark(word),), exported=True))
@@ -155,6 +165,7 @@ def _unset(call: BuiltinCall, state: ShellState) -> CommandOutcome:
 
 
 def _set(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    """Returns the outcome of ``set``, of which only ``-a``, ``-e`` and new positional arguments are tracked."""
     words = iter(call.arguments)
     for word in words:
         if word == "--":
@@ -172,6 +183,7 @@ def _set(call: BuiltinCall, state: ShellState) -> CommandOutcome:
 
 
 def _shopt(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    """Tracks ``shopt -s nocasematch``. Raises ``ValueError`` for an option that changes how variables are set."""
     if "s" in call.flags():
         for option in call.operands:
             if option in {"lastpipe", "localvar_inherit", "allexport"}:
@@ -198,7 +210,7 @@ def _shift(call: BuiltinCall, state: ShellState) -> CommandOutcome:
 
 
 def _in_directory(target: str | None, call: BuiltinCall, state: ShellState) -> ShellState:
-    """Changes the directory; to an unknown one for ``None``."""
+    """Returns the state after a change to ``target``, with ``PWD`` and ``OLDPWD``; ``None`` is an unknown target."""
     unknown = Unknown(call.line, "$PWD", "is a directory that is not known").mark()
     directory = unknown
     if target is not None:
@@ -212,6 +224,7 @@ def _in_directory(target: str | None, call: BuiltinCall, state: ShellState) -> S
 
 
 def _target(call: BuiltinCall, state: ShellState) -> str | None:
+    """Returns the directory that ``cd`` or ``pushd`` goes to; ``None`` if it is not known."""
     match call.operands:
         case []:
             return state.text("HOME") or None
@@ -246,6 +259,7 @@ def _pushd_or_popd(call: BuiltinCall, state: ShellState) -> CommandOutcome:
 
 
 def _read(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    """Returns the outcome of ``read``, ``mapfile`` and their like: the variables that they name become unknown."""
     reads_array = call.program in {"mapfile", "readarray"} or "a" in call.flags()
     for name in filter(str.isidentifier, call.operands):
         if reads_array:
@@ -255,6 +269,7 @@ def _read(call: BuiltinCall, state: ShellState) -> CommandOutcome:
 
 
 def _printf(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    """Returns the outcome of ``printf``: the variable of ``-v`` becomes unknown."""
     match call.arguments:
         case ["-v", variable, *_]:
             state = state.with_unknown(variable.partition("[")[0], call.line)
@@ -262,6 +277,7 @@ def _printf(call: BuiltinCall, state: ShellState) -> CommandOutcome:
 
 
 def _let(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    """Returns the outcome of ``let``: the variables that it assigns become unknown."""
     for name in assigned_names(" ".join(call.arguments)):
         call.budget.spend(call.line, steps=3, chars=state.size)
         state = state.with_unknown(name, call.line)

@@ -26,7 +26,7 @@ _COMPARISONS: Final = {
 
 
 def decide_test(arguments: Sequence[str]) -> bool | None:
-    """The result of ``test`` or ``[ ... ]``."""
+    """Returns the result of ``test`` or ``[ ... ]`` on known texts or numbers; ``None`` for any other test."""
     if not is_known(*arguments):
         return None
     match arguments:
@@ -49,7 +49,7 @@ def decide_test(arguments: Sequence[str]) -> bool | None:
 
 
 def decide_brackets(words: Sequence[ShellWord], expander: WordExpander) -> bool | None:
-    """The result of ``[[ ... ]]``."""
+    """Returns the result of ``[[ ... ]]``; ``None`` if it cannot be decided."""
     expander.budget.spend(words[0].line if words else 1, steps=len(words))
     if any(word.written in {"(", "=~"} for word in words):
         return None
@@ -60,11 +60,12 @@ def decide_brackets(words: Sequence[ShellWord], expander: WordExpander) -> bool 
 
 
 def matches_any(text: str, patterns: Iterable[ShellWord], expander: WordExpander) -> bool | None:
-    """Whether a branch of ``case`` is taken."""
+    """Returns whether the text matches a pattern of a ``case`` branch; ``None`` if that cannot be decided."""
     return _any_holds(_matches(text, pattern, expander) for pattern in patterns)
 
 
 def _matches(text: str, word: ShellWord, expander: WordExpander) -> bool | None:
+    """Returns whether the text matches the word as a glob pattern; ``None`` if that cannot be decided."""
     expander.budget.spend(word.line)
     pattern = expander.pattern(word)
     if pattern == "*":
@@ -78,6 +79,7 @@ def _matches(text: str, word: ShellWord, expander: WordExpander) -> bool | None:
 
 
 def _comparison(words: Sequence[ShellWord], expander: WordExpander) -> bool | None:
+    """Returns the result of one term between the ``&&`` and ``||`` of ``[[ ... ]]``; ``None`` if undecided."""
     match [word.written for word in words]:
         case ["!", *rest] if len(rest) <= 3:
             return _negated(_comparison(words[1:], expander))

@@ -48,13 +48,13 @@ class WordExpander:
     """
 
     def __init__(self, state: ShellState, budget: ExpansionBudget, assumed: list[Unknown]) -> None:
-        """Adds to ``assumed`` the defaults that it takes for variables which the environment might set."""
+        """Keeps ``assumed``, to which expansions append the defaults taken for variables that the file does not set."""
         self.state = state
         self.budget = budget
         self._assumed = assumed
 
     def words(self, words: Iterable[tree.ShellWord]) -> list[str]:
-        """The arguments that these words become."""
+        """Returns the arguments that the words become after expansion and splitting; unknown parts are marks."""
         result: list[str] = []
         for word in words:
             if _has_brace_pattern(word):
@@ -64,11 +64,11 @@ class WordExpander:
         return result
 
     def text(self, parts: Sequence[tree.WordPart], line: int) -> str:
-        """The value where nothing is split, as after ``NAME=``."""
+        """Returns the parts expanded to one text without splitting, as after ``NAME=``."""
         return "".join(piece.text for piece in self._pieces(parts, line))
 
     def pattern(self, word: tree.ShellWord) -> str | None:
-        """The word as a pattern for ``fnmatch``; ``None`` if that would read it otherwise than bash."""
+        """Returns the word as a pattern for ``fnmatch``; ``None`` if that would read it otherwise than bash."""
         pattern = ""
         for text, origin in self._pieces(word.parts, word.line):
             if origin is _Origin.QUOTED:
@@ -80,6 +80,7 @@ class WordExpander:
         return pattern
 
     def new_value(self, assignment: tree.ShellAssignment, line: int) -> NewValue:
+        """Returns the assignment with its value expanded, without applying it. A subscript makes the value unknown."""
         name, value, appends, has_subscript = assignment
         if isinstance(value, list):
             has_subscript |= any(item.written.startswith("[") and "]=" in item.written for item in value)
@@ -91,7 +92,7 @@ class WordExpander:
         return NewValue(name, self.text(value.parts, line), appends)
 
     def arithmetic(self, part: tree.ArithmeticPart) -> str:
-        """The result or a mark."""
+        """Returns the result as text, or a mark if it is unknown. Variables that it assigns become unknown."""
         expression = self.text(part.expression, part.line)
         self.budget.spend(part.line, steps=len(expression))
         result = calculate(expression, self.state)
@@ -101,15 +102,17 @@ class WordExpander:
         return result or self._mark(part.line, part.written, NOT_READ)
 
     def _mark(self, line: int, written: str, why: str) -> str:
+        """Returns the mark for an unknown part, and charges the budget for it."""
         self.budget.spend(line, steps=_MARK_STEPS, chars=len(written))
         return Unknown(line, written, why).mark()
 
     @property
     def _separators(self) -> str:
+        """The value of ``IFS``, or bash's default if it is unset."""
         return self.state.text("IFS") if self.state.get("IFS").items else DEFAULT_IFS
 
     def _split(self, word: tree.ShellWord) -> list[list[_WordPiece]]:
-        """The pieces of each argument; none between two separators."""
+        """Returns the pieces of each argument that the word becomes; an empty list between two separators."""
         arguments: list[list[_WordPiece]] = [[]]
         for piece in self._pieces(word.parts, word.line):
             if piece.origin is _Origin.BETWEEN_ITEMS:
@@ -126,6 +129,7 @@ class WordExpander:
         return arguments
 
     def _fields(self, text: str, word: tree.ShellWord) -> list[str]:
+        """Returns the text split at the whitespace in ``IFS``; one mark if ``IFS`` is unknown or splits at more."""
         self.budget.spend(word.line, steps=0, chars=len(self._separators))
         if mark := first_mark(self._separators):
             return [mark]
@@ -137,6 +141,7 @@ class WordExpander:
         return [self._mark(word.line, word.written, "is split by a changed IFS, which is not read")]
 
     def _argument(self, pieces: list[_WordPiece], line: int) -> str:
+        """Joins pieces to one argument; an unquoted unknown part or a file pattern gives ``UnknownWords``."""
         text = "".join(piece.text for piece in pieces)
         self.budget.spend_on_word(line, text)
         unquoted = "".join(piece.text for piece in pieces if piece.origin is not _Origin.QUOTED)
@@ -160,6 +165,7 @@ class WordExpander:
             yield from pieces
 
     def _variable(self, part: tree.VariablePart) -> list[_WordPiece]:
+        """Returns the pieces of ``$NAME`` or ``${...}``, or a mark if unknown; records the defaults that it assumes."""
         items = self._selected_items(part)
         action = part.operator.removeprefix(":")
         if items is None:
@@ -188,7 +194,7 @@ class WordExpander:
         return self._as_pieces(part, items)
 
     def _value_or_operand(self, part: tree.VariablePart, items: Sequence[str]) -> list[_WordPiece]:
-        """Expands ``${NAME:-operand}`` and its like."""
+        """Expands ``${NAME:-operand}`` and the forms with ``+``, ``?`` and ``=``; the last may assign to ``state``."""
         action = part.operator[-1]
         if not is_known(*items):
             if action == "+":
@@ -214,7 +220,7 @@ class WordExpander:
         return pieces
 
     def _selected_items(self, part: tree.VariablePart) -> Sequence[str] | None:
-        """The items that the name and subscript stand for; ``None`` if the file does not say."""
+        """Returns the items that the name and subscript stand for; ``None`` if the file does not set the variable."""
         is_position = part.name.isdigit()
         if part.name in {"?", "$", "!", "-"} or (is_position and int(part.name) == 0):
             return [self._mark(part.line, part.written, "is known only when the script runs")]
@@ -230,6 +236,7 @@ class WordExpander:
         return items[position : position + 1]
 
     def _as_pieces(self, part: tree.VariablePart, items: Sequence[str]) -> list[_WordPiece]:
+        """Returns the first item as a piece, or for ``@`` and ``*`` all items with separators between them."""
         origin = _Origin.QUOTED if part.quoted else _Origin.EXPANDED
         if not _takes_all(part):
             return [_WordPiece(items[0] if items else "", origin)]
@@ -246,21 +253,23 @@ class WordExpander:
         return pieces[1:]
 
     def _unknown(self, part: tree.VariablePart, why: str) -> list[_WordPiece]:
+        """Returns one piece with a mark that says why the variable's value is unknown."""
         mark = self._mark(part.line, part.written, why)
         return self._as_pieces(part, [UnknownWords(mark) if _takes_all(part) else mark])
 
 
 def _takes_all(part: tree.VariablePart) -> bool:
+    """Returns whether the part is ``$@``, ``$*``, ``${NAME[@]}`` or ``${NAME[*]}``."""
     return part.name in {"@", "*"} or part.subscript in {"@", "*"}
 
 
 def _doubt(items: Sequence[str]) -> str:
-    """A mark if the number of these items is not known."""
+    """Returns the mark of the first item that may stand for any number of words; "" if the count is known."""
     return next((first_mark(item) for item in items if isinstance(item, UnknownWords)), "")
 
 
 def _has_brace_pattern(word: tree.ShellWord) -> bool:
-    """Whether it has ``{a,b}`` or ``{0..7}`` outside quotes."""
+    """Returns whether the word has ``{a,b}`` or ``{0..7}`` outside quotes."""
     unquoted = "".join(
         part.text for part in word.parts if isinstance(part, tree.LiteralPart) and not part.quoted
     )

@@ -1,6 +1,6 @@
 """What a shell remembers between commands.
 
-A state never changes, so a subshell or a branch simply goes on from the same one. Where two branches meet, ``merged``
+A state never changes, so a subshell or a branch simply goes on from the same one. Where two branches meet, ``merge``
 keeps what they agree on and puts a mark in place of the rest.
 """
 
@@ -71,7 +71,7 @@ class ShellState(NamedTuple):
     """The state at one place of a script.
 
     Attributes:
-        variables: Those that are visible.
+        variables: The visible variables, by name.
         hidden: For each open scope, the variables that its local ones hide. The innermost is last.
         functions: Each body that a name may have; ``None`` among them if it may also be no function.
     """
@@ -82,6 +82,7 @@ class ShellState(NamedTuple):
 
     @classmethod
     def at_start(cls, env: Mapping[str, str], arguments: Sequence[str] | None, directory: str) -> ShellState:
+        """Returns a script's initial state, with ``env`` exported. ``None`` and "" mean that a value is unknown."""
         variables = {name: ShellVariable(exported=True) for name in _ALREADY_EXPORTED}
         variables |= {name: ShellVariable((value,), exported=True) for name, value in env.items()}
         state = cls(variables, (), {}).with_text("IFS", DEFAULT_IFS)
@@ -94,23 +95,25 @@ class ShellState(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The number of entries, which a change copies."""
+        """The number of variables (hidden ones too) and functions, which is what a change copies."""
         return len(self.variables) + len(self.functions) + sum(map(len, self.hidden))
 
     @property
     def directory(self) -> str:
-        """Empty if it is not known."""
+        """The working directory; "" if it is not known."""
         return self.text(DIRECTORY) if is_known(self.text(DIRECTORY)) else ""
 
     def get(self, name: str) -> ShellVariable:
+        """Returns the visible variable; one whose ``items`` is ``None`` if the file does not set it."""
         return self.variables.get(name, _NOT_IN_FILE)
 
     def text(self, name: str) -> str:
+        """Returns a variable's value, or an array's first item; "" if it has none."""
         items = self.get(name).items
         return items[0] if items else ""
 
     def environment(self, line: int) -> dict[str, str]:
-        """The variables that a program gets."""
+        """Returns the exported variables that a program gets, with a mark as the value where the export is uncertain."""
         env = {
             name: variable.export_doubt or " ".join(variable.items or ())
             for name, variable in self.variables.items()
@@ -127,6 +130,7 @@ class ShellState(NamedTuple):
         return ShellState(self.variables | {name: variable}, self.hidden, self.functions)
 
     def with_text(self, name: str, text: str) -> ShellState:
+        """Returns the state with the variable replaced by an unexported one with this text."""
         return self.with_variable(name, ShellVariable((text,)))
 
     def with_array(self, name: str, items: Sequence[str]) -> ShellState:
@@ -136,16 +140,18 @@ class ShellState(NamedTuple):
         return self.with_variable(name, self.get(name)._replace(exported=exported, export_doubt=""))
 
     def with_function(self, name: str, body: CommandList | None) -> ShellState:
+        """Returns the state with the function defined, or removed for ``None``."""
         return self._replace(functions=self.functions | {name: (body,)})
 
     def with_unknown(self, name: str, line: int, why: str = _NOT_FOLLOWED) -> ShellState:
+        """Returns the state with the variable's value replaced by a mark that says why it is unknown."""
         old = self.get(name)
         mark = _mark(line, name, why)
         items = (UnknownWords(mark) if old.is_array else mark,)
         return self._with_assigned(name, old._replace(items=items))
 
     def without_track_of(self, name: str, line: int) -> ShellState:
-        """Makes a variable unknown in every scope, whatever is assigned to it later."""
+        """Returns the state with the variable unknown in every scope, whatever is assigned to it later."""
         exported = any(scope[name].exported for scope in (self.variables, *self.hidden) if name in scope)
         items = (UnknownWords(_mark(line, name, _NOT_FOLLOWED)),)
         unknown = ShellVariable(items, exported, stays_unknown=True)
@@ -153,7 +159,7 @@ class ShellState(NamedTuple):
         return self._replace(hidden=hidden)._with_assigned(name, unknown)
 
     def assign(self, new: NewValue, line: int, budget: ExpansionBudget) -> ShellState:
-        """Does ``NAME=value`` or ``NAME+=value``."""
+        """Returns the state after ``NAME=value`` or ``NAME+=value``."""
         name, value, appends = new
         old = self.get(name)
         items = old.items or ()
@@ -182,6 +188,7 @@ class ShellState(NamedTuple):
         return self._with_assigned(name, old._replace(items=(value, *further_items)))
 
     def _with_assigned(self, name: str, variable: ShellVariable) -> ShellState:
+        """Returns the state with this variable, which is also exported if ``set -a`` is or may be on."""
         export_all = self.text(EXPORT_ALL)
         if export_all and not variable.exported:
             variable = variable._replace(exported=True, export_doubt=first_mark(export_all))
@@ -191,16 +198,17 @@ class ShellState(NamedTuple):
         return self._replace(hidden=(*self.hidden, {}))
 
     def with_local(self, name: str) -> ShellState:
-        """Lets the variable get its present value back at the end of the innermost scope."""
+        """Returns the state with the variable's present value saved, to be restored when the innermost scope ends."""
         innermost = {name: self.get(name)} | self.hidden[-1]
         return self._replace(hidden=(*self.hidden[:-1], innermost))
 
     def with_temporary(self, name: str) -> ShellState:
-        """Prepares ``NAME=value command``."""
+        """Returns the state with the variable local, exported and temporary, as for ``NAME=value command``."""
         variable = self.get(name)._replace(exported=True, export_doubt="", is_temporary=True)
         return self.with_local(name).with_variable(name, variable)
 
     def leave_scope(self) -> ShellState:
+        """Returns the state without the innermost scope, and with the variables that this scope hid restored."""
         variables = self.variables | self.hidden[-1]
         for name, outer in self.hidden[-1].items():
             if outer.hiding_doubt and self.get(name).exported != outer.exported:
@@ -208,7 +216,7 @@ class ShellState(NamedTuple):
         return ShellState(variables, self.hidden[:-1], self.functions)
 
     def merged(self, other: ShellState, line: int, budget: ExpansionBudget) -> ShellState:
-        """The state after the condition of this line, which leads to one of the two."""
+        """Returns the state where two branches meet: what differs becomes a mark for the condition in ``line``."""
         budget.spend(line, steps=(self.size + other.size) // 16)
         variables = {
             name: _either(name, self.get(name), other.get(name), line, budget)
@@ -246,7 +254,7 @@ class CommandOutcome(NamedTuple):
 
     @classmethod
     def of(cls, line: int, state: ShellState, succeeds: bool | None) -> CommandOutcome:
-        """``succeeds`` is ``None`` if that is not known."""
+        """Returns an outcome with ``state`` as its success, its failure, or both if ``succeeds`` is ``None``."""
         success = None if succeeds is False else state
         failure = None if succeeds is True else state
         return cls(line, success, failure)
@@ -260,7 +268,10 @@ def _mark(line: int, name: str, why: str) -> str:
 def _either(
     name: str, one: ShellVariable, other: ShellVariable, line: int, budget: ExpansionBudget
 ) -> ShellVariable:
-    """Keeps the words that both begin with, so that a command in a variable is still recognised."""
+    """Returns the variable after two branches: unchanged if equal, else their common first words and a mark.
+
+    The common words are kept so that a command in a variable is still recognised.
+    """
     if one == other:
         return one
     ours = one.items or ()

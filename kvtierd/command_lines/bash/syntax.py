@@ -36,7 +36,7 @@ class ScriptParser(WordParser):
     """Parses one text.
 
     Attributes:
-        simple_commands: All that it has parsed, in the order of the text.
+        simple_commands: All simple commands parsed so far, in the order of the text.
     """
 
     def __init__(self, text: str, first_line: int, budget: ExpansionBudget) -> None:
@@ -46,7 +46,7 @@ class ScriptParser(WordParser):
         self._here_document_ends: list[tuple[str, list[str]]] = []
 
     def parse(self) -> tree.CommandList:
-        """Raises ``ValueError`` with what is wrong and its line."""
+        """Returns the tree of the whole text. Raises ``ValueError`` with what is wrong and its line."""
         self._budget.spend(self._line, chars=len(self._text))
         script = self._list()
         while self._take(_CLOSING):
@@ -54,12 +54,14 @@ class ScriptParser(WordParser):
         return script
 
     def _skip_commands(self) -> None:
+        """Moves to the bracket that closes ``$(``, without adding the commands in between to ``simple_commands``."""
         outer_commands = self.simple_commands
         self.simple_commands = []
         self._list()
         self.simple_commands = outer_commands
 
     def _skip_empty_lines(self) -> None:
+        """Moves past blanks, comments and line ends, and collects the lines of pending here-documents."""
         self._take(_BLANKS)
         while self._take_text("\n"):
             for end, document in self._here_document_ends:
@@ -70,11 +72,12 @@ class ScriptParser(WordParser):
             self._take(_BLANKS)
 
     def _take_closing(self, keyword: str) -> bool:
+        """Consumes this closing keyword if it comes next, and returns whether it did."""
         closing = self._peek(_CLOSING)
         return closing is not None and closing[0] == keyword and self._take_text(keyword)
 
     def _list(self, closing: str = "") -> tree.CommandList:
-        """Reads commands up to any closing keyword, and takes that if it is the given one."""
+        """Parses commands up to any closing keyword, and consumes that keyword if it is ``closing``."""
         result = tree.CommandList(self._line, [])
         with self._budget.nested(result.line):
             self._skip_empty_lines()
@@ -210,6 +213,7 @@ class ScriptParser(WordParser):
         return patterns
 
     def _test_words(self, line: int) -> list[tree.ShellWord]:
+        """Parses up to and including ``]]``, and returns the words and operators before it."""
         words = []
         self._skip_empty_lines()
         while not self._closes("]]", "[[", line):
@@ -222,7 +226,10 @@ class ScriptParser(WordParser):
         return words
 
     def _redirections(self, document: list[str]) -> list[str]:
-        """Returns them as they are written. The lines of here-documents are later added to ``document``."""
+        """Parses the next redirections and returns them as written, except here-strings and here-documents.
+
+        A here-string is appended to ``document`` at once, and a here-document's lines once the line ends.
+        """
         written = []
         self._take(_BLANKS)
         while not self._peek(PLACEHOLDER):
@@ -242,6 +249,7 @@ class ScriptParser(WordParser):
         return written
 
     def _simple_command(self) -> tree.SimpleCommand:
+        """Parses assignments, words and redirections into a command, and appends it to ``simple_commands``."""
         command = tree.SimpleCommand(self._line)
         while True:
             command.redirections += self._redirections(command.document)

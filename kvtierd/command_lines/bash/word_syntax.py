@@ -57,31 +57,34 @@ class WordParser(abc.ABC):
         return self._at >= len(self._text)
 
     def _sees(self, *texts: str) -> bool:
+        """Returns whether one of the texts comes next, without consuming it."""
         return self._text.startswith(texts, self._at)
 
     def _peek(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
         return pattern.match(self._text, self._at)
 
     def _take(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
+        """Consumes and returns a match at the current position; ``None`` if the pattern does not match there."""
         if match := pattern.match(self._text, self._at):
             self._at = match.end()
         return match
 
     def _take_text(self, text: str) -> bool:
+        """Consumes the text if it comes next, and returns whether it did."""
         comes_next = self._sees(text)
         if comes_next:
             self._at += len(text)
         return comes_next
 
     def _closes(self, closing: str, opening: str, line: int) -> bool:
-        """Takes the closing text if it comes next. It must come before the end."""
+        """Consumes ``closing`` if it comes next, and returns whether it did. Raises ``ValueError`` at the text's end."""
         self._budget.spend(line)
         if self._at_end:
             raise ValueError(f"the {opening} of line {line} is not closed")
         return self._take_text(closing)
 
     def _word(self) -> ShellWord:
-        """Reads up to the next blank or operator."""
+        """Parses up to the next blank or operator. The word is empty if one of these comes first."""
         line = self._line
         start = self._at
         if broken := self._take(_BROKEN_CONTINUATION):
@@ -105,7 +108,7 @@ class WordParser(abc.ABC):
             self._budget.spend(line)
 
     def _special(self, word_start: int) -> list[WordPart]:
-        """Reads what begins with a character that has a meaning outside quotes."""
+        """Parses a quoted string, an escape, a tilde or an expansion that stands outside quotes."""
         if self._sees("'"):
             return [LiteralPart(self._enclosed(_SINGLE_QUOTED)[1], quoted=True)]
         if self._take_text('"') or self._take_text('$"'):
@@ -120,6 +123,7 @@ class WordParser(abc.ABC):
         return [self._expansion(quoted=False)]
 
     def _tilde(self, word_start: int) -> LiteralPart:
+        """Consumes ``~``; returns an unknown part's mark where it means a home directory, else the character."""
         begins_value = self._text[self._at - 1] in "=:" and self._text[word_start] != "-"  # A=~/a:~/b
         is_home = self._at == word_start or begins_value
         self._at += 1
@@ -127,6 +131,7 @@ class WordParser(abc.ABC):
         return LiteralPart(text, quoted=True)
 
     def _c_string(self) -> LiteralPart:
+        """Parses ``$'...'``. An escape other than those for newline and tab makes the value unknown."""
         line = self._line
         string = self._enclosed(_C_STRING)
         text = string[1].replace("\\n", "\n").replace("\\t", "\t")
@@ -135,13 +140,14 @@ class WordParser(abc.ABC):
         return LiteralPart(text, quoted=True)
 
     def _enclosed(self, pattern: re.Pattern[str]) -> re.Match[str]:
+        """Consumes and returns the match of a quoted string. Raises ``ValueError`` if the quote is not closed."""
         if match := self._take(pattern):
             return match
         quote = "`" if self._sees("`") else "'"
         raise ValueError(f"the {quote} of line {self._line} is not closed")
 
     def _double_quoted(self) -> list[WordPart]:
-        """Reads what follows an opening double quote."""
+        """Parses from after an opening double quote up to and including the closing one."""
         line = self._line
         parts: list[WordPart] = []
         while not self._closes('"', '"', line):
@@ -152,6 +158,7 @@ class WordParser(abc.ABC):
         return parts or [LiteralPart("", quoted=True)]
 
     def _special_in_quotes(self) -> WordPart:
+        """Parses one escape or expansion within double quotes."""
         if not self._sees("\\"):
             return self._expansion(quoted=True)
         character = self._escaped_character()
@@ -159,13 +166,13 @@ class WordParser(abc.ABC):
         return LiteralPart(character if is_escape else "\\" + character, quoted=True)
 
     def _escaped_character(self) -> str:
-        """Reads a backslash and returns the character after it; "" if it continues the line."""
+        """Consumes a backslash and the next character, and returns that character; "" if it continues the line."""
         character = self._text[self._at + 1 : self._at + 2]
         self._at += 1 + len(character)
         return "" if character == "\n" else character
 
     def _expansion(self, *, quoted: bool) -> WordPart:
-        """Reads a variable, a calculation or a substituted command. If none begins here, reads one character."""
+        """Parses a variable, arithmetic or a command substitution (which becomes a mark), or else one character."""
         line = self._line
         start = self._at
         if variable := self._take(_BARE_VARIABLE):
@@ -189,6 +196,7 @@ class WordParser(abc.ABC):
         return LiteralPart(Unknown(line, self._text[start : self._at], _IS_OUTPUT).mark(), quoted)
 
     def _braced(self, *, quoted: bool) -> WordPart:
+        """Parses ``${...}``. An unsupported form becomes the mark of an unknown part."""
         line = self._line
         start = self._at
         self._take_text("${")
