@@ -29,6 +29,10 @@ SWITCH_INTERVAL_SECONDS = 0.0005  # the thread that reads /proc must not hold up
 
 
 async def _serve(service: EndpointService, listeners: tuple[socket.socket, socket.socket]) -> None:
+    """Starts the service and its control socket, and runs both until SIGTERM or SIGINT.
+
+    Also freezes the objects made so far, and starts the periodic garbage collection.
+    """
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, service.stop)
@@ -40,7 +44,10 @@ async def _serve(service: EndpointService, listeners: tuple[socket.socket, socke
 
 
 def _allow_many_connections() -> None:
-    """Each link takes two descriptors, and the usual soft limit is 1024."""
+    """Raises the soft limit of open files towards ``MAX_DESCRIPTORS``, ignoring failure.
+
+    Each link takes two descriptors, and the usual soft limit is 1024.
+    """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MAX_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, MAX_DESCRIPTORS)
     with contextlib.suppress(OSError, ValueError):
@@ -48,7 +55,7 @@ def _allow_many_connections() -> None:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The process. Returns its exit status."""
+    """Loads the configuration, binds both ports and runs the endpoint. Returns the exit status."""
     parser = argparse.ArgumentParser(
         prog="kvtierd.endpoint", description="The local MemCache endpoint of kvtierd."
     )
@@ -64,6 +71,7 @@ def main(arguments: list[str] | None = None) -> int:
         _allow_many_connections()
 
         async def run() -> None:
+            """Creates the service inside the event loop, and serves until a signal stops the service."""
             await _serve(EndpointService(config, options.config), listeners)
 
         uvloop.run(run())

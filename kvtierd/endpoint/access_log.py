@@ -26,7 +26,7 @@ _WRITTEN = struct.Struct("Q")
 
 
 class AccessLog:
-    """The endpoint's side."""
+    """The endpoint's writer of the ring, which creates and owns the shared memory."""
 
     def __init__(self) -> None:
         self.written_bytes = 0
@@ -38,6 +38,7 @@ class AccessLog:
         self._ring.seek(_WRITTEN.size)
 
     def append(self, parts: list[bytes]) -> None:
+        """Writes the parts into the ring, wrapping at the end, and then publishes the new byte count."""
         ring = self._ring
         written_bytes = self.written_bytes
         for part in parts:
@@ -53,7 +54,7 @@ class AccessLog:
 
 
 class AccessLogReader:
-    """The daemon's side. It owns the descriptor."""
+    """The daemon's reader of the ring, which owns the given descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -62,7 +63,7 @@ class AccessLogReader:
 
     @classmethod
     def open(cls, control_socket: Path) -> AccessLogReader:
-        """Blocks; raises ``OSError``."""
+        """Asks the endpoint for the ring's descriptor and returns a reader. Blocks; raises ``OSError``."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(OPEN_SECONDS)
             connection.connect(str(control_socket))
@@ -79,9 +80,9 @@ class AccessLogReader:
         return int(_WRITTEN.unpack(written)[0]) - self._read_bytes
 
     def read(self) -> Iterator[tuple[float, int, bytes]]:
-        """Monotonic time, opcode and frame of the new requests; none if the writer has overtaken the reader.
+        """Yields the monotonic time, opcode and frame of each request that was logged since the last read.
 
-        Those of different clients may be out of order.
+        Skips all of them if the writer has overtaken the reader. Requests of different clients may be out of order.
         """
         # The file ends where the ring does: the first read stops there, and the second gets what has wrapped.
         count = self.unread_bytes

@@ -15,7 +15,10 @@ QUIET_SECONDS = 0.5  # a client that does not answer the MetaService counts as d
 
 
 class ActivitySummary(NamedTuple):
-    """Times are monotonic, which is one clock for all processes of a host."""
+    """A snapshot of the work under way on a set of links.
+
+    Times are monotonic, which is one clock for all processes of a host.
+    """
 
     taken_at: float = 0.0
     in_flight: int = 0
@@ -37,7 +40,7 @@ class ActivitySummary(NamedTuple):
         return self.copying_since < math.inf
 
     def is_quiet(self, started: float, quiet_seconds: float, settled_seconds: float) -> bool:
-        """Whether no request was in flight and no save or load was open.
+        """Returns whether no request, copy or unparsed link was open, and the traffic had paused long enough.
 
         A client that owes an answer must be idle for ``quiet_seconds``, counted from ``started`` at the earliest.
         For the others ``settled_seconds`` is enough.
@@ -78,7 +81,7 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
 
 
 def describe_activity(requests_in_flight: int, summaries: Sequence[ActivitySummary]) -> str:
-    """Says why links are not quiet. ``summaries`` is empty while a relay process has not reported."""
+    """Returns why the links are not quiet. ``summaries`` is empty while a relay process has not reported."""
     if requests_in_flight:
         return f"{counted(requests_in_flight, 'request')} in flight"
     if not summaries:
@@ -93,7 +96,7 @@ def describe_activity(requests_in_flight: int, summaries: Sequence[ActivitySumma
 
 
 def is_drained(summaries: Sequence[ActivitySummary]) -> bool:
-    """Whether the loads of all answered lookups have ended, and no layer-wise save or load is open.
+    """Returns whether the loads of all answered lookups have ended, and no layer-wise copy is open.
 
     Counting keys would not tell: any number of ranks may load a key that was found once, or none.
     """

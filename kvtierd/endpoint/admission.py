@@ -53,23 +53,23 @@ HELLO_SECONDS = 0.1  # a client of the config store sends its handshake at once
 
 
 class NotAdmitted(Exception):  # noqa: N818
-    """The connection cannot be let in; the text says why."""
+    """The connection is refused admission; the message says why."""
 
 
 class Signal:
-    """Wakes all who wait, each time something changed."""
+    """A reusable event that wakes all waiting tasks at each change."""
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
 
     def notify(self) -> None:
-        """Wakes everyone who waits now."""
+        """Wakes the tasks that are waiting now."""
         self._event.set()
         # Those who wait keep the event that is set. Later ones wait on a new one.
         self._event = asyncio.Event()
 
     async def wait(self, timeout_seconds: float) -> None:
-        """Until the next ``notify``, or the time-out."""
+        """Waits for the next ``notify``, or returns without an error after the timeout."""
         try:
             async with asyncio.timeout(timeout_seconds):
                 await self._event.wait()
@@ -107,7 +107,7 @@ class AdmissionControl:
         self.waiting = 0
 
     def close(self) -> None:
-        """Lets the worker thread end."""
+        """Shuts down the thread that identifies clients, without waiting."""
         self._finder.shutdown(wait=False, cancel_futures=True)
 
     async def admit(self, connection: ClientConnection) -> None:
@@ -123,6 +123,10 @@ class AdmissionControl:
             await self._config_store(connection, client)
 
     async def _identify(self, connection: ClientConnection) -> ClientProcess:
+        """Finds the connection's process in a worker thread, and returns its entry in the client table.
+
+        Creates a missing entry. Raises ``NotAdmitted`` if the endpoint is stopping.
+        """
         remote: HostPort = connection.transport.get_extra_info("peername")[:2]
         local: HostPort = connection.transport.get_extra_info("sockname")[:2]
         client_pids = [c.identity.pid for c in self._state.clients if c.identity.is_process]
@@ -137,6 +141,11 @@ class AdmissionControl:
     # -- the meta port ---------------------------------------------------------------------------
 
     async def _meta(self, connection: MetaConnection, client: ClientProcess) -> None:
+        """Reads the client's handshake, waits for admission, dials the MetaService and starts the link.
+
+        Marks the client as joined. An unknown handshake gets an unparsed link, and a client whose carried answers are
+        overdue gets a link without a server. Retries failed dials; raises ``NotAdmitted``.
+        """
         try:
             hello = await read_handshake(connection, self._config.handshake_seconds)
             client.rank = rank = framing.parse_client_handshake(hello)
@@ -198,6 +207,7 @@ class AdmissionControl:
                 await self._changed.wait(RECHECK_SECONDS)
 
     async def _plain(self, connection: MetaConnection, client: ClientProcess, reason: str) -> None:
+        """Waits for admission, dials the MetaService, marks the client as joined and starts a plain link."""
         deadline = time.monotonic() + self._config.waiting_seconds
         while True:
             await self._wait(connection, client, deadline, plain=True)
@@ -211,6 +221,7 @@ class AdmissionControl:
     # -- the config-store port -------------------------------------------------------------------
 
     async def _config_store(self, connection: StoreConnection, client: ClientProcess) -> None:
+        """Waits for admission, dials the config store and attaches the connection. Raises ``NotAdmitted``."""
         process = client if client.identity.is_process else await self._behind_address(connection, client)
         if client.identity.is_process and not client.survivor:
             await self._refuse_broken_join(connection, client)
@@ -233,7 +244,7 @@ class AdmissionControl:
         """Raises ``NotAdmitted`` for a process that returns with a rank, but had not finished joining.
 
         The config store would reject its join all the same. Until then it would erase the role of rank 0, and new clients
-        would map memory that is about to go.
+        would map memory that is about to go. Waits briefly for the handshakes, and sets ``client.has_broken_join``.
         """
         with contextlib.suppress(NotAdmitted):
             await _await_handshake(connection, HELLO_SECONDS)
@@ -251,14 +262,17 @@ class AdmissionControl:
             raise NotAdmitted("its connection broke while it joined the pool, so it has to begin again")
 
     def _expects_provider(self, ranks: Container[int]) -> bool:
-        """Whether the daemon still waits for survivors, and a running process of this host provides one of the ranks."""
+        """Returns whether only survivors are admitted, and a running local process provides one of the ranks."""
         if self._state.admission is not Admission.SURVIVORS:
             return False
         providers = [c for c in self._state.clients.survivors() if c.provider and not c.fenced]
         return any(c.rank in ranks and c.identity.is_process and is_alive(c.identity) for c in providers)
 
     async def _behind_address(self, connection: StoreConnection, client: ClientProcess) -> ClientProcess:
-        """Tells the processes behind one address apart by the rank in their handshake. A new one has none yet."""
+        """Waits for the handshake, and returns the entry of the process with that rank behind the address.
+
+        Creates a missing entry; a new process has no rank yet. Returns ``client`` itself for an older MemCache.
+        """
         await _await_handshake(connection, self._config.handshake_seconds)
         rank = _rank_in_hello(connection.early)
         if rank is None:  # an older MemCache
@@ -282,7 +296,12 @@ class AdmissionControl:
         may_deliver: bool = False,
         plain: bool = False,
     ) -> bool:
-        """Waits for admission. False: complete the handshake locally instead, to deliver carried answers."""
+        """Waits until the client may connect, and returns true.
+
+        Returns false if ``may_deliver`` is set and carried answers are overdue: the caller then completes the handshake
+        locally, to deliver them. Raises ``NotAdmitted`` at the deadline, if the client hangs up, or if the queue is
+        full.
+        """
         if self._open_for(client, plain=plain):
             return True
         with self._counted(client):
@@ -305,7 +324,7 @@ class AdmissionControl:
 
     @contextlib.contextmanager
     def _counted(self, client: ClientProcess) -> Iterator[None]:
-        """Holds a slot in the wait queue. Raises ``NotAdmitted`` when it is full."""
+        """Counts the client as waiting during the block. Raises ``NotAdmitted`` if the wait queue is full."""
         if self.waiting >= self._config.waiting_room:
             raise NotAdmitted(f"the waiting room is full ({self._config.waiting_room} connections)")
         self.waiting += 1
@@ -317,6 +336,7 @@ class AdmissionControl:
             client.waiting -= 1
 
     def _open_for(self, client: ClientProcess, *, plain: bool = False) -> bool:
+        """Returns whether a reachable MetaService is routed, and admission and mode let the client in now."""
         state = self._state
         if state.route is None or not state.backend.reachable or not state.admits(client):
             return False
@@ -324,6 +344,7 @@ class AdmissionControl:
         return not plain or state.mode not in (Mode.RECOVER, Mode.HOLD)
 
     def _why(self, client: ClientProcess) -> str:
+        """Returns why the client has not been admitted, for an error message."""
         if client.fenced:
             return "its memory is lost to the pool until the process is restarted"
         if not self._state.backend.reachable:
@@ -339,10 +360,15 @@ class AdmissionControl:
     async def _dial(
         self, connection: ClientConnection, client: ClientProcess, port: Port
     ) -> tuple[ServerConnection, HopReply | None] | None:
-        """Connects to the backend for this client. ``None``: check admission again and retry."""
+        """Connects to the MetaService's port, and returns the connection and the hop's reply, if any.
+
+        Returns ``None`` if the dial fails, or the target or admission has changed: check admission again and retry. A
+        failure may request a health check, pause briefly or fence the client.
+        """
         server: ServerConnection | None = None
 
         def opener() -> ServerConnection:
+            """Creates the ``ServerConnection``, and also stores it in the enclosing ``server``."""
             nonlocal server
             server = ServerConnection(connection)
             return server
@@ -365,7 +391,7 @@ class AdmissionControl:
             hop = isinstance(self._state.target, PeerTarget) and not isinstance(error, MetaGoneError)
             await asyncio.sleep(HOP_RETRY_SECONDS if hop else RETRY_SECONDS)
             return None
-        # ``Dialer.open`` returns only after it has called ``opener``.
+        # ``Dialer.open`` returns only after it has called ``make_server_protocol``.
         assert server is not None
         # The master may have changed, or admission closed, during the dial.
         if target_generation != self._state.target_generation or not self._open_for(client):
@@ -380,12 +406,17 @@ class AdmissionControl:
         return server, answer
 
     def _record_generation(self, client: ClientProcess, port: Port, answer: HopReply | None) -> None:
+        """Stores a changed connection generation of the hop's reply in the client, and has the state saved."""
         if answer is not None and client.connection_generations.get(port) != answer.connection_generation:
             client.connection_generations[port] = answer.connection_generation
             # This has the state file written again.
             self._state.revision += 1
 
     async def _refused_there(self, client: ClientProcess, answer: HopReply) -> None:
+        """Fences a provider that has returned late; after any other refusal, pauses in the wait queue.
+
+        Also requests a health check before the pause, unless the master only admits no new clients.
+        """
         if answer.verdict == HopVerdict.LATE_RETURN:
             newly_fenced = self._state.fence(client)
             if newly_fenced:
@@ -402,13 +433,21 @@ class AdmissionControl:
 
 
 async def read_handshake(connection: ClientConnection, seconds: float) -> bytes:
-    """The client's 16 bytes. Raises ``FramingError`` as soon as they cannot be a handshake, taking none; ``NotAdmitted``."""
+    """Waits for the client's 16-byte handshake, removes it from the early bytes and returns it.
+
+    Raises ``FramingError``, removing nothing, as soon as the bytes cannot be a handshake, and ``NotAdmitted`` if they
+    do not arrive.
+    """
     hello = await _await_handshake(connection, seconds, framing.HANDSHAKE_MAGIC)
     del connection.early[: len(hello)]
     return hello
 
 
 async def _await_handshake(connection: ClientConnection, seconds: float, magic: bytes = b"") -> bytes:
+    """Waits for the client's first 16 bytes, and returns them without consuming them.
+
+    Raises ``FramingError`` unless they begin with ``magic``, and ``NotAdmitted`` on a timeout or hang-up.
+    """
     deadline = time.monotonic() + seconds
     while True:
         early = bytes(connection.early[: framing.CLIENT_HANDSHAKE_BYTES])
@@ -427,7 +466,7 @@ async def _await_handshake(connection: ClientConnection, seconds: float, magic: 
 
 
 def _rank_in_hello(early: bytearray) -> int | None:
-    """The rank in a client's first bytes for the config store; ``None`` unless they are the handshake of MemCache 1.3."""
+    """Returns the rank in a config-store handshake of MemCache 1.3, or ``None`` for any other bytes."""
     if len(early) < store_messages.HELLO.size or any(early[:4]):
         return None
     rank: int = store_messages.HELLO.unpack_from(early)[1]
@@ -435,7 +474,10 @@ def _rank_in_hello(early: bytearray) -> int | None:
 
 
 def _generation_of(client: ClientProcess) -> int:
-    """The connection generation of both of a memory provider's links; 0 for other clients, which are never fenced."""
+    """Returns the connection generation that both links of a surviving provider had, or else 0.
+
+    A client that sends 0 is never fenced.
+    """
     connection_generation = client.connection_generations.get(Port.META, 0)
     same_on_both_ports = client.connection_generations.get(Port.CONFIG_STORE) == connection_generation
     if client.provider and client.survivor and same_on_both_ports:
@@ -444,5 +486,6 @@ def _generation_of(client: ClientProcess) -> int:
 
 
 def _who(client: ClientProcess) -> str:
+    """Returns the client's name and pid for the log, or the address if the process is unknown."""
     identity: Identity = client.identity
     return f"{client.name or '?'} (pid {identity.pid})" if identity.is_process else identity.address

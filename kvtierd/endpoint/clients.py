@@ -48,7 +48,7 @@ class Identity:
 
 @dataclasses.dataclass(slots=True)
 class ClientCounters:
-    """What passed, counted in keys where a call is about keys. Hits are answers that found the key.
+    """A client's traffic, counted in keys where a call is about keys. Hits are answers that found the key.
 
     A ``get`` of the client library is a lookup (for the size) and a read; ``get_into`` and its batch forms, which
     the engines use behind a lookup, are reads alone. So the hit rate that means something to an engine is
@@ -91,12 +91,15 @@ class SequenceTracker:
         self._missing: dict[int, float] = {}  # number -> when the gap was noticed
 
     def resume(self, unanswered: int) -> None:
-        """Continues after a killed endpoint, which may have lost the requests from this number on; 0 is unknown."""
+        """Resets the tracker after a killed endpoint, which may have lost requests from ``unanswered`` on.
+
+        Widens the range of ``guess_lost_numbers`` until the next request. 0 means that the number is unknown.
+        """
         self._highest = max(0, unanswered - 1 - RESUME_BEHIND)
         self._ahead = RESUME_BEHIND + RESUME_AHEAD
 
     def note(self, number: int, now: float) -> None:
-        """A request with this number arrived."""
+        """Records a request's sequence number: skipped numbers become gaps, and a late number closes its gap."""
         self._ahead = GUESS_AHEAD
         step = number - self._highest
         if step == 1:
@@ -116,7 +119,6 @@ class SequenceTracker:
 
     @property
     def gaps(self) -> bool:
-        """Whether some number is missing now."""
         return bool(self._missing)
 
     def take_missing(self, older_than: float) -> list[int]:
@@ -129,13 +131,16 @@ class SequenceTracker:
         return taken
 
     def next_ones(self) -> range:
-        """The numbers after the highest received, which may have been taken without being sent."""
+        """Returns the numbers after the highest received, which may have been taken without being sent.
+
+        The range is empty before the first request.
+        """
         return range(self._highest + 1, self._highest + 1 + self._ahead) if self._highest else range(0)
 
 
 @dataclasses.dataclass(slots=True)
 class ClientTraffic:
-    """What the frames of a process say about it."""
+    """The counters and facts that the endpoint derives from a client process's frames."""
 
     counters: ClientCounters = dataclasses.field(default_factory=ClientCounters)
     numbers: SequenceTracker = dataclasses.field(default_factory=SequenceTracker)
@@ -206,19 +211,26 @@ class ClientProcess:
 
     @property
     def survivor(self) -> bool:
-        """Whether a new MetaService admits it first, and waits for it."""
+        """Whether the client has joined and not left, so that a new MetaService admits it first and waits for it."""
         return self.joined and not self.left
 
     def with_rank(self, rank: int | None) -> ClientProcess:
-        """The entry that knows whose memory this rank has mapped. Behind one address each rank has its own."""
+        """Returns the entry of this rank's process behind a shared address, or else this entry.
+
+        The returned entry knows whose memory the rank has mapped.
+        """
         return self if rank is None else self.by_rank.get(rank, self)
 
     def note_rank(self, rank: int | None, process: ClientProcess) -> None:
+        """Stores ``process`` in ``by_rank``, unless the process is this entry or the rank is invalid."""
         if process is not self and rank is not None and 0 <= rank < MAX_RANKS:
             self.by_rank[rank] = process
 
     def defer(self, account_batch: Callable[[], None]) -> None:
-        """A link begins a batch of frames. That of another link ends, so frames count in the order of arrival."""
+        """Accounts for any open batch of frames, and stores the callback that will account for the new batch.
+
+        So frames of different links count in the order of arrival.
+        """
         self.catch_up()
         self._account_batch = account_batch
 
@@ -232,7 +244,10 @@ class ClientProcess:
 
     @property
     def traffic(self) -> ClientTraffic:
-        """Up to date until the next frame: do not keep it, or a part of it, across an ``await``."""
+        """The client's traffic, after accounting for the open batch of frames.
+
+        Up to date until the next frame: do not keep the result, or a part of it, across an ``await``.
+        """
         self.catch_up()
         return self._traffic
 
@@ -246,7 +261,7 @@ class ClientProcess:
 
     @property
     def provider(self) -> bool:
-        """Whether it contributes memory to the pool."""
+        """Whether the client contributes memory to the pool."""
         return self.traffic.provider
 
     @provider.setter
@@ -254,18 +269,21 @@ class ClientProcess:
         self.traffic.provider = provider
 
     def attach(self, link: object, deliver: Callable[[bytes], None]) -> None:
-        """``link`` is the newest one that can take answers."""
+        """Makes ``link`` the link that takes the client's carried answers, through ``deliver``."""
         self._deliverer = link
         self.deliver = deliver
 
     def detach(self, link: object) -> None:
-        """``link`` can take no more; without effect if a newer one took its place."""
+        """Stops delivering answers to ``link``. Does nothing if a newer link has taken its place."""
         if self._deliverer is link:
             self._deliverer = self.deliver = None
 
     @property
     def kind(self) -> ClientKind:
-        """A guess: S has no rank; F has one and asks for data; P only contributes memory."""
+        """The guessed kind: S has no rank, F has a rank and asks for data, P only contributes memory.
+
+        "?" before the handshake.
+        """
         if self.has_rank is None:
             return "?"
         if not self.has_rank:
@@ -273,9 +291,9 @@ class ClientProcess:
         return "F" if self.traffic.seen_data_request else "P"
 
     def harmless(self, answer: bytes) -> bytes:
-        """The frame to send in place of this one: a layer-wise save that cannot be finished is reported as finished.
+        """Returns the answer, rewritten as a success if it says that a layer-wise save could not finish.
 
-        Its keys are then absent, as after an eviction. vLLM Ascend would end the engine for the error.
+        The save's keys are then absent, as after an eviction. vLLM Ascend would end the engine for the error.
         """
         return (
             framing.as_success(answer)
@@ -284,7 +302,10 @@ class ClientProcess:
         )
 
     def carry(self, answer: bytes, now: float) -> None:
-        """Answers a request that arrived behind our FIN: on the process's live link, or on its next one."""
+        """Delivers a synthetic answer on the client's live link, or queues the answer for the next link.
+
+        For a request that was pending at our FIN or arrived behind it. Counts in ``synthetic_answers``.
+        """
         answer = self.harmless(answer)
         self.counters.synthetic_answers += 1
         if self.deliver is not None:
@@ -345,7 +366,7 @@ class ClientTable:
         return self._clients.get(identity)
 
     def obtain(self, identity: Identity, name: str, unix_seconds: float) -> ClientProcess:
-        """The entry for this identity, made if need be."""
+        """Returns the client's entry. Creating a new entry may evict a disconnected client from a full table."""
         client = self._clients.get(identity)
         if client is None:
             self._evict()
@@ -356,24 +377,28 @@ class ClientTable:
         return client
 
     def forget_ended(self, is_alive: Callable[[Identity], bool]) -> int:
-        """Un-joins processes that no longer run, so that nobody waits for them. Returns how many."""
+        """Clears ``joined`` of the disconnected clients that no longer run, and returns their number.
+
+        So nobody waits for them. Their entries stay.
+        """
         ended = [c for c in self._clients.values() if c.joined and not c.links and not is_alive(c.identity)]
         for client in ended:
             client.joined = False
         return len(ended)
 
     def survivors(self) -> list[ClientProcess]:
-        """Every process that has joined and is not known to have left or ended."""
+        """Returns every process that has joined and is not known to have left or ended."""
         return [client for client in self._clients.values() if client.survivor]
 
     def totals(self) -> ClientCounters:
-        """The sum over all clients, dropped ones included."""
+        """Returns the sum of all clients' counters, including evicted clients."""
         totals = dataclasses.replace(self._dropped)
         for client in self._clients.values():
             totals.add(client.counters)
         return totals
 
     def _evict(self) -> None:
+        """Removes the longest-disconnected clients until a new entry fits, and keeps their counts in the totals."""
         while len(self._clients) >= self._limit:
             idle = [c for c in self._clients.values() if not c.links and not c.waiting]
             if not idle:

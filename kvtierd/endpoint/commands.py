@@ -28,7 +28,7 @@ _Command = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
 class Commands:
-    """``handle`` is the control server's handler. ``EndpointError`` tells the caller what was wrong."""
+    """The handlers of the control socket's commands. ``EndpointError`` tells the caller what was wrong."""
 
     def __init__(self, service: EndpointService) -> None:
         self._service = service
@@ -63,6 +63,10 @@ class Commands:
         }
 
     async def handle(self, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Runs the command, and returns its result once the command is in effect in every relay process.
+
+        Wakes the clients that wait for admission. Raises ``EndpointError`` for an unknown command or argument.
+        """
         if command not in self._table:
             command_names = ", ".join(self._table)
             raise EndpointError(
@@ -85,22 +89,27 @@ class Commands:
         return status(self._service)
 
     async def _open_access_log(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Returns the access log's file descriptor, for the server to pass to the daemon."""
         # ``control._send`` passes the value of this key as a file descriptor. ``AccessLog`` still owns the original.
         return {"descriptor": self._service.access_log.descriptor}
 
     async def _serve(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Orders mode ``serve``, in which data requests pass, and returns the ordered mode."""
         self._service.state.serve()
         return {"mode": self._service.state.ordered_mode.value}
 
     async def _recover(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Orders mode ``recover``, in which data requests miss, and returns the ordered mode."""
         self._service.state.recover()
         return {"mode": self._service.state.ordered_mode.value}
 
     async def _forget_keys(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Has the reuse gate distrust the present lists of keys, so that no replay undoes a purge."""
         self._service.gate.purge()
         return {}
 
     async def _quarantine(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Turns the quarantine on, after draining the loads under way, or off."""
         on = arguments.get("on")
         if not isinstance(on, bool):
             raise EndpointError(f"on: expected true or false, got {on!r}", code="endpoint.request")
@@ -115,6 +124,7 @@ class Commands:
         return {}
 
     async def _set_target(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Validates, saves and applies the target and epoch. Returns the target and the assigned epoch."""
         # Taken out first: ``_target_of`` may parse all remaining arguments as the target.
         epoch = arguments.pop("epoch", None)
         if epoch is not None and (not isinstance(epoch, int) or not 0 < epoch <= MAX_EPOCH):
@@ -127,7 +137,10 @@ class Commands:
         }
 
     def _target_of(self, arguments: dict[str, Any]) -> AnyTarget | None:
-        """Either the two addresses, or ``target`` in the form of the configuration."""
+        """Returns the checked target, given as two addresses or as ``target`` in the configuration's form.
+
+        ``None`` means no master. Raises ``EndpointError``.
+        """
         if ("target" in arguments) == bool(arguments.keys() & {"meta", "config_store"}):
             raise EndpointError(
                 "set_target takes either meta and config_store, or target", code="endpoint.request"
@@ -140,6 +153,7 @@ class Commands:
         return target
 
     async def _admit(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Admits "survivors" or "all", and returns that setting and the number of waiting connections."""
         who = arguments.get("who")
         try:
             admission = Admission(str(who))
@@ -151,12 +165,14 @@ class Commands:
         return {"admission": admission.value, "waiting": self._service.admission_control.waiting}
 
     async def _unmount(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Has the MetaService drop the segment of the given rank, and reports whether that was done."""
         rank = arguments.get("rank")
         if type(rank) is not int or not 0 <= rank < 2**32:
             raise EndpointError("rank must be the number of a rank", code="endpoint.request")
         return {"unmounted": await unmount(self._service, rank)}
 
     async def _cut(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Makes all clients reconnect, and returns the number of links. Raises ``EndpointError`` on a follower."""
         if isinstance(self._service.state.target, PeerTarget):
             raise EndpointError(
                 "links to another node's MetaService cannot be cut here",
@@ -168,6 +184,7 @@ class Commands:
         return {"cut": link_count}
 
     async def _drop_peer(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Closes the named peer's links, and returns their number."""
         name = arguments.get("name")
         if not isinstance(name, str):
             raise EndpointError(f"name: expected a peer's name, got {name!r}", code="endpoint.request")
@@ -175,9 +192,11 @@ class Commands:
         return {"dropped": link_count}
 
     async def _reload(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Reads the peers from the configuration file again, and returns their names."""
         return {"peers": await self._service.reload()}
 
     async def _set_recomputing(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Marks the clients with the given pids as able to recompute after a failed load, and unmarks the rest."""
         pids = arguments.get("pids")
         if not isinstance(pids, list) or not all(isinstance(pid, int) and pid > 0 for pid in pids):
             raise EndpointError(
@@ -195,6 +214,7 @@ class Commands:
         return {}
 
     async def _preconnect(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Opens idle connections to the named peer, the next master. Raises ``EndpointError`` if it is unknown."""
         name = arguments.get("peer")
         peer = self._service.config.peer(name) if isinstance(name, str) else None
         if peer is None:
@@ -203,10 +223,12 @@ class Commands:
         return {}
 
     async def _delay_replication(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Withholds the providers' replies to REPLICATE before a hold; see ``CallHold.delay_replication``."""
         await self._calls.delay_replication()
         return {}
 
     async def _hold(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Notes the next MetaService's pid, holds new calls, and waits for the calls under way to finish."""
         pid = arguments.get("meta_pid")
         self._service.state.likely_meta_pid = pid if isinstance(pid, int) else None
         await self._calls.begin(_seconds(arguments, "seconds", None, 60.0))
@@ -221,6 +243,7 @@ class Commands:
         return {}
 
     async def _release(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Ends the hold, resuming service if "serve" is true, and returns the ordered mode."""
         # The held saves must not find a pause for want of a fresh report.
         await self._service.peer_listener.relays.sync()
         self._calls.end(serve=arguments.get("serve") is True)
@@ -244,6 +267,11 @@ class Commands:
         return {}
 
     async def _quiesce(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Drains, holds new requests until all links are quiet, and returns the mode and the time taken.
+
+        Raises ``EndpointError`` if another quiesce runs, another mode is ordered, or the time runs out. A timeout or a
+        cancellation undoes the quiesce.
+        """
         timeout_seconds = _seconds(arguments, "timeout_seconds", None, 600.0)
         quiet_seconds = _seconds(arguments, "quiet_seconds", QUIET_SECONDS, 60.0)
         settled_seconds = _seconds(arguments, "settled_seconds", SETTLED_SECONDS, 60.0)
@@ -288,6 +316,7 @@ class Commands:
         )
 
     def _may_get_quiet(self, now: float, started: float, timeout_seconds: float) -> bool:
+        """Returns whether the quiesce is within its timeout, which progress of replication extends up to a limit."""
         if now < started + timeout_seconds:
             return True
         # One eviction queues removals for a tenth of the pool's keys, and the providers get them eight at a time.
@@ -295,6 +324,7 @@ class Commands:
         return is_progressing and now < started + MAX_QUIESCE_SECONDS
 
     def _end_quiesce(self, former_mode: Mode) -> None:
+        """Leaves an incomplete quiesce for mode ``recover`` if that was the former mode, or else for ``serve``."""
         state = self._service.state
         # Only an incomplete quiesce is undone. A mode that was set meanwhile, such as ``recover``, must stay.
         is_incomplete = state.ordered_mode is Mode.QUIESCE and not state.quiesced
@@ -312,6 +342,7 @@ def _drain_name(arguments: dict[str, Any]) -> str:
 
 
 def _seconds(arguments: dict[str, Any], name: str, default: float | None, limit: float) -> float:
+    """Returns the named argument or the default. Raises ``EndpointError`` unless that is from 0 to ``limit``."""
     value = arguments.get(name, default)
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= limit:
         raise EndpointError(

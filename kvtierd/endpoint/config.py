@@ -33,9 +33,9 @@ _MAX_PEERS = 1024
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EndpointConfig:
-    """The file's content; durations are in seconds. Keys with a default may be missing: files outlive versions.
+    """The file's content; durations are in seconds. Options with a default may be missing: files outlive versions.
 
-    ``listen`` has the keys ``meta`` and ``config_store``. ``target`` has the same (the MetaService of this host), or is
+    ``listen`` has ``meta`` and ``config_store``. ``target`` has the same (the MetaService of this host), or is
     ``{"peer": "name"}`` (another node's endpoint), or null (no master at present). ``control_socket`` and
     ``state_file`` are absolute paths; their directories must exist. ``waiting_seconds`` is how long a new client is
     kept waiting before it is refused, ``waiting_room`` how many of its connections wait at most.
@@ -84,7 +84,7 @@ class EndpointConfig:
         }
 
     def peer(self, name: str) -> Peer | None:
-        """The other node with this name, if it is listed."""
+        """Returns the listed peer with this name; ``None`` for an unknown name and for this node itself."""
         # ``peers`` may list this node too.
         return next((peer for peer in self.peers if peer.name == name != self.node), None)
 
@@ -127,7 +127,10 @@ _COUNTS = {
 
 
 def parse_config(value: object) -> EndpointConfig:
-    """The configuration from decoded JSON. Raises ``EndpointError`` that names the key and what would be right."""
+    """Returns the validated configuration from decoded JSON.
+
+    Raises ``EndpointError`` that names the option and what would be right.
+    """
     if not isinstance(value, dict):
         raise config_error("the configuration is not a JSON object")
     fields = {field.name: field for field in dataclasses.fields(EndpointConfig)}
@@ -154,6 +157,7 @@ def parse_config(value: object) -> EndpointConfig:
 
 
 def _check_cluster(config: EndpointConfig) -> None:
+    """Raises ``EndpointError`` if the TLS options or the names of cluster, node and peers are unusable."""
     if config.tls is not None and config.insecure:
         raise config_error("tls and insecure = true exclude each other", hint="leave out one of them")
     if not config.peers and config.peer_listen is None:
@@ -177,6 +181,7 @@ def _check_cluster(config: EndpointConfig) -> None:
 
 
 def _check(key: str, item: object) -> object:
+    """Returns the option's JSON value as ``EndpointConfig`` stores it. Raises ``EndpointError`` if invalid."""
     if key == "listen":
         return Target.parse(item, key)
     if key == "target":
@@ -253,9 +258,9 @@ def load_config(path: Path) -> EndpointConfig:
 
 
 def wants_gate(config: EndpointConfig, config_path: Path | None) -> bool:
-    """Whether the reuse gate is to be on for a MetaService that starts now.
+    """Returns the ``reuse_gate`` option or, if that is unset, whether MemCache's version is tested with the gate.
 
-    MemCache's version is in a file beside the configuration, because it can change while the endpoint runs.
+    The version is read from a file beside the configuration, because it can change while the endpoint runs.
     """
     if config.reuse_gate is not None or config_path is None:
         return bool(config.reuse_gate)

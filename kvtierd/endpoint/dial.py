@@ -8,7 +8,7 @@ A *hop* is a connection between two endpoints. The *route* is the daemon's targe
 ``Target`` is dialled directly, a ``PeerTarget`` through a hop.
 
 A hop from ``_reach`` has one owner at a time. In ``_idle``, ``_close_if_idle`` aborts it. In ``_hop``, any failure
-or cancellation does. Once ``open`` has returned, its caller closes it through the protocol that ``opener`` made.
+or cancellation does. Once ``open`` has returned, its caller closes it through the result of ``make_protocol``.
 """
 
 from __future__ import annotations
@@ -61,12 +61,15 @@ class MetaGoneError(ConnectionRefusedError):
 
 
 def concurrent_handshakes(hosts: int) -> int:
-    """A host's share. If thousands of links reconnect at once, their handshakes time out and are repeated."""
+    """Returns one host's share of the TLS handshakes that the master takes at once; at least 1.
+
+    If thousands of links reconnect at once, their handshakes time out and are repeated.
+    """
     return max(1, CLUSTER_HANDSHAKES // max(1, hosts))
 
 
 def tune(hop_socket: socket.socket, hop_seconds: float) -> None:
-    """Sets the TCP timeouts of a hop, skipping options that the kernel lacks."""
+    """Sets a hop's keep-alive, TCP timeouts and ``TCP_NODELAY``, skipping options that the kernel lacks."""
     # Probes go out once a second, so their count is the timeout in seconds.
     keep_alives = max(1, int(hop_seconds))
     for level, option, value in (
@@ -95,6 +98,7 @@ class _HopClient(Receiver):
         self.transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
+        """Buffers the bytes. Once the hop's reply is complete, resolves ``answer`` and pauses reading."""
         self.received += data
         if len(self.received) >= ANSWER_BYTES and not self.answer.done():
             self.answer.set_result(bytes(self.received[:ANSWER_BYTES]))
@@ -142,6 +146,7 @@ class Dialer:
             hop_client.transport.abort()
 
     def _take_idle(self, peer: Peer) -> _HopClient | None:
+        """Removes and returns a live preconnected hop to the peer, or ``None`` if there is none."""
         for hop_client, its_peer in self._idle.items():
             if its_peer == peer and not hop_client.lost:
                 del self._idle[hop_client]
@@ -158,7 +163,9 @@ class Dialer:
         joined: bool = False,
         health_check: bool = False,
     ) -> HopReply | None:
-        """Opens one connection; ``opener`` makes its protocol. What the master's endpoint said, ``None`` without a hop.
+        """Opens a connection along the route, and returns the reply of the master's endpoint.
+
+        Returns ``None`` without a hop. ``make_protocol`` creates the connection's protocol.
 
         ``connection_generation``, ``joined``, ``health_check``: see ``Hello``.
 
@@ -191,6 +198,10 @@ class Dialer:
     async def _hop(
         self, route: PeerTarget, hello: Hello, opener: Callable[[], asyncio.BaseProtocol]
     ) -> HopReply:
+        """Sends the hello on an idle or new hop, hands the hop to a new protocol and returns the peer's reply.
+
+        Clears ``last_refusal``. On a failure, aborts the hop and raises ``OSError``.
+        """
         peer = self.config.peer(route.peer)
         if peer is None:
             raise HopError(f"{route.peer} is not among the peers")
@@ -218,7 +229,7 @@ class Dialer:
         return answer
 
     async def _reach(self, peer: Peer) -> _HopClient:
-        """Connects to the peer's endpoint and verifies its certificate."""
+        """Connects to the peer's endpoint and verifies its certificate. Raises ``HopError`` or ``TimeoutError``."""
         hop_client = _HopClient()
         extra: dict[str, Any] = {}
         try:
@@ -246,6 +257,10 @@ class Dialer:
         return hop_client
 
     async def _ask(self, peer: Peer, hop_client: _HopClient, hello: Hello) -> HopReply:
+        """Sends the hello, and returns the reply if the peer accepts. Raises ``HopError`` or ``MetaGoneError``.
+
+        Stores a refusal in ``last_refusal``, and reports a higher epoch to ``on_higher_epoch``.
+        """
         hop_client.transport.write(hello.encode())
         try:
             answer = HopReply.decode(await hop_client.answer)
@@ -275,7 +290,7 @@ class Dialer:
 
 
 async def connect(address: Address, opener: Callable[[], asyncio.BaseProtocol]) -> None:
-    """A connection without a hop. Raises ``OSError``, ``MetaGoneError`` when nobody listens."""
+    """Opens a TCP connection without a hop. Raises ``OSError``, ``MetaGoneError`` when nobody listens."""
     try:
         await asyncio.get_running_loop().create_connection(opener, address.host, address.port)
     except ConnectionRefusedError as error:

@@ -17,7 +17,9 @@ from kvtierd.errors import EndpointError
 
 @dataclasses.dataclass(slots=True)
 class Epochs:
-    """``assigned``: the current target's epoch, 0 before the first. ``seen``: the highest from any source.
+    """The epochs that the endpoint knows.
+
+    ``assigned`` is the current target's epoch, 0 before the first. ``seen`` is the highest from any source.
 
     ``master`` is the target of the assigned epoch. It is ``None``, and may be set again, if there was none or the
     configuration has changed since.
@@ -69,7 +71,7 @@ class Epochs:
         return dataclasses.replace(self, master=self.master or target)
 
     def saw(self, epoch: int) -> Epochs:
-        """Returns the state after a peer reported this epoch."""
+        """Returns a copy whose ``seen`` is at least the epoch that a peer has reported, up to ``MAX_EPOCH``."""
         return dataclasses.replace(self, seen=max(self.seen, min(epoch, MAX_EPOCH)))
 
     def to_save(self) -> dict[str, Any]:
@@ -83,7 +85,10 @@ class Epochs:
 
     @classmethod
     def restore(cls, saved: object, cluster: str, *, same_configuration: bool) -> Epochs:
-        """From ``to_save``; a fresh start for another cluster, or when there is nothing or it is damaged."""
+        """Returns the saved epochs, or fresh epochs if they are missing, damaged or of another cluster.
+
+        The saved master is kept only with ``same_configuration``.
+        """
         fresh = cls(cluster)
         if not isinstance(saved, dict) or saved.get("cluster") != cluster:
             return fresh

@@ -24,7 +24,10 @@ RELAY_START_SECONDS = 1.5  # less than the old master waits for a step
 
 
 class CallHold:
-    """The steps, in their order. A step that cannot be taken raises ``EndpointError`` (``endpoint.not-held``)."""
+    """The endpoint's steps of a switchover, in their order.
+
+    A step that cannot be taken raises ``EndpointError`` (``endpoint.not-held``).
+    """
 
     def __init__(self, service: EndpointService) -> None:
         self._service = service
@@ -43,7 +46,9 @@ class CallHold:
         await self._service.dialer.preconnect(successor, len(self._service.links()) + 1)
 
     async def delay_replication(self) -> None:
-        """Withholds a provider's reply to REPLICATE until ``begin`` is done. Returns when there is one, or none comes.
+        """Withholds the providers' replies to REPLICATE until ``begin`` is done, for a second at most.
+
+        Returns as soon as a reply is withheld, or after ``SETTLED_SECONDS``.
 
         The MetaService replicates every 200 ms, but sends at once what was queued while it waited for a reply.
         """
@@ -59,7 +64,7 @@ class CallHold:
             await asyncio.sleep(FAST_POLL_SECONDS)
 
     async def begin(self, seconds: float) -> None:
-        """Holds new calls for at most so long. Returns when those under way are complete."""
+        """Holds new calls for at most ``seconds``, waits for the calls under way, and then resumes replication."""
         plain = any(link.state is LinkState.PLAIN for _, link in self._service.links())
         if self._state.mode not in (Mode.SERVE, Mode.DRAIN) or plain:
             raise _not_held("the endpoint does not serve, or relays a client without parsing")
@@ -81,7 +86,10 @@ class CallHold:
         await self._until(self._registered)
 
     def end(self, *, serve: bool) -> None:
-        """Releases the calls: to the new MetaService with ``serve``, else to whatever the mode does with them."""
+        """Releases the calls: to the new MetaService with ``serve``, else to whatever the mode does with them.
+
+        Also stops the relay processes that this node does not need.
+        """
         if serve:
             # The old master has handed over cleanly, and its quiesce has waited for all copies.
             self._state.gate.lost_leases.record_quiet_predecessor()
@@ -94,6 +102,7 @@ class CallHold:
         self._service.peer_listener.scale()
 
     def _registered(self) -> bool:
+        """Returns whether the MetaService is reachable, and every unfenced local provider has registered there."""
         if not self._state.backend.reachable:
             return False
         done = {link.client for _, link in self._service.links() if link.registered}
@@ -105,6 +114,7 @@ class CallHold:
             connection.run(link.resume_replication())
 
     async def _until(self, condition: Callable[[], bool]) -> None:
+        """Polls until the condition is true. Raises ``EndpointError`` if the hold ends first."""
         # This is the deadline: ``EndpointState.expire`` clears ``held_until`` when its time has come.
         while self._state.held_until is not None:
             if condition():

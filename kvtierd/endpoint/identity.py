@@ -1,4 +1,4 @@
-"""Which process is at the other end of a local TCP connection.
+"""Finds the process at the other end of a local TCP connection.
 
 TCP has no SO_PEERCRED. The kernel's sock_diag gives the inode of one socket by its four-tuple (about 20 us);
 the owner is then found under /proc, first among the processes already known, then among all. Everything here
@@ -35,7 +35,7 @@ _found: collections.deque[tuple[int, int]] = collections.deque(maxlen=512)  # wh
 
 
 def socket_inode(local: HostPort, remote: HostPort) -> int | None:
-    """The inode of the TCP socket on this host that is bound to ``local`` and connected to ``remote``."""
+    """Returns the inode of this host's TCP socket from ``local`` to ``remote``, or ``None`` if not found."""
     try:
         family = socket.AF_INET6 if ":" in local[0] else socket.AF_INET
         source, destination = (socket.inet_pton(family, end[0]).ljust(16, b"\0") for end in (local, remote))
@@ -62,7 +62,7 @@ def socket_inode(local: HostPort, remote: HostPort) -> int | None:
 
 
 def identity_of(pid: int) -> Identity | None:
-    """The process with this id now; ``None`` if there is none, or only a zombie."""
+    """Returns the pid with its process's start time; ``None`` if there is no such process, or only a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
         if is_zombie(stat):
@@ -75,19 +75,21 @@ def identity_of(pid: int) -> Identity | None:
 
 
 def is_alive(identity: Identity) -> bool:
-    """Whether that very process still runs. A client known only by address counts as alive."""
+    """Returns whether that very process still runs. A client known only by address counts as alive."""
     return not identity.is_process or identity_of(identity.pid) == identity
 
 
 def process_name(pid: int) -> str:
-    """The kernel's short name of the process, empty if it cannot be read."""
+    """Returns the kernel's short name of the process; empty if the name cannot be read."""
     with contextlib.suppress(OSError):
         return Path(f"/proc/{pid}/comm").read_text(errors="replace").strip()
     return ""
 
 
 def owner_of_inode(inode: int, known: Iterable[int] = ()) -> int | None:
-    """The process that holds this socket: known ones first, then the oldest id that does.
+    """Returns the pid of a process that has the socket open, or ``None``, and caches where it was found.
+
+    Searches ``known_pids`` first, then all processes from the lowest pid.
 
     A forked child may hold its parent's socket too; ids grow, so the lowest is usually the one that opened it.
     """
@@ -102,7 +104,7 @@ def owner_of_inode(inode: int, known: Iterable[int] = ()) -> int | None:
 
 
 def _descriptors(known: list[int]) -> Iterator[tuple[int, int]]:
-    """Process ids and descriptors, the likeliest first.
+    """Yields pairs of pid and descriptor: recent finds, then the known processes, then all processes.
 
     A client that reconnects usually gets its old descriptor again, and an engine has thousands of others.
     """
@@ -115,6 +117,7 @@ def _descriptors(known: list[int]) -> Iterator[tuple[int, int]]:
 
 
 def _numbers_in(folder: str) -> list[int]:
+    """Returns the folder's numeric entry names in ascending order; empty if the folder cannot be read."""
     try:
         return sorted(int(name) for name in os.listdir(folder) if name.isdigit())  # noqa: PTH208
     except OSError:
@@ -122,7 +125,7 @@ def _numbers_in(folder: str) -> list[int]:
 
 
 def find_client(remote: HostPort, local: HostPort, known: Iterable[int] = ()) -> tuple[Identity, str]:
-    """The client at ``remote`` of a connection accepted at ``local``, and its name.
+    """Returns the process at ``remote`` of a connection accepted at ``local``, and the process's name.
 
     Falls back to the host address, without a port: a client in another namespace keeps its identity when it
     connects again, at the price that all clients behind one address count as one.
@@ -137,6 +140,6 @@ def find_client(remote: HostPort, local: HostPort, known: Iterable[int] = ()) ->
 
 
 def port_owner(port: int) -> str:
-    """Who listens on this port, for an error message: ``python3 (pid 42)``, or empty if it is unknown."""
+    """Returns who listens on the port, such as ``python3 (pid 42)``; empty if that is unknown."""
     pid = next((owner_of_inode(listener.inode) for listener in listeners_on([port])), None)
     return f"{process_name(pid)} (pid {pid})" if pid else ""

@@ -6,7 +6,7 @@ it. Unauthenticated connections, links per peer, and the size and duration of a 
 
 Links to the config store must break all together or not at all (see ``peers.hop``), which separate processes cannot
 do. So those links, which carry little, come back from a relay process through the endpoint. The endpoint also keeps
-a duplicate of each backend socket that it hands over: the MetaService does not notice the death of a relay process
+a duplicate of each server socket that it hands over: the MetaService does not notice the death of a relay process
 before the endpoint has cut all links.
 
 ``state.target`` is where the daemon has pointed this endpoint; a ``Target`` means that it is the master's.
@@ -108,7 +108,7 @@ class PeerListener:
         self._refusals = HopRefusals()
         self._listen_error = "" if config.peer_listen is None else "not tried yet"
         self._numbers = itertools.count()
-        # ``_arrived`` enters a connection here, in ``_unknown`` and in its relay's two sets. ``_forget`` removes it
+        # ``_arrived`` enters a connection here, in ``_unknown`` and its relay's two sets. ``_forget`` removes it
         # from all of them. ``_drop`` only asks the relay to close it; the relay's report leads to ``_forget``.
         self._arrivals: dict[int, _Arrival] = {}
         self._unknown: dict[int, str] = {}  # the hosts of those that are not admitted yet
@@ -119,7 +119,10 @@ class PeerListener:
     # -- lifecycle -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Takes links until it is cancelled. After an unexpected error it listens anew; open links stay."""
+        """Accepts the links of peers until cancelled. Returns at once without ``peer_listen``.
+
+        Listens anew after an unexpected error; open links stay.
+        """
         address = self.config.peer_listen
         if address is None:
             return
@@ -130,6 +133,7 @@ class PeerListener:
             await asyncio.sleep(LISTEN_AGAIN_SECONDS)
 
     async def _listen(self, address: Address) -> None:
+        """Starts the needed relay processes, binds the address, and accepts connections until cancelled."""
         self.scale()
         with await self._bind(address) as listener:
             while True:
@@ -151,7 +155,7 @@ class PeerListener:
             raise
 
     async def _bind(self, address: Address) -> socket.socket:
-        """Binds, retrying while the node's address is not up yet."""
+        """Returns a listening socket, retrying while the node's address is not up yet. The status shows the error."""
         while True:
             try:
                 listener = bind(address)
@@ -166,7 +170,10 @@ class PeerListener:
                 return listener
 
     def scale(self, *, successor: bool = False) -> None:
-        """Runs the configured relay processes, or else as many as the cluster needs on a master or its successor."""
+        """Runs the configured relay processes, or else as many as the cluster needs on a master or its successor.
+
+        Without a configured number, any other node stops its relay processes, except during a hold.
+        """
         if self._closed or self.config.peer_listen is None:
             return
         if self.config.relay_processes:
@@ -184,12 +191,13 @@ class PeerListener:
         self.relays.stop_processes()
 
     def drop(self, *, only: str | None = None) -> int:
-        """Ends every link, or those of one peer. Returns how many."""
+        """Closes the admitted links of all peers, or of the peer named ``only``, and returns their number."""
         going = [a for a in self._arrivals.values() if a.row is not None and only in (None, a.peer)]
         self._drop(going)
         return len(going)
 
     def _drop(self, arrivals: list[_Arrival]) -> None:
+        """Tells the relays to close these connections, and cuts their config-store links within the endpoint."""
         by_relay: dict[RelayHandle, list[int]] = collections.defaultdict(list)
         for arrival in arrivals:
             by_relay[arrival.relay].append(arrival.number)
@@ -201,7 +209,7 @@ class PeerListener:
                 relay.send(["drop", numbers[start : start + _NUMBERS_PER_MESSAGE]])
 
     def peers_changed(self, config: EndpointConfig) -> None:
-        """Applies a reloaded peer list and drops the links of removed peers."""
+        """Applies a reloaded peer list, drops the links of removed peers and rescales the relay processes."""
         self.config = config
         for name in [name for name in self._rows if config.peer(name) is None]:
             self.drop(only=name)
@@ -211,6 +219,7 @@ class PeerListener:
     # -- what relays report ----------------------------------------------------------------------
 
     def _receive(self, message: Message) -> None:
+        """Starts the admission for a hello, counts a refusal, forgets a closed link or requests a health check."""
         # Each number is still known: "closed" is a relay's last word on a connection, and the channel of a process
         # is closed before ``_process_ended`` forgets its connections. That is why ``_drop`` forgets nothing itself.
         match message:
@@ -229,6 +238,10 @@ class PeerListener:
                 self.backend_lost()
 
     def _forget(self, arrival: _Arrival, bytes_from: int = 0, bytes_to: int = 0) -> None:
+        """Forgets a closed connection, cancels its admission and closes its duplicate socket.
+
+        Adds the bytes of an admitted link to the peer's counters.
+        """
         del self._arrivals[arrival.number]
         self._unknown.pop(arrival.number, None)
         arrival.relay.connections.discard(arrival.number)
@@ -241,6 +254,10 @@ class PeerListener:
             arrival.row.ended(ClientCounters(bytes_from_client=bytes_from, bytes_to_client=bytes_to))
 
     def _process_ended(self, process: RelayProcess) -> None:
+        """Forgets the connections of an ended relay process, and briefly answers the MetaService for them.
+
+        If the process has failed with admitted links, has all other links cut first.
+        """
         arrivals = [self._arrivals[number] for number in process.connections]
         # All links are cut first: closing the duplicates below shows the MetaService that these have ended.
         if process.failure and any(arrival.row is not None for arrival in arrivals):
@@ -259,6 +276,10 @@ class PeerListener:
     # -- admission -------------------------------------------------------------------------------
 
     def _arrived(self, accepted: socket.socket, host: str) -> None:
+        """Registers a new connection and passes its socket to the least loaded relay.
+
+        Refuses and closes the connection if too many are not admitted yet.
+        """
         hosts = list(self._unknown.values())
         if len(hosts) >= MAX_UNKNOWN or hosts.count(host) >= MAX_UNKNOWN_PER_HOST:
             self._refused("crowded", "", host)
@@ -277,11 +298,15 @@ class PeerListener:
         try:
             relay.send(["accept", number, accepted])
         except Exception:
-            # The relay will never report its end, so it would count against MAX_UNKNOWN for good.
+            # The relay will never report its end, so it would count against MAX_UNADMITTED for good.
             self._forget(self._arrivals[number])
             raise
 
     async def _admit(self, arrival: _Arrival, data: bytes, dns_names: list[str]) -> None:
+        """Checks a peer's hello, and connects the link to the MetaService or has the relay refuse the link.
+
+        A higher epoch in the hello is recorded before the refusal.
+        """
         state = self._state
         try:
             hello = _decode(data)
@@ -312,7 +337,10 @@ class PeerListener:
             raise
 
     async def _catch_up_with(self, hello: Hello) -> None:
-        """In a switchover, a peer may be a moment ahead of this endpoint. Refused, it would have to dial again."""
+        """Waits briefly, during a hold, until the hello's epoch is assigned here and the MetaService is checked.
+
+        In a switchover, a peer may be a moment ahead of this endpoint. Refused, it would have to dial again.
+        """
         state = self._state
         deadline = time.monotonic() + self.config.silence_seconds / 4  # well before the peer gives up
         while state.held_until is not None and (left_seconds := deadline - time.monotonic()) > 0:
@@ -321,7 +349,10 @@ class PeerListener:
             await self._changed.wait(left_seconds)
 
     def _identify(self, hello: Hello, dns_names: list[str]) -> str:
-        """The peer's name, when the hello, the list and the certificate agree."""
+        """Returns the peer's name, and records the peer as seen now.
+
+        Raises ``LinkRefusal`` unless the hello, the list of peers and the certificate agree.
+        """
         if hello.cluster != self.config.cluster:
             raise _refusal(HopVerdict.OTHER_CLUSTER)
         peer = self.config.peer(hello.node)
@@ -334,7 +365,10 @@ class PeerListener:
         return peer.name
 
     def _check_admission(self, hello: Hello) -> Target:
-        """Where the link may go. Raises ``LinkRefusal``."""
+        """Returns the local MetaService if the link may connect now, and raises ``LinkRefusal`` otherwise.
+
+        Requests a health check if the MetaService's process has ended.
+        """
         state = self._state
         if hello.epoch < state.epochs.seen:
             raise _refusal(HopVerdict.STALE_EPOCH)
@@ -356,7 +390,7 @@ class PeerListener:
         return state.route
 
     def _returns_late(self, hello: Hello) -> bool:
-        """Whether a provider lost its link while the others kept theirs. Other clients send generation 0.
+        """Returns whether a provider lost its link while the others kept theirs. Other clients send generation 0.
 
         The generation changes when all links break together. So a provider that brings the present one broke alone.
         """
@@ -409,7 +443,9 @@ class PeerListener:
     async def _through_endpoint(
         self, backend: socket.socket, undo: contextlib.ExitStack
     ) -> tuple[InboundStore, socket.socket]:
-        """Relays between the config store and a new socket, which is for a relay process.
+        """Relays between the config store and a new socket, and returns the relaying protocol and that socket.
+
+        The socket is for a relay process.
 
         ``detach`` hands a descriptor to a transport, so that ``undo`` does not close it a second time. From then
         on, ``store.cut`` ends it.
@@ -427,6 +463,7 @@ class PeerListener:
         return store, theirs
 
     def _refused(self, reason: str, peer: str, host: str) -> None:
+        """Counts a refused link, and logs the refusal once an hour for each reason and sender."""
         sender = peer or host
         if peer in self._rows:
             self._rows[peer].refused[reason] += 1
@@ -437,19 +474,19 @@ class PeerListener:
     # -- ConnectionEvents of the config-store links ----------------------------------------------
 
     def opened(self, connection: ClientConnection) -> None:
-        """Nothing to do."""
+        """Does nothing."""
 
     def gone(self, connection: ClientConnection) -> None:
-        """Nothing to do: the relay reports the end of the link."""
+        """Does nothing: the relay reports the end of the link."""
 
     def backend_lost(self) -> None:
-        """The MetaService closed a link."""
+        """Requests a health check, since the MetaService has closed a link."""
         self._watcher.request_check()
 
     # -- status ----------------------------------------------------------------------------------
 
     def as_dict(self) -> dict[str, Any]:
-        """The ``inbound`` object of ``status``."""
+        """Returns the "inbound" object of the endpoint's status."""
         live: dict[str, list[ClientCounters]] = collections.defaultdict(list)
         for report in self.relays.reports():
             for peer, (bytes_from, bytes_to) in report.peer_bytes.items():
@@ -473,6 +510,7 @@ def _refusal(verdict: HopVerdict) -> LinkRefusal:
 
 
 def _decode(data: bytes) -> Hello:
+    """Returns the decoded hello. Raises ``LinkRefusal`` for another protocol or version."""
     try:
         return Hello.decode(data)
     except HopProtocolError as error:
@@ -481,6 +519,7 @@ def _decode(data: bytes) -> Hello:
 
 
 async def _dial(address: Address, undo: contextlib.ExitStack) -> socket.socket:
+    """Returns a non-blocking TCP socket connected to the address, which ``undo`` closes. Raises ``OSError``."""
     sock = undo.enter_context(socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET))
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -14,7 +14,10 @@ PORT_TAKEN = "endpoint.port-taken"
 
 
 def bind(address: Address) -> socket.socket:
-    """A listening socket. Raises ``EndpointError``, ``endpoint.port-taken`` when somebody else has the port."""
+    """Returns a non-blocking listening socket.
+
+    Raises ``EndpointError``, with ``endpoint.port-taken`` when another process has the port.
+    """
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     # With the protocol named, asyncio sets TCP_NODELAY on what it accepts; without, answers wait 40 ms for an ACK.
     listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)

@@ -17,14 +17,17 @@ _NUMBER_BYTES = 4
 
 
 class NumberFile:
-    """Never raises: without the file, a killed endpoint only costs the client its own timeout."""
+    """The file of each client process's oldest unanswered sequence number.
+
+    Never raises: without the file, a killed endpoint only costs the client its own timeout.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._descriptor = -1
 
     def open(self, clients: ClientTable) -> None:
-        """Gives the restored clients their numbers, and drops those of all other processes."""
+        """Opens the file, resumes the survivors' sequence trackers from it, and erases all other numbers."""
         with contextlib.suppress(OSError):
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
             numbers = {client: self._read(client.identity.pid) for client in clients.survivors()}
@@ -39,9 +42,13 @@ class NumberFile:
             os.pwrite(self._descriptor, number.to_bytes(_NUMBER_BYTES, "little"), pid * _NUMBER_BYTES)
 
     def close(self) -> None:
-        """The file stays: also at an orderly stop, a call that begins as its connection closes is lost."""
+        """Closes the file without removing it.
+
+        Also at an orderly stop, a call that begins as its connection closes is lost.
+        """
         with contextlib.suppress(OSError):
             os.close(self._descriptor)
 
     def _read(self, pid: int) -> int:
+        """Returns the sequence number that is stored for the process; 0 if there is none."""
         return int.from_bytes(os.pread(self._descriptor, _NUMBER_BYTES, pid * _NUMBER_BYTES), "little")

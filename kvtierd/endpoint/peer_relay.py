@@ -1,10 +1,10 @@
 """Carries peers' links on the master: TLS, then frames in the endpoint's mode.
 
-It decides nothing. ``inbound`` admits each link and tells it by the messages of ``peers.channel``, whether it runs in
+It decides nothing. ``listener`` admits each link and tells it by the messages of ``peers.channel``, whether it runs in
 the endpoint or in a process of its own.
 
 ``_PeerConnection.sockets`` holds one socket at most: first the peer's, which ``_secure`` takes, and after "admit"
-the backend's, which ``_start`` takes. ``_opening_ended`` closes one that nobody took. On a refusal, an error or a
+the server's, which ``_start`` takes. ``_opening_ended`` closes one that nobody took. On a refusal, an error or a
 cancellation, ``_open`` closes the peer's transport. Once the link runs, its ``inbound`` protocol closes both sides.
 """
 
@@ -41,7 +41,7 @@ _LOAD_WAIT_SECONDS = LOAD_WAIT_SECONDS + 1.0
 
 
 class RelayTimes(NamedTuple):
-    """See ``EndpointConfig``."""
+    """The timeouts of ``EndpointConfig`` that a relay needs."""
 
     # Sent to relay processes as a list: a change of fields or their order needs a new ``CHANNEL_VERSION``.
     handshake_seconds: float
@@ -50,7 +50,10 @@ class RelayTimes(NamedTuple):
 
 
 class RelayReport(NamedTuple):
-    """``requests`` counts since the start; ``peer_bytes`` are those from and to each peer on its open links."""
+    """A relay's mode, counters and activity.
+
+    ``requests`` counts since the start; ``peer_bytes`` are the bytes from and to each peer on its open links.
+    """
 
     # Sent as a list too, which ``RelayProcess._receive`` reads in this order.
     mode: Mode
@@ -81,6 +84,7 @@ class _PendingConnection(Receiver):
         self.connected = True
 
     def data_received(self, data: bytes) -> None:
+        """Buffers the bytes, wakes ``read_hello``, and pauses reading once a whole hello has arrived."""
         self.received += data
         self.activity.set()
         if len(self.received) >= HELLO_BYTES:
@@ -91,7 +95,7 @@ class _PendingConnection(Receiver):
         self.activity.set()
 
     async def hello(self) -> bytes:
-        """Waits for it. Raises ``LinkRefusal``."""
+        """Waits for the peer's hello and returns it. Raises ``LinkRefusal`` for a hang-up or any other bytes."""
         while len(self.received) < HELLO_BYTES and not self.lost:
             # The magic of a hello (see ``peers.hop``). Other protocols are refused at their first wrong byte.
             if self.received and not self.received.startswith(b"kvth"[: len(self.received)]):
@@ -109,12 +113,12 @@ class InboundMeta(MetaConnection):
     """A peer's link on the meta port. The peer answers its client; here the link only ends."""
 
     def server_gone(self) -> None:
-        """The MetaService closed: what is in flight gets its errors, and then the peer is told."""
+        """Reports the loss of the MetaService, fails the requests in flight and closes the peer's connection."""
         super().server_gone()
         self.transport.close()
 
     def cut(self, *, shutdown: bool = False) -> None:
-        """Ends it at once, on both sides."""
+        """Closes the link on both sides, without waiting for a quiet moment."""
         if self.link is None:
             super().cut()
         else:
@@ -129,16 +133,17 @@ class InboundStore(ClientConnection):
         self.counters = ClientCounters()
 
     def data_received(self, data: bytes) -> None:
+        """Counts the peer's bytes, and relays them to the config store."""
         self.counters.bytes_from_client += len(data)
         super().data_received(data)
 
     def server_data(self, data: bytes) -> None:
-        """Bytes from the config store."""
+        """Counts the config store's bytes, and relays them to the peer."""
         self.counters.bytes_to_client += len(data)
         super().server_data(data)
 
     def eof_received(self) -> bool:
-        """TLS has no half-closed connections: it is over."""
+        """Marks the connection as ended and returns false to close it, since TLS has no half-closed connections."""
         self.ended = True
         return False
 
@@ -164,12 +169,13 @@ class _PeerConnection:
 
     @property
     def copying_until(self) -> float:
+        """When the link's open saves and loads end at the latest; in the past if there are none."""
         link = self.inbound.link if isinstance(self.inbound, InboundMeta) else None
         return -math.inf if link is None else link.copying_until
 
 
 class PeerRelay:
-    """Takes the endpoint's messages in ``receive``. ``certificates`` is ``None`` with ``insecure``."""
+    """Relays peers' links as the endpoint's messages direct. ``certificates`` is ``None`` with ``insecure``."""
 
     def __init__(
         self,
@@ -197,6 +203,7 @@ class PeerRelay:
         self._timer: asyncio.TimerHandle | None = None
 
     def receive(self, message: Message) -> None:
+        """Executes a message of the endpoint: accepts, admits, refuses or drops links, or sets their mode or pause."""
         match message:
             case ["accept", number, accepted]:
                 connection = self._connections[number] = _PeerConnection(number, accepted)
@@ -223,6 +230,7 @@ class PeerRelay:
                 raise AssertionError(message)
 
     def report(self) -> RelayReport:
+        """Returns the relay's present mode, counters and activity."""
         requests = self._ended_requests
         peer_bytes: dict[str, list[int]] = {}
         for connection in self._links.values():
@@ -238,7 +246,10 @@ class PeerRelay:
         return [(c, c.link) for c in self._links if isinstance(c, InboundMeta) and c.link is not None]
 
     def _tick(self) -> None:
-        """Only held requests have a deadline here, so thousands of links cost no time in other modes."""
+        """Ticks the pending or paused links, and schedules the next tick in the modes that hold requests.
+
+        Only held requests have a deadline here, so thousands of links cost no time in other modes.
+        """
         if self._timer is not None:
             self._timer.cancel()
         now = time.monotonic()
@@ -251,6 +262,7 @@ class PeerRelay:
     # -- from a connection to a link -------------------------------------------------------------
 
     def _replied(self, number: int, reply: bytes, sockets: list[socket.socket]) -> None:
+        """Hands the endpoint's reply and sockets to the waiting connection, or closes the sockets if it is gone."""
         connection = self._connections.get(number)
         # The connection was dropped while the endpoint decided. Cancelling its task cancels ``reply`` too.
         if connection is None or connection.reply.done():
@@ -261,6 +273,10 @@ class PeerRelay:
             connection.reply.set_result(reply)
 
     async def _open(self, connection: _PeerConnection) -> None:
+        """Does the TLS handshake, passes the hello to the endpoint, and starts or refuses the link as told.
+
+        A failure closes the connection, and is reported to the endpoint as "refused".
+        """
         pending = _PendingConnection()
         try:
             async with asyncio.timeout(self._times.handshake_seconds):
@@ -287,7 +303,10 @@ class PeerRelay:
                 raise
 
     async def _secure(self, connection: _PeerConnection, pending: _PendingConnection) -> tuple[str, ...]:
-        """Performs the TLS handshake and returns the certificate's names. Raises ``OSError``, ``EndpointError``."""
+        """Performs the TLS handshake, and returns the DNS names of the peer's certificate; none without TLS.
+
+        Raises ``OSError``, ``EndpointError`` or ``LinkRefusal``.
+        """
         extra: dict[str, Any] = {}
         if self._certificates is not None:
             extra = {
@@ -307,6 +326,10 @@ class PeerRelay:
     async def _start(
         self, connection: _PeerConnection, pending: _PendingConnection, hello: Hello, reply: bytes
     ) -> None:
+        """Sends the reply to an admitted peer, and begins to relay between the peer and the server's socket.
+
+        Raises ``LinkRefusal`` if either side has hung up.
+        """
         inbound = InboundMeta(self) if hello.port is Port.META else InboundStore(self)
         server = ServerConnection(inbound)
         await asyncio.get_running_loop().connect_accepted_socket(lambda: server, connection.sockets.pop())
@@ -328,7 +351,10 @@ class PeerRelay:
             await self._start_meta(inbound, server, hello.node)
 
     async def _start_meta(self, connection: InboundMeta, server: ServerConnection, peer: str) -> None:
-        """The handshake of the client behind the peer, then the link."""
+        """Relays the handshake of the client behind the peer, and starts the link; a plain link if not understood.
+
+        On a failure, closes both sides and raises ``LinkRefusal``.
+        """
         client = ClientProcess(Identity(address=f"peer {peer}"))
         now = time.monotonic
         try:
@@ -362,12 +388,14 @@ class PeerRelay:
             raise
 
     def _opening_ended(self, connection: _PeerConnection) -> None:
+        """Closes the connection's unused sockets, and reports the connection as closed unless its link runs."""
         for sock in connection.sockets:
             sock.close()
         if connection.inbound not in self._links:
             self._closed(connection)
 
     def _closed(self, connection: _PeerConnection) -> None:
+        """Forgets the connection, keeps its request count, and sends the endpoint "closed" once."""
         # ``gone`` can run between the end of the task and its callback; then both come here. "closed" is sent once.
         if connection.number in self._connections:
             del self._connections[connection.number]
@@ -379,12 +407,14 @@ class PeerRelay:
     # -- ConnectionEvents ------------------------------------------------------------------------
 
     def opened(self, connection: ClientConnection) -> None:
-        """Nothing to do: the link was admitted before it was opened."""
+        """Does nothing: the link was admitted before it was opened."""
 
     def gone(self, connection: ClientConnection) -> None:
+        """Forgets the link, and reports its end to the endpoint unless the opening task still runs."""
         ended = self._links.pop(connection, None)
         if ended is not None and ended.task.done():
             self._closed(ended)
 
     def backend_lost(self) -> None:
+        """Tells the endpoint that a connection to the MetaService was lost."""
         self._send(["backend-lost"])

@@ -39,7 +39,10 @@ _DEADLINE_STEP_SECONDS = 0.2
 
 
 def automatic_processes(other_hosts: int, cores: int) -> int:
-    """Leaves at least half of the cores to the MetaService, whose time a call is about that of a relay."""
+    """Returns one relay for every ``HOSTS_PER_PROCESS`` hosts, from 1 to ``MAX_AUTOMATIC_PROCESSES``.
+
+    Leaves at least half of the cores to the MetaService, whose time a call is about that of a relay.
+    """
     return max(1, min(math.ceil(other_hosts / HOSTS_PER_PROCESS), cores // 2, MAX_AUTOMATIC_PROCESSES))
 
 
@@ -48,13 +51,13 @@ class RelayHandle:
 
     def __init__(self, send: Callable[[Message], None]) -> None:
         self.send = send
-        # Both sets hold the numbers of connections. ``inbound.PeerListener`` fills and empties them.
+        # Both sets hold the numbers of connections. ``PeerListener`` fills and empties them.
         self.connections: set[int] = set()
         self.load: set[int] = set()
 
 
 class RelayProcess(RelayHandle):
-    """A child process. ``on_end`` is called once, as soon as it can no longer relay."""
+    """Starts and controls a relay's child process. ``on_end`` is called once, when the child can no longer relay."""
 
     def __init__(self, on_message: Callable[[Message], None], on_end: Callable[[RelayProcess], None]) -> None:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -79,12 +82,13 @@ class RelayProcess(RelayHandle):
         return bool(self._waiting)
 
     def request_report(self) -> asyncio.Future[None]:
+        """Asks the process for a report, and returns a future that the report or a kill resolves."""
         self._waiting.append(asyncio.get_running_loop().create_future())
         self.send(["report"])
         return self._waiting[-1]
 
     async def sync(self, deadline_seconds: float = REPORT_DEADLINE_SECONDS) -> None:
-        """Returns when there is a new report or the process is killed."""
+        """Requests a report and waits for it. Kills the process if the deadline passes first."""
         if self.ended:
             return
         reported = self.request_report()
@@ -97,6 +101,10 @@ class RelayProcess(RelayHandle):
         self.kill(f"did not answer within {deadline_seconds:g} s")
 
     def kill(self, failure: str = "") -> None:
+        """Kills the process, closes its channel, calls ``on_end`` and ends all waits for reports. Acts only once.
+
+        ``failure`` says what went wrong, and is empty for a planned stop.
+        """
         if self.ended:
             return
         self.ended = True
@@ -109,6 +117,7 @@ class RelayProcess(RelayHandle):
             self._waiting.popleft().set_result(None)
 
     def _receive(self, message: Message) -> None:
+        """Stores a report and resolves the oldest wait for one, or passes any other message to ``on_message``."""
         match message:
             case ["report", mode, requests, peer_bytes, activity]:
                 self.report = RelayReport(Mode(mode), requests, peer_bytes, ActivitySummary(*activity))
@@ -146,7 +155,7 @@ class RelayPool:
         self.failures = 0
 
     def grow(self, count: int) -> None:
-        """Has at least this many relays."""
+        """Starts supervised relay processes until there are ``count``. A count of 1 needs no process."""
         # A single relay is ``local``, and needs no process.
         while count > 1 and len(self._supervisors) < count:
             name = f"supervising relay process {len(self._supervisors) + 1}"
@@ -167,7 +176,10 @@ class RelayPool:
             await self._changed.wait(HEARTBEAT_SECONDS)
 
     def choose(self) -> RelayHandle:
-        """The least loaded relay. Taking turns would give one of two relays the meta link of every client."""
+        """Returns the least loaded relay process, or the endpoint's own relay if there is no process.
+
+        Taking turns would give one of two relays the meta link of every client.
+        """
         return min(self.processes, key=lambda p: (len(p.load), random.random()), default=self.local_handle)
 
     def set_mode(self, mode: Mode) -> None:
@@ -180,20 +192,25 @@ class RelayPool:
             relay.send(["pause-saves", paused])
 
     def gate_switched(self) -> None:
+        """Tells every relay process whether the reuse gate is on."""
         for process in self.processes:
             process.send(["gate", self._gate.on])
 
     async def sync(self) -> None:
-        """Returns when every message sent so far is in effect. An idle process reads them before its next link."""
+        """Waits for a new report of each process with connections, so that all earlier messages are in effect.
+
+        Kills a process that does not answer. An idle process reads the messages before its next link.
+        """
         await asyncio.gather(*(p.sync() for p in self.processes if p.connections))
 
     def request_reports(self) -> None:
+        """Asks each process that has connections and owes no report for a report, without waiting."""
         for process in self.processes:
             if process.connections and not process.owes_report:
                 process.request_report()
 
     def reports(self) -> list[RelayReport]:
-        """The latest report of every relay that may have links."""
+        """Returns a new report of the endpoint's own relay, and the latest of each process with connections."""
         return [self.local.report(), *(p.report for p in self.processes if p.connections)]
 
     async def _supervise(self, name: str) -> None:
@@ -218,9 +235,14 @@ class RelayPool:
             delay_seconds = min(max(1.0, 4 * delay_seconds), MAX_RESTART_DELAY_SECONDS)
 
     async def _run_process(self) -> None:
+        """Starts and configures a relay process, adds it to ``processes``, and watches it until it ends.
+
+        Kills and reaps the process on every exit.
+        """
         task = asyncio.current_task()
 
         def ended(process: RelayProcess) -> None:
+            """Counts and logs a failure, removes the process from ``processes`` and reports its end to ``on_end``."""
             if process.failure:
                 self.failures += 1
                 _log.error("relay process %d %s", process.process.pid, process.failure)

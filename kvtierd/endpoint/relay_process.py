@@ -25,11 +25,13 @@ _PR_SET_PDEATHSIG = 1
 
 
 async def _serve() -> None:
+    """Executes the endpoint's messages from standard input, and exits the process when the endpoint is lost."""
     relay: PeerRelay
     gate = RemoteGate(on_lost=lambda: os._exit(1))
     background = Background()
 
     def receive(message: Message) -> None:
+        """Creates the relay, updates the gate's flags or sends a report; other messages go to the relay."""
         nonlocal relay
         match message:
             case ["configure", times, tls, gate_socket]:
@@ -60,6 +62,7 @@ async def _serve() -> None:
 
 
 def main() -> None:
+    """Runs a relay that ignores SIGTERM and SIGINT and dies with its parent. Exits for another channel version."""
     if sys.argv[1:] != [str(CHANNEL_VERSION)]:
         sys.exit("this relay process belongs to another version of kvtierd: restart the endpoint")
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # also ends a frozen process

@@ -27,7 +27,7 @@ SAVE_EVERY_SECONDS = 0.5
 
 
 class StateSaver:
-    """Writes one file; writes never overtake each other."""
+    """Saves and restores an ``EndpointState``. Writes never overtake each other."""
 
     def __init__(self, path: Path, state: EndpointState) -> None:
         self._file = StateFile(path, ENDPOINT, _log.warning)
@@ -51,12 +51,13 @@ class StateSaver:
         self._state.restore_epochs(saved)
 
     async def run(self) -> None:
+        """Saves a changed state every ``SAVE_EVERY_SECONDS``, until cancelled."""
         while True:
             await asyncio.sleep(SAVE_EVERY_SECONDS)
             await self.save()
 
     async def save(self) -> bool:
-        """Writes the state if it has changed. Returns whether the file has it."""
+        """Writes the state if it has changed, and returns whether the file is up to date."""
         # Without the lock, a snapshot with the old epochs could be written after ``save_epochs`` has
         # written new ones, and a restart would go back to the old master.
         async with self._lock:
@@ -66,6 +67,7 @@ class StateSaver:
             return not self._failing
 
     def save_now(self) -> None:
+        """Writes the state if it has changed, blocking the event loop. A failure is only logged."""
         # Without the lock: call this only while no other write can be under way, as at the start and at shutdown.
         value = self._take_snapshot()
         if value is not None:
@@ -88,7 +90,10 @@ class StateSaver:
             await write_in_thread(save_state, self._file, value)
 
     def _take_snapshot(self) -> dict[str, Any] | None:
-        """A snapshot of the state if it has changed. Taken on the loop, so that clients cannot change meanwhile."""
+        """Returns the state to save and remembers its fingerprint; ``None`` if nothing has changed since the last.
+
+        Taken on the loop, so that clients cannot change meanwhile.
+        """
         fingerprint = self._fingerprint()
         if fingerprint == self._last_fingerprint:
             return None
@@ -96,7 +101,7 @@ class StateSaver:
         return self._state.to_save()
 
     def _fingerprint(self) -> list[object]:
-        """The revision, and copies of the saved fields that the relay changes without raising the revision."""
+        """Returns the revision, and copies of the saved fields that the relay changes without raising the revision."""
         parts: list[object] = [self._state.revision]
         for client in self._state.clients:
             if not client.joined:
@@ -108,6 +113,7 @@ class StateSaver:
         return parts
 
     def _save(self, value: dict[str, Any]) -> None:
+        """Writes the snapshot to the file. A failure is logged once, and makes the next save try again."""
         try:
             save_state(self._file, value)
         except EndpointError as error:
@@ -120,19 +126,22 @@ class StateSaver:
 
 
 def boot_id() -> str:
-    """Differs after every boot, so that process ids of an earlier boot are never believed."""
+    """Returns the kernel's boot id; empty if that cannot be read.
+
+    The id differs after every boot, so that process ids of an earlier boot are never believed.
+    """
     with contextlib.suppress(OSError):
         return kernel_boot_id()
     return ""
 
 
 def is_of_this_boot(saved: dict[str, Any]) -> bool:
-    """Whether the processes it names can be running."""
+    """Returns whether the state was saved during this boot, so that its processes can still be running."""
     return saved.get("boot_id") == boot_id()
 
 
 def save_state(file: StateFile, value: dict[str, Any]) -> None:
-    """Writes, syncs and renames. Raises ``EndpointError`` (``endpoint.state-file``)."""
+    """Writes the value and the boot id atomically, with a sync. Raises ``EndpointError`` (``endpoint.state-file``)."""
     try:
         file.write(value | {"boot_id": boot_id()})
     except StateError as error:

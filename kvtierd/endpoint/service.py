@@ -128,7 +128,7 @@ class EndpointService:
             )
 
     async def run(self) -> None:
-        """Serves until ``stop``, then closes every link."""
+        """Serves until ``stop``, then drains, closes every link and saves the state."""
         # An error in one of these loops ends the process on purpose: without it, a dead MetaService would
         # go unnoticed, calls would hang, or a restart would forget the clients.
         tasks = [
@@ -150,6 +150,7 @@ class EndpointService:
             await self._shut_down(tasks, listening)
 
     async def _shut_down(self, loops: Sequence[asyncio.Task[object]], listening: asyncio.Task[None]) -> None:
+        """Closes the listeners, links, background tasks and control socket, and then saves the state."""
         # Listening ends first: a client whose link is cut dials again within milliseconds.
         for server in self._servers:
             server.close()
@@ -168,6 +169,7 @@ class EndpointService:
         self.admission_control.close()
 
     def stop(self) -> None:
+        """Asks ``run`` to drain and shut down, and returns at once."""
         self._stopping.set()
 
     def begin_drain(self, name: str, seconds: float) -> None:
@@ -175,7 +177,10 @@ class EndpointService:
         self.state.begin_drain(name, seconds, time.monotonic())
 
     async def wait_drained(self, timeout_seconds: float) -> None:
-        """Waits until the loads of answered lookups have ended. One that times out counts in ``overdue_drains``."""
+        """Waits, in mode DRAIN, until the loads of answered lookups have ended.
+
+        A timeout is only logged, and counted in ``overdue_drains``.
+        """
         began = time.monotonic()
         # In the other modes no load can go on.
         while self.state.mode is Mode.DRAIN:
@@ -199,7 +204,10 @@ class EndpointService:
         return isinstance(self.state.target, Target)
 
     async def _finish_replication(self) -> None:
-        """Answers misses until the MetaService has nothing to replicate: it hangs if the reply's link is closed."""
+        """Waits briefly, on the master, until all links are quiet, and then sets ``stopped_quiet``.
+
+        Requests miss meanwhile. The MetaService hangs if a link closes while it waits for a reply to REPLICATE.
+        """
         if not self._target_is_local:
             return  # the master's endpoint replies for our clients
         deadline = time.monotonic() + CLOSE_SECONDS
@@ -211,6 +219,7 @@ class EndpointService:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _close_links(self) -> None:
+        """Cancels admissions, cuts all local connections and waits for their close; aborts the rest at a deadline."""
         for admission in list(self._admissions.values()):
             admission.cancel()
         for connection in list(self._connections):
@@ -226,6 +235,7 @@ class EndpointService:
     # -- connections -----------------------------------------------------------------------------
 
     def opened(self, connection: ClientConnection) -> None:
+        """Registers the connection and starts its admission task, or refuses it at ``max_connections``."""
         if len(self._connections) >= self.config.max_connections:
             self._refuse(connection, f"{self.config.max_connections} connections are open already")
             return
@@ -235,6 +245,7 @@ class EndpointService:
         task.add_done_callback(lambda _: self._admissions.pop(connection, None))
 
     async def _admit(self, connection: ClientConnection) -> None:
+        """Runs the connection's admission, and closes the connection on a refusal or an error."""
         try:
             await self.admission_control.admit(connection)
             # The link relays from now on. After an await, or left to the task's callback, it could escape a cut.
@@ -247,6 +258,7 @@ class EndpointService:
             raise
 
     def _refuse(self, connection: ClientConnection, why: str) -> None:
+        """Closes the connection and counts the refusal, logging once a second at most."""
         self.refused += 1
         now = time.monotonic()
         if now - self._refusal_logged_at > 1.0:  # one line a second, whatever a hostile client does
@@ -256,12 +268,15 @@ class EndpointService:
         connection.transport.close()
 
     def backend_lost(self) -> None:
-        """A connection to the MetaService ended: find out whether it is there."""
+        """Requests a health check of the MetaService, and wakes the tick loop."""
         self._wake_ticker.set()
         self._watcher.request_check()
 
     def gone(self, connection: ClientConnection) -> None:
-        """A client connection is over."""
+        """Forgets the connection, cancels its admission and counts down the client's links.
+
+        Also records a meta link's open copies, or detaches a config-store connection from its process.
+        """
         self._connections.discard(connection)
         admission = self._admissions.pop(connection, None)
         if admission is not None:
@@ -283,7 +298,7 @@ class EndpointService:
         return len(self._connections)
 
     def links(self) -> list[tuple[MetaConnection, Link]]:
-        """The links of this host's clients."""
+        """Returns the meta links of this host's clients, each with its connection."""
         return [
             (c, c.link) for c in self._connections if isinstance(c, MetaConnection) and c.link is not None
         ]
@@ -296,14 +311,18 @@ class EndpointService:
 
     @property
     def requests_in_flight(self) -> int:
-        """Those of this host's clients and, as last reported, of peers."""
+        """The number of unanswered requests of this host's clients and, as last reported, of peers."""
         local_requests = sum(len(link.in_flight) for _, link in self.links())
         return local_requests + sum(
             report.activity.in_flight for report in self.peer_listener.relays.reports()
         )
 
     def _backend_changed(self) -> None:
-        """Applies the result of a health check."""
+        """Acts on a health check of the MetaService, and wakes the connections that wait for admission.
+
+        If the MetaService is reachable, sets the gate and makes orphaned links reconnect. After an unplanned loss, has
+        the clients' ranks verified. In a planned pause, delays new clients.
+        """
         planned = self.state.is_planned_pause
         if planned:  # clients go on without the store for a while, and would not hear of a new provider
             self.state.newcomers_wait_until = (self.state.held_until or time.monotonic()) + RECONNECT_SECONDS
@@ -322,7 +341,10 @@ class EndpointService:
         self.changed.notify()
 
     def _switch_gate(self) -> None:
-        """Does so once for each MetaService, before its first link: the gate must see all of them or none."""
+        """Turns the reuse gate on or off as configured, and tells the relay processes.
+
+        Acts once for each MetaService, before its first link: the gate must see all links or none.
+        """
         if self._gate_instance_id == self.state.backend.instance_id:
             return
         self._gate_instance_id = self.state.backend.instance_id
@@ -330,6 +352,10 @@ class EndpointService:
         self.peer_listener.relays.gate_switched()
 
     def _gate_changed(self, former: GateSignals) -> None:
+        """Orders mode ``recover`` after a new doubt or a broken replay, and pauses or resumes saves on all links.
+
+        A broken replay also closes admission. Logs the gate's faults, and wakes the waiting tasks.
+        """
         signals = self.gate.signals
         if signals.off_reason != former.off_reason:
             _log.error("the reuse gate has turned itself off: %s", signals.off_reason)
@@ -363,6 +389,8 @@ class EndpointService:
         self.gate.announce_changes()
 
     def _after_saving(self, callback: Callable[[], None]) -> None:
+        """Saves the state in the background, and calls ``callback`` only if that succeeds."""
+
         async def save() -> None:
             if await self._saver.save():
                 callback()
@@ -383,7 +411,10 @@ class EndpointService:
     def is_quiet(
         self, now: float, started: float, quiet_seconds: float, settled_seconds: float = SETTLED_SECONDS
     ) -> bool:
-        """Whether all links are quiet (see ``ActivitySummary``). Poll it: relay processes report for the next call."""
+        """Returns whether all links are quiet (see ``ActivitySummary``), and no closed link may still be copying.
+
+        Poll this: each call asks the relay processes for the reports that the next call uses.
+        """
         if self._has_unseen_copies(now):
             return False
         summaries = self._summaries(now)
@@ -396,14 +427,18 @@ class EndpointService:
         return describe_activity(self.requests_in_flight, self._summaries(now))
 
     def _has_unseen_copies(self, now: float) -> bool:
+        """Returns whether this is the master, and a copy may go on that no open link can report."""
         return self._target_is_local and now < self.state.gate.lost_leases.unseen_copies_until
 
     def replicated_at(self, now: float) -> float:
-        """When a provider last answered a change of its list of keys."""
+        """Returns when a provider last answered a change of its list of keys; 0 or less if that is unknown."""
         return max((summary.replicated_at for summary in self._summaries(now)), default=0.0)
 
     def _summaries(self, now: float) -> list[ActivitySummary]:
-        """What the links of this process and of each relay process do; nothing until all have the present mode."""
+        """Returns the activity of the local links and of each relay, and requests new reports.
+
+        Empty until all relays have reported the present mode.
+        """
         reports = self.peer_listener.relays.reports()
         self.peer_listener.relays.request_reports()
         if any(report.mode is not self.state.mode for report in reports):
@@ -411,7 +446,10 @@ class EndpointService:
         return [summarize([link for _, link in self.links()], now), *(report.activity for report in reports)]
 
     def cut(self) -> int:
-        """Has every client reconnect, those of peers too and all together (see ``peers.hop``). How many links."""
+        """Makes all clients reconnect together, the peers' too (see ``peers.hop``), and returns the link count.
+
+        Also admits only survivors from now on, and draws a new connection generation.
+        """
         connected = [c for c in self._connections if c not in self._admissions]
         # A new client would take the rank of one that is not back yet. The daemon reopens admission when all are, but
         # may not see at once that they are gone.
@@ -430,12 +468,16 @@ class EndpointService:
         return len(connected) + peer_link_count
 
     def _cut_remaining(self, connections: set[MetaConnection]) -> None:
+        """Cuts the given connections that are still open."""
         for connection in connections.intersection(self._connections):
             connection.cut()
         self._wake_ticker.set()
 
     def _relay_failed(self) -> None:
-        """Some links broke, so all must: as after a restart of the endpoint, survivors reconnect first."""
+        """Cuts all links on a master, assumes open copies for one lease, and fails an incomplete quiesce.
+
+        Some links broke, so all must: as after a restart of the endpoint, survivors reconnect first.
+        """
         if not self._target_is_local:
             return  # they were links to a former MetaService
         self.state.gate.lost_leases.record_closed_link(time.monotonic() + LEASE_SECONDS)  # it cannot say
@@ -464,7 +506,7 @@ class EndpointService:
             self._master_changed()
 
     async def _see_epoch(self, epoch: int) -> None:
-        """Another endpoint named this epoch."""
+        """Saves and applies a higher epoch that a peer has named, which stops relaying until the next target."""
         async with self._epoch_lock:
             epochs = self.state.epochs.saw(epoch)
             if epochs == self.state.epochs:
@@ -479,6 +521,7 @@ class EndpointService:
             self._master_changed()
 
     def _heard_of_epoch(self, epoch: int) -> None:
+        """Starts a background task that saves and applies the epoch that a peer has named."""
         self._background.start("recording a higher epoch", self._see_epoch(epoch))
 
     def _leave_master(self) -> None:
@@ -496,6 +539,7 @@ class EndpointService:
         self._wake_ticker.set()
 
     def _master_changed(self) -> None:
+        """Rescales the relay processes, wakes the waiting connections and requests a health check."""
         self.peer_listener.scale()
         self.changed.notify()
         self._watcher.request_check()
@@ -538,7 +582,7 @@ class EndpointService:
             self._wake_ticker.clear()
 
     def _tick(self) -> float:
-        """Moves every link on; the time until the next tick."""
+        """Runs the timeouts of the links, the gate and the state, and returns the seconds until the next tick."""
         now = time.monotonic()
         pause = IDLE_TICK_SECONDS
         for connection, link in self.links():

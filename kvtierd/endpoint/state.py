@@ -32,7 +32,7 @@ MAX_SAVED_SURVIVORS = 512
 
 
 class Admission(enum.StrEnum):
-    """Who may connect."""
+    """Which clients may connect."""
 
     ALL = "all"
     SURVIVORS = "survivors"
@@ -57,7 +57,7 @@ class Backend:
     connection_generation: int = 0
 
     def as_dict(self) -> dict[str, Any]:
-        """The ``backend`` object of ``status``."""
+        """Returns the "backend" object of the endpoint's status."""
         return {
             "reachable": self.reachable,
             "reachable_since_unix_seconds": self.since if self.reachable else None,
@@ -92,7 +92,7 @@ class EndpointState:
         self.on_new_master: Callable[[], None] = lambda: None  # must drop the links to the former MetaService
         self.ordered_mode = (
             Mode.SERVE
-        )  # by the daemon, or by a death of the MetaService; saved, and shown in ``status``
+        )  # by the daemon, or by a death of the MetaService; saved, and shown in the status
         self.order_reason = "start"
         self.admission = Admission.ALL
         self.backend = Backend()
@@ -119,7 +119,7 @@ class EndpointState:
 
     @property
     def may_relay(self) -> bool:
-        """False while there is no master, or what is known of it is out of date."""
+        """Whether the endpoint is neither suspended for lack of a master, nor knows of a higher epoch."""
         return not (self.suspended or self.epochs.outdated)
 
     @property
@@ -151,7 +151,7 @@ class EndpointState:
             self.on_mode_change(reason)
 
     def must_rejoin_store_first(self, client: ClientProcess, process: ClientProcess) -> bool:
-        """Whether a provider's next link to the MetaService has to wait until the config store has accepted the rank.
+        """Returns whether a follower's provider has lost the config store, which must accept it before its next link.
 
         The MetaService keeps one link for each rank and ignores a second, so it could never call that provider again.
         It also clears a lost rank's memory seconds later, even if that was registered anew. The store accepts the rank
@@ -202,18 +202,23 @@ class EndpointState:
         return True
 
     def _is_another_instance(self, process: Identity | None, instance_id: int) -> bool:
+        """Returns whether the MetaService is not the known one: by instance id behind a hop, else by process."""
         if isinstance(self.target, PeerTarget):
             return bool(self.backend.instance_id) and instance_id != self.backend.instance_id
         return process is not None and self.backend.process not in (None, process)
 
     def backend_silent(self, why: str) -> None:
-        """Records a timeout. The MetaService may be alive, so there is no purge and admission stays open."""
+        """Marks the MetaService as unreachable. It may be alive, so there is no purge and admission stays open."""
         self.backend.reachable = False
         self.backend.gone = False
         self.backend.last_error = why
 
     def backend_gone(self, why: str) -> None:
-        """Nobody listens at the target. The first time after it was there counts as its death."""
+        """Records that nobody listens at the target.
+
+        The first time after the MetaService has answered counts as its death, which closes admission and updates the
+        mode.
+        """
         was_there = self.backend.since is not None
         self.backend.reachable = False
         self.backend.gone = True
@@ -227,7 +232,10 @@ class EndpointState:
         self._update_mode()
 
     def _on_backend_replaced(self, what: str) -> None:
-        """Closes admission and sets the mode: the next MetaService may have different metadata."""
+        """Admits only survivors, begins the gate's rebuild, and orders ``recover`` unless the stop was quiesced.
+
+        The next MetaService may have different metadata. Without ``purge_on_unclean``, ``serve`` is ordered instead.
+        """
         self.admission = Admission.SURVIVORS
         self.gate.begin_rebuild()
         # A death before the quiesce is complete is unplanned: writes may still have been under way.
@@ -242,6 +250,7 @@ class EndpointState:
     # -- commands --------------------------------------------------------------------------------
 
     def serve(self) -> None:
+        """Ends a hold and the gate's rebuild, and orders mode ``serve``, or ``recover`` while the gate is in doubt."""
         self.held_until = None
         # The daemon may have decided before the doubt arose.
         self._order_mode(Mode.RECOVER if self.gate.in_doubt else Mode.SERVE, "command")
@@ -249,24 +258,30 @@ class EndpointState:
         self._update_mode()
 
     def recover(self) -> None:
-        """Data requests are answered as misses until ``serve``."""
+        """Orders mode ``recover``, in which data requests are answered as misses until ``serve``."""
         self._order_mode(Mode.RECOVER, "command")
         self._update_mode()
 
     def set_quarantine(self, *, on: bool) -> None:
-        """Unlike ``recover``, a quarantine outlasts every change of the mode."""
+        """Turns the quarantine on or off, and updates the mode.
+
+        Data requests miss as after ``recover``, but a quarantine outlasts every change of the mode.
+        """
         self.quarantined = on
         self.revision += 1
         self._update_mode()
 
     def quiesce(self, now: float) -> None:
-        """Data requests are held from now on. Ends by itself after the limit, should the daemon be gone."""
+        """Orders mode ``quiesce``, which holds data requests. It ends at its time limit, should the daemon be gone."""
         self._order_mode(Mode.QUIESCE, "command")
         self._quiesce_ends_at = now + self._quiesce_limit_seconds
         self._update_mode()
 
     def mark_quiesced(self, now: float) -> None:
-        """Everything was answered and it was quiet: a death from now on is a planned stop."""
+        """Marks the quiesce as complete, so that a death of the MetaService counts as a planned stop.
+
+        Also restarts the quiesce's time limit, and has the gate distrust absent providers.
+        """
         self.quiesced = True
         self._quiesce_ends_at = now + self._quiesce_limit_seconds  # however long it took to get quiet
         self.gate.exclude_absent()
@@ -300,12 +315,11 @@ class EndpointState:
         self._update_mode()
 
     def admit(self, who: Admission) -> None:
-        """Sets which clients may connect."""
         self.admission = who
         self.revision += 1
 
     def set_connection_generation(self, connection_generation: int) -> None:
-        """All links to the MetaService are cut together."""
+        """Stores the new generation, for when all links to the MetaService are cut together."""
         self.backend.connection_generation = connection_generation
 
     def set_target(self, target: AnyTarget | None, epochs: Epochs | None = None, now: float = 0.0) -> bool:
@@ -323,7 +337,10 @@ class EndpointState:
         return has_new_master
 
     def _assign_target(self, target: AnyTarget | None, epochs: Epochs | None, now: float) -> bool:
-        """Records the target and epochs, and returns whether the master changed."""
+        """Records the target and epochs, and returns whether the master changed.
+
+        A new master counts as a replaced MetaService. In a cluster, ``None`` keeps the target and suspends it.
+        """
         if epochs is not None:
             is_own_successor = target == self.target and epochs.assigned <= self.epochs.assigned + 1
             if isinstance(target, Target) and epochs.assigned > 1 and not is_own_successor:
@@ -380,6 +397,7 @@ class EndpointState:
         return True
 
     def _order_mode(self, mode: Mode, reason: str) -> None:
+        """Sets ``ordered_mode`` and its reason, and resets any quiesce. The caller must update ``mode``."""
         self.ordered_mode = mode
         self.order_reason = reason
         self.quiesced = False
@@ -395,17 +413,18 @@ class EndpointState:
 
     @property
     def admits_newcomers(self) -> bool:
+        """Whether admission is open to all, and neither lost leases nor a recent cut or stop delay new clients."""
         # A new provider would get the rank and the addresses of a lost one, and old copies would reach its memory.
         if self.has_lost_leases:
             return False
         return self.admission is Admission.ALL and self.newcomers_wait_until is None
 
     def admits(self, client: ClientProcess) -> bool:
-        """Whether this process may be connected to the MetaService now."""
+        """Returns whether the client is not fenced, and either is a survivor or may join as a new client."""
         return (self.admits_newcomers or client.survivor) and not client.fenced
 
     def joined(self, client: ClientProcess) -> None:
-        """Records the client's completed handshake."""
+        """Marks a client that has completed its handshake as joined, and so as a survivor."""
         if not client.survivor:
             client.joined = True
             client.left = client.has_broken_join = False
@@ -422,7 +441,7 @@ class EndpointState:
     # -- what survives a restart of the endpoint -------------------------------------------------
 
     def to_save(self) -> dict[str, Any]:
-        """The content of the state file."""
+        """Returns the content of the state file."""
         joined = [client for client in self.clients if client.joined]
         joined.sort(key=lambda client: client.links, reverse=True)  # the limit drops disconnected ones first
         return {
@@ -535,6 +554,7 @@ class _Survivor:
         )
 
     def put_into(self, clients: ClientTable, now: float, unix_seconds: float) -> None:
+        """Adds the saved client to the table as joined, with its known ranks marked as stale."""
         client = clients.obtain(self.identity, self.name, unix_seconds)
         if self.carried:
             client.carried.append(self.carried)
@@ -559,7 +579,10 @@ class _Survivor:
 
 
 def _survivor_entry(client: ClientProcess) -> dict[str, Any]:
-    """The entry that ``_Survivor.parse`` reads. Its keys are a released format, so some differ from the fields."""
+    """Returns the client's entry in the state file, which ``_Survivor.parse`` reads.
+
+    The JSON names are a released format, so some differ from the fields.
+    """
     entry = {
         **dataclasses.asdict(client.identity),
         "name": client.name,
@@ -593,12 +616,16 @@ def _parse_owners(pairs: list[Any]) -> dict[int, str]:
 
 
 def _parse_process(token: int, saved_owners: list[Any]) -> ClientProcess:
-    """One of the processes behind an address. It has no pid, and a random token in place of its start time."""
+    """Returns the restored entry of one of the processes behind an address, with its known ranks stale.
+
+    The entry has no pid, and a random token in place of its start time.
+    """
     owners = _parse_owners(saved_owners)
     return ClientProcess(Identity(start_ticks=int(token)), rank_owners=owners, ranks_stale=bool(owners))
 
 
 def _backend_entry(backend: Backend) -> dict[str, Any]:
+    """Returns the MetaService's instance id and process as the state file stores them."""
     process = None
     if backend.process is not None:
         process = [backend.process.pid, backend.process.start_ticks]
@@ -606,7 +633,7 @@ def _backend_entry(backend: Backend) -> dict[str, Any]:
 
 
 def _parse_backend(entry: object) -> tuple[int, Identity | None]:
-    """The MetaService's instance id and process, from ``_backend_entry``."""
+    """Returns the MetaService's instance id and process from the state file; 0 and ``None`` without an entry."""
     if not isinstance(entry, dict):
         return 0, None
     instance_id = int(entry["life"])

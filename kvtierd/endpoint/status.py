@@ -1,4 +1,4 @@
-"""Builds the reply to the ``status`` command."""
+"""Builds the reply to the "status" command."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ REPLAY_GAP_SECONDS = 10.0  # a replay without a request for so long has stalled
 
 
 def status(service: EndpointService) -> dict[str, Any]:
-    """What a daemon or an operator may want to know.
+    """Returns the endpoint's status, after dropping ended processes from the survivors.
 
     - ``protocol``: 2; ``version``: the release whose code this process runs, since 0.5.0.
-    - ``mode``, ``mode_reason``, ``quiesced``, ``admission``; since 0.4.0 ``quarantined``.
+    - ``mode``, ``mode_reason``, ``quiesced``, "admission"; since 0.4.0 ``quarantined``.
     - ``target``: as in the configuration, null without a master; ``epoch``: the assigned one, 0 before the first;
       ``epoch_seen``: the highest known; ``deposed``: this host's MetaService was master and a higher epoch has begun;
       ``suspended``: there is no master, and existing links are kept.
@@ -36,7 +36,7 @@ def status(service: EndpointService) -> dict[str, Any]:
       nothing), ``plain_relay`` {count, reasons}, ``refused``, ``started_unix_seconds``.
     - ``outbound`` {peer, address, refused}: the hop this endpoint takes, and why the other side said no the last time; null
       without one.
-    - ``inbound`` {listen, listen_error, links, refused {reason: count}, peers: [{name, address, links, links_total,
+    - "inbound" {listen, listen_error, links, refused {reason: count}, peers: [{name, address, links, links_total,
       bytes_from, bytes_to, refused {reason: count}, last_seen_unix_seconds}], relay_processes: [{pid, meta_links,
       requests}], relay_failures}: links that come from peers. Without relay processes the endpoint carries them.
     - ``tls`` {loaded_unix_seconds, problem}, null without.
@@ -118,14 +118,17 @@ def status(service: EndpointService) -> dict[str, Any]:
 
 
 def _is_replaying(link: Link) -> bool:
+    """Returns whether the link is a provider's parsed link whose registration is not complete."""
     return link.client.provider and link.state is not LinkState.PLAIN and not link.registered
 
 
 def _replay_advances(link: Link) -> bool:
+    """Returns whether an unfinished replay has sent a request within ``REPLAY_GAP_SECONDS``."""
     return _is_replaying(link) and time.monotonic() < link.activity.registering_at + REPLAY_GAP_SECONDS
 
 
 def _outbound(service: EndpointService) -> dict[str, Any] | None:
+    """Returns the master's name, address and last refusal; ``None`` unless the target is a peer."""
     target = service.state.target
     if not isinstance(target, PeerTarget):
         return None

@@ -11,7 +11,7 @@ NO_HANDSHAKE = "does not answer a handshake"
 
 
 def config_error(message: str, *, hint: str = "") -> EndpointError:
-    """An error about the configuration, code ``endpoint.config``."""
+    """Returns an error about the configuration, with the code ``endpoint.config``."""
     return EndpointError(message, hint=hint, code="endpoint.config")
 
 
@@ -24,7 +24,7 @@ class Address:
 
     @classmethod
     def parse(cls, text: object, where: str = "address") -> Address:
-        """From ``"host:port"`` or ``"[v6]:port"``. Raises ``EndpointError``."""
+        """Parses ``"host:port"`` or ``"[v6]:port"``. Raises ``EndpointError``."""
         if isinstance(text, str):
             host, colon, port = text.rpartition(":")
             host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
@@ -48,7 +48,7 @@ class Target:
 
     @classmethod
     def parse(cls, value: object, where: str = "target") -> Target:
-        """From ``{"meta": "host:port", "config_store": "host:port"}``. Raises ``EndpointError``."""
+        """Parses ``{"meta": "host:port", "config_store": "host:port"}``. Raises ``EndpointError``."""
         if not isinstance(value, dict) or set(value) != {"meta", "config_store"}:
             raise config_error(
                 f'{where}: expected {{"meta": "host:port", "config_store": "host:port"}}, got {value!r}'
@@ -59,7 +59,7 @@ class Target:
         )
 
     def as_dict(self) -> dict[str, str]:
-        """The form that ``parse`` reads."""
+        """Returns the form that ``parse`` reads."""
         return {"meta": str(self.meta), "config_store": str(self.config_store)}
 
     def __str__(self) -> str:
@@ -73,7 +73,7 @@ class PeerTarget:
     peer: str
 
     def as_dict(self) -> dict[str, str]:
-        """The form that ``parse_target`` reads."""
+        """Returns the form that ``parse_target`` reads."""
         return {"peer": self.peer}
 
     def __str__(self) -> str:
@@ -84,7 +84,7 @@ AnyTarget = Target | PeerTarget
 
 
 def parse_target(value: object, where: str = "target") -> AnyTarget | None:
-    """From ``Target``'s form, ``{"peer": "name"}``, or ``None``: no master at present. Raises ``EndpointError``."""
+    """Parses two addresses, ``{"peer": "name"}``, or ``None`` for no master. Raises ``EndpointError``."""
     if value is None:
         return None
     if isinstance(value, dict) and set(value) == {"peer"} and isinstance(value["peer"], str):
@@ -93,7 +93,7 @@ def parse_target(value: object, where: str = "target") -> AnyTarget | None:
 
 
 def target_dict(target: AnyTarget | None) -> dict[str, str] | None:
-    """The form that ``parse_target`` reads."""
+    """Returns the form that ``parse_target`` reads; ``None`` for no target."""
     return None if target is None else target.as_dict()
 
 
@@ -105,18 +105,18 @@ class Peer:
     address: Address
 
     def as_dict(self) -> dict[str, str]:
-        """The form in the configuration."""
+        """Returns the peer's entry in the configuration file."""
         return {"name": self.name, "address": str(self.address)}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HopTlsFiles:
-    """PEM files, by absolute path: the authority, this node's certificate (and chain), its key."""
+    """PEM files, by absolute path: the authority, this node's certificate (and chain), its private key."""
 
     ca: str
     cert: str
     key: str
 
     def as_dict(self) -> dict[str, str]:
-        """The form in the configuration."""
+        """Returns the paths as the configuration file has them."""
         return dataclasses.asdict(self)

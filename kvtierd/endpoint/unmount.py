@@ -19,7 +19,11 @@ UNMOUNT_SECONDS = 3.0
 
 
 async def unmount(service: EndpointService, rank: int) -> bool:
-    """Returns false if the segment must be left alone. Raises ``EndpointError``."""
+    """Has the local MetaService drop the rank's segment, and returns true. Raises ``EndpointError``.
+
+    Returns false, doing nothing, if this is not the master or the rank has a provider. Cuts all links if a provider
+    takes the rank meanwhile.
+    """
     gate = service.state.gate
     target = service.state.route
     if not isinstance(target, Target) or gate.has_provider(rank):
@@ -41,6 +45,7 @@ async def unmount(service: EndpointService, rank: int) -> bool:
 
 
 async def _call(address: Address, request: bytes) -> None:
+    """Sends the request on a new connection without a rank, and waits for the answer, which is ignored."""
     reader, writer = await asyncio.open_connection(address.host, address.port)
     with contextlib.closing(writer):
         writer.write(framing.ANONYMOUS_HANDSHAKE)

@@ -43,6 +43,8 @@ SETTLE_SECONDS = 0.1  # after a freeze: let it work off the broken connections f
 
 
 class _Probe(Receiver):
+    """Sends a handshake without a rank on connecting, and resolves ``answer`` with the first bytes or the loss."""
+
     def __init__(self) -> None:
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self.transport = cast("asyncio.Transport", None)
@@ -62,7 +64,7 @@ class _Probe(Receiver):
 
 
 class BackendWatcher:
-    """Keeps ``state.backend`` up to date.
+    """Health-checks the MetaService on request, and keeps ``state.meta`` up to date.
 
     Args:
         state: told of what is found.
@@ -86,12 +88,16 @@ class BackendWatcher:
         self._check_requested.set()
 
     def target_changed(self) -> None:
-        """Abandons the checks of the former target, whose host may be dead and take the whole timeout."""
+        """Cancels the checks of the former target, and requests a new check.
+
+        The former target's host may be dead, and take the whole timeout.
+        """
         if self._checks is not None:
             self._checks.cancel()
         self.request_check()
 
     async def run(self) -> None:
+        """Checks the MetaService after each ``request_check`` until it answers. Runs until cancelled."""
         while True:
             await self._check_requested.wait()
             # A task of its own, so that ``target_changed`` can cancel the checks without ending this loop.
@@ -99,6 +105,7 @@ class BackendWatcher:
                 self._checks = tasks.create_task(self._until_answered())
 
     async def _until_answered(self) -> None:
+        """Repeats health checks and records their results, until the MetaService answers or there is no route."""
         # It stays valid across the awaits below, because a change of target cancels this task.
         target = self._state.target
         tries = 0
@@ -147,6 +154,7 @@ class BackendWatcher:
             await asyncio.sleep(max(0.0, pause))
 
     def _found(self, answer: HopReply | None, process: Identity | None) -> None:
+        """Records the MetaService as reachable, with the hop's ids or new random ones, and calls ``on_change``."""
         deaths = self._state.backend.deaths
         # Without a hop, this endpoint draws both numbers. ``| 1`` avoids 0, which means none.
         instance_id = answer.instance_id if answer is not None else secrets.randbits(63) | 1
@@ -163,6 +171,7 @@ class BackendWatcher:
         self._on_change()
 
     def _lost(self, why: str, *, gone: bool) -> None:
+        """Records the MetaService as gone or silent, logs a new loss, and calls ``on_change``."""
         if gone:
             if self._state.backend.reachable or self._state.backend.since is not None:
                 _log.warning("MetaService is gone: %s", why)
@@ -174,17 +183,21 @@ class BackendWatcher:
         self._on_change()
 
     async def _ask(self) -> tuple[HopReply | None, Identity | None]:
-        """Runs one health check. Returns the hop's reply or, without a hop, the process that answered."""
+        """Tries a handshake, and returns the hop's reply or, without a hop, the process that answered.
+
+        The other member of the pair is ``None``. Raises ``OSError``.
+        """
         probe: _Probe | None = None
 
         def opener() -> _Probe:
+            """Creates the probe's protocol, and also stores it in the enclosing ``probe``."""
             nonlocal probe
             probe = _Probe()
             return probe
 
         try:
             answer = await self._dialer.open(Port.META, opener, self._timeout_seconds, health_check=True)
-            # ``Dialer.open`` returns only after it has called ``opener``.
+            # ``Dialer.open`` returns only after it has called ``make_probe``.
             assert probe is not None
             async with asyncio.timeout(self._timeout_seconds):
                 handshake_reply = await probe.answer
@@ -199,6 +212,7 @@ class BackendWatcher:
                 probe.transport.close()
 
     async def _process_behind(self, transport: asyncio.Transport) -> Identity | None:
+        """Returns the local process at the other end of the connection, or ``None`` if it is not found."""
         remote = transport.get_extra_info("peername")[:2]
         local = transport.get_extra_info("sockname")[:2]
         last_process = self._state.backend.process
@@ -208,6 +222,7 @@ class BackendWatcher:
 
 
 def _pause(tries: int, *, hop: bool) -> float:
+    """Returns the pause before the next check: longer after many tries, and longer and jittered across a hop."""
     if not hop:
         return FAST_SECONDS if tries < FAST_TRIES else SLOW_SECONDS
     # The random factor keeps the nodes from checking the master all at once.

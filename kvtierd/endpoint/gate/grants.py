@@ -27,7 +27,7 @@ MAX_CLAIMS = 4_000_000  # further keys are served, but get into no list
 
 @dataclasses.dataclass(slots=True)
 class GateCounters:
-    """All since the endpoint's start."""
+    """The reuse gate's counts since the endpoint's start."""
 
     replayed_keys: int = 0
     discarded_keys: int = 0  # of those
@@ -38,7 +38,10 @@ class GateCounters:
 
 @dataclasses.dataclass(eq=False, slots=True)
 class PendingGrant:
-    """``frame`` tells the writer where to write. ``memory`` is ``None`` if the gate has not read that frame."""
+    """A grant of memory that has not been passed to its writer yet.
+
+    ``frame`` tells the writer where to write. ``memory`` is ``None`` if the gate has not parsed that frame.
+    """
 
     link: Hashable
     frame: Frame
@@ -55,7 +58,7 @@ class PendingGrant:
 
 
 class Grants:
-    """``providers`` is by rank, and belongs to the gate."""
+    """The grants that wait for providers to remove old keys. ``providers`` is by rank, and belongs to the gate."""
 
     def __init__(
         self, providers: Mapping[int, Provider], outbox: FrameOutbox, counters: GateCounters, max_claims: int
@@ -95,7 +98,7 @@ class Grants:
         self.hold(grant, grant.owners, now)
 
     def _find_owner(self, grant: PendingGrant, rank: int, asked_at: float) -> Provider | None:
-        """Returns the provider of this rank, or notes in the grant that the rank's memory cannot be written."""
+        """Returns the rank's provider, or ``None`` after noting in the grant that this memory cannot be written."""
         provider = self._providers.get(rank)
         # The MetaService has forgotten a grant that was asked for before it mounted the memory anew.
         is_mounted = (
@@ -107,7 +110,10 @@ class Grants:
         return provider
 
     def hold(self, grant: PendingGrant, providers: list[Provider], now: float) -> None:
-        """Releases the grant when these providers have no present debt left in a trusted list."""
+        """Holds the grant while one of the providers is paused or has a present debt in a trusted list.
+
+        Prompts those providers' next changes. Releases the grant at once if there is nothing to wait for.
+        """
         grant.since = now
         for provider in providers:
             due = provider.owner.paid + len(provider.owner.debts)
@@ -121,7 +127,7 @@ class Grants:
             self._release(grant)
 
     def review(self, provider: Provider) -> None:
-        """Releases the grants that have waited only for what this provider has done by now."""
+        """Ends the waits that the provider has satisfied, and releases the grants that wait for nobody else."""
         still_waiting = []
         for waiting in self._waiting.pop(provider, ()):
             grant, due = waiting
@@ -133,11 +139,12 @@ class Grants:
             self._waiting[provider] = still_waiting
 
     def provider_lost(self, provider: Provider) -> None:
+        """Ends all waits for the provider, and releases the grants that wait for nobody else."""
         for grant, _ in self._waiting.pop(provider, ()):
             self._end_wait(grant)
 
     def tick(self, now: float) -> None:
-        """Stops waiting for slow providers."""
+        """Marks the lists of slow providers as outdated, and refuses the saves that still wait after that."""
         for provider, waiting in list(self._waiting.items()):
             oldest, _ = waiting[0]
             if provider.outdated_since is not None:
@@ -150,6 +157,7 @@ class Grants:
                 provider.mark_outdated(now)
 
     def _refuse_saves(self, provider: Provider) -> None:
+        """Ends the saves' wait for the provider by refusing them its memory. Reads from an SSD wait on."""
         waiting = self._waiting.pop(provider)
         if reads_from_ssd := [(grant, due) for grant, due in waiting if not grant.is_save]:
             self._waiting[provider] = reads_from_ssd
@@ -159,6 +167,7 @@ class Grants:
                 self._end_wait(grant)
 
     def _end_wait(self, grant: PendingGrant) -> None:
+        """Counts down the providers that the grant waits for, and releases the grant at zero."""
         grant.awaited_owners -= 1
         if not grant.awaited_owners:
             self._release(grant)
@@ -179,6 +188,10 @@ class Grants:
             self._outbox.reject(grant.link, grant.frame)  # the provider that was to copy is gone
 
     def _refuse_keys(self, grant: PendingGrant) -> None:
+        """Answers a save without the keys in refused memory, and tells the MetaService that their writes failed.
+
+        An unparsed grant is answered with an error as a whole. Counts in ``refused_saves``.
+        """
         self._counters.refused_saves += 1
         opcode, sequence, raw = grant.frame
         if grant.memory is None:
@@ -196,6 +209,10 @@ class Grants:
 
 
 def _must_wait(grant: PendingGrant, provider: Provider, due: int) -> bool:
+    """Returns whether the provider is paused, or has paid fewer than ``due`` debts in a list that still counts.
+
+    With a list that is known to be outdated, the grant waits only while an entry in its memory is being added.
+    """
     if provider.is_paused:
         return True
     if provider.owner.paid >= due:

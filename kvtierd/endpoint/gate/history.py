@@ -1,6 +1,6 @@
-"""What a provider's own endpoint remembers about its list, and how it exchanges that with the master's gate. Pure.
+"""The status of a provider's list of keys, which its own endpoint keeps and exchanges with the master's gate. Pure.
 
-The history must outlive masters, so it is kept on the provider's host. It travels on the provider's link, and so stays in
+The status must outlive masters, so it is kept on the provider's host. It travels on the provider's link, and so stays in
 order with the list's changes: to the gate as a label on each REGISTER request, and back as a *notice*, which is a frame
 that the provider never gets. An endpoint before 0.4.0 sets no label, and gets and sends no notice.
 
@@ -20,9 +20,9 @@ _LABEL_AT = framing.FIELDS_AT - 1  # the highest byte of the request's destinati
 
 
 class ListHistory(enum.IntEnum):
-    """The values are sent between endpoints."""
+    """How far a provider's list of keys can be trusted. The values are sent between endpoints."""
 
-    UNKNOWN = 0  # its endpoint keeps no history
+    UNKNOWN = 0  # its endpoint records no status
     GATED = 1  # a gate has guarded every entry since it was added, so all are true
     UNGATED = 2  # it is true only after a quiesced stop of its MetaService
     OUTDATED = 3
@@ -30,29 +30,31 @@ class ListHistory(enum.IntEnum):
 
     @classmethod
     def _missing_(cls, value: object) -> ListHistory:
+        """Returns ``OUTDATED`` for an unknown value."""
         return cls.OUTDATED
 
 
 def with_label(register: bytes, history: ListHistory) -> bytes:
-    """The REGISTER request with this label. ``UNKNOWN`` restores what the provider has sent."""
+    """Returns the REGISTER request with the status as its label. ``UNKNOWN`` restores the provider's bytes."""
     if len(register) <= _LABEL_AT:
         return register
     return register[:_LABEL_AT] + bytes([history]) + register[_LABEL_AT + 1 :]
 
 
 def label_of(frame: bytes) -> ListHistory:
-    """That of a REGISTER request, or the content of a notice."""
+    """Returns the list status in a REGISTER request or a notice; ``OUTDATED`` if the frame is too short."""
     return ListHistory(frame[_LABEL_AT]) if len(frame) > _LABEL_AT else ListHistory.OUTDATED
 
 
 def notice(history: ListHistory, sequence: int = 0) -> bytes:
+    """Returns the frame that announces a list's status. A nonzero ``sequence`` asks for a confirmation."""
     return with_label(framing.encode_frame(NOTICE, sequence, framing.body_start(NOTICE)), history)
 
 
 class HistoryRecorder:
-    """Keeps the history of one rank's list during one link. ``histories`` belongs to its process, and is by rank.
+    """Records the status of one rank's list during one link. ``statuses`` belongs to the process, and is by rank.
 
-    ``after_saving`` calls its argument when the histories are in the state file, and never if that cannot be written.
+    ``after_saving`` calls its argument when the statuses are in the state file, and never if that cannot be written.
     """
 
     def __init__(
@@ -64,7 +66,10 @@ class HistoryRecorder:
         self._label: ListHistory | None = None
 
     def label(self, register: bytes) -> bytes:
-        """Returns the request with the history that the list had before this link."""
+        """Returns the REGISTER request, labelled with the status that the list had before this link.
+
+        The first call also records ``UNGATED`` if the list was gated, or the request ends the registration.
+        """
         if self._label is None:
             self._label = self._histories.get(self._rank, ListHistory.NEW)
             # A master before 0.4.0 serves without a gate, and does not say so.

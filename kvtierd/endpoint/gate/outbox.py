@@ -22,7 +22,7 @@ class Side(enum.IntEnum):
 
 
 class FrameOutbox(collections.deque[tuple[Hashable, Side, bytes]]):
-    """Each frame with its link and its receiver, oldest first."""
+    """A queue of frames to send, each with its link and its receiver, oldest first."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,5 +39,5 @@ class FrameOutbox(collections.deque[tuple[Hashable, Side, bytes]]):
         self.append((link, Side.SERVER, frame))
 
     def reject(self, link: Hashable, request: Frame) -> None:
-        """Answers a request of the MetaService with an error."""
+        """Queues an error answer to a request of the MetaService."""
         self.to_server(link, framing.error_answer(request.opcode, request.sequence, 0))

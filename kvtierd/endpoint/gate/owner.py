@@ -18,7 +18,10 @@ MAX_OVERTAKEN_WRITES = 4096
 
 
 class Owner:
-    """It lasts for one link of the provider. Only one change of the list may be under way, until ``answered``."""
+    """The claims, debts and open writes in one provider's memory, during one link of the provider.
+
+    Only one change of the list may be under way, until ``end_change``.
+    """
 
     def __init__(self) -> None:
         self.debts: collections.deque[Entry] = collections.deque()
@@ -53,7 +56,10 @@ class Owner:
         return True
 
     def vacate(self, address: int, size_bytes: int) -> None:
-        """Ends the claims in this range. Those that the provider may list become debts."""
+        """Ends the claims that overlap this range, and marks their open writes as overtaken.
+
+        The claims that the provider may list become debts.
+        """
         for start in self._claims.overlapping(address, size_bytes):
             entry = self._claims.pop(start)
             if start not in self._unlisted:
@@ -65,13 +71,14 @@ class Owner:
                 self._overtake_writes(start, key_of(entry))
 
     def vacate_all(self) -> None:
+        """Turns all claims into debts, which the provider must remove from its list, and forgets open writes."""
         self.debts.extend(self._claims.entries.values())
         self._claims = RangeTable()
         for collection in (self._writing, self._unlisted, self._addresses_of_writes, self._leaving):
             collection.clear()
 
     def claim(self, address: int, size_bytes: int, entry: Entry, operation: int) -> None:
-        """Records a write into this range. A second writer of a block that is being written joins the first."""
+        """Claims the range for a new write, vacating older claims. A second writer of an open block joins the first."""
         if self.is_writing(address, entry):
             self._writing[address].append(operation)
         else:
@@ -87,17 +94,17 @@ class Owner:
         return address in self._writing and is_same_block(self._claims.entries[address], entry)
 
     def record_release(self, operation: int) -> None:
-        """Records that a writer has learnt where in this memory to write."""
+        """Records that a writer has got a grant in this memory, keeping each writer's lowest operation number."""
         writer = writer_of(operation)
         if operation < self._first_operations.get(writer, operation + 1):
             self._first_operations[writer] = operation
 
     def was_overtaken(self, key: bytes, operation: int) -> bool:
-        """Whether the memory of this write has been granted again."""
+        """Returns whether the memory of this write has been granted again."""
         return (key, operation) in self._overtaken_writes
 
     def is_from_earlier_link(self, operation: int) -> bool:
-        """Whether this write was granted before the provider's present link. A writer's operations count up."""
+        """Returns whether the write was granted before the provider's present link. A writer's operations count up."""
         return operation < self._first_operations.get(writer_of(operation), operation + 1)
 
     def end_write(self, key: bytes, operation: int, *, is_complete: bool) -> bool:
@@ -114,6 +121,7 @@ class Owner:
         return True
 
     def _overtake_writes(self, address: int, key: bytes) -> None:
+        """Moves the open writes at the address into the bounded set of writes whose memory was granted again."""
         if self._addresses_of_writes.get(key) == address:
             del self._addresses_of_writes[key]
         for operation in self._writing.pop(address):
@@ -125,13 +133,17 @@ class Owner:
     # -- changes of the list
 
     def begin_payment(self) -> list[tuple[int, Entry]]:
-        """Returns the changes that remove the oldest debts."""
+        """Returns the changes that remove the oldest debts from the list, and records that they are under way."""
         changes = [(REMOVE, entry) for entry in itertools.islice(self.debts, MAX_REMOVALS)]
         self._paying = len(changes)
         return changes
 
     def begin_change(self, operation: int, entry: Entry) -> bool:
-        """Takes one change of a request of the MetaService, and returns whether the provider is to get it."""
+        """Records the MetaService's addition or removal as under way, and returns whether the provider is to get it.
+
+        Returns false, recording nothing, unless the entry is a present claim whose write is complete. An entry on an
+        SSD always passes.
+        """
         _, address, _, medium = PLACE.unpack_from(entry)
         if medium == SSD:
             return True  # such a block is found by its key, not by an address
@@ -150,7 +162,7 @@ class Owner:
         return True
 
     def is_adding_within(self, entries: Iterable[Entry]) -> bool:
-        """Whether the change under way adds an entry that shares memory with one of these."""
+        """Returns whether the change under way adds an entry that shares memory with one of ``entries``."""
         added_places = [PLACE.unpack_from(entry) for entry in self._adding]
         return any(
             rank == added_rank
@@ -161,7 +173,10 @@ class Owner:
         )
 
     def answered(self, *, confirmed: bool) -> None:
-        """Ends the change under way. Without a confirmation, what it removes counts as still listed."""
+        """Ends the change under way and, if it is confirmed, drops the claims and debts that it has removed.
+
+        Without a confirmation, those entries count as still listed.
+        """
         if confirmed:
             for address in self._leaving:
                 self._claims.pop(address)

@@ -29,7 +29,10 @@ class _Change(NamedTuple):
     left_out: Sequence[tuple[int, int]] = ()  # positions in the MetaService's request, with their results
 
     def answer(self, results_of_provider: Sequence[int]) -> bytes:
-        """Returns the answer for the MetaService, which expects a result for each change of its request."""
+        """Returns the answer for the MetaService: the provider's results, merged with those of ``left_out``.
+
+        The MetaService expects a result for each change of its request.
+        """
         results = list(results_of_provider)
         for position, result in self.left_out:
             results.insert(position, result)
@@ -37,7 +40,7 @@ class _Change(NamedTuple):
 
 
 class Provider:
-    """``keeps_history``: its endpoint understands notices.
+    """The gate's view of a provider during one link. ``takes_notices``: its endpoint understands notices.
 
     Attributes:
         mounted_at: Since when the MetaService knows this link's memory, and no earlier one's.
@@ -71,9 +74,10 @@ class Provider:
         self._change: _Change | None = None
         self._retry_at = -math.inf
 
-    # -- the history of its list
+    # -- the status of its list
 
     def trust(self) -> None:
+        """Marks the list as trusted, and tells the provider's endpoint that it is ``GATED`` or ``UNGATED``."""
         self.is_trusted = True
         # Before the notice: from then on a later gate takes the list, so grants must wait for removals again.
         self.is_known_outdated = False
@@ -82,25 +86,32 @@ class Provider:
         self._notify(ListHistory.GATED if self.is_guarded else ListHistory.UNGATED)
 
     def distrust(self) -> None:
-        """Has its whole list erased. Without a guard that cannot be done, and the list stays outdated."""
+        """Marks the list as untrusted, turns all claims into debts, and sends the notice ``OUTDATED``.
+
+        Paying the debts erases the whole list. Without a guard that cannot be done, and the list stays outdated.
+        """
         self.is_trusted = False
         self.owner.vacate_all()
         self._notify(ListHistory.OUTDATED)
 
     def mark_outdated(self, now: float) -> None:
-        """Asks its endpoint to confirm that the list counts as outdated. It is trusted again when its debts are paid."""
+        """Marks the list as untrusted, and asks the provider's endpoint to confirm the status ``OUTDATED``.
+
+        The list is trusted again when its debts are paid.
+        """
         self.is_trusted = False
         self.outdated_since = now
         self._awaited_notice = self._outbox.next_sequence()
         self._notify(ListHistory.OUTDATED, self._awaited_notice)
 
     def notice_confirmed(self, sequence: int) -> None:
+        """Sets ``is_known_outdated`` if the confirmation is for the awaited notice."""
         # The confirmation of an earlier notice does not count: the list has been trusted in between.
         if sequence == self._awaited_notice:
             self.is_known_outdated = True
 
     def stop_guarding(self) -> None:
-        """Lets the MetaService change the list as it likes from now on."""
+        """Passes the MetaService's queued and later changes unfiltered, and distrusts the list unless it is empty."""
         self.is_guarded = False
         while self._queued:
             request, _ = self._queued.popleft()
@@ -112,6 +123,7 @@ class Provider:
             self.distrust()  # removals that the gate has left out would never be made up for
 
     def _notify(self, history: ListHistory, sequence: int = 0) -> None:
+        """Queues a notice of the list's status, if the provider's endpoint understands notices."""
         if self._keeps_history:
             self._outbox.to_client(self.link, notice(history, sequence))
 
@@ -119,16 +131,20 @@ class Provider:
 
     @property
     def silent_since(self) -> float:
-        """When it got the change that it has not answered; infinite if there is none."""
+        """When the provider was sent the change that is still unanswered; infinite if there is none."""
         return math.inf if self._change is None else self._change.sent_at
 
     def queue_change(self, request: Frame, now: float) -> None:
-        """Takes a REPLICATE request of the MetaService. Raises ``FramingError``."""
+        """Queues a REPLICATE request of the MetaService and tries to send the next change. Raises ``FramingError``."""
         self._queued.append((request, key_lists.replicated_changes(request.raw)))
         self.send_next_change(now)
 
     def send_next_change(self, now: float) -> None:
-        """Sends a change of the MetaService, or else the oldest debts, unless a change is under way."""
+        """Sends a queued change of the MetaService, or else the oldest debts, unless a change is under way.
+
+        Only a guarded, registered provider gets changes, and its list is trusted again once it has no debts. If the
+        change under way is overdue, the MetaService's waiting requests are rejected.
+        """
         if self._change is not None and now >= self._change.sent_at + CHANGE_WAIT_SECONDS:
             self.reject_changes()
         # A provider locks its list until it is registered. Later, its threads could apply two changes in any order.
@@ -147,7 +163,10 @@ class Provider:
             self._outbox.to_client(self.link, key_lists.replicate_request(sequence, changes))
 
     def _send_queued_change(self, now: float) -> bool:
-        """Returns false if nothing of the request is for the provider, so that the gate has answered it."""
+        """Sends the provider the oldest queued request, without its stale changes, and returns true.
+
+        If no change is left, answers the MetaService directly and returns false.
+        """
         request, changes = self._queued.popleft()
         allowed = []
         left_out = []
@@ -168,7 +187,10 @@ class Provider:
         return True
 
     def reject_changes(self) -> None:
-        """Lets the MetaService go on. The change under way stays so, since the provider may still apply it."""
+        """Answers all waiting REPLICATE requests with errors, so that the MetaService can go on.
+
+        The change under way stays so, since the provider may still apply it.
+        """
         change = self._change
         if change is not None and change.server_waits:
             self._outbox.reject(self.link, Frame(Opcode.REPLICATE, change.sequence, b""))
@@ -178,6 +200,11 @@ class Provider:
             self._outbox.reject(self.link, request)
 
     def change_answered(self, answer: Frame, now: float) -> None:
+        """Ends the change under way with the provider's answer, and answers the MetaService if that waits.
+
+        An unconfirmed removal of debts is retried later. An answer to any other request passes only if the list is
+        unguarded.
+        """
         change = self._change
         if change is None or change.sequence != answer.sequence:
             if not self.is_guarded:

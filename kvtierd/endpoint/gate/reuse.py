@@ -8,7 +8,7 @@ Whether on or off, it does this for every replay of a list:
 While it is *on*, it also keeps the lists true, so that they can be trusted after any fault:
 
 1. A grant of memory is held until the entries in that memory are removed (see ``grants``).
-2. An entry is added to a list only if its write is complete and its memory has not been granted again (see ``owner``).
+2. An entry is added to a list only if its write is complete and its memory has not been granted again (see ``ledger``).
 """
 
 from __future__ import annotations
@@ -69,11 +69,12 @@ class ReuseGate:
 
     @property
     def guards(self) -> bool:
-        """Whether it keeps the lists true."""
+        """Whether the gate is on and has not turned itself off, and so keeps the lists true."""
         return self.on and not self.off_reason
 
     @property
     def in_doubt(self) -> bool:
+        """Whether the pool may have wrong blocks, and must be purged."""
         return bool(self.doubt_reason)
 
     @property
@@ -90,19 +91,26 @@ class ReuseGate:
         self._rebuilt_ranks.clear()
 
     def end_rebuild(self) -> None:
+        """Records that the new MetaService serves, so that later replays are no part of its rebuild."""
         self._rebuilding = False
 
     def exclude_absent(self) -> None:
-        """Distrusts the providers that are not connected now, since they miss a purge or a quiesce."""
+        """Has later replays discarded if their providers are not connected now, and so miss a purge or a quiesce."""
         self._present_ranks = set()  # ``_drop`` adds the others
 
     def forget_ranks(self) -> None:
-        """Records that the master has changed. Providers come and go unseen while it is another node."""
+        """Forgets which providers were absent, and clears the doubt.
+
+        Providers come and go unseen while the master is another node.
+        """
         self._present_ranks = None
         self.doubt_reason = ""
 
     def purge(self, now: float) -> None:
-        """Makes sure that no key of the present lists returns. The MetaService must then remove its own."""
+        """Distrusts the present lists, so that none of their keys returns, and ends any doubt or rebuild.
+
+        The MetaService must then remove its own keys.
+        """
         self.doubt_reason = ""
         self._rebuilding = False
         self.exclude_absent()
@@ -112,7 +120,7 @@ class ReuseGate:
                 provider.send_next_change(now)
 
     def has_provider(self, rank: int) -> bool:
-        """Whether this rank has a link, and has begun to register memory on it."""
+        """Returns whether this rank has a link, and has begun to register memory on that link."""
         return rank in self._providers
 
     def review_copies(self, *, copying_since: float, seen_at: float, now: float) -> None:
@@ -125,13 +133,13 @@ class ReuseGate:
             self._grants.review(provider)
 
     def tick(self, now: float) -> None:
-        """Gives up what has waited for too long, and repeats removals that have failed."""
+        """Times out overdue changes and grants, and repeats removals that have failed."""
         for provider in self._providers.values():
             provider.send_next_change(now)
         self._grants.tick(now)
 
     def as_dict(self) -> dict[str, Any]:
-        """Returns the ``gate`` object of ``status``."""
+        """Returns the "gate" object of the endpoint's status."""
         providers = self._providers.values()
         return {
             "on": self.guards,
@@ -148,6 +156,7 @@ class ReuseGate:
     # -- frames
 
     def receive(self, link: Hashable, sender: Side, raw: bytes, now: float) -> None:
+        """Handles a frame of the link's client or server. A frame that cannot be parsed turns the gate off."""
         _, opcode, _, sequence, _ = framing.HEADER.unpack_from(raw)
         frame = Frame(opcode, sequence, raw)
         handle = self._from_client if sender is Side.CLIENT else self._from_server
@@ -159,12 +168,13 @@ class ReuseGate:
             handle(link, frame, now)
 
     def link_closed(self, link: Hashable, now: float) -> None:
-        """Forgets the link. Its tap answers what the MetaService still waits for."""
+        """Forgets the link and drops its provider. The link's tap answers what the MetaService still waits for."""
         closed = self._links.pop(link, None)
         if closed is not None and closed.provider is not None:
             self._drop(closed.provider, now)
 
     def _from_client(self, link: Hashable, frame: Frame, now: float) -> None:
+        """Dispatches a client's frame by opcode: a save or its end, a registration, a purge, or an answer."""
         gated_link = self._links[link]
         provider = gated_link.provider
         if frame.opcode in WRITE_OPCODES:
@@ -190,6 +200,7 @@ class ReuseGate:
             self.purge(now)
 
     def _from_server(self, link: Hashable, frame: Frame, now: float) -> None:
+        """Dispatches a frame of the MetaService by opcode. An unknown opcode turns the gate off."""
         provider = self._links[link].provider
         if frame.opcode in WRITE_OPCODES:
             self._grant_save(link, frame, now)
@@ -209,6 +220,10 @@ class ReuseGate:
             self._hold_unread(PendingGrant(link, frame, None), now)
 
     def _change_list(self, link: Hashable, provider: Provider | None, request: Frame, now: float) -> None:
+        """Queues the MetaService's change of a list for the provider, or rejects it before the replay has ended.
+
+        A gate that is not guarding passes the request on unchanged.
+        """
         if not self.guards:
             self.outbox.to_client(link, request.raw)
         elif provider is None or provider.last_register is None:
@@ -218,6 +233,7 @@ class ReuseGate:
             provider.queue_change(request, now)
 
     def _turn_off(self, reason: str) -> None:
+        """Stops guarding all lists for good, records the reason, and distrusts absent providers. Acts only once."""
         if self.off_reason:
             return
         self.off_reason = reason
@@ -226,6 +242,7 @@ class ReuseGate:
             provider.stop_guarding()
 
     def _doubt(self, provider: Provider, reason: str) -> None:
+        """Distrusts the provider's list and, unless discarding is off, records why the pool must be purged."""
         if self._discards:
             self.doubt_reason = reason
         # At once, since the doubt would be lost with this endpoint, and the list would bring wrong blocks back.
@@ -234,6 +251,10 @@ class ReuseGate:
     # -- replays
 
     def _register(self, link: Hashable, frame: Frame, now: float) -> None:
+        """Handles a REGISTER request: adds the link's provider, or continues that provider's replay.
+
+        A request without memory passes on. Raises ``FramingError`` for an unknown layout while guarding.
+        """
         registration = framing.parse_registration(frame.raw)
         if registration is None and self.guards:
             raise FramingError("a registration of an unknown layout")
@@ -246,6 +267,10 @@ class ReuseGate:
             self._replay(provider, frame, registration.entry_count)
 
     def _connect(self, link: Hashable, first: Frame, registration: framing.Registration, now: float) -> None:
+        """Creates the link's provider, decides whether to trust its list, and has the MetaService drop the rank.
+
+        Replaces an earlier provider of the rank. The request ``first`` waits for ``_begin_replay``.
+        """
         rank = registration.rank
         if rank in self._providers:
             self._drop(self._providers[rank], now)  # the end of its last link has not been reported yet
@@ -265,7 +290,11 @@ class ReuseGate:
         )
 
     def _begin_replay(self, provider: Provider, now: float) -> None:
-        """Passes the first request on, now that the MetaService has dropped the rank."""
+        """Passes the provider's first REGISTER request on, now that the MetaService has dropped the rank.
+
+        A return to the same MetaService counts as a loss of leases. The provider's grants pause while lost leases may
+        be in use.
+        """
         first = provider.first_register
         if first is None:
             return
@@ -278,7 +307,7 @@ class ReuseGate:
         self.receive(provider.link, Side.CLIENT, first.raw, now)
 
     def _trusts(self, rank: int, history: ListHistory) -> bool:
-        """The one rule for every replay, whatever has caused it."""
+        """Returns whether the rank's replayed keys may reach the MetaService, whatever has caused the replay."""
         if not self._discards:
             return True
         was_absent = self._present_ranks is not None and rank not in self._present_ranks
@@ -290,7 +319,11 @@ class ReuseGate:
         return self._rebuilding and rank not in self._rebuilt_ranks
 
     def _replay(self, provider: Provider, request: Frame, key_count: int) -> None:
-        """Passes a part of a list to the MetaService, or discards it."""
+        """Claims a part of a trusted list and passes it to the MetaService, or discards a part of an untrusted list.
+
+        Discarded keys become debts, and the provider is told of success. Overlapping keys put the pool in doubt. A
+        request without keys ends the replay.
+        """
         entries = key_lists.replayed_entries(request.raw) if self.guards and key_count else []
         if provider.is_trusted and not provider.owner.take_over(entries):
             # The MetaService may have the other of the two already.
@@ -310,6 +343,7 @@ class ReuseGate:
         self.outbox.to_server(provider.link, with_label(request.raw, ListHistory.UNKNOWN))
 
     def _register_answered(self, provider: Provider, answer: Frame, now: float) -> None:
+        """Counts the replayed keys. The last answer marks the provider as registered, and starts its changes."""
         # Only now, or the repeated attempts at a MetaService that hangs would look like progress.
         self.counters.replayed_keys += provider.unanswered_keys
         provider.unanswered_keys = 0
@@ -318,6 +352,10 @@ class ReuseGate:
             provider.send_next_change(now)
 
     def _drop(self, provider: Provider, now: float) -> None:
+        """Forgets the provider, records the loss of its leases, and ends the grants' waits for the provider.
+
+        Also notes whether its list may be trusted at its return, and counts an unfinished replay as broken.
+        """
         del self._providers[provider.rank]
         if provider.link in self._links:
             self._links[provider.link].provider = None
@@ -334,6 +372,7 @@ class ReuseGate:
     # -- grants
 
     def _grant_save(self, link: Hashable, answer: Frame, now: float) -> None:
+        """Claims the memory in the MetaService's answer to a save, and holds the answer until writing is safe."""
         allocations = self._links[link].allocations
         request, asked_at = allocations.get(answer.sequence, (b"", now))
         memory = key_lists.allocated(answer.opcode, request, answer.raw) if self.guards else None
@@ -345,7 +384,7 @@ class ReuseGate:
             self._grants.add(grant, memory, asked_at, now)
 
     def _grant_copy(self, link: Hashable, request: Frame, now: float) -> None:
-        """Takes a request that has a provider write into the pool, as when it reads blocks from its SSD."""
+        """Claims the memory that a provider is asked to fill, as from its SSD, and holds the request until safe."""
         if not self.guards:
             self._hold_unread(PendingGrant(link, request, None), now)
             return
@@ -359,7 +398,10 @@ class ReuseGate:
         self._grants.hold(grant, [p for p in self._providers.values() if p.owner.debts or p.is_paused], now)
 
     def _end_writes(self, update: bytes, now: float) -> bytes:
-        """Records the ends that a client reports, and returns the request for the MetaService."""
+        """Records the ends of writes that a client reports, and returns the request to pass to the MetaService.
+
+        That request has no effect on superseded keys. A save that has outlasted its lease puts the pool in doubt.
+        """
         superseded_keys = set()
         for rank, key, operation, is_complete in key_lists.ended_writes(update):
             provider = self._providers.get(rank)
@@ -378,6 +420,7 @@ class ReuseGate:
         return key_lists.without_effect_on(update, superseded_keys) if superseded_keys else update
 
     def _copy_ended(self, link: _GatedLink, answer: Frame) -> None:
+        """Forgets the copy that a provider has answered, and records the end of its writes in the ledgers."""
         memory = link.copies.pop(answer.sequence, None)
         if memory is None:
             return

@@ -27,7 +27,10 @@ Deliver = Callable[[Side, bytes], None]
 
 
 class GatePort(Protocol):
-    """The way to the gate. A link is named by the function that takes its frames back, which is called only later."""
+    """A tap's interface to the reuse gate.
+
+    A link is named by the function that takes its frames back, which is called only later.
+    """
 
     @property
     def on(self) -> bool: ...
@@ -35,9 +38,13 @@ class GatePort(Protocol):
     @property
     def pauses_saves(self) -> bool: ...
 
-    def send(self, link: Deliver, sender: Side, frame: bytes) -> None: ...
+    def send(self, link: Deliver, sender: Side, frame: bytes) -> None:
+        """Hands the gate a frame that the link's client or server has sent."""
+        ...
 
-    def close(self, link: Deliver) -> None: ...
+    def close(self, link: Deliver) -> None:
+        """Tells the gate that the link has closed."""
+        ...
 
 
 class TappedLink(Protocol):
@@ -47,11 +54,13 @@ class TappedLink(Protocol):
         """Handles the frame as one from the server."""
 
     def write(self, data: bytes) -> None:
-        """Sends to the client, past the link."""
+        """Sends the bytes to the client, bypassing the link's state machine."""
 
 
 class Tap:
-    """The master's endpoint gives it a ``gate``, and that of a client with a rank a ``recorder``.
+    """Diverts one link's frames about lists of keys to the reuse gate, and delivers the gate's frames.
+
+    The master's endpoint passes a ``gate``, and the endpoint of a client with a rank passes a ``recorder``.
 
     Attributes:
         server_opcodes: Of the frames that must come to ``from_server``. The set changes in place.
@@ -81,7 +90,7 @@ class Tap:
         self._closed = False
 
     def to_server(self, frame: bytes) -> None:
-        """Takes one whole frame of the client."""
+        """Sends one whole frame of the client to the server, the gate or both, and labels a REGISTER request."""
         opcode = frame[OPCODE_AT]
         if opcode not in self._client_opcodes or framing.finishes_read(opcode, frame):
             self._write_to_server(frame)
@@ -97,7 +106,10 @@ class Tap:
             self._gate.send(self._deliver, Side.CLIENT, frame)
 
     def from_server(self, frame: bytes) -> None:
-        """Takes a frame with one of ``server_opcodes``."""
+        """Passes a frame with one of ``server_opcodes`` to the gate, or to the client if no gate needs the frame.
+
+        Answers to the gate's own requests never reach the client.
+        """
         opcode = frame[OPCODE_AT]
         if self._gate is not None and self._gate_requests and _key_of(frame) in self._gate_requests:
             self._gate_requests.remove(_key_of(frame))
@@ -111,28 +123,35 @@ class Tap:
             self._gate.send(self._deliver, Side.SERVER, frame)
 
     def unanswered(self, of_link: frozenset[Key]) -> frozenset[Key]:
-        """The requests that the server waits for. The link knows none that the gate holds, and also the gate's own."""
+        """Returns the server's unanswered requests: the tap's own record, and the untapped part of ``of_link``.
+
+        The link alone would miss the requests that the gate holds, and include the gate's own.
+        """
         tapped = (_SERVER_REQUESTS | {NOTICE}) & self.server_opcodes
         untapped = {(sequence, opcode) for sequence, opcode in of_link if opcode not in tapped}
         return frozenset(untapped | self._server_requests)
 
     def awaited(self, of_link: frozenset[Key]) -> frozenset[Key]:
-        """The requests that the server may still answer."""
+        """Returns the requests that the server may still answer: ``of_link`` and the gate's own."""
         return of_link | self._gate_requests
 
     def list_may_change(self) -> None:
-        """The provider has left without answering a change, and could apply it after its next replay."""
+        """Records the provider's list as outdated, and stops recording on this link.
+
+        For a provider that leaves without answering a change, and could apply that change after its next replay.
+        """
         if self._recorder is not None:
             self._recorder.record(ListHistory.OUTDATED)
             self._recorder = None  # its next link may have erased the list by the time that this one closes
 
     def close(self) -> None:
-        """The link has no server any more."""
+        """Tells the gate once that the link has no server any more, and drops the gate's later frames."""
         if self._gate is not None and not self._closed:
             self._gate.close(self._deliver)
         self._closed = True
 
     def _deliver(self, receiver: Side, frame: bytes) -> None:
+        """Passes a frame from the gate to the server or the client, or handles a notice. Does nothing once closed."""
         if self._closed:
             return
         opcode = frame[OPCODE_AT]
@@ -148,7 +167,10 @@ class Tap:
             self._take_notice(frame)
 
     def _take_notice(self, frame: bytes) -> None:
-        """Records the notice, or passes it to the endpoint of the client's node."""
+        """Records the notice's list status, or passes the notice to the endpoint of the client's node.
+
+        A recorded ``OUTDATED`` is saved at once, and then confirmed.
+        """
         asks_for_confirmation, _ = _key_of(frame)
         if self._recorder is not None:
             self._recorder.record(label_of(frame))
@@ -161,6 +183,7 @@ class Tap:
             self._link.write(frame)
 
     def _confirm_notice(self, frame: bytes) -> None:
+        """Sends the notice back to the gate, if the notice asks for a confirmation and the tap is open."""
         asks_for_confirmation, _ = _key_of(frame)
         if self._closed or not asks_for_confirmation:
             return
@@ -170,6 +193,7 @@ class Tap:
             self._gate.send(self._deliver, Side.CLIENT, frame)
 
     def _note_update(self, request: Key) -> None:
+        """Forgets a client's BATCH_UPDATE that has passed the gate, or has the answer to the gate's own diverted."""
         if request in self._client_updates:
             self._client_updates.remove(request)
         else:  # the gate's own, whose answer the client must not get
@@ -177,6 +201,7 @@ class Tap:
             self.server_opcodes.add(_BATCH_UPDATE)
 
     def _forward(self, frame: bytes) -> None:
+        """Writes the frame to the server, and forgets the server's request if the frame answers one."""
         self._write_to_server(frame)
         if self._server_requests:
             self._server_requests.discard(_key_of(frame))

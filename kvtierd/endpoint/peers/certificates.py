@@ -32,7 +32,7 @@ _NOT_TLS = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "PACK
 
 
 def refusal_of(error: BaseException) -> str:
-    """The reason, for ``status``, that a handshake failed with this error."""
+    """Returns the short reason that the status shows for a failed handshake, such as "expired" or "slow"."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return _BY_VERIFY_CODE.get(error.verify_code, "bad-certificate")
     if isinstance(error, ssl.SSLError):
@@ -54,7 +54,7 @@ def refusal_of(error: BaseException) -> str:
 
 
 class Certificates:
-    """The contexts of this node.
+    """This node's TLS contexts for hops, which are reloaded when their files change.
 
     ``problem`` says why the files could not be read the last time, and is empty when they could; what was read before
     that stays in use. Files are checked once a second at most, when a connection is made.
@@ -70,20 +70,24 @@ class Certificates:
         self.problem = ""
 
     def server(self) -> ssl.SSLContext:
-        """For links that come in. Raises ``EndpointError`` (``endpoint.tls``) when no files could ever be read."""
+        """Returns the TLS context for incoming links, after reloading changed files.
+
+        Raises ``EndpointError`` (``endpoint.tls``) when no files could ever be read.
+        """
         self._reload()
         return self._usable(self._server)
 
     def client(self) -> ssl.SSLContext:
-        """For links that go out. Raises ``EndpointError`` as ``server`` does."""
+        """Returns the TLS context for outgoing links. Reloads and raises as ``server_context`` does."""
         self._reload()
         return self._usable(self._client)
 
     def as_dict(self) -> dict[str, Any]:
-        """The ``tls`` object of ``status``."""
+        """Returns the "tls" object of the endpoint's status."""
         return {"loaded_unix_seconds": self.loaded_unix_seconds, "problem": self.problem}
 
     def _usable(self, context: ssl.SSLContext | None) -> ssl.SSLContext:
+        """Returns the context. Raises ``EndpointError`` if it is ``None``."""
         if context is None:
             raise EndpointError(
                 f"no TLS between nodes: {self.problem}",
@@ -93,6 +97,10 @@ class Certificates:
         return context
 
     def _reload(self) -> None:
+        """Rebuilds both contexts if a file has changed, checking once a second at most.
+
+        A failure is logged and kept in ``problem``, and the old contexts stay.
+        """
         now = time.monotonic()
         if now - self._checked_at < RELOAD_INTERVAL_SECONDS:
             return

@@ -32,7 +32,7 @@ from typing import Any
 
 # After an upgrade, an endpoint that still runs starts the new version's relays. Raise this when messages change.
 CHANNEL_VERSION = 4
-# A longer message ends the channel. ``inbound`` splits the numbers of a "drop" to stay below this.
+# A longer message ends the channel. ``PeerListener`` splits the numbers of a "drop" to stay below this.
 MAX_MESSAGE_BYTES = 200 * 1024
 Message = list[Any]  # a socket is the last item, and belongs to the receiver
 
@@ -73,11 +73,13 @@ class RelayChannel:
                 self._dequeue()
 
     def _dequeue(self) -> None:
+        """Removes the oldest queued message, and closes its sockets."""
         _, sockets = self._queue.popleft()
         for sock in sockets:
             sock.close()
 
     def _write(self) -> None:
+        """Sends queued messages, and continues later if the socket is full. An error ends the channel."""
         try:
             while self._queue:
                 # A packet is sent whole or not at all, so it stays in the queue until the call has succeeded.
@@ -93,6 +95,7 @@ class RelayChannel:
             self._loop.remove_writer(self._socket.fileno())
 
     def _read(self) -> None:
+        """Passes each available message to ``on_message``. End of file, truncation or an error ends the channel."""
         while not self.closed:
             try:
                 data, descriptors, flags, _ = socket.recv_fds(self._socket, MAX_MESSAGE_BYTES, 1)
@@ -109,6 +112,7 @@ class RelayChannel:
         self._lost()
 
     def _lost(self) -> None:
+        """Closes the channel and calls ``on_lost``, unless the channel is closed already."""
         if not self.closed:
             self.close()
             self._on_lost()

@@ -14,7 +14,10 @@ LOG_AGAIN_SECONDS = 3600.0
 
 @dataclasses.dataclass(slots=True)
 class PeerRow:
-    """One peer. ``links`` are open now, ``links_total`` were ever let in; bytes are those of links that have ended."""
+    """The counters of one peer's inbound links.
+
+    ``links`` are open now, ``links_total`` were ever admitted; the bytes are of links that have ended.
+    """
 
     name: str
     address: str
@@ -26,7 +29,7 @@ class PeerRow:
     last_seen_unix_seconds: float | None = None
 
     def ended(self, counters: ClientCounters) -> None:
-        """One of its links is over."""
+        """Counts one open link less, and adds that link's bytes to the peer's."""
         self.links -= 1
         self.bytes_from += counters.bytes_from_client
         self.bytes_to += counters.bytes_to_client
@@ -56,11 +59,12 @@ class HopRefusals:
         return True
 
     def as_dict(self) -> dict[str, int]:
+        """Returns the number of refusals by reason."""
         return dict(sorted(self.by_reason.items()))
 
 
 def row_dict(row: PeerRow, live: list[ClientCounters]) -> dict[str, Any]:
-    """One row of ``status``; ``live`` are the counters of its open links."""
+    """Returns a peer's entry of the status, with the bytes of the open links in ``live`` added."""
     return {
         "name": row.name,
         "address": row.address,

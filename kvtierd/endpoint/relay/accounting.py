@@ -86,7 +86,7 @@ class FrameAccounting:
 
     @property
     def activity(self) -> LinkActivity:
-        """Up to date until the next ``record``."""
+        """The link's activity, after accounting for the open batch. Up to date until the next ``record``."""
         self._client.catch_up()
         return self._activity
 
@@ -103,7 +103,9 @@ class FrameAccounting:
             self._client.catch_up()
 
     def _account_batch(self) -> None:
-        """The one place where frames are accounted for, in every mode and state of the link.
+        """Empties the batch into the link's activity, the client's counters, the access log and the sequence file.
+
+        This is the one place where frames are accounted for, in every mode and state of the link.
 
         The loop runs for every frame. It uses local names, and notes forwarded requests itself, to save calls.
         """
@@ -185,7 +187,7 @@ class FrameAccounting:
 
 
 def _oldest_unanswered(requests: InFlightRequests, traffic: ClientTraffic) -> int:
-    """The sequence number from which on requests would be lost if the endpoint were killed now."""
+    """Returns the sequence number from which on requests would be lost if the endpoint were killed now."""
     oldest = traffic.numbers.oldest_unseen
     # The collections keep the order of insertion, so the first entry of each is the oldest.
     for first_held, _, _ in requests.held[:1] + requests.held_loads[:1]:
@@ -199,7 +201,7 @@ def _oldest_unanswered(requests: InFlightRequests, traffic: ClientTraffic) -> in
 def _account_request(
     activity: LinkActivity, traffic: ClientTraffic, request: Key, frame: bytes, key_count: int, at: float
 ) -> None:
-    """Accounts for the arrival of a client's request."""
+    """Counts a client's request and its keys, notes its sequence number, and ends the copies that it finishes."""
     sequence, opcode = request
     traffic.numbers.note(sequence, at)
     counters = traffic.counters
@@ -229,7 +231,7 @@ def _account_request(
 def _account_answer(
     activity: LinkActivity, traffic: ClientTraffic, request: Key, frame: bytes, key_count: int, at: float
 ) -> None:
-    """Accounts for the server's answer to a request for ``key_count`` keys.
+    """Counts the hits and grants in the server's answer for ``key_count`` keys, and opens the granted copy.
 
     A layer-wise load queries its keys, leases them and queries them again. Both queries look like lookups and were
     counted as such. They are taken out of the counters here, as soon as they turn out to be a part of a load.

@@ -40,7 +40,7 @@ class MetaConnection(ClientConnection):
         gate: GatePort | None = None,
         recorder: HistoryRecorder | None = None,
     ) -> None:
-        """The handshake is done: ``handshake_reply`` goes to the client, early bytes into the link.
+        """Begins to relay through ``link``: sends the handshake's reply, the carried answers and the early bytes.
 
         Both sides must get their bytes in the order in which they were meant, so the steps keep this order.
         For the last two arguments see ``Tap``.
@@ -68,6 +68,7 @@ class MetaConnection(ClientConnection):
         self.update_flow_control()
 
     def data_received(self, data: bytes) -> None:
+        """Relays the client's bytes through the link, or buffers them while there is no link."""
         link = self.link
         tap = self._tap
         if link is None:
@@ -82,6 +83,7 @@ class MetaConnection(ClientConnection):
                 self.update_flow_control()
 
     def server_data(self, data: bytes) -> None:
+        """Relays the MetaService's bytes through the link, or drops them while there is no link."""
         link = self.link
         if link is None:
             return
@@ -93,19 +95,21 @@ class MetaConnection(ClientConnection):
             self.update_flow_control()
 
     def receive_from_tap(self, frame: bytes) -> None:
+        """Has the link handle the tap's frame as a frame from the server."""
         if self.link is not None:
             self.run(self.link.server_frame(frame, time.monotonic()))
         if not self.reading:
             self.update_flow_control()
 
     def server_gone(self) -> None:
-        """The MetaService closed this connection."""
+        """Reports the loss of the MetaService to the owner and the link, which answers the open requests."""
         self.server = None  # before the link acts, so that nothing is written to the closed connection
         self._events.backend_lost()  # only asks for a check, which runs later
         if self.link is not None:
             self.run(self.link.server_lost(time.monotonic()))
 
     def eof_received(self) -> bool:
+        """Tells the link that the client is lost, and returns false to close the transport."""
         self.ended = True
         if self.link is not None:
             self.run(self.link.client_lost())
@@ -118,7 +122,7 @@ class MetaConnection(ClientConnection):
         super().connection_lost(exc)
 
     def wants_bytes(self) -> bool:
-        """Also false while the client does not read its answers, or asks more than is answered."""
+        """Returns whether to read from the client: not while a write buffer is full or the link is congested."""
         if self.link is None:
             return super().wants_bytes()
         if self.link.state is LinkState.LEFT:
@@ -138,6 +142,7 @@ class MetaConnection(ClientConnection):
             self.run(self.link.cut(time.monotonic(), shutdown=shutdown))
 
     def tick(self, now: float) -> None:
+        """Runs the link's timeouts, and tells the owner if the server has fallen silent or was given up."""
         if self.link is not None:
             was_relaying = self.link.state is LinkState.RELAY
             was_silent = self.link.silent
@@ -151,7 +156,7 @@ class MetaConnection(ClientConnection):
                 self.update_flow_control()
 
     def run(self, actions: list[Action]) -> None:
-        """Carries out what the link decided. Consecutive frames for the client take one system call."""
+        """Executes the link's actions in order. Consecutive frames for the client take one system call."""
         # Only neighbours are grouped: a close or a FIN must stay behind the bytes before it.
         for kind, group in itertools.groupby(actions, type):
             if kind is SendClient:
@@ -161,6 +166,7 @@ class MetaConnection(ClientConnection):
                     self._run_one(action)
 
     def _run_one(self, action: Action) -> None:
+        """Executes an action other than ``SendClient``: sends to the server, or closes either side."""
         if isinstance(action, FinishClient | CloseClient):
             self._client_leaves()
         match action:
@@ -180,6 +186,7 @@ class MetaConnection(ClientConnection):
                 raise AssertionError(action)
 
     def _send_to_server(self, data: bytes) -> None:
+        """Sends the bytes through the tap, or directly on a plain link. Drops them without a server."""
         if self.server is None or self.link is None or self._tap is None:
             return
         if self.link.state is LinkState.PLAIN:
@@ -188,6 +195,7 @@ class MetaConnection(ClientConnection):
             self._tap.to_server(data)
 
     def _leave_server(self, action: DropServer | RetireServer) -> None:
+        """Closes the tap, and retires the server's connection or aborts it after failing its tapped requests."""
         server = self.server
         tap = self._tap
         self.server = None
@@ -207,6 +215,7 @@ class MetaConnection(ClientConnection):
         server.abort()
 
     def _client_leaves(self) -> None:
+        """Records the provider's list of keys as outdated if a change of that list is unanswered."""
         if self._tap is not None and self.link is not None and self.link.owes_replication:
             self._tap.list_may_change()
 

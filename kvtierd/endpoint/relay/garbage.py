@@ -1,4 +1,4 @@
-"""Returns the memory of closed connections.
+"""Frees the memory of closed connections.
 
 They end in reference cycles, and Python schedules its collector by the number of objects, unaware of the TLS buffers
 behind them. A process that allocates as little as a relay would hold on to them for hundreds of reconnections.
@@ -17,7 +17,7 @@ MAX_PROCESSOR_SHARE = 0.0001  # a collection holds up all calls, so with many co
 
 
 def collect_regularly() -> None:
-    """Collects now and for as long as the event loop runs. Call ``gc.freeze`` first, which makes it cheap."""
+    """Collects garbage and trims the heap, now and periodically. Call ``gc.freeze`` first, which makes it cheap."""
     began = time.thread_time()
     gc.collect()
     with contextlib.suppress(AttributeError):  # not glibc

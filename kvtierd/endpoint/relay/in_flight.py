@@ -17,7 +17,7 @@ URGENT_OPCODES = framing.DATA_OPCODES | {_BATCH_UPDATE}
 
 
 def miss(frame: Frame, keys: int) -> bytes:
-    """The answer that makes the client compute instead."""
+    """Returns the answer to the request that makes the client compute instead."""
     return framing.miss_answer(frame.opcode, frame.sequence, keys)
 
 
@@ -47,13 +47,13 @@ class InFlightRequests:
 
     @property
     def over_limit(self) -> bool:
-        """Whether the limit on pending requests is exceeded."""
+        """Whether too many requests are in flight, or too many bytes are held."""
         # Nothing is refused at these limits; the connection stops reading from the client (``Link.congested``).
         return len(self.in_flight) > MAX_IN_FLIGHT or self._held_bytes > MAX_HELD_BYTES
 
     @property
     def awaited(self) -> frozenset[Key]:
-        """Every request that the server may still answer."""
+        """Every request that the server may still answer, including abandoned requests."""
         return frozenset(self.in_flight) | self.abandoned
 
     @property
@@ -70,14 +70,15 @@ class InFlightRequests:
         self._held_bytes += len(frame.raw)
 
     def release(self) -> list[tuple[Frame, int, float]]:
-        """Empties ``held`` and returns what it had."""
+        """Empties ``held``, and returns each request's frame, key count and the time since when it was held."""
         return self._take(self.held)
 
     def release_loads(self) -> list[tuple[Frame, int, float]]:
-        """Empties ``held_loads`` and returns what it had."""
+        """Empties ``held_loads``, and returns each load's frame, key count and the time since when it was held."""
         return self._take(self.held_loads)
 
     def _take(self, requests: list[tuple[Frame, int, float]]) -> list[tuple[Frame, int, float]]:
+        """Empties the list of held requests, subtracts their bytes from the total, and returns the requests."""
         taken = requests.copy()
         requests.clear()
         self._held_bytes -= sum(len(frame.raw) for frame, _, _ in taken)
@@ -90,14 +91,14 @@ class InFlightRequests:
         return min([*self.loads.values(), *held_since], default=math.inf)
 
     def give_up(self, sequence: int, opcode: int) -> bool:
-        """Marks a request as abandoned, so that its answer is dropped. False when there are too many."""
+        """Marks a request so that the server's answer is dropped. Returns false, marking nothing, at the limit."""
         if len(self.abandoned) >= MAX_IN_FLIGHT:
             return False
         self.abandoned.add((sequence, opcode))
         return True
 
     def pop_abandoned(self, sequence: int, opcode: int) -> bool:
-        """Whether this answer belongs to a request that was given up; true once for each."""
+        """Removes the request from ``abandoned``, and returns whether it was there."""
         if (sequence, opcode) not in self.abandoned:
             return False
         self.abandoned.discard((sequence, opcode))
@@ -114,6 +115,7 @@ class InFlightRequests:
         return self._abandon([request for request, at in self.loads.items() if at <= sent_before])
 
     def _abandon(self, requests: list[Key]) -> list[bytes]:
+        """Moves the requests from ``in_flight`` to ``abandoned`` while there is room, and returns their misses."""
         answers: list[bytes] = []
         for sequence, opcode in requests:
             self.loads.pop((sequence, opcode), None)
@@ -133,7 +135,7 @@ class InFlightRequests:
         return answers
 
     def forget(self) -> None:
-        """The client is gone: nobody waits."""
+        """Forgets all requests without answering them, as when the client is gone."""
         self.in_flight.clear()
         self.loads.clear()
         self.release()

@@ -90,14 +90,16 @@ class Link(LinkContext):
 
     @classmethod
     def plain(cls, client: ClientProcess, now: float, times: LinkTimes, reason: str) -> Link:
-        """A connection whose handshake is not ours: bytes pass unchanged from the start."""
+        """Returns a link that passes bytes unchanged from the start, for a handshake that is not understood."""
         link = cls(client, Mode.SERVE, now, times)
         link.state = LinkState.PLAIN
         link.plain_reason = reason
         return link
 
     def divert(self, opcodes: Container[int], divert: Callable[[bytes], None], *, must_parse: bool) -> None:
-        """Hands these frames of the server to ``divert``. The link ignores them until they come to ``server_frame``.
+        """Sets the opcodes of the server's frames that go to the callback ``divert`` from now on.
+
+        The link ignores such a frame until it comes to ``on_diverted_frame``.
 
         ``must_parse``: none may slip through, so the link closes instead of becoming PLAIN.
         """
@@ -108,7 +110,7 @@ class Link(LinkContext):
     # -- what the shell may ask ------------------------------------------------------------------
 
     def tick_in_seconds(self, now: float) -> float:
-        """How long the next ``tick`` can wait; infinite if nothing depends on time."""
+        """Returns how long the next ``tick`` can wait; infinite if nothing depends on time."""
         times = self.times
         if self.state in (LinkState.LEAVING, LinkState.HOLDING):
             return times.fast_tick
@@ -125,7 +127,7 @@ class Link(LinkContext):
 
     @property
     def replication_delayed(self) -> bool:
-        """The server waits for a reply that ``delay_replication`` withholds."""
+        """Whether the server waits for a reply that ``delay_replication`` withholds."""
         return bool(self._replication_replies)
 
     @property
@@ -134,7 +136,7 @@ class Link(LinkContext):
         return not self._transparent() and self.requests.over_limit
 
     def _transparent(self) -> bool:
-        """Whether every frame passes unchanged, whatever it and the open batch contain."""
+        """Returns whether every frame passes unchanged, whatever the frame and the open batch contain."""
         if self.state is not _RELAY or self.mode is not _SERVE or self._replication_replies is not None:
             return False
         if self.silent or self.saves_paused:
@@ -144,7 +146,7 @@ class Link(LinkContext):
     # -- events ----------------------------------------------------------------------------------
 
     def pass_to_server(self, data: bytes, now: float, send: Callable[[bytes], None]) -> bool:
-        """The hot path of ``client_data``: sends a single frame at once, without making actions.
+        """Sends and records a single frame of the client at once, as the hot path of ``client_data``.
 
         Returns whether it took the data. If not, the caller must give it to ``client_data``.
         """
@@ -159,7 +161,10 @@ class Link(LinkContext):
         return True
 
     def pass_to_client(self, data: bytes, now: float, send: Callable[[bytes], None]) -> bool:
-        """The hot path of ``server_data``; see ``pass_to_server``."""
+        """Sends or diverts a single frame of the server at once, as the hot path of ``server_data``.
+
+        Returns whether it took the data. If not, the caller must give the data to ``server_data``.
+        """
         frame = self._server_decoder.feed_single(data) if self._transparent() else None
         if frame is None:
             return False
@@ -204,9 +209,9 @@ class Link(LinkContext):
         return self._handle_server_frame(Frame(opcode, sequence, raw), now)
 
     def client_lost(self) -> list[Action]:
-        """Handles the loss of the client.
+        """Closes the link, forgets the client's requests, and returns the actions that close both sides.
 
-        The MetaService's pending requests to it are answered with errors. Otherwise the MetaService waits 60 s for
+        The MetaService's pending requests to the client are answered with errors. Otherwise it waits 60 s for
         each, misses the disconnect and hangs.
         """
         if self.state is LinkState.CLOSED:
@@ -224,7 +229,11 @@ class Link(LinkContext):
         return [*actions, CloseClient()]
 
     def server_lost(self, now: float) -> list[Action]:
-        """The MetaService closed the connection, or it broke."""
+        """Drops the server and answers the pending requests with misses; a relaying link becomes an ORPHAN.
+
+        A plain link closes. Requests that are held for a switchover or a FIN, and loads that may still succeed, wait
+        on.
+        """
         if not self.has_server:
             return []
         if self.client.provider and not self.registered:
@@ -268,7 +277,10 @@ class Link(LinkContext):
         return []
 
     def set_mode(self, mode: Mode, now: float) -> list[Action]:
-        """The endpoint changed its mode: held requests go on or are answered."""
+        """Applies the endpoint's new mode, and forwards or answers the requests that this mode does not hold.
+
+        A plain link closes in RECOVER and HOLD.
+        """
         if self.mode is Mode.HOLD and self.state in (LinkState.LEAVING, LinkState.HOLDING):
             return []  # the next link applies the mode
         self.mode = mode
@@ -297,7 +309,7 @@ class Link(LinkContext):
         return [SendServer(reply) for reply in replies]
 
     def deliver(self, answer: bytes) -> list[Action]:
-        """A carried answer for this process: sent when the client has settled."""
+        """Returns the action that sends a carried answer, or queues the answer until the client has settled."""
         if self._settles_at is not None:
             self._carried_answers.append(answer)
             if answer:
@@ -306,7 +318,7 @@ class Link(LinkContext):
         return [self.to_client(answer)] if self.open else []
 
     def tick(self, now: float) -> list[Action]:
-        """Does what has become due with time; see ``tick_in_seconds``."""
+        """Applies the timeouts of requests, of a silent server and of a cut, and returns the resulting actions."""
         actions: list[Action] = []
         if self._settles_at is not None and now >= self._settles_at:
             actions += self._settle()

@@ -46,38 +46,38 @@ class LinkContext:
 
     @property
     def pending(self) -> bool:
-        """Something waits for an answer."""
+        """Whether a request is open or carried, a sequence number is missing, or the server is silent."""
         has_gaps = self.client.identity.is_process and self.client.numbers.gaps
         return bool(self.requests or self.client.carried_requests) or self.silent or has_gaps
 
     @property
     def copying_until(self) -> float:
-        """Until when at the latest a save or load goes on; in the past if there is none."""
+        """When the link's open saves and loads end at the latest; in the past if there are none."""
         return self.accounting.activity.copies.until()
 
     @property
     def layerwise_until(self) -> float:
-        """Like ``copying_until``, for layer-wise saves and loads."""
+        """When the link's open layer-wise saves and loads end at the latest; in the past if there are none."""
         return self.accounting.activity.copies.until(only_layerwise=True)
 
     @property
     def activity(self) -> LinkActivity:
-        """What its frames say about the work under way. Up to date until the next frame."""
+        """What the link's frames say about the work under way. Up to date until the next frame."""
         return self.accounting.activity
 
     def has_waiting_load(self, now: float) -> bool:
-        """Whether a load has waited for longer than other calls may."""
+        """Returns whether a load has been without an answer for longer than ``LinkTimes.silence``."""
         return now - self.requests.oldest_load_at > self.times.silence
 
     @property
     def registered(self) -> bool:
-        """The server has all of the client's blobs."""
+        """Whether the present server has answered the client's last REGISTER, and so has all the client's blobs."""
         last_request = self.accounting.activity.last_register
         return self.has_server and last_request is not None and last_request not in self.in_flight
 
     @property
     def owes_replication(self) -> bool:
-        """The client has not answered a change of its list of keys."""
+        """Whether the client has yet to answer a change of its list of keys."""
         return any(opcode == Opcode.REPLICATE for _, opcode in self.accounting.activity.server_requests)
 
     @property
@@ -87,12 +87,12 @@ class LinkContext:
 
     @property
     def in_flight(self) -> dict[tuple[int, int], int]:
-        """Requests that the server has and has not answered: sequence number and opcode, number of keys."""
+        """The key count of each request that the server has yet to answer, by sequence number and opcode."""
         return self.requests.in_flight
 
     @property
     def open(self) -> bool:
-        """The client may still be sent something."""
+        """Whether the client may still be sent something."""
         return self.state not in (LinkState.LEFT, LinkState.CLOSED)
 
     @property
@@ -113,11 +113,16 @@ class LinkContext:
 
     @property
     def relays_data(self) -> bool:
+        """Whether data requests can pass: with a server, in mode SERVE or DRAIN, and with up-to-date ranks."""
         return self.has_server and self.mode in (Mode.SERVE, Mode.DRAIN) and not self.process.ranks_stale
 
     @property
     def loads_wait(self) -> bool:
-        """Whether this client's loads wait for the server. None will ever answer a fenced client."""
+        """Whether the client's loads wait for the server instead of missing.
+
+        False for a client that recomputes, during a shutdown, and for a fenced client, which no server will ever
+        answer.
+        """
         return not (self.client.recomputes or self.client.fenced) and self.shutdown_at is None
 
     @property
@@ -127,9 +132,11 @@ class LinkContext:
 
     @property
     def carries_loads(self) -> bool:
+        """Whether held loads move to the client's next link: the process is known, and its loads wait."""
         return self.client.identity.is_process and self.loads_wait
 
     def send_answers(self, answers: list[bytes]) -> list[Action]:
+        """Counts the synthetic answers, masks failed layer-wise saves, and returns one sending action or none."""
         self.client.counters.synthetic_answers += len(answers)
         if not answers:
             return []
@@ -137,10 +144,12 @@ class LinkContext:
         return [self.to_client(data)]
 
     def send_answer(self, answer: bytes) -> Action:
+        """Counts a synthetic answer, masks a failed layer-wise save, and returns the action that sends the answer."""
         self.client.counters.synthetic_answers += 1
         return self.to_client(self.client.harmless(answer))
 
     def to_client(self, data: bytes) -> SendClient:
+        """Counts the bytes, and returns the action that sends them to the client."""
         self.byte_counters.bytes_to_client += len(data)
         return SendClient(data)
 

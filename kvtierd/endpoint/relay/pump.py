@@ -41,16 +41,18 @@ class Receiver(asyncio.BaseProtocol):
     """
 
     def prepare_to_relay(self, transport: asyncio.Transport) -> None:
+        """Sets the transport's write buffer limit and, over TLS, switches to the shared receive buffer."""
         transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         if transport.get_extra_info("ssl_object") is not None:
             self.get_buffer = lambda _size_hint: _receive_buffer
             transport.set_protocol(self)
 
     def eof_received(self) -> bool:
-        """Whether the transport stays open."""
+        """Returns false, so that the transport closes."""
         return False
 
     def buffer_updated(self, nbytes: int) -> None:
+        """Passes a copy of the bytes in the shared receive buffer to ``data_received``."""
         self.data_received(bytes(_receive_buffer[:nbytes]))
 
     def data_received(self, data: bytes) -> None:
@@ -61,20 +63,20 @@ class ConnectionEvents(Protocol):
     """Callbacks for the lifecycle of a connection."""
 
     def opened(self, connection: ClientConnection) -> None:
-        """The connection was accepted and needs admission."""
+        """Handles a connection that was accepted and needs admission."""
         ...
 
     def gone(self, connection: ClientConnection) -> None:
-        """The connection has closed. Called once."""
+        """Handles the close of a connection. Called once for each."""
         ...
 
     def backend_lost(self) -> None:
-        """The MetaService closed a connection, or was left because it is silent."""
+        """Handles the news that the server has closed a connection, or has fallen silent."""
         ...
 
 
 class ClientConnection(Receiver):
-    """An accepted connection: keeps early bytes until a backend is there, then is pumped.
+    """An accepted connection, which buffers early bytes until a server is attached, and then relays.
 
     The base of both ports.
     """
@@ -86,7 +88,7 @@ class ClientConnection(Receiver):
         self.client: ClientProcess | None = None
         self.early = bytearray()
         self.early_arrived = asyncio.Event()
-        # ``ended``: the client sends no more. ``gone``: the connection is closed, which implies ``ended``.
+        # ``ended``: the client sends no more. ``is_closed``: the connection is closed, which implies ``ended``.
         self.ended = False
         self.gone = False
         self.write_paused = False
@@ -95,11 +97,13 @@ class ClientConnection(Receiver):
     # asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Prepares the transport for relaying, and tells the owner of the new connection."""
         self.transport = cast("asyncio.Transport", transport)
         self.prepare_to_relay(self.transport)
         self._events.opened(self)
 
     def data_received(self, data: bytes) -> None:
+        """Relays the client's bytes to the server, or buffers them until a server is attached."""
         if self.server is not None:
             self.server.write(data)
             return
@@ -108,7 +112,7 @@ class ClientConnection(Receiver):
         self.update_flow_control()
 
     def eof_received(self) -> bool:
-        """The client sends no more: what it sent is passed on, then both sides close."""
+        """Passes the client's FIN on, and returns whether the transport stays open for the server's last bytes."""
         self.ended = True
         self.early_arrived.set()
         if self.server is not None:
@@ -117,6 +121,7 @@ class ClientConnection(Receiver):
         return self.server is not None
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Marks the connection as closed, aborts the server's side and tells the owner."""
         self.ended = self.gone = True
         self.early_arrived.set()
         if self.server is not None:
@@ -148,13 +153,13 @@ class ClientConnection(Receiver):
         self.reading = wanted
 
     def wants_bytes(self) -> bool:
-        """Whether more bytes from the client have a place to go."""
+        """Returns whether the server's write buffer, or else the buffer of early bytes, has room."""
         if self.server is None:
             return len(self.early) < EARLY_LIMIT_BYTES
         return not self.server.write_paused
 
     def attach(self, server: ServerConnection) -> None:
-        """A backend is there: early bytes go first."""
+        """Begins to relay to the server, sending first the early bytes and a FIN that has arrived already."""
         self.server = server
         if self.early:
             server.write(bytes(self.early))
@@ -164,20 +169,22 @@ class ClientConnection(Receiver):
         self.update_flow_control()
 
     def write(self, data: bytes) -> None:
-        """Bytes to the client; dropped when it is gone."""
+        """Writes the bytes to the client, or drops them if the connection is closing."""
         if not self.transport.is_closing():
             self.transport.write(data)
 
     def server_data(self, data: bytes) -> None:
+        """Relays the server's bytes to the client."""
         self.write(data)
 
     def server_gone(self) -> None:
+        """Reports the loss of the server to the owner, and closes the client's connection."""
         self.server = None
         self._events.backend_lost()
         self.transport.close()
 
     def cut(self, *, shutdown: bool = False) -> None:
-        """Close, so that the client reconnects. ``shutdown``: this endpoint will not be there."""
+        """Closes both sides, so that the client reconnects. ``shutdown``: this endpoint is stopping."""
         if self.server is not None:
             self.server.abort()
         self.transport.close()
@@ -195,7 +202,9 @@ class ServerConnection(Receiver):
         self._handshake_reply = bytearray()
 
     async def handshake(self, hello: bytes, timeout_seconds: float) -> bytes:
-        """Sends the client's handshake; the server's two bytes, and whatever came with them.
+        """Sends the client's handshake, and returns the server's two bytes and whatever came with them.
+
+        Reading then pauses until ``start_relaying``.
 
         Raises:
             OSError: closed, or no answer in time (``TimeoutError``).
@@ -210,6 +219,7 @@ class ServerConnection(Receiver):
         self.prepare_to_relay(self.transport)
 
     def data_received(self, data: bytes) -> None:
+        """Passes the bytes to the client's connection or, during a handshake, collects them as the reply."""
         if self._handshake is None:
             self._owner.server_data(data)
             return
@@ -220,11 +230,12 @@ class ServerConnection(Receiver):
             self.reading = False
 
     def begin(self) -> None:
-        """From now on bytes go to the owner."""
+        """Ends the handshake and resumes reading, so that the server's bytes go to the client's connection."""
         self._handshake = None
         self.update_flow_control()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Fails a pending handshake, or else tells the client's connection if this is still its server."""
         if self._handshake is not None and not self._handshake.done():
             self._handshake.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("closed"))
         # The loss of a server that is not attached yet, or was dropped already, is not reported.
@@ -240,7 +251,7 @@ class ServerConnection(Receiver):
         self._owner.update_flow_control()
 
     def update_flow_control(self) -> None:
-        """Pauses or resumes reading from the backend, for back-pressure."""
+        """Pauses or resumes reading from the server, for back-pressure."""
         wanted = not self._owner.write_paused
         if self.transport.is_closing() or wanted == self.reading:
             return
@@ -251,12 +262,12 @@ class ServerConnection(Receiver):
             self.transport.pause_reading()
 
     def write(self, data: bytes) -> None:
-        """Bytes to the backend; dropped when it is gone, which ``connection_lost`` tells."""
+        """Writes the bytes to the server, or drops them after a close, which ``connection_lost`` reports."""
         if not self.transport.is_closing():
             self.transport.write(data)
 
     def finish(self) -> None:
-        """FIN behind everything written; over TLS, which knows no half-closed connections, the end."""
+        """Sends a FIN behind everything written, or closes over TLS, which has no half-closed connections."""
         if self.transport.is_closing():
             return
         if self.transport.can_write_eof():
@@ -289,6 +300,10 @@ class StoreConnection(ClientConnection):
         return self.server is not None and self._ranks.awaits_answer
 
     def data_received(self, data: bytes) -> None:
+        """Relays the client's bytes through the rank guard, and records the process's joins, rank and leaving.
+
+        Buffers the bytes until a server is attached.
+        """
         if self.server is None:
             super().data_received(data)
         else:
@@ -301,6 +316,7 @@ class StoreConnection(ClientConnection):
             self._flush()
 
     def attach(self, server: ServerConnection) -> None:
+        """Creates the process's rank guard, becomes its newest store connection, and begins to relay."""
         client = self.process
         if client is not None:
             name = f"{client.identity.pid}.{client.identity.start_ticks}"
@@ -315,7 +331,10 @@ class StoreConnection(ClientConnection):
         asyncio.get_running_loop().call_later(HANDSHAKE_LIMIT_SECONDS, self._finish_handshake)
 
     def server_data(self, data: bytes) -> None:
-        """Bytes from the config store."""
+        """Relays the config store's bytes through the rank guard, putting the handshake's reply first.
+
+        Begins to check the ranks when the store accepts the client.
+        """
         handshake_reply = self._handshake_reply
         if handshake_reply is not None:
             was_answered = handshake_reply.answered
@@ -329,7 +348,10 @@ class StoreConnection(ClientConnection):
             self._record_acceptance()
 
     def _record_acceptance(self) -> None:
-        """Begins to check the ranks. A store that is clearing lost ranks accepts a client many seconds late."""
+        """Clears the process's lost store, reports a return to that store, and begins to check outdated ranks.
+
+        A store that is clearing lost ranks accepts a client many seconds late.
+        """
         process = self.process
         if process is None:
             return
@@ -344,12 +366,15 @@ class StoreConnection(ClientConnection):
             self._look_for_absent(ABSENT_CHECKS)
 
     def server_gone(self) -> None:
-        """The config store closed: nothing is kept back any more."""
+        """Passes on the bytes that the handshake kept back, reports the loss and closes the client's connection."""
         self._finish_handshake()
         super().server_gone()
 
     def verify_ranks(self) -> None:
-        """News of ranks may be stuck in the network: the client misses until the store has answered."""
+        """Asks the store for the ranks' owners, and makes the client miss until the store has answered.
+
+        News of ranks may be stuck in the network.
+        """
         client = self.process
         if client is not None and client.store_connection is self and not client.ranks_stale:
             client.ranks_stale = bool(client.rank_owners)
@@ -357,7 +382,10 @@ class StoreConnection(ClientConnection):
             self._flush()
 
     def detach_client(self, *, planned: bool) -> None:
-        """The connection has closed: the client misses until its next one has caught up."""
+        """Unlinks the closed connection from its process, which misses until its next connection has caught up.
+
+        With ``planned``, the misses begin only after ``RECONNECT_SECONDS``.
+        """
         client = self.process
         if client is None or client.store_connection is not self:
             return
@@ -366,6 +394,7 @@ class StoreConnection(ClientConnection):
             client.lost_store_id = self.store_id
 
         def withhold() -> None:
+            """Marks the client's known ranks as stale, unless a newer connection has caught up."""
             # After the delay of a planned stop, the process may have a new connection that has caught up already.
             current = client.store_connection
             if not (isinstance(current, StoreConnection) and current._ranks.up_to_date):
@@ -377,6 +406,7 @@ class StoreConnection(ClientConnection):
             withhold()
 
     def _finish_handshake(self) -> None:
+        """Stops reordering the store's first bytes, and relays the bytes that were kept back."""
         handshake_reply = self._handshake_reply
         # Cleared first, or ``server_data`` would keep the same bytes back again.
         self._handshake_reply = None
@@ -384,6 +414,7 @@ class StoreConnection(ClientConnection):
             self.server_data(handshake_reply.finish())
 
     def _check_ranks(self, times: int) -> None:
+        """Asks the store for the ranks' owners, and repeats each second while checks are left or memory is replaced."""
         # Only a check ends the wait for a successor that has left again before the client could map its memory.
         is_due = times > 0 or self._ranks.is_replacing_memory
         if is_due and self.server is not None:
@@ -392,6 +423,7 @@ class StoreConnection(ClientConnection):
             asyncio.get_running_loop().call_later(RANK_CHECK_SECONDS, self._check_ranks, times - 1)
 
     def _look_for_absent(self, times: int) -> None:
+        """Asks the store again and again for the providers that have not reconnected, and gives up overdue ones."""
         if not times or self.server is None or not self._ranks.absent:
             return
         # A provider that is only slow is not given up. At its return the client would be granted memory that it has
@@ -405,6 +437,10 @@ class StoreConnection(ClientConnection):
         asyncio.get_running_loop().call_later(ABSENT_CHECK_SECONDS, self._look_for_absent, times_left)
 
     def _flush(self) -> None:
+        """Writes the rank guard's output to both sides, and updates the process's ``ranks_stale``.
+
+        Schedules a check of the ranks when they become stale.
+        """
         ranks = self._ranks
         server = None if self.ended else self.server  # it has been sent the client's FIN
         for side, data in ((self, ranks.to_client), (server, ranks.to_server)):

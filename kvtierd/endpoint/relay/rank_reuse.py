@@ -46,7 +46,7 @@ class _OwnerKind(enum.StrEnum):
 
 
 def _parse_entries(reply: store.StoreMessage) -> dict[int, tuple[_OwnerKind, str]]:
-    """The kind and name of each rank's owner. Malformed entries are left out."""
+    """Returns the kind and name of each rank's owner. Malformed entries are left out."""
     entries = {}
     for key_and_value in zip(reply.keys, reply.values, strict=False):
         match = _ENTRY.fullmatch(b" ".join(key_and_value))
@@ -112,13 +112,16 @@ class RankReuseGuard:
 
     @property
     def up_to_date(self) -> bool:
-        """Whether the client may use the pool."""
+        """Whether the client's mapped ranks are known to be current, so that the client may use the pool."""
         return not self._owners or (
             self._verified and not self.is_replacing_memory and not self._awaits_absent
         )
 
     def check(self, *, withhold: bool = False) -> None:
-        """Reads the owners again. ``withhold``: the client may have missed something, and must wait for the result."""
+        """Requests the ranks' owners again, if any are known, and stops waiting for the client to map memory.
+
+        ``withhold``: the client may have missed something, and must wait for the result.
+        """
         if withhold:
             self._verified = False
         self._mapping = False  # a rank that has left again is never introduced
@@ -126,12 +129,19 @@ class RankReuseGuard:
             self._read_owners()
 
     def look_for_absent(self, *, overdue: bool) -> None:
-        """Reads the owners again. ``overdue``: every provider has had the time to reconnect."""
+        """Requests the ranks' owners again, unless the first check is unfinished.
+
+        ``overdue``: every provider has had the time to reconnect, so the reply gives up the absent ones.
+        """
         self._overdue = overdue
         if not self._first_check:
             self._read_owners()
 
     def from_client(self, data: bytes) -> None:
+        """Passes the client's bytes to ``to_server``, and tracks its joins, leaving and acknowledgements.
+
+        Writes the rank's owner before a join or a report, and requests all owners after a report.
+        """
         buffer = self._from_client
         buffer += data
         unknown_handshake = self._rank is None and any(buffer[:4])
@@ -163,6 +173,7 @@ class RankReuseGuard:
                 self._removal_acknowledged()
 
     def _removal_acknowledged(self) -> None:
+        """Finishes the check, and notes whether the client still has to map a new owner's memory."""
         has_new_owner = any(owner != RELEASED for owner in self._releasing.values())
         catching_up = self._first_check or self._awaits_absent
         if self.is_replacing_memory or (has_new_owner and catching_up):
@@ -170,6 +181,10 @@ class RankReuseGuard:
         self._finish_check()
 
     def from_server(self, data: bytes) -> None:
+        """Passes the store's bytes to ``to_client``, and consumes the replies to the guard's own requests.
+
+        An "add rank" and the frames behind it are delayed until the owners are checked.
+        """
         buffer = self._from_server
         buffer += data
         if self.awaits_answer:
@@ -193,7 +208,10 @@ class RankReuseGuard:
                 self.to_client += frame
 
     def _next_frame(self, buffer: bytearray) -> bytes:
-        """Takes a whole frame from the buffer. Returns no bytes if there is none, or filtering has ended."""
+        """Removes and returns a whole frame from the buffer; empty if there is none, or filtering has ended.
+
+        An oversized frame ends the filtering. From then on, all buffered bytes of both sides are passed on.
+        """
         body_bytes = 0
         if len(buffer) >= HEADER_BYTES:
             _, _, body_bytes, _, _ = HEADER.unpack_from(buffer)
@@ -210,6 +228,7 @@ class RankReuseGuard:
         return frame
 
     def _write_owner(self, message: store.StoreMessage) -> None:
+        """Queues the request that stores this client's process as the owner of the message's rank."""
         if not message.values[0].endswith(store.PROVIDER_ROLE):
             kind = _OwnerKind.CLIENT
         elif message.operation == store.JOIN:
@@ -222,6 +241,7 @@ class RankReuseGuard:
         self.to_server += store.StoreMessage(store.SET, (key,), (value,), sequence=WRITE_SEQUENCE).encode()
 
     def _read_owners(self) -> None:
+        """Queues a request for all ranks' owners, if the accepted stream is filtered and no check is under way."""
         check_under_way = self._reading or self._releasing
         if self.is_accepted and not check_under_way and not self._transparent:
             self._reading = True
@@ -230,6 +250,7 @@ class RankReuseGuard:
             ).encode()
 
     def _compare_owners(self, reply: store.StoreMessage) -> None:
+        """Tells the client to remove the ranks whose owners have changed or are overdue, or else finishes the check."""
         self._reading = False
         # The reply covers only the frames that came before it. An addition that arrives while the client
         # is removing ranks may have a newer owner, so it stays held for the next check.
@@ -267,6 +288,7 @@ class RankReuseGuard:
             self._owners[rank] = owner
 
     def _give_up_on_absent(self) -> None:
+        """Marks the awaited absent ranks for removal, and those without a named owner for a new introduction."""
         if self._awaits_absent:
             self._releasing |= dict.fromkeys(self._awaited(), RELEASED)
         # A provider that writes no owner may be back all the same, so its rank is asked for again.
@@ -275,10 +297,14 @@ class RankReuseGuard:
         self.absent = self.absent - unnamed
 
     def _awaited(self) -> list[int]:
-        """The absent ranks whose providers will write an owner when they reconnect."""
+        """Returns the absent ranks whose providers will write an owner when they reconnect."""
         return [rank for rank in self.absent if self._owners[rank] not in ("", RELEASED)]
 
     def _finish_check(self) -> None:
+        """Records the new owners, asks the store to introduce missed ranks, and passes the checked frames on.
+
+        Begins another check if further frames are delayed.
+        """
         self._owners.update(self._releasing)
         if not self._awaited():
             self._awaits_absent = False

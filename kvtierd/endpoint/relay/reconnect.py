@@ -54,7 +54,7 @@ def leave_if_quiet(link: LinkContext, now: float) -> list[Action]:
 
 
 def _expects_call(link: LinkContext, now: float) -> bool:
-    """Whether the FIN should wait for the next call of a layer-wise client.
+    """Returns whether the FIN should wait for the next call of a layer-wise client.
 
     A cut waits only if the client has looked up keys a moment ago, and not yet since.
     """
@@ -69,7 +69,10 @@ def _expects_call(link: LinkContext, now: float) -> bool:
 
 
 def leave(link: LinkContext, now: float) -> list[Action]:
-    """Sends the FIN. Pending requests get their misses just before it, or on the client's next link."""
+    """Enters LEFT, and returns the actions that send the client the FIN and drop the server.
+
+    Pending requests get their misses just before the FIN, or are carried to the client's next link.
+    """
     link.client.detach(link)
     if link.carries_loads:
         carry_requests(link, link.requests.release_loads(), now)
@@ -93,6 +96,7 @@ def leave(link: LinkContext, now: float) -> list[Action]:
 
 
 def carry_requests(link: LinkContext, requests: list[tuple[Frame, int, float]], now: float) -> None:
+    """Queues the requests for the client's next link, and notes the time if the client has no live link."""
     link.client.carried_requests += requests
     if requests and link.client.deliver is None:
         link.client.carried_since = now

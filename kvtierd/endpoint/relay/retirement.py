@@ -19,7 +19,7 @@ MAX_ANSWERS = 16384
 
 
 class Retirement:
-    """Bytes from the MetaService in, answers out. No I/O, no clock."""
+    """Makes error answers to the MetaService's requests to a dead client. No I/O, no clock."""
 
     def __init__(self, start: RetireServer) -> None:
         self._awaited = start.awaited
@@ -29,7 +29,7 @@ class Retirement:
         self.first = b"".join(answers) + self.feed(start.rest)
 
     def feed(self, data: bytes) -> bytes:
-        """The answers to the requests that these bytes complete; what the dead client had asked for is dropped.
+        """Returns error answers to the requests that these bytes complete; drops answers to the dead client.
 
         Raises:
             FramingError: this is not the protocol, or more is asked than is answered.
@@ -53,6 +53,7 @@ class _RetiredServer(asyncio.Protocol):
         self._retirement = retirement
 
     def data_received(self, data: bytes) -> None:
+        """Answers the MetaService's requests with errors, or aborts the connection on a ``FramingError``."""
         try:
             answers = self._retirement.feed(data)
         except framing.FramingError:
@@ -66,7 +67,10 @@ class _RetiredServer(asyncio.Protocol):
 
 
 def retire(transport: asyncio.Transport, start: RetireServer) -> None:
-    """Takes the connection over and closes it when its time is up."""
+    """Answers the MetaService's requests with errors for ``RETIREMENT_SECONDS``, then aborts the connection.
+
+    Returns at once.
+    """
     if transport.is_closing():
         return
     try:

@@ -48,7 +48,7 @@ def handle_data_request(link: LinkContext, frame: Frame, key_count: int, now: fl
 
 
 def _begins_work(link: LinkContext, frame: Frame, now: float) -> bool:
-    """Whether a request leads to a new load or layer-wise save.
+    """Returns whether a request leads to a new load or layer-wise save.
 
     BATCH_QUERY is both the lookup of a layer-wise scheduler and a part of its worker's load, and an engine with
     one rank has both in one process. So a client with a rank may go on until it is between two loads.
@@ -66,6 +66,7 @@ def _begins_work(link: LinkContext, frame: Frame, now: float) -> bool:
 
 
 def hold(link: LinkContext, frame: Frame, key_count: int, now: float) -> list[Action]:
+    """Adds the request to the link's held loads or other held requests, and returns no actions."""
     if is_protected_load(link, frame, now):
         link.requests.hold_load(frame, key_count, now)
     else:
@@ -74,7 +75,11 @@ def hold(link: LinkContext, frame: Frame, key_count: int, now: float) -> list[Ac
 
 
 def forward(link: LinkContext, frame: Frame, key_count: int, now: float) -> list[Action]:
-    """Sends a request to the server, or stands in for a server that is lost or silent."""
+    """Returns the actions that send the request, or that answer with a miss if the server is lost or silent.
+
+    Waiting loads and the ends of copies go to a silent server all the same. Without a server, HOLDING holds the
+    request.
+    """
     if not link.has_server:
         if link.state is LinkState.HOLDING:
             return hold(link, frame, key_count, now)
@@ -104,12 +109,13 @@ def expire_held(link: LinkContext, now: float, early_seconds: float = 0.0) -> li
 
 
 def _waits_out_silence(link: LinkContext, frame: Frame) -> bool:
+    """Returns whether the request is part of a load, of a client whose loads wait for a silent server."""
     has_rank = bool(link.client.has_rank)
     return link.loads_wait and framing.is_part_of_load(frame.opcode, frame.raw, has_rank=has_rank)
 
 
 def is_protected_load(link: LinkContext, frame: Frame, now: float) -> bool:
-    """Whether a request that cannot be forwarded is held as a load."""
+    """Returns whether a request that cannot be forwarded is held as a load."""
     if frame.opcode == _BATCH_QUERY and now < link.client.planned_pause_until:
         return False  # the drain has ended between two loads, so this is a lookup; see ``_begins_work``
     # The end of a copy means something only to the server that has granted it.
@@ -117,7 +123,10 @@ def is_protected_load(link: LinkContext, frame: Frame, now: float) -> bool:
 
 
 def _server_may_answer(link: LinkContext, now: float) -> bool:
-    """Whether a load can still succeed: not after a crash, nor under a master that was deposed."""
+    """Returns whether this server or its planned successor may still answer a load.
+
+    Not after a crash, under a master that was deposed, or since a load has waited in vain.
+    """
     has_waited_in_vain = link.gave_up_at > link.accounting.activity.read_at
     if has_waited_in_vain:
         return False  # ranks can stay stale for good, and each load would then wait in full
@@ -127,7 +136,10 @@ def _server_may_answer(link: LinkContext, now: float) -> bool:
 
 
 def note_planned_pause(link: LinkContext, now: float) -> None:
-    """The pause outlasts its mode and this link, since a slow switchover ends like a recovery."""
+    """Extends the client's ``planned_pause_until`` in QUIESCE and HOLD, and clears it once a server serves.
+
+    The pause outlasts its mode and this link, since a slow switchover ends like a recovery.
+    """
     if link.mode in (Mode.QUIESCE, Mode.HOLD):
         link.client.planned_pause_until = now + link.times.load_wait
     elif link.mode is not Mode.RECOVER and link.has_server:
@@ -135,7 +147,7 @@ def note_planned_pause(link: LinkContext, now: float) -> None:
 
 
 def review_held_loads(link: LinkContext, now: float) -> list[Action]:
-    """Forwards each held load, keeps it, or gives it up."""
+    """Forwards each held load if data can pass, keeps it while it may succeed, or answers it with a miss."""
     if link.state not in (LinkState.RELAY, LinkState.ORPHAN):
         return []  # ``reconnect.leave`` passes them to the next link
     actions: list[Action] = []

@@ -24,7 +24,10 @@ class StoreHandshake:
         self.answered = False
 
     def feed(self, data: bytes) -> bytes:
-        """Bytes from the server; gives those for the client now."""
+        """Buffers the server's bytes, and returns the two-byte reply once, as soon as it is found.
+
+        Other bytes wait for ``take_rest``. A refusal or an unknown protocol is returned whole.
+        """
         self._buffer += data
         if self.answered:
             return b""
@@ -41,12 +44,13 @@ class StoreHandshake:
         return answer
 
     def finish(self) -> bytes:
-        """Returns the bytes that were held back."""
+        """Removes and returns the bytes that were kept back."""
         rest = self._buffer
         self._buffer = b""
         return rest
 
     def _answer_at(self) -> int | None:
+        """Returns where the two-byte reply begins in the buffer, or ``None`` if more bytes are needed."""
         size = len(self._buffer)
         if size == framing.SERVER_HANDSHAKE_BYTES:
             return 0

@@ -20,6 +20,7 @@ _SERVER_REQUESTS = frozenset(
 
 
 async def take_over(backend: socket.socket) -> None:
+    """Answers the MetaService's requests with errors for ``RETIREMENT_SECONDS``, then closes the socket."""
     loop = asyncio.get_running_loop()
     decoder = framing.FrameDecoder()
     with backend, contextlib.suppress(OSError, framing.FramingError):
