@@ -27,7 +27,7 @@ from bench.environments import CACHE, PYTHON, SGLANG, VLLM_ASCEND
 from bench.intervals import Estimate, mean_of, ratio_of
 from bench.ratios import Pairs
 from bench.report import Row, exit_with_verdict, print_table
-from kvtierd.cli.progress import progress
+from kvtierd.cli.progress import ProgressLine
 from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
 from tests.support.nodes import SettingsData, merge
 
@@ -185,7 +185,7 @@ def measure(connector: Connector, options: argparse.Namespace, samples: Samples)
     rounds = options.rounds or connector.rounds
     print(f"{connector.title}: starting both engines", file=sys.stderr)
     with (
-        progress(quiet=False) as say,
+        ProgressLine(quiet=False) as say,
         running_pair(engine, connector.api, metrics_by_hand=options.metrics_by_hand) as pair,
     ):
         for number in range(1, rounds + 1):

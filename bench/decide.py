@@ -65,7 +65,7 @@ def decide_time() -> list[Row]:
         snapshot = large_snapshot(100.0 + i)
         started = time.process_time()
         for proposal in decider.step(snapshot):
-            decider.outcome(proposal.id, ok=True, text="", now_seconds=snapshot.now_seconds)
+            decider.record_outcome(proposal.id, ok=True, text="", now_seconds=snapshot.now_seconds)
         pairs.append((time.process_time() - started, cpu_seconds_of(yardstick)))
     return [
         ratio_row("deciding for 8 engines and 256 segments, CPU", pairs, "yardstick"),

@@ -30,7 +30,7 @@ from bench.ratios import ratio_row
 from bench.report import Row, report_and_exit
 from bench.simulated_hosts import CLUSTER, SimulatedDie, SimulatedHost, connect_all, look_up
 from kvtierd.endpoint.control import EndpointControl
-from kvtierd.endpoint.peers.certificates import Certificates
+from kvtierd.endpoint.peers.certificates import HopTlsContexts
 from kvtierd.endpoint.targets import HopTlsFiles
 from kvtierd.workload.demo import free_ports
 from tests.support.cluster_lab import Loopback
@@ -66,7 +66,7 @@ class MasterBench(_Bench):
             SimulatedHost(
                 f"host-{n}",
                 self._loopback.address(n + 1),
-                Certificates(HopTlsFiles(**self._certificate(f"host-{n}"))).client(),
+                HopTlsContexts(HopTlsFiles(**self._certificate(f"host-{n}"))).client_context(),
             )
             for n in range(HOSTS)
         ]

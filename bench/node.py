@@ -25,7 +25,7 @@ from bench.ratios import cpu_seconds_of, ratio_row, yardstick
 from bench.report import Row, report_and_exit
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.errors import KvtierError
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from tests.support.guest import CannotBootError, booted
 from tests.support.nodes import RealNode
 from tests.support.real_tier import RawClient, RealTier
@@ -156,7 +156,7 @@ def _restart(node: RealNode) -> Restart:
 @contextlib.contextmanager
 def clients_of(node: RealNode) -> Iterator[dict[str, RawClient]]:
     """F and S clients of the node's pool, connected through its endpoint."""
-    tier = RealTier(node.directory / "run" / "emulation", ensure_driver(cache_directory()))
+    tier = RealTier(node.directory / "run" / "emulation", ensure_driver(emulator_cache_directory()))
     tier.join(node)
     try:
         yield {

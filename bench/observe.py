@@ -18,13 +18,13 @@ from pathlib import Path
 from bench.ratios import Pairs, cpu_seconds_of, in_turns, ratio_row, yardstick
 from bench.report import Row, report_and_exit
 from kvtierd.daemon.export.families import encode, metric_families
-from kvtierd.daemon.export.status import History, status_json
-from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
+from kvtierd.daemon.export.status import ChartSamples, status_json
 from kvtierd.memcache.health import PoolState
+from kvtierd.memcache.rest_replies import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.observe.logs.meta_log import MetaLogCounts
-from kvtierd.observe.meta_metrics import read_meta_metrics
+from kvtierd.observe.meta_metrics import parse_meta_metrics
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import EngineSnapshot, HostSnapshot
 from kvtierd.plan.engine import EngineObservation
@@ -86,10 +86,10 @@ def snapshot() -> list[Row]:
         if second % 10 and not measured:
             continue
         started = time.process_time()
-        metrics = read_meta_metrics(text)
+        metrics = parse_meta_metrics(text)
         at = float(second)
         pool = PoolSample("1", state, at, metrics, at, log=log)
-        builder.take(NodeSample(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
+        builder.record_sample(NodeSample(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
         if measured:
             pairs.append((time.process_time() - started, cpu_seconds_of(yardstick)))
     what = f"one snapshot, {ENGINES} engines, {SEGMENTS} segments, CPU"
@@ -188,7 +188,7 @@ async def _cycles(url: str) -> Pairs:
 
 def scrape() -> list[Row]:
     """All families of a crowded node as text, and the status page's JSON, made anew each time."""
-    state, history = crowded(ENGINES, SEGMENTS), History()
+    state, history = crowded(ENGINES, SEGMENTS), ChartSamples()
 
     def metrics() -> bytes:
         return encode(metric_families(state), openmetrics=True)

@@ -21,9 +21,9 @@ from kvtierd_refengine.model import PRESETS
 
 from bench.report import Row, exit_with_verdict, print_table
 from kvtierd.base.wording import EMULATED_NOTICE
-from kvtierd.cli.progress import progress
+from kvtierd.cli.progress import ProgressLine
 from kvtierd.workload.load.measure import RequestRecord
-from kvtierd.workload.load.prompts import filler
+from kvtierd.workload.load.prompts import filler_text
 from kvtierd.workload.report.plots import RunData, timeline_plot
 from tests.support.gateway_clients import Answer, ask, errors
 from tests.support.gateway_lab import GatewayNode
@@ -68,7 +68,7 @@ def _hit_tokens(answers: Sequence[Answer], tier: str) -> int:
 def _dialogues(seed: str) -> Iterator[str]:
     """One user's prompts, without end. Within a dialogue, each begins with the one before it."""
     for number in itertools.count():
-        text = filler(f"{seed}-{number}", max(PROMPT_TOKENS), chars_per_token=1)
+        text = filler_text(f"{seed}-{number}", max(PROMPT_TOKENS), chars_per_token=1)
         for tokens in PROMPT_TOKENS:
             yield text[:tokens]
 
@@ -189,7 +189,7 @@ def main() -> None:
     arguments.plot.parent.mkdir(parents=True, exist_ok=True)
     prompts = _prompts(arguments.seed)
     fault_seconds = {}
-    with progress(quiet=False) as say, _node(l3="off") as plain, _node(l3="on") as pooled:
+    with ProgressLine(quiet=False) as say, _node(l3="off") as plain, _node(l3="on") as pooled:
         sides = [Side("without the pool", plain), Side("with the pool", pooled)]
         say("warming up")
         _warm_up(sides, prompts)

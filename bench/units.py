@@ -22,7 +22,7 @@ from bench.ratios import ratio_row
 from bench.report import Row, report_and_exit
 from kvtierd.plan.model import RestartPolicy, UnitSpec
 from kvtierd.units.backend import UnitBackend
-from kvtierd.units.choice import systemd_problem
+from kvtierd.units.backend_choice import probe_systemd
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.systemd.backend import SystemdBackend
@@ -101,7 +101,7 @@ async def _measure(make: Callable[[Path], UnitBackend], base: Path) -> list[Row]
 
 async def _all(base: Path) -> list[Row]:
     rows = await _measure(lambda path: ShimBackend(path / "run", path / "log"), base / "shim")
-    problem = await systemd_problem()
+    problem = await probe_systemd()
     if problem is not None:
         return [*rows, Row("systemd: unit start, adoption", f"not here: {problem}")]
     return [*rows, *await _measure(lambda path: SystemdBackend(path / "run"), base / "systemd")]

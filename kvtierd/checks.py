@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.command_lines.engine import EngineLine
 from kvtierd.errors import KvtierError, PluginError
-from kvtierd.host.outside import DRIVER_TOOLS, run_outside
+from kvtierd.host.sandbox import DRIVER_TOOLS, run_outside
 from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
@@ -172,31 +172,31 @@ class CheckContext:
         ``user``: whose program it is. Without one, a program named by its path is run as whoever could change it.
         """
 
-        async def compute() -> CommandResult:
+        async def run_uncached() -> CommandResult:
             if Path(argv[0]).name in DRIVER_TOOLS:
                 return await run_outside(self.view, argv, timeout_seconds=seconds, user=user)
             return await self.view.runner.run(argv, timeout_seconds=seconds, user=user)
 
-        result: CommandResult = await self.once(argv, compute)
+        result: CommandResult = await self.once(argv, run_uncached)
         return result
 
     async def inventory(self) -> Inventory:
         """Returns the host's hardware and software, which are read once. Raises ``CannotTellError``."""
 
-        async def compute() -> Inventory:
+        async def take_inventory() -> Inventory:
             """Takes the inventory, and turns a ``KvtierError`` into a ``CannotTellError``."""
             try:
                 return await self._take_inventory()
             except KvtierError as error:
                 raise CannotTellError(f"there is no inventory: {error.message}") from None
 
-        result: Inventory = await self.once("inventory", compute)
+        result: Inventory = await self.once("inventory", take_inventory)
         return result
 
     async def plan(self) -> NodePlan | None:
         """Returns the plan for this host, which is made once; ``None`` without settings. Raises ``CannotTellError``."""
 
-        async def compute() -> NodePlan | None:
+        async def make_plan() -> NodePlan | None:
             """Makes the plan (``None`` without a planner), and turns a ``KvtierError`` into a ``CannotTellError``."""
             if self._make_plan is None:
                 return None
@@ -205,7 +205,7 @@ class CheckContext:
             except KvtierError as error:
                 raise CannotTellError(f"there is no plan: {error.message}") from None
 
-        result: NodePlan | None = await self.once("plan", compute)
+        result: NodePlan | None = await self.once("plan", make_plan)
         return result
 
     async def look(self, what: str, function: Callable[[], T]) -> T:
@@ -291,13 +291,13 @@ class Group:
         if not re.fullmatch(r"[a-z0-9-]+", name) or any(c.id == f"{self.name}.{name}" for c in self.checks):
             raise ValueError(f"{name!r} is no name for a check of {self.name}")
 
-        def add(examine: Examine) -> Examine:
+        def register_check(examine: Examine) -> Examine:
             """Adds the function to the group as a check, and returns it unchanged."""
             new_check = Check(f"{self.name}.{name}", title, why, fix, examine, frozenset(blocks), unless)
             self.checks.append(new_check)
             return examine
 
-        return add
+        return register_check
 
 
 Patient = CheckContext  # its name in the released plugin API

@@ -32,7 +32,7 @@ class Account:
         self.name = name
         self.owner = uid, gid
         self.ids = [uid, gid, *groups]
-        self.process: dict[str, Any] = {"user": uid, "group": gid, "extra_groups": groups}
+        self.popen_arguments: dict[str, Any] = {"user": uid, "group": gid, "extra_groups": groups}
 
 
 def find_account(user: str) -> Account:
@@ -63,7 +63,7 @@ def file_owner(user: str | None) -> Account | None:
     return account if account and account.owner[0] else None
 
 
-def runs_as(program: str, user: str | None = None) -> Account | None:
+def account_for_program(program: str, user: str | None = None) -> Account | None:
     """Returns the account to run a program as: ``user``, else the first non-root owner along the program's path.
 
     ``None`` means the current user.
@@ -82,7 +82,7 @@ def runs_as(program: str, user: str | None = None) -> Account | None:
         return Account(f"user {owner_uid}", owner_uid, NO_GROUP, [])
 
 
-def who_can_change(program: str) -> str:
+def find_non_root_writer(program: str) -> str:
     """Returns who besides root can write to a program or a directory on its path, such as "user 7"; else ""."""
     for component in stat_components(program):
         if component.st_uid:

@@ -50,16 +50,16 @@ class EventLog:
         self._followers: set[asyncio.Queue[Event]] = set()
         self.unwritten = 0
         lost = self._load()
-        self._next = self._events[-1].id + 1 if self._events else 1
+        self._next_id = self._events[-1].id + 1 if self._events else 1
         if lost:
-            self.damaged(
+            self.report_damaged_file(
                 f"{lost} lines of {self._path} and {self._path.name}.1 are damaged: their events are lost"
             )
 
     def add(self, severity: Severity, kind: str, message: str, *, unit: str = "") -> Event:
         """Stores, logs and returns a new event, and hands it to the followers; never blocks, never raises."""
-        event = Event(self._next, self._now(), severity, kind, unit, message)
-        self._next += 1
+        event = Event(self._next_id, self._now(), severity, kind, unit, message)
+        self._next_id += 1
         self._events.append(event)
         self.unwritten = min(self.unwritten + 1, MAX_EVENTS)
         self.flush()
@@ -70,7 +70,7 @@ class EventLog:
         emit(message, kind=kind, **({"unit": unit} if unit else {}))
         return event
 
-    def damaged(self, text: str) -> None:
+    def report_damaged_file(self, text: str) -> None:
         """Adds a ``state.damaged`` warning, which says that a stored file is unusable."""
         self.add("warning", "state.damaged", text)
 

@@ -27,7 +27,7 @@ def pip_command(*arguments: str) -> str:
         return shlex.join([*pip, "install", "--no-deps", "--upgrade", "--target", LOCAL_PLUGINS, *arguments])
     if importlib.util.find_spec("pip") is not None:
         return shlex.join([sys.executable, "-m", "pip", "install", *arguments])
-    if _metadata("INSTALLER").strip() == "uv":
+    if _read_metadata_file("INSTALLER").strip() == "uv":
         return shlex.join(["uv", "pip", "install", "--python", sys.executable, *arguments])
     return shlex.join(["pip", "--python", sys.executable, "install", *arguments])
 
@@ -36,9 +36,9 @@ def install_hint(*extras: str, plugin: str = "") -> str:
     """Returns one command that adds these extras and one of kvtierd's own plugins, such as ``refengine``."""
     if is_packaged():
         if extras == ("stacks",):  # py-spy is in no package
-            return pip_command(*_requirements(extras))
+            return pip_command(*_requirements_of_extras(extras))
         return _package_hint(extras, plugin)
-    origin = json.loads(_metadata("direct_url.json") or "{}")  # PEP 610
+    origin = json.loads(_read_metadata_file("direct_url.json") or "{}")  # PEP 610
     url = origin.get("url", "")
     parts = urlsplit(url)
     path = Path(unquote(parts.path))
@@ -59,7 +59,7 @@ def _hint_without_source(extras: tuple[str, ...], plugin: str) -> str:
 
     Libraries come from the index, but a plugin needs a checkout.
     """
-    requirements = _requirements(extras)
+    requirements = _requirements_of_extras(extras)
     if requirements and not plugin:
         return pip_command(*requirements)
     arguments = [_with_extras(".", extras)]
@@ -116,7 +116,7 @@ def _package_hint(extras: tuple[str, ...], plugin: str) -> str:
     return f"in the directory of the full packages (dist): {' '.join(command)}"
 
 
-def _metadata(file: str) -> str:
+def _read_metadata_file(file: str) -> str:
     """Returns the text of a file in kvtierd's distribution metadata; "" if the file is missing."""
     try:
         return importlib.metadata.distribution("kvtierd").read_text(file) or ""
@@ -124,13 +124,15 @@ def _metadata(file: str) -> str:
         return ""
 
 
-def _requirements(extras: tuple[str, ...]) -> list[str]:
+def _requirements_of_extras(extras: tuple[str, ...]) -> list[str]:
     """Returns the libraries that these extras require, with their version specifiers."""
     from email import message_from_string
 
     from packaging.requirements import Requirement
 
-    requirements = map(Requirement, message_from_string(_metadata("METADATA")).get_all("Requires-Dist", []))
+    requirements = map(
+        Requirement, message_from_string(_read_metadata_file("METADATA")).get_all("Requires-Dist", [])
+    )
     return [
         f"{requirement.name}{requirement.specifier}"
         for requirement in requirements

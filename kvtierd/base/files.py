@@ -40,7 +40,7 @@ def write_atomic(
     Raises:
         StateError: no space, no permission; the old content is then untouched. Its cause is the ``OSError``.
     """
-    with replacing(path, mode=mode, owner=owner) as stream:
+    with open_atomic(path, mode=mode, owner=owner) as stream:
         stream.write(data)
         for name, value in (attributes or {}).items():
             with contextlib.suppress(OSError):
@@ -48,7 +48,7 @@ def write_atomic(
 
 
 @contextlib.contextmanager
-def replacing(
+def open_atomic(
     path: Path | str, *, mode: int = 0o644, owner: tuple[int, int] | None = None
 ) -> Iterator[BinaryIO]:
     """Yields a stream whose content atomically replaces ``path`` at the end of the block.
@@ -83,7 +83,7 @@ def replacing(
                 raise
             os.fsync(directory)
     except OSError as error:
-        raise _write_error(path, error) from error
+        raise _to_state_error(path, error) from error
 
 
 def write_even_if_full(path: Path | str, data: bytes, *, mode: int) -> None:
@@ -105,7 +105,9 @@ def write_even_if_full(path: Path | str, data: bytes, *, mode: int) -> None:
             raise full from None
 
 
-def holds(path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | None = None) -> bool:
+def is_file_up_to_date(
+    path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | None = None
+) -> bool:
     """Returns whether ``path`` is a real file with this content, mode and owner (``None``: any)."""
     try:
         with open(path, "rb", opener=strict_opener) as stream:
@@ -120,7 +122,7 @@ def holds(path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | 
         return False
 
 
-def aside_name(path: Path, mark: str, unix_seconds: float) -> Path:
+def unused_backup_path(path: Path, mark: str, unix_seconds: float) -> Path:
     """Returns an unused path ``NAME.MARK-DATE[-N]`` next to ``path``, under which to preserve a damaged file."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(unix_seconds))
     first = target = path.with_name(f"{path.name}.{mark}-{stamp}")
@@ -131,7 +133,7 @@ def aside_name(path: Path, mark: str, unix_seconds: float) -> Path:
     return target
 
 
-def _write_error(path: Path | str, error: OSError) -> StateError:
+def _to_state_error(path: Path | str, error: OSError) -> StateError:
     if error.errno in {errno.ENOSPC, errno.EDQUOT}:
         return StateError(
             f"no space to write {path}",
@@ -192,7 +194,7 @@ class DirectoryLock:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise _write_error(self._path, error) from error
+            raise _to_state_error(self._path, error) from error
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:

@@ -61,7 +61,7 @@ def run_in_worker(worker: _Worker, job: Callable[[], None]) -> None:
 class DeadlineCalls:
     """Runs calls with a deadline and tracks the hung ones by key.
 
-    A call owns the worker that ``_start`` gives it, and returns it to ``_idle`` once it has the result. After a timeout
+    A call owns the worker that ``_start_call`` gives it, and returns it to ``_idle`` once it has the result. After a timeout
     or a cancellation the worker may still be busy, so it is sent ``None`` and ends when its job does.
     """
 
@@ -82,11 +82,11 @@ class DeadlineCalls:
             Exception: whatever the call raised.
         """
         answer: queue.SimpleQueue[_CallResult[T]] = queue.SimpleQueue()
-        thread = self._start(key, function, answer.put)
+        thread = self._start_call(key, function, answer.put)
         try:
             outcome = answer.get(timeout=seconds)
         except queue.Empty:
-            raise self._give_up(key, thread, seconds) from None
+            raise self._abandon_hung_call(key, thread, seconds) from None
         except BaseException:
             thread.jobs.put(None)
             raise
@@ -100,11 +100,11 @@ class DeadlineCalls:
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[_CallResult[T]] = loop.create_future()
 
-        def deliver(outcome: _CallResult[T]) -> None:
+        def deliver_to_loop(outcome: _CallResult[T]) -> None:
             with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
                 loop.call_soon_threadsafe(answer.set_result, outcome)
 
-        thread = self._start(key, function, deliver)
+        thread = self._start_call(key, function, deliver_to_loop)
         try:
             # If the loop was held up and sees both the answer and the deadline, the answer counts.
             await asyncio.wait([answer], timeout=seconds)
@@ -112,11 +112,11 @@ class DeadlineCalls:
             thread.jobs.put(None)
             raise
         if not answer.done():
-            raise self._give_up(key, thread, seconds)
+            raise self._abandon_hung_call(key, thread, seconds)
         self._idle.append(thread)
         return _unwrap(answer.result())
 
-    def _start(
+    def _start_call(
         self, key: str, function: Callable[[], T], deliver: Callable[[_CallResult[T]], None]
     ) -> _Worker:
         """Runs the function in an idle or new worker, which passes the outcome to ``deliver``. Returns the worker.
@@ -129,7 +129,7 @@ class DeadlineCalls:
                 raise PluginError(f"{key} still hangs on an earlier call", code="plugin.hangs")
             del self._hung[key]
 
-        def run() -> None:
+        def call_and_deliver() -> None:
             try:
                 outcome: _CallResult[T] = _CallResult(function(), None)
             except BaseException as error:  # noqa: BLE001 - foreign code; passed to the caller
@@ -143,10 +143,10 @@ class DeadlineCalls:
         except IndexError:
             thread = _Worker(self._idle)
         thread.name = key
-        run_in_worker(thread, run)
+        run_in_worker(thread, call_and_deliver)
         return thread
 
-    def _give_up(self, key: str, thread: _Worker, seconds: float) -> PluginError:
+    def _abandon_hung_call(self, key: str, thread: _Worker, seconds: float) -> PluginError:
         """Records the call as hung, tells the worker to end afterwards, and returns the timeout error."""
         thread.jobs.put(None)
         self._hung[key] = thread

@@ -26,7 +26,7 @@ from kvtierd.errors import KvtierError
 MAX_BODY_BYTES = 8 * 1024**2
 IDLE_SECONDS = 75.0  # after which a kept connection is closed
 
-_kept: contextvars.ContextVar[aiohttp.ClientSession] = contextvars.ContextVar("kept connections")
+_kept_session: contextvars.ContextVar[aiohttp.ClientSession] = contextvars.ContextVar("kept connections")
 
 
 class HttpError(KvtierError):
@@ -62,11 +62,11 @@ class HttpAnswer(NamedTuple):
 async def kept_connections() -> AsyncIterator[None]:
     """Lets requests with ``keep`` reuse connections, in this block and in the tasks that it starts."""
     async with _new_session() as session:
-        token = _kept.set(session)
+        token = _kept_session.set(session)
         try:
             yield
         finally:
-            _kept.reset(token)
+            _kept_session.reset(token)
 
 
 @system_call
@@ -96,13 +96,13 @@ async def http_request(
     Raises:
         HttpError: There was no answer; see its codes.
     """
-    address = _checked(url, "https" if tls is not None else "http")
+    address = _parse_url(url, "https" if tls is not None else "http")
     headers = dict(headers or {})
     if method != "GET":
         headers["Content-Type"] = "application/json"
     if bearer is not None:
         headers["Authorization"] = f"Bearer {bearer}"
-    kept_session = _kept.get(None) if keep else None
+    kept_session = _kept_session.get(None) if keep else None
     try:
         async with (
             asyncio.timeout(timeout_seconds),
@@ -127,7 +127,7 @@ async def http_request(
             raise
         raise HttpError(f"{url} did not answer within {timeout_seconds:g} s", code="http.timeout") from error
     except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError) as error:
-        raise _described(url, error) from None  # aiohttp's errors hold the request's headers
+        raise _to_http_error(url, error) from None  # aiohttp's errors hold the request's headers
 
 
 async def fetch_text(url: str, *, timeout_seconds: float = 2.0, keep: bool = False) -> str:
@@ -206,7 +206,7 @@ def _new_session() -> aiohttp.ClientSession:
     )
 
 
-def _checked(url: str, scheme: str) -> yarl.URL:
+def _parse_url(url: str, scheme: str) -> yarl.URL:
     """Returns the parsed URL. Raises ``HttpError`` unless it is plain ASCII with this scheme and a host."""
     with contextlib.suppress(ValueError):  # a port that is no number, or too large
         plain = url.startswith(f"{scheme}://") and url.isascii() and url.isprintable() and " " not in url
@@ -227,7 +227,7 @@ async def _read_body(response: aiohttp.ClientResponse, max_body_bytes: int) -> b
     raise ValueError(f"the body has {length} bytes or more; the limit is {max_body_bytes}")
 
 
-def _described(url: str, error: Exception) -> HttpError:
+def _to_http_error(url: str, error: Exception) -> HttpError:
     cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
     if isinstance(cause, ssl.SSLError):
         return HttpError(

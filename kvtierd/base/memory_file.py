@@ -7,7 +7,7 @@ import os
 _MFD_CLOEXEC = 1
 
 
-def memory_file(name: str) -> int:
+def create_memory_file(name: str) -> int:
     """Returns the descriptor of a new file from memfd_create(2).
 
     A Python that was built for an old C library, as conda's is, lacks the call and uses ctypes.

@@ -27,7 +27,7 @@ def opener(path: str, flags: int) -> int:
 
     With ``O_NOFOLLOW`` the file itself must not be a link, whoever made it.
     """
-    path_fd = _walk(path, [], follow=not flags & os.O_NOFOLLOW)
+    path_fd = _resolve_path(path, [], follow=not flags & os.O_NOFOLLOW)
     try:
         if not stat.S_ISREG(os.fstat(path_fd).st_mode):
             raise OSError(errno.EINVAL, "it is no regular file", path)
@@ -49,7 +49,7 @@ def stat_components(path: str) -> list[os.stat_result]:
     """
     visited: list[os.stat_result] = []
     with contextlib.suppress(OSError):
-        os.close(_walk(path, visited))
+        os.close(_resolve_path(path, visited))
     return visited
 
 
@@ -77,7 +77,7 @@ def make_directory(path: str, owner: tuple[int, int] | None = None, mode: int | 
         raise HostError(f"{path} cannot be made: {error.strerror}", code="host.directory") from None
 
 
-def hand_over(path: str, owner: tuple[int, int]) -> None:
+def chown_to_user(path: str, owner: tuple[int, int]) -> None:
     """Chowns a root-owned directory inside a user's directory to that user, if it exists.
 
     Only if it is world-readable: the user could rename a private directory to this name to gain access to it.
@@ -91,7 +91,7 @@ def hand_over(path: str, owner: tuple[int, int]) -> None:
 @contextlib.contextmanager
 def open_directory(path: str, *, make: bool = False) -> Iterator[int]:
     """Yields a directory's descriptor, for ``dir_fd``. ``make`` creates the directory and missing parents."""
-    path_fd = _walk(path, [], make=make)
+    path_fd = _resolve_path(path, [], make=make)
     try:
         directory = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=path_fd)
     finally:
@@ -132,7 +132,9 @@ def remove_tree(path: str, dir_fd: int | None = None) -> None:
         os.rmdir(path, dir_fd=dir_fd)
 
 
-def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make: bool = False) -> int:
+def _resolve_path(
+    path: str, visited: list[os.stat_result], *, follow: bool = True, make: bool = False
+) -> int:
     """Resolves a path to an ``O_PATH`` descriptor and appends the ``stat`` of each component to ``visited``."""
     with contextlib.suppress(OSError):
         os.stat(path)  # triggers automounts
@@ -142,30 +144,30 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
     pending = path.split("/")[::-1]  # a stack: the next component is the last
     with contextlib.ExitStack() as opened:
 
-        def enter(part: str, flags: int, directory: int | None) -> tuple[int, os.stat_result]:
+        def open_component(part: str, flags: int, directory: int | None) -> tuple[int, os.stat_result]:
             """Returns the descriptor and ``stat`` of one component. The descriptor is closed when the walk ends."""
             descriptor = os.open(part, flags, dir_fd=directory)
             opened.callback(os.close, descriptor)
             return descriptor, os.fstat(descriptor)
 
-        here, status = enter("/" if path.startswith("/") else ".", _PATH, None)
+        here, status = open_component("/" if path.startswith("/") else ".", _PATH, None)
         while pending:
             part = pending.pop()
             if part in {"", "."}:
                 continue
             visited.append(status)
             try:
-                entry, entry_status = enter(part, _PATH, here)
+                entry, entry_status = open_component(part, _PATH, here)
             except FileNotFoundError:
                 # Nothing is created behind a user's link: who owns its target is checked only at the end.
                 if not make or link_owners:
                     raise
                 os.mkdir(part, 0o755, dir_fd=here)
-                entry, entry_status = enter(part, _PATH, here)
+                entry, entry_status = open_component(part, _PATH, here)
             # ``follow`` applies to the last component only. A link before it is always resolved.
             if stat.S_ISLNK(entry_status.st_mode) and (follow or any(pending)):
                 if status.st_dev == procfs_device:  # magic links cannot be resolved by their text
-                    here, status = enter(part, _PATH & ~os.O_NOFOLLOW, here)
+                    here, status = open_component(part, _PATH & ~os.O_NOFOLLOW, here)
                     continue
                 links += 1
                 if links > MAX_LINKS:
@@ -178,7 +180,7 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
                 target = os.readlink("", dir_fd=entry)
                 pending += target.split("/")[::-1]
                 if target.startswith("/"):
-                    here, status = enter("/", _PATH, None)
+                    here, status = open_component("/", _PATH, None)
                 continue
             here = entry
             status = entry_status

@@ -85,11 +85,11 @@ def parse_listeners(text: str) -> list[tuple[str, int]]:
             continue
         match = re.fullmatch(r"([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4})", fields[1])
         if match:
-            addresses.append((_address(match[1]), int(match[2], 16)))
+            addresses.append((_parse_hex_address(match[1]), int(match[2], 16)))
     return addresses
 
 
-def _address(digits: str) -> str:
+def _parse_hex_address(digits: str) -> str:
     """Returns the IP address for the hexadecimal digits in ``/proc/net/tcp``.
 
     The kernel prints 32-bit words in the order of the machine: little-endian on both supported architectures.
@@ -104,12 +104,12 @@ def listening_sockets() -> Iterator[tuple[int, str, int, int]]:
     Raises ``OSError``, for example on a kernel without tcp_diag.
     """
     for family, address_bytes in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
-        for message in _dump(_REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_LISTEN)):
+        for message in _query_sock_diag(_REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_LISTEN)):
             port, address, uid, inode = _SOCKET.unpack_from(message)
             yield socket.ntohs(port), socket.inet_ntop(family, address[:address_bytes]), uid, inode
 
 
-def _dump(request: bytes) -> Iterator[bytes]:
+def _query_sock_diag(request: bytes) -> Iterator[bytes]:
     """Sends a netlink dump request and yields the payload of each answer. Raises ``OSError``."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
         kernel.settimeout(TIMEOUT_SECONDS)

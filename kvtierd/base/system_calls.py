@@ -36,9 +36,9 @@ def system_call(function: F) -> F:
     """
 
     @functools.wraps(function)
-    def call(*arguments: Any, **named: Any) -> Any:
+    def call_real_or_simulated(*arguments: Any, **named: Any) -> Any:
         system = _system.get()
         implementation = function if system is None else getattr(system, function.__name__)
         return implementation(*arguments, **named)
 
-    return call  # type: ignore[return-value]  # it has the signature of ``function``
+    return call_real_or_simulated  # type: ignore[return-value]  # it has the signature of ``function``

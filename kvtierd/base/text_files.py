@@ -16,7 +16,14 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvtierd.base.text_source import HEAD_BYTES, Progress, TextFileError, TextSource, is_clearly_utf8, slices
+from kvtierd.base.text_source import (
+    HEAD_BYTES,
+    Progress,
+    TextFileError,
+    TextSource,
+    is_clearly_utf8,
+    split_blocks,
+)
 from kvtierd.errors import KvtierError
 
 __all__ = [
@@ -26,13 +33,13 @@ __all__ = [
     "Progress",
     "TextFileError",
     "encoding_hint",
-    "errors_as",
     "json_start",
     "parse_json",
     "read_chunks",
     "read_json",
     "read_lines",
     "read_text",
+    "reraise_file_errors",
     "split_lines",
 ]
 
@@ -47,7 +54,7 @@ BadLine = Callable[[TextFileError], None]
 
 
 @contextlib.contextmanager
-def errors_as(
+def reraise_file_errors(
     error_type: type[KvtierError], code: str = "", by_kind: Mapping[str, str] | None = None
 ) -> Iterator[None]:
     """Raises a ``TextFileError`` as the caller's own error, with ``by_kind[kind]`` or else ``code``."""
@@ -65,7 +72,7 @@ def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES, content: bytes | N
     """
     source = TextSource(path, CHUNK_BYTES, content=content)
     data = bytearray()
-    for block in source.blocks():
+    for block in source.read_blocks():
         data += block
         if len(data) > max_bytes:
             raise TextFileError(
@@ -87,7 +94,7 @@ def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES, content: bytes | N
     try:
         return data.decode("utf-8-sig").replace("\r\n", "\n")
     except UnicodeDecodeError as error:
-        raise source.not_utf8(error, 1) from None
+        raise source.encoding_error(error, 1) from None
 
 
 def encoding_hint(data: bytes, path: Path) -> str:
@@ -99,7 +106,7 @@ def encoding_hint(data: bytes, path: Path) -> str:
     except TextFileError as error:
         return error.hint
     except UnicodeDecodeError as error:
-        return source.not_utf8(error, 1).hint
+        return source.encoding_error(error, 1).hint
     return ""
 
 
@@ -179,18 +186,18 @@ def read_chunks(
     """
     source = TextSource(path, CHUNK_BYTES, progress)
     number = 1
-    for piece in _cut_at_line_ends(source.blocks(), None if split_long_lines else max_line_bytes):
+    for piece in _cut_at_line_ends(source.read_blocks(), None if split_long_lines else max_line_bytes):
         if piece is None:
             problem = f"is a line longer than {max_line_bytes:,} bytes"
             hint = "check that it is the right file"
-            _report(TextFileError(path, "long-line", problem, line=number, hint=hint), on_bad_line)
+            _report_or_raise(TextFileError(path, "long-line", problem, line=number, hint=hint), on_bad_line)
             continue
         chunk = piece.replace(b"\r\n", b"\n") if b"\r" in piece else piece
         if chunk.isascii():
             yield number, chunk
         else:
             chunk = chunk.removeprefix(codecs.BOM_UTF8).replace(b"\n" + codecs.BOM_UTF8, b"\n")
-            yield from _valid_parts(chunk, number, source, on_bad_line)
+            yield from _split_at_invalid_lines(chunk, number, source, on_bad_line)
         number += _count_lines(chunk)
 
 
@@ -232,13 +239,13 @@ def split_lines(first: int, chunk: bytes) -> Iterator[tuple[int, bytes]]:
     return ((number, line.removesuffix(b"\n")) for number, line in lines)
 
 
-def _report(error: TextFileError, on_bad_line: BadLine | None) -> None:
+def _report_or_raise(error: TextFileError, on_bad_line: BadLine | None) -> None:
     if on_bad_line is None:
         raise error from None
     on_bad_line(error)
 
 
-def _valid_parts(
+def _split_at_invalid_lines(
     chunk: bytes, first: int, source: TextSource, on_bad_line: BadLine | None
 ) -> Iterator[tuple[int, bytes]]:
     """Yields the chunk's valid UTF-8 parts with their first line numbers, and reports and empties each bad line.
@@ -258,7 +265,7 @@ def _valid_parts(
             except UnicodeDecodeError as error:
                 if valid_lines:
                     yield first, b"".join(valid_lines)
-                _report(source.not_utf8(error, number), on_bad_line)
+                _report_or_raise(source.encoding_error(error, number), on_bad_line)
                 # Only the end of the bad line is kept, so that later lines keep their numbers.
                 first = number
                 valid_lines = [b"\n"] if line.endswith(b"\n") else []
@@ -276,7 +283,7 @@ def _cut_at_line_ends(blocks: Iterator[bytes], max_line_bytes: int | None) -> It
     step = min(max_line_bytes or CHUNK_BYTES, CHUNK_BYTES)
     pending = bytearray()  # the start of a line whose end has not come yet
     skipping = False  # inside a line that was reported as too long
-    for raw in slices(blocks, step):
+    for raw in split_blocks(blocks, step):
         block = raw.translate(None, b"\0") if b"\0" in raw else raw
         if pending.endswith(b"\r"):  # perhaps half of a CRLF
             block = b"\r" + block

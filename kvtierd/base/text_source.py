@@ -90,11 +90,11 @@ class TextSource:
         self._compression = ""
         self.has_utf8 = False  # some text was clearly UTF-8, which changes the advice for a bad line
 
-    def blocks(self) -> Iterator[bytes]:
+    def read_blocks(self) -> Iterator[bytes]:
         """Yields the decompressed blocks of the file, read once, after checking that the start is text."""
-        blocks = self._stored_blocks()
+        blocks = self._read_raw_blocks()
         head = next(blocks, b"")
-        self._compression = _compression_of(head)
+        self._compression = _detect_compression(head)
         if self._compression:
             blocks = self._decompress(itertools.chain([head], blocks))
             head = b""
@@ -107,20 +107,20 @@ class TextSource:
         yield head
         yield from blocks
 
-    def not_utf8(self, error: UnicodeDecodeError, first_line: int) -> TextFileError:
+    def encoding_error(self, error: UnicodeDecodeError, first_line: int) -> TextFileError:
         """Returns the error, with advice on conversion, for undecodable data that begins at line ``first_line``."""
         data = bytes(error.object)
         line = first_line + data.count(b"\n", 0, error.start)
         start = data.rfind(b"\n", 0, error.start) + 1
         why = f"byte {error.start - start + 1} of the line is 0x{data[error.start]:02x}"
         encoding = _likely_encoding(data[start : error.start + HEAD_BYTES])
-        hint = f"if its encoding is {encoding}, convert it: {self._iconv(f'-f {encoding}')}"
+        hint = f"if its encoding is {encoding}, convert it: {self._iconv_command(f'-f {encoding}')}"
         if self.has_utf8 or is_clearly_utf8(data[: error.start]):  # converting it all would garble the rest
             why += ", although other text in the file is UTF-8"
-            hint = f"correct that line, or drop the invalid bytes: {self._iconv('-c -f UTF-8')}"
+            hint = f"correct that line, or drop the invalid bytes: {self._iconv_command('-c -f UTF-8')}"
         return TextFileError(self._path, "encoding", "is not UTF-8 text", line=line, why=why, hint=hint)
 
-    def _iconv(self, options: str) -> str:
+    def _iconv_command(self, options: str) -> str:
         """Returns the shell command that converts this file or pipe to UTF-8."""
         path = self._path
         command = f"iconv {options} -t UTF-8"
@@ -134,7 +134,7 @@ class TextSource:
             command = f"{command} < {name}"
         return f"{command} > {shlex.quote(str(path.with_suffix(f'.utf8{path.suffix}')))}"
 
-    def _stored_blocks(self) -> Iterator[bytes]:
+    def _read_raw_blocks(self) -> Iterator[bytes]:
         """Yields the blocks before decompression, and reports progress. Raises ``TextFileError`` if reading fails."""
         path = self._path
         position = 0
@@ -165,7 +165,7 @@ class TextSource:
             failure = zlib.error
         frame = None  # the decompressor of the frame that has begun and not ended
         try:
-            for piece in slices(blocks, step_bytes):
+            for piece in split_blocks(blocks, step_bytes):
                 packed = piece
                 while packed:
                     if frame is None:
@@ -215,7 +215,7 @@ class TextSource:
                 raise TextFileError(path, "encoding", f"is not UTF-8 text but {what}", hint=hint)
         for pattern, encoding in _WIDE_ENCODINGS:
             if re.match(pattern, head):
-                hint = f"convert it: {self._iconv(f'-f {encoding}')}"
+                hint = f"convert it: {self._iconv_command(f'-f {encoding}')}"
                 raise TextFileError(path, "encoding", f"is not UTF-8 text but {encoding}", line=1, hint=hint)
         if head.startswith(b"PAR1\x15"):
             script = "import sys, pandas; _, a, b = sys.argv; "
@@ -251,7 +251,7 @@ def _likely_encoding(sample: bytes) -> str:
     return "ISO-8859-1"
 
 
-def _compression_of(head: bytes) -> str:
+def _detect_compression(head: bytes) -> str:
     """Returns "gzip" or "zstd" by the file's first bytes; empty for a plain file."""
     if head.startswith(b"\x1f\x8b"):
         return "gzip"
@@ -260,7 +260,7 @@ def _compression_of(head: bytes) -> str:
     return ""
 
 
-def slices(blocks: Iterator[bytes], max_bytes: int) -> Iterator[bytes]:
+def split_blocks(blocks: Iterator[bytes], max_bytes: int) -> Iterator[bytes]:
     """Yields the same bytes in pieces of at most ``max_bytes``."""
     for block in blocks:
         for offset in range(0, len(block), max_bytes):

@@ -34,7 +34,7 @@ def state_sentence(subject: str, state: str, reason: str = "") -> str:
     return f"{sentence}: {reason}" if reason else sentence
 
 
-def counted(number: int, noun: str) -> str:
+def pluralize(number: int, noun: str) -> str:
     """Returns the number with its noun, which has a regular plural: ``1 process``, ``2 processes``."""
     if number == 1:
         return f"{number} {noun}"
@@ -42,14 +42,14 @@ def counted(number: int, noun: str) -> str:
     return f"{number} {noun}{ending}"
 
 
-def listed(names: Sequence[str], at_most: int = 4) -> str:
+def join_names(names: Sequence[str], at_most: int = 4) -> str:
     """Returns the names for a sentence: ``a, b and c``, or ``a, b, c and 5 others``."""
     if len(names) > at_most:
         names = [*names[: at_most - 1], f"{len(names) - at_most + 1} others"]
     return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
-def merged_notes(notes: Iterable[str]) -> list[str]:
+def merge_engine_notes(notes: Iterable[str]) -> list[str]:
     """Returns the notes without duplicates, and with one line for all engines that have the same note."""
     engines: dict[str, list[str]] = {}
     for note in notes:
@@ -62,5 +62,5 @@ def merged_notes(notes: Iterable[str]) -> list[str]:
     lines = []
     for text, names in engines.items():
         noun = "engines" if len(names) > 1 else "engine"
-        lines.append(f"{noun} {listed(names, len(names))}: {text}" if names else text)
+        lines.append(f"{noun} {join_names(names, len(names))}: {text}" if names else text)
     return lines

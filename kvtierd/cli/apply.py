@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvtierd.base.deadline import WaitLimit
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.cli.apply_text import cost_lines, dry_run_lines, outcome_lines
 from kvtierd.cli.common import (
     JsonOption,
@@ -23,13 +23,13 @@ from kvtierd.cli.common import (
     warn,
     was_given,
 )
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.cli.wait_option import WAIT_SECONDS
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
 
 if TYPE_CHECKING:
-    from kvtierd.cli.rollback.own_change import OwnChange
+    from kvtierd.cli.rollback.own_change import OwnChangeTracker
     from kvtierd.cli.rollback.steps import Rollback
     from kvtierd.cli.rollout.verdict import RolloutCheck, RolloutVerdict, Thresholds
     from kvtierd.control.client import ControlClient
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 _WAIT_PANEL = "With --wait"
 _DAY_SECONDS = 86400
 _FAILED_VERDICTS = {"bad", "unproven"}
-_WITH_SECONDS = "--wait SECONDS also sets --timeout."
+_WAIT_SECONDS_HELP = "--wait SECONDS also sets --timeout."
 _TIMEOUT_HELP = "Time for all units to become ready. Unless given, it counts from the end of the last start."
 RetireOption = Annotated[
     list[str] | None,
@@ -63,7 +63,7 @@ def apply(
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
     retire: RetireOption = None,
     wait: Annotated[
-        bool, typer.Option("--wait", help=f"Wait until the node is proven good or not. {_WITH_SECONDS}")
+        bool, typer.Option("--wait", help=f"Wait until the node is proven good or not. {_WAIT_SECONDS_HELP}")
     ] = False,
     take_back: Annotated[
         bool,
@@ -105,13 +105,15 @@ def apply(
     thresholds. After a rollback also rollback: what rollback --wait prints, or {error}.
     """
     _check_usage(context)
-    if_interrupted("nothing was changed")
+    set_interrupt_notice("nothing was changed")
     with connect(settings, socket, needs_settings=True) as client:
-        own_change = _prepare_way_back(settings, socket) if take_back else None
+        own_change = _prepare_auto_rollback(settings, socket) if take_back else None
         announced_lines: list[str] = []
         retired_names = list(retire or ())
         if not dry_run and not as_json:
-            announced_lines = _announce(client, retired_names, may_ask=not yes and _on_terminal())
+            announced_lines = _print_cost_and_confirm(
+                client, retired_names, may_ask=not yes and _is_interactive()
+            )
         if wait:
             from kvtierd.cli.rollout.verdict import Thresholds
 
@@ -127,7 +129,7 @@ def apply(
                 max_hit_rate_drop,
                 wait_limit.follows_starts,
             )
-            report = _judge_beforehand(
+            report = _reject_before_applying(
                 client, limits, retired_names, own_change, as_json=as_json
             ) or _apply_and_wait(
                 client,
@@ -141,14 +143,16 @@ def apply(
             if not as_json:
                 print_text(f"verdict: {report['verdict']}")
             if own_change is not None and report["verdict"] == "bad":
-                report["rollback"] = _take_back_bad(own_change, settings, socket, wait_limit, as_json=as_json)
+                report["rollback"] = _roll_back_own_change(
+                    own_change, settings, socket, wait_limit, as_json=as_json
+                )
             elif report["why"] and not as_json:
                 print_text("the settings stay in force; kvtierctl rollback takes the last change back")
             if as_json:
                 print_json(report)
             raise typer.Exit(1 if report["verdict"] in _FAILED_VERDICTS else 0)
         if not dry_run:
-            if_interrupted(
+            set_interrupt_notice(
                 "kvtierd goes on applying the settings", "kvtierctl apply --wait waits for the units"
             )
         reply = (
@@ -185,9 +189,11 @@ def reload(
     """
     with connect(settings, socket, needs_settings=True) as client:
         retired_names = list(retire or ())
-        if not yes and not as_json and _on_terminal():
+        if not yes and not as_json and _is_interactive():
             _confirm_lost_names(_try_preview(client), retired_names)
-        if_interrupted("kvtierd goes on reloading the settings", "kvtierctl reload says what is left to do")
+        set_interrupt_notice(
+            "kvtierd goes on reloading the settings", "kvtierctl reload says what is left to do"
+        )
         reply = client.reload(restart_changed=False, retired_names=retired_names)
     if as_json:
         print_json(message_dict(reply))
@@ -217,7 +223,7 @@ def rollback(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
     wait: Annotated[
-        bool, typer.Option("--wait", help=f"Wait until the units are ready. {_WITH_SECONDS}")
+        bool, typer.Option("--wait", help=f"Wait until the units are ready. {_WAIT_SECONDS_HELP}")
     ] = False,
     timeout: Annotated[float, _wait_option("SECONDS", _TIMEOUT_HELP, 1, _DAY_SECONDS)] = WAIT_SECONDS,
     as_json: JsonOption = False,
@@ -234,18 +240,18 @@ def rollback(
     file_differences [{key, old, new}], not_taken_back, and the fields of apply. With --list: in_force (an id, or null if
     those settings have not proved good), entries [{id, at, changes (against the newest)}], newest first.
     """
-    from kvtierd.cli.rollback.steps import Rollback, listing
-    from kvtierd.cli.rollback.store import open_history
+    from kvtierd.cli.rollback.steps import Rollback, list_kept_settings
+    from kvtierd.cli.rollback.store import open_settings_history
 
     _check_usage(context)
     if show_list and (to is not None or last_good or wait):
         raise UsageError("--list only lists", hint="leave out --to, --last-good and --wait")
     if to is not None and last_good:
         raise UsageError("--to and --last-good both choose the settings", hint="leave one out")
-    if_interrupted("nothing was changed")
-    with open_history(settings, socket, state) as store:
+    set_interrupt_notice("nothing was changed")
+    with open_settings_history(settings, socket, state) as store:
         if show_list:
-            report, lines = listing(store)
+            report, lines = list_kept_settings(store)
             if as_json:
                 print_json(report)
             else:
@@ -253,15 +259,15 @@ def rollback(
             return
         way_back = Rollback(store, to=to, last_good=last_good)
         if not as_json:
-            print_text(*way_back.announcement(cost_lines(way_back.preview)))
+            print_text(*way_back.announcement_lines(cost_lines(way_back.preview)))
         if dry_run:
             if as_json:
-                print_json(message_dict(way_back.preview) | way_back.report())
+                print_json(message_dict(way_back.preview) | way_back.json_fields())
             else:
                 print_text("dry run: nothing was changed")
             return
-        may_ask = not yes and not as_json and _on_terminal()
-        if may_ask and way_back.question and not typer.confirm(way_back.question):
+        may_ask = not yes and not as_json and _is_interactive()
+        if may_ask and way_back.confirmation_prompt and not typer.confirm(way_back.confirmation_prompt):
             raise KvtierError("not rolled back: nothing was changed", code="rollback.declined")
         wait_limit = _wait_limit(context, timeout) if wait else None
         report = _roll_back(way_back, store.client, wait_limit, as_json=as_json)
@@ -303,11 +309,11 @@ def _try_preview(client: ControlClient) -> pb.ReloadReply:
         return control_pb2.ReloadReply()
 
 
-def _judge_beforehand(
+def _reject_before_applying(
     client: ControlClient,
     limits: Thresholds,
     retired_names: list[str],
-    own_change: OwnChange | None,
+    own_change: OwnChangeTracker | None,
     *,
     as_json: bool,
 ) -> dict[str, Any] | None:
@@ -325,7 +331,7 @@ def _judge_beforehand(
     loss = check_lost_names(preview, retired_names)
     if loss is None:
         return None
-    own_change.withhold()
+    own_change.record_withheld()
     return _report_verdict(preview, RolloutVerdict.BAD, [loss], limits, as_json=as_json)
 
 
@@ -337,33 +343,33 @@ def _apply_and_wait(
     *,
     as_json: bool,
     record: bool,
-    own_change: OwnChange | None = None,
+    own_change: OwnChangeTracker | None = None,
 ) -> dict[str, Any]:
     """Measures the traffic, applies the settings, waits for the verdict and returns the fields for --json.
 
     Prints the changes and the checks unless ``as_json``. With ``record``, sends the verdict to the daemon, for the
     history of good settings.
     """
-    from kvtierd.cli.progress import progress
-    from kvtierd.cli.rollout.record import change_number, record_verdict
+    from kvtierd.cli.progress import ProgressLine
+    from kvtierd.cli.rollout.record import fetch_change_number, record_verdict
     from kvtierd.cli.rollout.watch import RolloutWatch
 
-    with progress(quiet=as_json) as say:
+    with ProgressLine(quiet=as_json) as say:
         watch = RolloutWatch(client, limits, say, retired_names)
         watch.measure_baseline()
         if own_change is not None:
-            own_change.begin()  # after the measurement, during which somebody may have applied other settings
+            own_change.record_before_apply()  # after the measurement, during which somebody may have applied other settings
         if record:  # a rollback has said what its interruption leaves
-            _if_wait_is_interrupted(own_change)
+            _set_wait_interrupt_notice(own_change)
         reply = watch.apply()
-        change = change_number(client) if record else None
+        change = fetch_change_number(client) if record else None
         if own_change is not None:
-            own_change.applied(change)
+            own_change.record_applied(change)
         if not as_json:
             # An empty message removes the progress line before other text is printed.
             say("")
             _print_applied(reply, announced_lines)
-        verdict, checks = watch.wait()
+        verdict, checks = watch.wait_for_verdict()
     if change is not None and watch.has_changed:
         record_verdict(client, change, verdict, watch.refusing_engines)
     if watch.key_warning:
@@ -390,46 +396,51 @@ def _report_verdict(
     return message_dict(reply) | report | {"thresholds": dataclasses.asdict(limits)}
 
 
-def _if_wait_is_interrupted(own_change: OwnChange | None) -> None:
+def _set_wait_interrupt_notice(own_change: OwnChangeTracker | None) -> None:
     lacking = "no verdict and no rollback" if own_change else "no verdict"
     way_back = own_change.rollback_command if own_change else "kvtierctl rollback"
-    if_interrupted(
+    set_interrupt_notice(
         f"the change goes on, with {lacking}",
         f"kvtierctl apply --wait waits for the units; {way_back} takes the change back",
     )
 
 
-def _prepare_way_back(settings: Path | None, socket: Path | None) -> OwnChange:
+def _prepare_auto_rollback(settings: Path | None, socket: Path | None) -> OwnChangeTracker:
     """Returns the tracker of this command's change, and warns if there are no settings to return to.
 
     Raises before anything is applied if this user, or this daemon, could not roll back.
     """
-    from kvtierd.cli.rollback.own_change import OwnChange
-    from kvtierd.cli.rollback.store import open_history
+    from kvtierd.cli.rollback.own_change import OwnChangeTracker
+    from kvtierd.cli.rollback.store import open_settings_history
 
-    with open_history(settings, socket) as store:
+    with open_settings_history(settings, socket) as store:
         if store.client is not None and store.history.last_applied is None:
             warn("no settings have proved good on this node yet, so --rollback has none to return to")
-    return OwnChange(settings, socket)
+    return OwnChangeTracker(settings, socket)
 
 
-def _take_back_bad(
-    own_change: OwnChange, settings: Path | None, socket: Path | None, wait_limit: WaitLimit, *, as_json: bool
+def _roll_back_own_change(
+    own_change: OwnChangeTracker,
+    settings: Path | None,
+    socket: Path | None,
+    wait_limit: WaitLimit,
+    *,
+    as_json: bool,
 ) -> dict[str, Any]:
     """Rolls this command's change back, waits for the units and returns the fields for --json.
 
     With ``as_json``, an error is returned under "error" instead of being raised.
     """
-    from kvtierd.cli.rollback.store import open_history
+    from kvtierd.cli.rollback.store import open_settings_history
 
-    if_interrupted(
+    set_interrupt_notice(
         "the bad settings stay in force: the rollback has not begun", f"{own_change.rollback_command} --wait"
     )
     try:
-        with open_history(settings, socket) as store:
-            way_back = own_change.way_back(store)
+        with open_settings_history(settings, socket) as store:
+            way_back = own_change.plan_rollback(store)
             if not as_json:
-                print_text("", *way_back.announcement(cost_lines(way_back.preview)))
+                print_text("", *way_back.announcement_lines(cost_lines(way_back.preview)))
             own_change.check_still_in_force(store)  # again, since planning the way back takes seconds
             return _roll_back(way_back, store.client, wait_limit, as_json=as_json)
     except KvtierError as error:
@@ -449,7 +460,7 @@ def _roll_back(
     from kvtierd.cli.rollout.verdict import Thresholds
 
     command = f"kvtierctl rollback --to {way_back.settings_id} --wait"
-    if_interrupted("the rollback is not finished", command)
+    set_interrupt_notice("the rollback is not finished", command)
     kept_lines = way_back.restore_files()
     if not as_json:
         print_text("", *kept_lines)
@@ -470,8 +481,8 @@ def _roll_back(
             )
             del report["thresholds"]
             if not as_json:
-                print_text(_rollback_result(report["verdict"], way_back.settings_id))
-            return report | way_back.report()
+                print_text(_describe_rollback_result(report["verdict"], way_back.settings_id))
+            return report | way_back.json_fields()
         reply = client.reload(restart_changed=True, retired_names=retired_names)
     except KvtierError as error:
         error.message = f"the files are restored, but the rollback is not finished: {error.message}"
@@ -483,10 +494,10 @@ def _roll_back(
             print_text(
                 "this is still under way: kvtierctl status shows how far it is; rollback --wait waits for it"
             )
-    return message_dict(reply) | way_back.report()
+    return message_dict(reply) | way_back.json_fields()
 
 
-def _rollback_result(verdict: str, settings_id: int) -> str:
+def _describe_rollback_result(verdict: str, settings_id: int) -> str:
     """Returns the closing sentence of a rollback.
 
     The verdict itself is "unchanged" if no unit had to restart, which reads like a failure.
@@ -502,11 +513,11 @@ def _print_applied(reply: pb.ReloadReply, announced_lines: list[str]) -> None:
     print_text(*outcome_lines(reply, "unit restarting", announced_lines))
 
 
-def _on_terminal() -> bool:
+def _is_interactive() -> bool:
     return sys.stdin is not None and sys.stdin.isatty() and sys.stdout.isatty()
 
 
-def _announce(client: ControlClient, retired_names: list[str], *, may_ask: bool) -> list[str]:
+def _print_cost_and_confirm(client: ControlClient, retired_names: list[str], *, may_ask: bool) -> list[str]:
     """Prints what apply costs, asks for confirmation if needed, and returns the printed lines.
 
     Adds the names whose loss the operator confirms to ``retired_names``. Raises ``KvtierError`` if the answer is no.
@@ -537,6 +548,6 @@ def _confirm_lost_names(preview: pb.ReloadReply, retired_names: list[str]) -> No
     for name in preview.lost_names:
         if name in retired_names:
             continue
-        if not typer.confirm(f"Clients use {readable(name)}. Take its last engine away?"):
+        if not typer.confirm(f"Clients use {sanitize(name)}. Take its last engine away?"):
             raise KvtierError("not applied: nothing was changed", code="apply.declined")
         retired_names.append(name)

@@ -18,7 +18,7 @@ from kvtierd.cli.common import (
     was_given,
 )
 from kvtierd.cli.completion import node_names
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, UsageError
@@ -41,7 +41,7 @@ def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json:
     """
     with connect(settings, socket) as client:
         reply = client.peers()
-    _show(reply, as_json)
+    _print_peers(reply, as_json)
     if reply.problems:
         raise typer.Exit(1)
 
@@ -73,7 +73,7 @@ def switchover(
     """
     max_wait_seconds = wait if was_given(context, "wait") else MAX_WAIT_SECONDS
     with connect(settings, socket) as client:
-        if_interrupted(f"the switchover to {node} goes on", "kvtierctl peers shows who the master is")
+        set_interrupt_notice(f"the switchover to {node} goes on", "kvtierctl peers shows who the master is")
         reply = client.switchover(node, wait, max_wait_seconds)
     if OLD_FAILURE_NOTE in reply.note:
         raise ClusterError(
@@ -108,9 +108,11 @@ def promote(
             " with it alive, on it: kvtierctl switchover NODE",
         )
     with connect(settings, socket) as client:
-        if_interrupted("this node goes on becoming the master", "kvtierctl peers shows who the master is")
+        set_interrupt_notice(
+            "this node goes on becoming the master", "kvtierctl peers shows who the master is"
+        )
         reply = client.promote(force=force)
-    _show(reply, as_json)
+    _print_peers(reply, as_json)
 
 
 def pause(
@@ -125,7 +127,7 @@ def pause(
     """
     with connect(settings, socket) as client:
         reply = client.pause(on=True, reason=reason)
-    _show_pause(reply, as_json)
+    _print_pause_state(reply, as_json)
 
 
 def resume(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
@@ -135,13 +137,13 @@ def resume(settings: SettingsOption = None, socket: SocketOption = None, as_json
     """
     with connect(settings, socket) as client:
         reply = client.pause(on=False)
-    _show_pause(reply, as_json)
+    _print_pause_state(reply, as_json)
 
 
-def _show_pause(reply: pb.PeersReply, as_json: bool) -> None:
+def _print_pause_state(reply: pb.PeersReply, as_json: bool) -> None:
     clustered = reply.mode != "standalone"
     if as_json or clustered:
-        _show(reply, as_json)
+        _print_peers(reply, as_json)
     if as_json:
         return
     if not reply.paused:
@@ -154,14 +156,14 @@ def _show_pause(reply: pb.PeersReply, as_json: bool) -> None:
     )
 
 
-def _show(reply: pb.PeersReply, as_json: bool) -> None:
+def _print_peers(reply: pb.PeersReply, as_json: bool) -> None:
     if as_json:
         print_json(message_dict(reply))
         return
     from kvtierd.cli.console import Console, FittedTable
 
     console = Console()
-    print_text(_headline(reply))
+    print_text(_format_headline(reply))
     table = FittedTable(
         "NODE",
         "ADDRESS",
@@ -175,14 +177,14 @@ def _show(reply: pb.PeersReply, as_json: bool) -> None:
         movable=("SETTINGS", "MEMCACHE", "KVTIERD", "ADDRESS"),
     )
     for peer in reply.peers:
-        table.add_row(*_row(peer))
+        table.add_row(*_format_peer_row(peer))
     if reply.peers:
         console.print(table)
     for problem in reply.problems:
         console.print(f"! {problem}", style="bold red")
 
 
-def _headline(reply: pb.PeersReply) -> str:
+def _format_headline(reply: pb.PeersReply) -> str:
     if reply.mode == "standalone":
         return "one host: there is no cluster"
     parts = [f"cluster {reply.cluster} (mode {reply.mode})"]
@@ -204,7 +206,7 @@ def _headline(reply: pb.PeersReply) -> str:
     return "; ".join(parts)
 
 
-def _row(peer: pb.Peer) -> tuple[str, ...]:
+def _format_peer_row(peer: pb.Peer) -> tuple[str, ...]:
     here = " *" if peer.this_node else ""
     if peer.this_node:
         contact = "here"

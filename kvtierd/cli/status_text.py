@@ -7,10 +7,10 @@ from collections.abc import Collection, Sequence
 
 from rich.console import Group, RenderableType
 
-from kvtierd.base.wording import HEADLESS_PART, counted, listed
-from kvtierd.cli.console import Console, FittedTable, state_cell, styled
+from kvtierd.base.wording import HEADLESS_PART, join_names, pluralize
+from kvtierd.cli.console import Console, FittedTable, state_cell, styled_text
 from kvtierd.cli.model_table import model_table
-from kvtierd.cli.problem_text import reason_beside, said_once
+from kvtierd.cli.problem_text import deduplicate_causes, reason_cell
 from kvtierd.cli.units import unit_reason
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.quantities import format_duration, format_size
@@ -29,8 +29,8 @@ def render(reply: pb.StatusReply, *, in_full: bool = False) -> RenderableType:
     """Returns the status for a terminal. Unless ``in_full``, ready units share a row if the screen is too short."""
     console = Console()
     # Each try sums up more kinds of units. Each kind needs a ``_KIND_NOUNS`` key.
-    for summed_up in ((), ("pool",), ("pool", "engine")):
-        parts = _parts(reply, summed_up, in_full=in_full)
+    for collapsed_kinds in ((), ("pool",), ("pool", "engine")):
+        parts = _render_sections(reply, collapsed_kinds, in_full=in_full)
         text = Group(*parts)
         if in_full or len(console.render_lines(text, pad=False)) <= SCREEN_LINES:
             return text
@@ -38,8 +38,10 @@ def render(reply: pb.StatusReply, *, in_full: bool = False) -> RenderableType:
     return Group(*(part for part in parts if part != ""))
 
 
-def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) -> list[RenderableType]:
-    head = styled(
+def _render_sections(
+    reply: pb.StatusReply, collapsed_kinds: Collection[str], *, in_full: bool
+) -> list[RenderableType]:
+    head = styled_text(
         (reply.node, "bold"),
         f"  {reply.series}" if reply.series and not reply.emulated else "",
         ("  EMULATED" if reply.emulated else "", "bold magenta"),
@@ -49,19 +51,19 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
     )
     parts: list[RenderableType] = [head]
     if reply.role:
-        parts.append(styled(_role_line(reply), style="" if reply.master else "yellow"))
+        parts.append(styled_text(_role_line(reply), style="" if reply.master else "yellow"))
     parts += ["", model_table(reply.models)] if reply.models else []
-    parts += ["", _tiers(reply, in_full=in_full)]
+    parts += ["", _tier_table(reply, in_full=in_full)]
     if any(tier.HasField("hit_rate") for tier in reply.tiers[1:]):
-        parts.append(styled("each hit rate is a share of what the tiers above missed", style="dim"))
-    parts += map(styled, _ssd_lines(reply, in_full=in_full))
-    parts += ["", _units(reply, summed_up), ""]
+        parts.append(styled_text("each hit rate is a share of what the tiers above missed", style="dim"))
+    parts += map(styled_text, _pool_and_ssd_lines(reply, in_full=in_full))
+    parts += ["", _unit_table(reply, collapsed_kinds), ""]
     if reply.HasField("gateway"):
-        parts.append(styled(_gateway_line(reply.gateway, reply.node)))
+        parts.append(styled_text(_gateway_line(reply.gateway, reply.node)))
         workers = list(reply.gateway.workers) if in_full else _find_workers_to_explain(reply)
-        parts += [_workers(workers, reply.problems), ""] if workers else []
+        parts += [_worker_table(workers, reply.problems), ""] if workers else []
     if in_full and reply.clients:
-        parts += [_clients(reply), ""]
+        parts += [_client_table(reply), ""]
     if reply.HasField("hugepages"):
         pages = reply.hugepages
         got = str(pages.got_pages) if pages.HasField("got_pages") else "unknown"
@@ -70,16 +72,19 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
         failed = f", {reply.relay_failures} failed (kvtierctl logs endpoint)" if reply.relay_failures else ""
         parts.append(f"relay processes: {reply.relay_processes} running{failed}")
     if reply.endpoint_mode not in {"", "serve"}:
-        parts.append(styled(f"the endpoint is in mode {reply.endpoint_mode}", style="yellow"))
+        parts.append(styled_text(f"the endpoint is in mode {reply.endpoint_mode}", style="yellow"))
     serves = in_full or any(unit.kind == "engine" and unit.pid for unit in reply.units)
     if serves and reply.HasField("curve"):
-        parts.append(styled(f"predicted hit rate by pool size: {reply.curve.summary}"))
+        parts.append(styled_text(f"predicted hit rate by pool size: {reply.curve.summary}"))
     parts += _benefit_lines(reply.benefits if serves else (), in_full=in_full)
-    parts += [styled(line, style="cyan") for line in _decisions(reply)]
-    parts += [styled(f"note: {note}", style="yellow") for note in reply.notes]
+    parts += [styled_text(line, style="cyan") for line in _decision_lines(reply)]
+    parts += [styled_text(f"note: {note}", style="yellow") for note in reply.notes]
     if in_full:
-        parts += [styled(f"ignored figure: {text}", style="yellow") for text in reply.ignored_figures]
-    parts += [styled(f"! {problem}", style="bold red") for problem in said_once(reply.problems).values()]
+        parts += [styled_text(f"ignored figure: {text}", style="yellow") for text in reply.ignored_figures]
+    parts += [
+        styled_text(f"! {problem}", style="bold red")
+        for problem in deduplicate_causes(reply.problems).values()
+    ]
     return parts[:-1] if parts[-1] == "" else parts
 
 
@@ -92,12 +97,14 @@ def _benefit_lines(benefits: Sequence[pb.PoolBenefit], *, in_full: bool) -> list
     for verdict in dict.fromkeys(benefit.verdict for benefit in benefits):
         alike = [benefit for benefit in benefits if benefit.verdict == verdict]
         if not in_full and verdict in _VERDICTS and (len(alike) > 1 or verdict == "unknown"):
-            lines.append(styled(_VERDICTS[verdict].format(engines=listed([b.unit for b in alike], 2))))
+            lines.append(
+                styled_text(_VERDICTS[verdict].format(engines=join_names([b.unit for b in alike], 2)))
+            )
             continue
         for benefit in alike:
             advice = f". Advice: {benefit.advice}" if benefit.advice else ""
             lines.append(
-                styled(
+                styled_text(
                     f"{benefit.unit}: {benefit.summary}{advice}",
                     style="bold red" if verdict == "harms" else "",
                 )
@@ -105,7 +112,7 @@ def _benefit_lines(benefits: Sequence[pb.PoolBenefit], *, in_full: bool) -> list
     return lines
 
 
-def _decisions(reply: pb.StatusReply) -> list[str]:
+def _decision_lines(reply: pb.StatusReply) -> list[str]:
     """Returns the lines that say what the policy did last and could do next."""
     lines = ["policy: dry run, nothing is done"] if reply.dry_run else []
     if reply.HasField("last_decision"):
@@ -134,7 +141,7 @@ def _role_line(reply: pb.StatusReply) -> str:
     return f"{reply.master} is the master, epoch {reply.epoch}{age}"
 
 
-def _tiers(reply: pb.StatusReply, *, in_full: bool) -> FittedTable:
+def _tier_table(reply: pb.StatusReply, *, in_full: bool) -> FittedTable:
     details = ("HIT / ASKED TOKENS", "AGE") if in_full else ()
     figures = ("CAPACITY", "USED", "HIT RATE", "LAST 5 MIN", *details)
     table = FittedTable(
@@ -163,13 +170,13 @@ def _tiers(reply: pb.StatusReply, *, in_full: bool) -> FittedTable:
     return table
 
 
-def _ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
+def _pool_and_ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
     lines = []
     for tier in reply.tiers:
         if tier.name == "L3" and tier.state == "unknown":
-            lines.append(f"L3: {reason_beside(tier.reason, reply.problems)}")
+            lines.append(f"L3: {reason_cell(tier.reason, reply.problems)}")
         if tier.name == "L4" and tier.reason:
-            lines.append(f"L4: {reason_beside(tier.reason, reply.problems)}")
+            lines.append(f"L4: {reason_cell(tier.reason, reply.problems)}")
         if tier.HasField("read_share"):
             lines.append(f"L4 served {tier.read_share:.0%} of the pool's reads; L3's hit rate includes them")
         fine = [] if in_full else [disk for disk in tier.disks if disk.healthy and not disk.off]
@@ -179,7 +186,7 @@ def _ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
     return lines
 
 
-def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
+def _unit_table(reply: pb.StatusReply, collapsed_kinds: Collection[str]) -> FittedTable:
     table = FittedTable(
         "UNIT",
         "STATE",
@@ -194,19 +201,23 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
     # have no reason to show, so the first can stand for them.
     rows: dict[str, list[pb.Unit]] = {}
     for unit in reply.units:
-        plain = unit.state == "ready" and not _why(unit) and all(p.state == "ready" for p in unit.other_parts)
-        rows.setdefault(unit.kind if plain and unit.kind in summed_up else unit.id, []).append(unit)
+        plain = (
+            unit.state == "ready"
+            and not _format_why_cell(unit)
+            and all(p.state == "ready" for p in unit.other_parts)
+        )
+        rows.setdefault(unit.kind if plain and unit.kind in collapsed_kinds else unit.id, []).append(unit)
     for units in rows.values():
         unit = units[0]
         alone = len(units) == 1
         since = max((member.since for member in units if member.HasField("since")), default=None)
         table.add_row(
-            unit.id if alone else counted(len(units), _KIND_NOUNS[unit.kind]),
+            unit.id if alone else pluralize(len(units), _KIND_NOUNS[unit.kind]),
             state_cell("standby" if _is_on_standby(unit) else unit.state),
             str(unit.pid) if alone and unit.HasField("pid") else "-",
             "-" if since is None else format_duration(max(0.0, reply.at - since)),
             str(sum(u.automatic_restarts if u.HasField("automatic_restarts") else u.restarts for u in units)),
-            _why(unit, reply.problems),
+            _format_why_cell(unit, reply.problems),
         )
         for part in unit.other_parts if alone else ():
             table.add_row(f"  on {part.node}", state_cell(part.state), "-", "-", "-", part.reason)
@@ -219,9 +230,9 @@ def _is_on_standby(unit: pb.Unit) -> bool:
     return unit.reason.startswith("standby: ")  # up to 0.3.0, a daemon says it only in words
 
 
-def _why(unit: pb.Unit, problems: Sequence[str] = ()) -> str:
+def _format_why_cell(unit: pb.Unit, problems: Sequence[str] = ()) -> str:
     stale = "it runs with older settings" if unit.stale else ""
-    reason = unit_reason(unit).replace(unit.reason, reason_beside(unit.reason, problems), 1)
+    reason = unit_reason(unit).replace(unit.reason, reason_cell(unit.reason, problems), 1)
     return "; ".join(filter(None, (reason.removeprefix("standby: "), unit.remark, stale)))
 
 
@@ -251,14 +262,14 @@ def _gateway_line(gateway: pb.Gateway, node: str) -> str:
         name = " ".join(filter(None, (model, role.replace("both", ""))))
         routed[name] += routed_count
         engines[name] += engine_count
-    where = f"on {listed(gateway.nodes)}  {gateway.url}".strip()
+    where = f"on {join_names(gateway.nodes)}  {gateway.url}".strip()
     whose = "" if counts or node in gateway.nodes else " of this node"
-    line = f"gateway-{gateway.name} {where}  routes to {routed.total()} of {counted(engines.total(), 'engine')}{whose}"
+    line = f"gateway-{gateway.name} {where}  routes to {routed.total()} of {pluralize(engines.total(), 'engine')}{whose}"
     by_model = [f"{name} {routed[name]} of {engines[name]}" for name in sorted(engines) if name]
     return f"{line}: {', '.join(by_model)}" if len(by_model) > 1 else line
 
 
-def _workers(workers: Sequence[pb.GatewayWorker], problems: Sequence[str]) -> FittedTable:
+def _worker_table(workers: Sequence[pb.GatewayWorker], problems: Sequence[str]) -> FittedTable:
     table = FittedTable(
         "WORKER",
         "NODE",
@@ -280,12 +291,12 @@ def _workers(workers: Sequence[pb.GatewayWorker], problems: Sequence[str]) -> Fi
             worker.role or "-",
             worker.url or "-",
             str(worker.requests) if worker.HasField("requests") else "-",
-            reason_beside(worker.reason, problems),
+            reason_cell(worker.reason, problems),
         )
     return table
 
 
-def _clients(reply: pb.StatusReply) -> FittedTable:
+def _client_table(reply: pb.StatusReply) -> FittedTable:
     table = FittedTable(
         "CLIENT",
         "PID",

@@ -43,7 +43,7 @@ class ExpansionBudget:
         self.spend(line, chars=len(word))
 
     @contextlib.contextmanager
-    def nested(self, line: int) -> Iterator[None]:
+    def enter_level(self, line: int) -> Iterator[None]:
         """Spends a step and counts one more level of nesting in the block. Raises ``ValueError`` beyond ``MAX_DEPTH``."""
         self.spend(line)
         if self._depth >= MAX_DEPTH:

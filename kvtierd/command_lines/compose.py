@@ -11,11 +11,11 @@ import yaml
 
 from kvtierd.command_lines.budget import ExpansionBudget
 from kvtierd.command_lines.script import Command, Script
-from kvtierd.command_lines.words import NOT_READ, NOT_SET, Unknown
+from kvtierd.command_lines.unknown_parts import NOT_READ, NOT_SET, UnknownPart
 
 _STEPS_PER_NODE: Final = 12  # what parsing one value of YAML costs
 # Compose keys of a service, and their options of docker run. Those in the set below keep their name, with dashes.
-_OPTIONS: Final = {
+_OPTION_BY_COMPOSE_KEY: Final = {
     "container_name": "name",
     "volumes": "volume",
     "devices": "device",
@@ -32,7 +32,7 @@ _OPTIONS: Final = {
     "device_cgroup_rules": "device-cgroup-rule",
     "cpuset": "cpuset-cpus",
 }
-_SAME: Final = frozenset(
+_SAME_NAME_KEYS: Final = frozenset(
     {
         "privileged",
         "ipc",
@@ -79,9 +79,11 @@ def read_compose(
         raise ValueError(f"line {line} is not YAML: {error.problem}") from None
     except yaml.YAMLError as error:
         raise ValueError(f"it is not YAML: {str(error).splitlines()[0]}") from None
-    reader = _Reader(variables, budget)
-    services = reader.entries(reader.entries(root).get("services"))
-    return Script([reader.service(node) for node in services.values()], list(dict.fromkeys(reader.assumed)))
+    reader = _ComposeReader(variables, budget)
+    services = reader.read_mapping(reader.read_mapping(root).get("services"))
+    return Script(
+        [reader.convert_service(node) for node in services.values()], list(dict.fromkeys(reader.assumed))
+    )
 
 
 def _line_of(node: Any) -> int:
@@ -111,65 +113,68 @@ class _BoundedLoader(yaml.SafeLoader):
 
     def compose_node(self, parent: Any, index: Any) -> Any:
         self._budget.spend(self.line + 1, steps=_STEPS_PER_NODE)
-        with self._budget.nested(self.line + 1):
+        with self._budget.enter_level(self.line + 1):
             return super().compose_node(parent, index)
 
 
-class _Reader:
+class _ComposeReader:
     """Takes every scalar as the text that the file has: YAML would read 0123 and ``no`` otherwise."""
 
     def __init__(self, variables: Mapping[str, str], budget: ExpansionBudget) -> None:
-        self.assumed: list[Unknown] = []
+        self.assumed: list[UnknownPart] = []
         self._variables = variables
         self._budget = budget
 
-    def entries(self, node: Any) -> dict[str, Any]:
+    def read_mapping(self, node: Any) -> dict[str, Any]:
         """Returns a mapping's value nodes by name, with those that ``<<`` merges in; empty for any other node."""
         if not isinstance(node, yaml.MappingNode):
             return {}
         line = _line_of(node)
         merged: dict[str, Any] = {}
         own = {}
-        with self._budget.nested(line):
+        with self._budget.enter_level(line):
             for key, value in node.value:
-                name = self._scalar(key)
+                name = self._read_scalar(key)
                 if name != "<<":
                     own[name] = value
                     continue
                 for other in value.value if isinstance(value, yaml.SequenceNode) else [value]:
                     # As YAML defines it, an earlier merged mapping wins over a later one, and own keys over both.
-                    merged = self.entries(other) | merged
+                    merged = self.read_mapping(other) | merged
                     self._budget.spend(line, steps=4, chars=len(merged))
         return merged | own
 
-    def service(self, node: Any) -> Command:
+    def convert_service(self, node: Any) -> Command:
         """Returns the ``docker run`` command of a service. Unsupported entries become ``--compose-key=NAME``."""
-        entries = self.entries(node)
+        entries = self.read_mapping(node)
         words = ["docker", "run"]
         for key, value in entries.items():
-            if key in _OPTIONS or key in _SAME:
-                option = _OPTIONS.get(key, key.replace("_", "-"))
-                words += [f"--{option}={item}" for item in self._items(key, self._value(value), value)]
+            if key in _OPTION_BY_COMPOSE_KEY or key in _SAME_NAME_KEYS:
+                option = _OPTION_BY_COMPOSE_KEY.get(key, key.replace("_", "-"))
+                words += [
+                    f"--{option}={item}"
+                    for item in self._format_option_values(key, self._read_value(value), value)
+                ]
             elif key == "extends":
-                words.append(f"--label={Unknown(_line_of(value), key, 'is not read').mark()}")
+                words.append(f"--label={UnknownPart(_line_of(value), key, 'is not read').to_mark()}")
             elif key not in {"image", "entrypoint", "command"}:
                 words.append(f"--compose-key={key}")
         line = _line_of(node)
-        entrypoint = self._words(entries.get("entrypoint"))
-        command = self._words(entries.get("command"))
+        entrypoint = self._read_command_words(entries.get("entrypoint"))
+        command = self._read_command_words(entries.get("command"))
         # --entrypoint takes only the program; its arguments go after the image, before the command.
         words += [f"--entrypoint={program}" for program in entrypoint[:1]]
         image = (
-            self._value(entries["image"])
+            self._read_value(entries["image"])
             if "image" in entries
-            else Unknown(line, "image", "is not named").mark()
+            else UnknownPart(line, "image", "is not named").to_mark()
         )
         line = _line_of(entries["command"]) if "command" in entries else line
         return Command(line, (*words, str(image), *entrypoint[1:], *command))
 
-    def _words(self, node: Any) -> list[str]:
+    def _read_command_words(self, node: Any) -> list[str]:
         """Returns the words of ``command`` or ``entrypoint``: a list's items, or a text split as by a shell."""
-        value = self._value(node) if node is not None else None
+        value = self._read_value(node) if node is not None else None
         if isinstance(value, str):
             self._budget.spend(_line_of(node), steps=len(value))  # shlex goes character by character
         try:
@@ -177,7 +182,7 @@ class _Reader:
         except ValueError:
             raise ValueError(f"a quote of the command in line {_line_of(node)} is not closed") from None
 
-    def _items(self, key: str, value: Any, node: Any) -> Iterator[str]:
+    def _format_option_values(self, key: str, value: Any, node: Any) -> Iterator[str]:
         """Yields the values of the ``docker run`` option for a compose key, one for each item of a list or mapping."""
         if isinstance(value, dict):
             for name, item in value.items():
@@ -196,20 +201,23 @@ class _Reader:
             elif key == "ports" and not any(isinstance(field, list | dict) for field in item.values()):
                 yield ":".join(filter(None, (item.get(name) for name in ("host_ip", "published", "target"))))
             else:
-                yield (item.get("path") or Unknown(_line_of(node), key, "has a form that is not read").mark())
+                yield (
+                    item.get("path")
+                    or UnknownPart(_line_of(node), key, "has a form that is not read").to_mark()
+                )
 
-    def _value(self, node: Any) -> Any:
+    def _read_value(self, node: Any) -> Any:
         """Converts a node to dicts, lists, ``None`` and strings, with variables interpolated."""
-        with self._budget.nested(_line_of(node)):
+        with self._budget.enter_level(_line_of(node)):
             if isinstance(node, yaml.MappingNode):
-                return {key: self._value(value) for key, value in self.entries(node).items()}
+                return {key: self._read_value(value) for key, value in self.read_mapping(node).items()}
             if isinstance(node, yaml.SequenceNode):
-                return [self._value(item) for item in node.value]
+                return [self._read_value(item) for item in node.value]
         if node.tag.endswith(":null"):
             return None
-        return self._interpolated(self._scalar(node), _line_of(node))
+        return self._interpolate_variables(self._read_scalar(node), _line_of(node))
 
-    def _scalar(self, node: Any) -> str:
+    def _read_scalar(self, node: Any) -> str:
         """Returns a scalar's text without the control characters of marks. Raises ``ValueError`` for another node."""
         if not isinstance(node, yaml.ScalarNode):
             raise ValueError(f"line {_line_of(node)} has a list or mapping where a text belongs")
@@ -219,27 +227,29 @@ class _Reader:
         # These characters are reserved for the marks of unknown parts.
         return re.sub(r"[\0-\4]", "", node.value)
 
-    def _interpolated(self, text: str, line: int) -> str:
-        def replacement(reference: re.Match[str]) -> str:
-            value = self._variable(reference, line)
+    def _interpolate_variables(self, text: str, line: int) -> str:
+        def expand_within_budget(reference: re.Match[str]) -> str:
+            value = self._expand_reference(reference, line)
             self._budget.spend_on_word(line, value)
             return value
 
-        result = _VARIABLE.sub(replacement, text)
+        result = _VARIABLE.sub(expand_within_budget, text)
         self._budget.spend_on_word(line, result)
         return result
 
-    def _variable(self, reference: re.Match[str], line: int) -> str:
+    def _expand_reference(self, reference: re.Match[str], line: int) -> str:
         """Returns the value of one ``$`` reference, or a mark if unknown. A default that is taken goes to ``assumed``."""
         written = reference[0]
         name = reference["bare_name"] or reference["name"]
         if name is None:
-            return "$" if written == "$$" else Unknown(line, written, NOT_READ).mark()
+            return "$" if written == "$$" else UnknownPart(line, written, NOT_READ).to_mark()
         operator = reference["operator"] or ""
         value = self._variables.get(name)
         if value is not None and (value or not operator.startswith(":")):
-            return self._interpolated(reference["operand"], line) if operator.endswith("+") else value
+            return (
+                self._interpolate_variables(reference["operand"], line) if operator.endswith("+") else value
+            )
         if operator.endswith("-"):
-            self.assumed.append(Unknown(line, written, f"{NOT_SET}, so its default is taken"))
-            return self._interpolated(reference["operand"], line)
-        return Unknown(line, written, NOT_SET).mark()
+            self.assumed.append(UnknownPart(line, written, f"{NOT_SET}, so its default is taken"))
+            return self._interpolate_variables(reference["operand"], line)
+        return UnknownPart(line, written, NOT_SET).to_mark()

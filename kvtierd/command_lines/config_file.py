@@ -10,11 +10,11 @@ import re
 from typing import Any, NamedTuple
 
 from kvtierd.base.secrets.redact import redact
-from kvtierd.command_lines.engine import EngineLine, with_words
+from kvtierd.command_lines.engine import EngineLine, with_option_words
 from kvtierd.command_lines.imported import EngineCommand
 from kvtierd.command_lines.options import Options, split_options
 from kvtierd.plan.engine_profile import EngineProfile
-from kvtierd.plan.file_options import parse_option_file
+from kvtierd.plan.engines.config_file import parse_option_file
 
 
 class JoinedOptions(NamedTuple):
@@ -51,7 +51,7 @@ def join_config_file(line: EngineLine, command: EngineCommand, profile: EnginePr
         if not in_file:
             raise ValueError("it has no options; check that it is the right file, or leave out --config")
         for key, value in in_file.items():
-            file_words += _words(key, value, line.kind, profile, remarks)
+            file_words += _entry_to_words(key, value, line.kind, profile, remarks)
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
     # --config ends a list at the end of the file, which would otherwise take the model for one of its values.
@@ -63,10 +63,10 @@ def join_config_file(line: EngineLine, command: EngineCommand, profile: EnginePr
         if name not in own.values and any(redact({name: text}) != {name: text} for text in texts)
     ]
     remarks.append(f"the options of {path} are in the settings now, and that file is no longer read")
-    return JoinedOptions(with_words(line, words), options, file_secrets, remarks)
+    return JoinedOptions(with_option_words(line, words), options, file_secrets, remarks)
 
 
-def _words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
+def _entry_to_words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
     """Returns the command-line words that the engine makes of one entry of the file; may add to ``remarks``.
 
     Raises ``ValueError`` for an invalid name, or a value of the wrong kind.
@@ -86,7 +86,7 @@ def _words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: lis
             return [f"--{key}={json.dumps(value)}"]
         if value:
             return [f"--{key}"]
-        return _switched_off(key, profile, remarks)
+        return _words_for_false(key, profile, remarks)
     if is_known and not takes_value:
         raise ValueError(f"{key} is a switch; write true or false, without quotes")
     if isinstance(value, list):
@@ -96,7 +96,7 @@ def _words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: lis
     return [f"--{key}={json.dumps(value) if isinstance(value, dict) else value}"]
 
 
-def _switched_off(key: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
+def _words_for_false(key: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
     """Returns ``["--no-KEY"]`` and adds a remark if the engine has that switch; else returns no words.
 
     vLLM looks for the opposite switch by the name as it is written, and so finds none for a name with underscores. That

@@ -41,7 +41,7 @@ class DockerLine:
     def network(self) -> str:
         """The name or mode of the container's network; ``bridge`` by default."""
         text = self.value("network") or "bridge"
-        return _fields(text).get("name", text)
+        return _parse_fields(text).get("name", text)
 
     @property
     def has_npus(self) -> bool:
@@ -63,7 +63,9 @@ class DockerLine:
         """Returns whether this path in the container, or a directory above it, is mounted from the host."""
         volumes = [volume.split(":") for volume in self.values("volume")]
         targets = [v[1] for v in volumes if len(v) > 1 and v[0].startswith(("/", ".", "~", "$"))]
-        targets += [_target(m) for m in map(_fields, self.values("mount")) if m.get("type") == "bind"]
+        targets += [
+            _mount_target(m) for m in map(_parse_fields, self.values("mount")) if m.get("type") == "bind"
+        ]
         return any(PurePosixPath(path).is_relative_to(target) for target in targets if target)
 
     def shm_bytes(self) -> int | None:
@@ -72,10 +74,10 @@ class DockerLine:
             return None
         # Rewrites --tmpfs /dev/shm:size=8g in the form of --mount: target=/dev/shm,size=8g.
         mounts = [f"target={tmpfs.replace(':', ',', 1)}" for tmpfs in self.values("tmpfs")]
-        for mount in map(_fields, (*mounts, *self.values("mount"))):
-            if _target(mount).rstrip("/") == SHM:
-                return _size_bytes(mount.get("size") or mount.get("tmpfs-size") or "0") or None
-        return _size_bytes(self.value("shm-size") or "0") or DEFAULT_SHM_BYTES
+        for mount in map(_parse_fields, (*mounts, *self.values("mount"))):
+            if _mount_target(mount).rstrip("/") == SHM:
+                return _parse_size(mount.get("size") or mount.get("tmpfs-size") or "0") or None
+        return _parse_size(self.value("shm-size") or "0") or DEFAULT_SHM_BYTES
 
     def host_port(self, port: int) -> int | None:
         """Returns the host's port for a port of the container; ``None`` if no single fixed port is published."""
@@ -95,7 +97,7 @@ def read_docker_line(argv: Sequence[str], verbs: Collection[str] = ("run", "crea
     for at, word in enumerate(argv):
         if client_at is not None and word in verbs:
             client_options = tuple(option for option in argv[client_at + 1 : at] if option != "container")
-            return dataclasses.replace(_parse(argv[at + 1 :]), client_options=client_options)
+            return dataclasses.replace(_parse_run_arguments(argv[at + 1 :]), client_options=client_options)
         if word.rpartition("/")[2] in CLIENT_PROGRAMS:
             client_at = at
         elif word in {"exec", "compose"}:
@@ -104,7 +106,7 @@ def read_docker_line(argv: Sequence[str], verbs: Collection[str] = ("run", "crea
     return None
 
 
-def _parse(argv: Sequence[str]) -> DockerLine:
+def _parse_run_arguments(argv: Sequence[str]) -> DockerLine:
     """Splits the words after docker's verb into options, image and command."""
     options: list[tuple[str, str]] = []
     words = iter(argv)
@@ -123,23 +125,23 @@ def _parse(argv: Sequence[str]) -> DockerLine:
     return DockerLine(tuple(options), "")
 
 
-def mount_fields(text: str) -> tuple[str, str, str]:
+def parse_mount(text: str) -> tuple[str, str, str]:
     """Returns the source, target and mode ("ro" or "") in a value of ``--mount``."""
-    mount = _fields(text)
+    mount = _parse_fields(text)
     read_only = mount.get("readonly", mount.get("ro", "false")) not in {"false", "0"}
-    return mount.get("source") or mount.get("src", ""), _target(mount), "ro" if read_only else ""
+    return mount.get("source") or mount.get("src", ""), _mount_target(mount), "ro" if read_only else ""
 
 
-def _fields(text: str) -> dict[str, str]:
+def _parse_fields(text: str) -> dict[str, str]:
     """Parses ``a=1,b=2`` into a dict. A field without ``=`` gets ""."""
     return {key: value for key, _, value in (field.partition("=") for field in text.split(","))}
 
 
-def _target(mount: dict[str, str]) -> str:
+def _mount_target(mount: dict[str, str]) -> str:
     return mount.get("target") or mount.get("destination") or mount.get("dst", "")
 
 
-def _size_bytes(text: str) -> int:
+def _parse_size(text: str) -> int:
     """Returns the bytes of one of docker's sizes, or raises ``ValueError``.
 
     Docker's units are binary however they are spelt, and a bare number is bytes.

@@ -15,8 +15,8 @@ from typing import Any, Final
 from kvtierd.command_lines.docker import DockerLine
 from kvtierd.plan.model_cache import ModelCache
 
-TRANSFER: Final = "kv-transfer-config"
-STORES: Final = frozenset(
+KV_TRANSFER_OPTION: Final = "kv-transfer-config"
+STORE_CONNECTORS: Final = frozenset(
     {
         "AscendStoreConnector",
         "GuardedAscendStoreConnector",
@@ -31,7 +31,11 @@ _CLI_MODULES: Final = (
     "sglang.cli.main",
 )  # the same as the programs vllm and sglang
 _SERVER_MODULE: Final = re.compile(r"vllm\.entrypoints\.[\w.]*_server[\w.]*|sglang\.launch_server\w*")
-_SHORT: Final = {"tp": "tensor-parallel-size", "pp": "pipeline-parallel-size", "dp": "data-parallel-size"}
+_LONG_NAME_BY_SHORT: Final = {
+    "tp": "tensor-parallel-size",
+    "pp": "pipeline-parallel-size",
+    "dp": "data-parallel-size",
+}
 _SGLANG_NAMES: Final = {"tp-size": "tensor-parallel-size", "pp-size": "pipeline-parallel-size",
                         "dp-size": "data-parallel-size", "enable-hicache": "enable-hierarchical-cache"}  # fmt: skip
 
@@ -90,8 +94,10 @@ class EngineLine:
     @property
     def transfer(self) -> Mapping[str, Any] | None:
         """vLLM's parsed ``--kv-transfer-config``; ``None`` if absent. Raises ``ValueError`` if it is no JSON object."""
-        text = self.flags.get(TRANSFER)
-        parts = {k.partition(".")[2]: v for k, v in self.flags.items() if k.startswith(f"{TRANSFER}.")}
+        text = self.flags.get(KV_TRANSFER_OPTION)
+        parts = {
+            k.partition(".")[2]: v for k, v in self.flags.items() if k.startswith(f"{KV_TRANSFER_OPTION}.")
+        }
         if text is None and not parts:
             return None
         value = json.loads(text) if text is not None else {}
@@ -119,19 +125,26 @@ class EngineLine:
             return ()
         if outer is None:
             return ()
-        inner = _extra(outer).get("connectors")
+        inner = _connector_extra_config(outer).get("connectors")
         return (outer, *(c for c in inner if isinstance(c, dict))) if isinstance(inner, list) else (outer,)
 
     @property
     def stores(self) -> list[Mapping[str, Any]]:
         """vllm-ascend's pool connectors among ``connectors``, whatever their back end."""
-        return [connector for connector in self.connectors if connector.get("kv_connector") in STORES]
+        return [
+            connector for connector in self.connectors if connector.get("kv_connector") in STORE_CONNECTORS
+        ]
 
     @property
     def store(self) -> Mapping[str, Any] | None:
         """The ``kv_connector_extra_config`` of the connector to MemCache's pool; ``None`` without that connector."""
         return next(
-            (_extra(store) for store in self.stores if _extra(store).get("backend") == "memcache"), None
+            (
+                _connector_extra_config(store)
+                for store in self.stores
+                if _connector_extra_config(store).get("backend") == "memcache"
+            ),
+            None,
         )
 
     @property
@@ -142,7 +155,7 @@ class EngineLine:
     @property
     def transfers_kv(self) -> bool:
         """Whether an option tells the engine to exchange KV with a pool or another engine."""
-        names = (TRANSFER, "hicache-storage-backend", "disaggregation-mode")
+        names = (KV_TRANSFER_OPTION, "hicache-storage-backend", "disaggregation-mode")
         return any(flag.startswith(names) for flag in self.flags)
 
     @property
@@ -167,25 +180,29 @@ def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str]
             python = f"{directory}/python3" if slash else None
             if index and re.fullmatch(r"python[\d.]*", words[index - 1].rsplit("/", 1)[-1]):
                 python = words[index - 1]
-            return _line(program, words[index + 2 :], who, source, _env(words[:index], env), python)
+            return _build_engine_line(
+                program, words[index + 2 :], who, source, _collect_env(words[:index], env), python
+            )
         module = following[0] if word == "-m" and following else ""
         has_subcommand = module in _CLI_MODULES and words[index + 2 : index + 3] == ["serve"]
         if has_subcommand or _SERVER_MODULE.fullmatch(module):
             kind = module.partition(".")[0]
             first_option = index + (3 if has_subcommand else 2)
             before = words[:index]
-            return _line(kind, words[first_option:], who, source, _env(before, env), _interpreter(before))
+            return _build_engine_line(
+                kind, words[first_option:], who, source, _collect_env(before, env), _find_interpreter(before)
+            )
     return None
 
 
-def with_words(line: EngineLine, words: Sequence[str]) -> EngineLine:
+def with_option_words(line: EngineLine, words: Sequence[str]) -> EngineLine:
     """Returns a copy of the line whose options are parsed from ``words``."""
-    flags, _ = _flags(words, line.kind)
+    flags, _ = _parse_flags(words, line.kind)
     model = line.model or flags.get("model") or flags.get("model-path", "")
     return dataclasses.replace(line, model=model, flags=flags, words=tuple(words))
 
 
-def _interpreter(before: Sequence[str]) -> str | None:
+def _find_interpreter(before: Sequence[str]) -> str | None:
     """Returns the program in the words before ``-m``, past Python's own options; ``None`` if there is none.
 
     kvtierd's units have ``-c PROGRAM`` there.
@@ -203,15 +220,15 @@ def version_of(text: str | None) -> tuple[int, ...] | None:
     return tuple(int(part) for part in match[0].split(".")[:3]) if match else None
 
 
-def _line(
+def _build_engine_line(
     kind: str, words: Sequence[str], who: str, source: str, env: Mapping[str, str], python: str | None
 ) -> EngineLine:
-    flags, plain = _flags(words, kind)
+    flags, plain = _parse_flags(words, kind)
     model = flags.get("model") or flags.get("model-path") or (plain[0] if plain else "")
     return EngineLine(who, kind, model, flags, env, python, source, words=tuple(words))
 
 
-def _flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
+def _parse_flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
     """Returns the options' values by canonical name ("" for a switch), and the positional words."""
     flags: dict[str, str] = {}
     plain: list[str] = []
@@ -219,13 +236,13 @@ def _flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
     for word in words:
         short = re.fullmatch(r"-(tp|pp|dp)(?:=?(\d+))?", word)
         if short:
-            name = _SHORT[short[1]]
+            name = _LONG_NAME_BY_SHORT[short[1]]
             flags[name] = short[2] or ""
             if short[2]:
                 name = None
         elif word.startswith("--"):
             written, equals, value = word[2:].partition("=")
-            name = _canonical(written, kind)
+            name = _canonical_option_name(written, kind)
             flags[name] = value
             if equals:
                 name = None
@@ -238,17 +255,17 @@ def _flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
     return flags, plain
 
 
-def _canonical(written: str, kind: str) -> str:
+def _canonical_option_name(written: str, kind: str) -> str:
     """Returns the name in lower case with dashes, and with SGLang's aliases resolved. A ``.suffix`` is kept."""
     name, dot, rest = written.partition(".")
     name = name.replace("_", "-").lower()
     if kind == "sglang":
         # SGLang also takes the short names with two dashes, as in --tp 8.
-        name = _SGLANG_NAMES.get(name, _SHORT.get(name, name))
+        name = _SGLANG_NAMES.get(name, _LONG_NAME_BY_SHORT.get(name, name))
     return name + dot + rest
 
 
-def _env(words: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
+def _collect_env(words: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
     """Returns ``given`` updated with the NAME=VALUE words, docker's ``-e`` and ``--env`` included."""
     env = dict(given)
     for word in words:
@@ -258,6 +275,6 @@ def _env(words: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
     return env
 
 
-def _extra(connector: Mapping[str, Any]) -> Mapping[str, Any]:
+def _connector_extra_config(connector: Mapping[str, Any]) -> Mapping[str, Any]:
     extra = connector.get("kv_connector_extra_config")
     return extra if isinstance(extra, dict) else {}

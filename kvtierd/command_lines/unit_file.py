@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 BLANKS: Final = " \t\n\r"
-TRUE: Final = frozenset({"1", "yes", "y", "true", "t", "on"})
+TRUE_VALUES: Final = frozenset({"1", "yes", "y", "true", "t", "on"})
 VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 # Quotes count only at the start of a value. After any other character they are text.
 _QUOTED: Final = re.compile(r"""'([^']*+)'[ \t]*+|"((?>(?:[^"\\]++|\\.)*))"[ \t]*+""", re.DOTALL)
@@ -59,14 +59,14 @@ class Unit(NamedTuple):
 
 def is_on(assignment: Assignment | None) -> bool:
     """Returns whether a boolean directive is present and true."""
-    return assignment is not None and assignment.value.lower() in TRUE
+    return assignment is not None and assignment.value.lower() in TRUE_VALUES
 
 
 def parse(file: str, text: str, first_line: int = 1) -> list[Assignment]:
     """Returns an assignment for each line of a unit file, other than blank lines, comments and section headings."""
     section = ""
     assignments = []
-    for number, line in _joined_lines(text, first_line):
+    for number, line in _join_continued_lines(text, first_line):
         key, has_value, value = line.partition("=")
         if heading := re.fullmatch(r"\[([^\]]+)\]", line):
             section = heading[1]
@@ -77,7 +77,7 @@ def parse(file: str, text: str, first_line: int = 1) -> list[Assignment]:
     return assignments
 
 
-def _joined_lines(text: str, first_line: int) -> Iterator[tuple[int, str]]:
+def _join_continued_lines(text: str, first_line: int) -> Iterator[tuple[int, str]]:
     """Yields each logical line after the number of its first line. Comments are skipped, also within one."""
     parts: list[str] = []
     start = first_line
@@ -106,22 +106,20 @@ def parse_environment_file(file: str, text: str) -> Iterator[Assignment]:
     for entry in _ENTRY.finditer(text):
         line += text.count("\n", counted_to, entry.start())
         counted_to = entry.start()
-        if mistake := _mistake(entry):
+        if mistake := _describe_mistake(entry):
             raise ValueError(f"{file}:{line}: {mistake}")
         if entry["name"]:
-            value = _QUOTED.sub(_without_quotes, entry["quoted"]) + re.sub(
-                r"\\\n|\\(.?)", r"\1", entry["rest"]
-            )
+            value = _QUOTED.sub(_unquote, entry["quoted"]) + re.sub(r"\\\n|\\(.?)", r"\1", entry["rest"])
             yield Assignment(file, "", entry["name"].rstrip(BLANKS), value, line)
 
 
-def _without_quotes(quoted: re.Match[str]) -> str:
+def _unquote(quoted: re.Match[str]) -> str:
     if quoted[2] is None:
         return quoted[1]
     return re.sub(r'\\\n|\\(["\\`$])', r"\1", quoted[2])
 
 
-def _mistake(entry: re.Match[str]) -> str:
+def _describe_mistake(entry: re.Match[str]) -> str:
     """Returns why systemd does not read an environment file's entry as it was meant; "" if the entry is fine."""
     if entry["name"] is None:
         if ends_with_backslash(entry[0]) and _NO_COMMENT.match(entry.string, entry.end()):

@@ -19,7 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from kvtierd.base.tasks import run_shielded
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.control.wire import pack, status_for
+from kvtierd.control.wire import pack_error, status_for
 from kvtierd.errors import KvtierError
 
 log = structlog.get_logger(__name__)
@@ -79,18 +79,18 @@ def grpc_service(handlers: Mapping[str, Handler]) -> grpc.GenericRpcHandler[Any,
 def _method_handler(rpc: str, handler: Handler) -> grpc.RpcMethodHandler[Any, Any]:
     """Wraps a verb as a unary or streaming gRPC handler, in which any exception aborts the call."""
 
-    async def unary(request: Message, context: Context) -> Any:
+    async def handle_unary(request: Message, context: Context) -> Any:
         """Calls the verb with the request's fields, and returns the reply. An exception aborts the call."""
         try:
-            reply = handler(**_arguments(request))
+            reply = handler(**_request_arguments(request))
             return await reply if inspect.isawaitable(reply) else reply
         except Exception as error:  # noqa: BLE001 - abort logs it
             await abort(context, error)
 
-    async def stream(request: Message, context: Context) -> AsyncIterator[Any]:
+    async def handle_stream(request: Message, context: Context) -> AsyncIterator[Any]:
         """Calls the verb with the request's fields, and yields the replies. An exception aborts the call."""
         try:
-            async with contextlib.aclosing(handler(**_arguments(request))) as replies:
+            async with contextlib.aclosing(handler(**_request_arguments(request))) as replies:
                 async for reply in replies:
                     yield reply
         except Exception as error:  # noqa: BLE001 - abort logs it
@@ -100,11 +100,11 @@ def _method_handler(rpc: str, handler: Handler) -> grpc.RpcMethodHandler[Any, An
     parse = GetMessageClass(method.input_type).FromString
     serialize = GetMessageClass(method.output_type).SerializeToString
     if method.server_streaming:
-        return grpc.unary_stream_rpc_method_handler(stream, parse, serialize)
-    return grpc.unary_unary_rpc_method_handler(unary, parse, serialize)
+        return grpc.unary_stream_rpc_method_handler(handle_stream, parse, serialize)
+    return grpc.unary_unary_rpc_method_handler(handle_unary, parse, serialize)
 
 
-def _arguments(request: Message) -> dict[str, Any]:
+def _request_arguments(request: Message) -> dict[str, Any]:
     """Returns the request's fields by name, clamped by ``FIELD_LIMITS``. An unset optional field is ``None``."""
     arguments = {}
     for field in request.DESCRIPTOR.fields:
@@ -124,5 +124,5 @@ async def abort(context: Context, error: Exception, status: grpc.StatusCode | No
         log.error("control.failed", exc_info=error)
         error = KvtierError(f"internal error: {type(error).__name__}: {error}", hint="see kvtierd's log")
         status = grpc.StatusCode.INTERNAL
-    await context.abort(status or status_for(error), error.message, pack(error))
+    await context.abort(status or status_for(error), error.message, pack_error(error))
     raise AssertionError  # abort always raises

@@ -20,12 +20,12 @@ CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
 MAX_SOCKET_PATH_BYTES = 107  # sockaddr_un
 
 
-def pack(error: KvtierError) -> tuple[tuple[str, bytes], ...]:
+def pack_error(error: KvtierError) -> tuple[tuple[str, bytes], ...]:
     """Returns the trailing metadata that carries the error as JSON."""
     return ((METADATA_KEY, json.dumps(error.as_dict()).encode()),)
 
 
-def unpack(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierError | None:
+def unpack_error(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierError | None:
     """Returns the error in the trailing metadata, or ``None``."""
     for key, value in metadata or ():
         if key == METADATA_KEY:

@@ -13,7 +13,7 @@ import sdnotify
 import structlog
 
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.readable import readable, readable_lines
+from kvtierd.base.sanitize import sanitize, sanitize_lines
 from kvtierd.base.secrets.redact import redact
 
 LogFormat = Literal["auto", "json", "console"]
@@ -38,7 +38,7 @@ def configure_logging(level: str, form: LogFormat) -> None:
     if not os.environ.get("JOURNAL_STREAM"):
         processors.append(structlog.processors.TimeStamper(fmt="iso", utc=True))
     if console:
-        processors.append(_readable)
+        processors.append(_escape_fields)
         processors.append(structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty()))
     else:
         processors.append(structlog.processors.JSONRenderer(sort_keys=True))
@@ -50,11 +50,11 @@ def configure_logging(level: str, form: LogFormat) -> None:
         cache_logger_on_first_use=True,
     )
     # Other libraries log each request and connection below the level of a warning.
-    logging.basicConfig(handlers=[_ToStructlog()], level=max(level_number, logging.WARNING), force=True)
+    logging.basicConfig(handlers=[_StructlogHandler()], level=max(level_number, logging.WARNING), force=True)
     logging.getLogger("kvtierd").setLevel(level_number)
 
 
-class _ToStructlog(logging.Handler):
+class _StructlogHandler(logging.Handler):
     """Passes the standard library's records on to structlog, with secrets masked.
 
     A record's ``extra`` becomes its fields. An ``event`` among them takes the place of its message.
@@ -77,11 +77,11 @@ def _mask_traceback(_: object, __: str, event: structlog.typing.EventDict) -> st
     return event
 
 
-def _readable(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+def _escape_fields(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
     """Escapes log fields for a terminal: they can contain text from units and peers."""
-    escapers = {"exception": readable_lines, "stack": readable_lines}
+    escapers = {"exception": sanitize_lines, "stack": sanitize_lines}
     return {
-        key: escapers.get(key, readable)(value) if isinstance(value, str) else value
+        key: escapers.get(key, sanitize)(value) if isinstance(value, str) else value
         for key, value in event.items()
     }
 
@@ -106,26 +106,26 @@ class ServiceManager:
         for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
             os.environ.pop(name, None)
 
-    def ready(self) -> None:
+    def notify_ready(self) -> None:
         """Tells systemd that the daemon answers on its control socket."""
         self._notifier.notify("READY=1")
 
-    def status(self, text: str) -> None:
+    def set_status(self, text: str) -> None:
         """Sets the line that ``systemctl status`` shows."""
         if text != self._status:
             self._status = text
             self._notifier.notify(f"STATUS={text}")
 
-    def alive(self) -> None:
+    def ping_watchdog(self) -> None:
         """Pings the watchdog, if there is one and a ping is due. Call it only after a round that succeeded."""
         if self.watchdog_seconds and self._now() - self._pinged_at >= self.ping_seconds:
             self._pinged_at = self._now()
             self._notifier.notify("WATCHDOG=1")
 
-    def reloading(self, monotonic_seconds: float) -> None:
+    def notify_reloading(self, monotonic_seconds: float) -> None:
         """Tells systemd that a reload has begun; ``notify_ready`` ends it."""
         self._notifier.notify(f"RELOADING=1\nMONOTONIC_USEC={int(monotonic_seconds * 1_000_000)}")
 
-    def stopping(self) -> None:
+    def notify_stopping(self) -> None:
         """Tells systemd that the daemon is about to end."""
         self._notifier.notify("STOPPING=1")

@@ -9,16 +9,16 @@ import structlog
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import wait_until
 from kvtierd.emulator.memory import cleanup as cleanup_emulation
-from kvtierd.engines.drain import Drained, drain
+from kvtierd.engines.client import call_engine
+from kvtierd.engines.drain import DrainResult, drain
 from kvtierd.engines.flush import flush_caches
-from kvtierd.engines.part_runs import Order
+from kvtierd.engines.multi_host import MultiHostEngines
+from kvtierd.engines.part_runs import OperatorOrder
 from kvtierd.engines.scraper import EngineScraper
-from kvtierd.engines.talk import ask
-from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.errors import UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.apply import STOP_ORDER
-from kvtierd.node.assembly import emulation_root
+from kvtierd.node.planning.inputs import emulation_root
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.pool.link import PoolLink
@@ -42,25 +42,25 @@ class UnitOperations:
         pool: PoolLink,
         gateway: GatewayMembership,
         scraper: EngineScraper,
-        whole: MultiHostEngines,
+        multi_host: MultiHostEngines,
     ) -> None:
         self._node = node
         self._pool = pool
         self._gateway = gateway
         self._scraper = scraper
-        self._whole = whole
+        self._multi_host = multi_host
 
     def start(self, unit_id: str) -> None:
         """Requests the start of a unit, with its parts on other nodes."""
         self._node.supervisor.request_start(unit_id)
-        self._whole.order(unit_id, Order.START)
+        self._multi_host.record_order(unit_id, OperatorOrder.START)
 
     def restart(self, unit_id: str, *, now: bool, ignore_halt: bool) -> Restart:
         """Queues an operator's restart. Parts on other nodes that are stopped or have failed start too."""
         log.debug("restart.requested", unit=unit_id, requester="operator", now=now, ignore_halt=ignore_halt)
         # If the stop ended while the request waits, the request would be dropped although it came later.
         self._node.supervisor.cancel_unfinished_stop(unit_id)
-        self._whole.order(unit_id, Order.START)
+        self._multi_host.record_order(unit_id, OperatorOrder.START)
         restart = Restart(
             unit_id, "operator", "kvtierctl restart", drain=False, urgent=now, ignores_halt=ignore_halt
         )
@@ -68,8 +68,10 @@ class UnitOperations:
             restart.successor = self._node.successors.get(unit_id, "")
         return self._node.queue_restart(restart)
 
-    async def drain(self, unit_id: str, deadline_seconds: float) -> Drained:
-        """Waits until an engine has no requests, or until the deadline. Call it inside ``GatewayMembership.withdrawn``.
+    async def drain(self, unit_id: str, deadline_seconds: float) -> DrainResult:
+        """Waits until an engine has no requests, or until the deadline.
+
+        Call it inside ``GatewayMembership.withdraw_temporarily``.
 
         Raises:
             UnitError: it is not an engine of the plan.
@@ -95,7 +97,7 @@ class UnitOperations:
             raise UnitError("it cannot be flushed", why=why, code="engine.not-flushed")
         await flush_caches(
             spec.talk,
-            lambda call: ask(spec, call, timeout_seconds=FLUSH_SECONDS),
+            lambda call: call_engine(spec, call, timeout_seconds=FLUSH_SECONDS),
             lambda: self._scraper.observe_now(unit_id),
         )
 
@@ -109,7 +111,7 @@ class UnitOperations:
         await self._pool.quiesce(unit_id)
         self._node.supervisor.request_stop(unit_id, persist=persist)
         if persist:
-            self._whole.order(unit_id, Order.STOP)
+            self._multi_host.record_order(unit_id, OperatorOrder.STOP)
 
     async def stop_all(self, wait_seconds: float, *, persist: bool = True) -> None:
         """Stops every unit: engines first, the endpoint last, each kind within the time that is left."""
@@ -127,7 +129,7 @@ class UnitOperations:
         for unit_id in ids:
             await self.stop(unit_id, persist=persist)
 
-        def stopped() -> bool:
+        def are_all_stopped() -> bool:
             return all(v.state is UnitState.STOPPED for v in self._node.supervisor.views() if v.id in ids)
 
-        await wait_until(stopped, deadline - monotonic_seconds(), POLL_SECONDS)
+        await wait_until(are_all_stopped, deadline - monotonic_seconds(), POLL_SECONDS)

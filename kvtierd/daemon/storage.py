@@ -6,7 +6,7 @@ import asyncio
 import os
 from typing import Final
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.node.state import Node
 
 FULL_BYTES: Final = 1024 * 1024  # with less room than this, the next few writes fail
@@ -38,7 +38,7 @@ class StorageWatch:
             for name in self._full
         ]
         if unwritten and "state" not in self._full:
-            problems.append(f"{counted(unwritten, 'event')} could not be written to {paths.state} yet")
+            problems.append(f"{pluralize(unwritten, 'event')} could not be written to {paths.state} yet")
         return problems
 
     def _full_directories(self) -> list[str]:

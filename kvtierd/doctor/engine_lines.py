@@ -5,15 +5,15 @@ from __future__ import annotations
 import dataclasses
 from typing import Final
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.engine import EngineLine, read_line
 from kvtierd.command_lines.shebang import parse_interpreter
 from kvtierd.doctor.processes import host_processes
 from kvtierd.errors import HostError
-from kvtierd.host.interpreters import probe_interpreter
-from kvtierd.host.mounted_paths import look_at
+from kvtierd.host.mounted_paths import inspect_path
+from kvtierd.host.software.interpreters import probe_interpreter
 from kvtierd.models.cache import read_model_cache
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plan.model import UnitSpec
@@ -26,17 +26,17 @@ _SERVICE_PATH: Final = ("/usr/local/bin", "/usr/bin", "/bin", "/usr/local/sbin")
 
 async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     """Returns the command lines of the given and the planned engines, with known versions, cached for all checks."""
-    lines: tuple[EngineLine, ...] = await context.once("engine-lines", lambda: _engine_lines(context))
+    lines: tuple[EngineLine, ...] = await context.once("engine-lines", lambda: _load_engine_lines(context))
     return lines
 
 
-async def running_lines(context: CheckContext) -> tuple[EngineLine, ...]:
+async def running_engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     """Returns the running API servers' command lines, without versions. Raises ``CannotTellError`` without /proc."""
     lines = []
     for process in (await host_processes(context)).values():
         if not process.is_server:
             continue
-        line = read_line(process.argv, process.shown, "running", process.env or {})
+        line = read_line(process.argv, process.label, "running", process.env or {})
         if line is not None:
             lines.append(dataclasses.replace(line, container=process.container))
     return tuple(lines)
@@ -51,7 +51,7 @@ async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
     return () if plan is None else tuple(unit for unit in plan.units if unit.kind == "engine")
 
 
-async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
+async def _load_engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     """Parses the given and the planned engine commands, and adds each model's kind and the packages' versions."""
     candidates = [read_line(context.engine_argv, "the command line", "given")]
     # "engine NAME" is not only for messages: ``_find_engine_settings`` finds the engine's settings by it.
@@ -76,7 +76,7 @@ async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLin
         config = context.view.text(path)
     else:
         try:
-            config = (await look_at(path, with_text=True, seconds=_PROBE_SECONDS)).text
+            config = (await inspect_path(path, with_text=True, seconds=_PROBE_SECONDS)).text
         except HostError:
             return line  # the inventory names the path, and the other engines are still checked
     return dataclasses.replace(line, hybrid_by_config=read_model_cache(config).is_hybrid if config else None)
@@ -94,10 +94,10 @@ async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
     python = line.python
     if python is None or "/" not in python:
         program = python or line.kind
-        python = await context.look(f"programs named {program}", lambda: _interpreter_of(context, program))
-    configured = _settings_of(context, line)
+        python = await context.look(f"programs named {program}", lambda: _find_interpreter(context, program))
+    configured = _find_engine_settings(context, line)
     user = configured.user if configured else None
-    install = await _install(context, python, user) if python else None
+    install = await _find_installed_packages(context, python, user) if python else None
     versions = dict(install.packages) if install else {}
     if configured is not None and configured.version is not None:
         package = configured.plugin if configured.plugin in PACKAGES else "vllm"
@@ -106,7 +106,7 @@ async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
     return dataclasses.replace(line, python=python, versions=versions, memcache=memcache)
 
 
-def _settings_of(context: CheckContext, line: EngineLine) -> EngineSettings | None:
+def _find_engine_settings(context: CheckContext, line: EngineLine) -> EngineSettings | None:
     """Returns the ``[[engine]]`` that the line was planned from, or ``None``."""
     engines = context.settings.engine if context.settings else ()
     for engine in engines:
@@ -115,10 +115,12 @@ def _settings_of(context: CheckContext, line: EngineLine) -> EngineSettings | No
     return None
 
 
-async def _install(context: CheckContext, python: str, user: str | None) -> MemcacheInstall | None:
+async def _find_installed_packages(
+    context: CheckContext, python: str, user: str | None
+) -> MemcacheInstall | None:
     """Returns what the interpreter has installed, or ``None``. Probes it only if the inventory lists no package."""
     inventoried = None
-    with suppressed("taking the inventory", CannotTellError):
+    with suppress_and_log("taking the inventory", CannotTellError):
         inventoried = (await context.inventory()).install_in(python)
     if inventoried is not None and inventoried.packages:
         return inventoried
@@ -133,7 +135,7 @@ async def _install(context: CheckContext, python: str, user: str | None) -> Memc
     return install if install.packages or install.memcache_version else inventoried
 
 
-def _interpreter_of(context: CheckContext, program: str) -> str | None:
+def _find_interpreter(context: CheckContext, program: str) -> str | None:
     """Returns the interpreter of a program on a service's PATH: the program itself or its shebang; else ``None``."""
     for directory in _SERVICE_PATH:
         path = f"{directory}/{program}"

@@ -29,9 +29,9 @@ class FileFacts(NamedTuple):
         return self.kind == "symbolic link"
 
 
-async def file_facts(context: CheckContext, path: str, *, follow: bool = False) -> FileFacts | None:
+async def stat_file(context: CheckContext, path: str, *, follow: bool = False) -> FileFacts | None:
     """Runs ``stat`` and returns kind, mode and owner; ``None`` if nothing is there. Raises ``CannotTellError``."""
-    exists = present(context.view, path)
+    exists = path_exists(context.view, path)
     if not exists and context.view.live:
         return None
     words = ("stat", "-L") if follow else ("stat",)
@@ -45,7 +45,7 @@ async def file_facts(context: CheckContext, path: str, *, follow: bool = False) 
     return FileFacts(match[4], int(match[1], 8), match[2], match[3])
 
 
-def present(view: HostView, path: str) -> bool:
+def path_exists(view: HostView, path: str) -> bool:
     """Returns whether the path exists, counting dangling symbolic links. Raises ``CannotTellError``."""
     try:
         parent, _, name = path.rstrip("/").rpartition("/")
@@ -57,13 +57,13 @@ def present(view: HostView, path: str) -> bool:
     return True
 
 
-def resolved(view: HostView, path: str) -> str:
+def resolve_links(view: HostView, path: str) -> str:
     """Returns the path on the checked host with all symbolic links followed."""
     real = local_path(view, path)
     return os.path.realpath(real) if view.live else "/" + str(real.relative_to(view.root)).removeprefix(".")
 
 
-def nearest(view: HostView, path: str) -> str:
+def nearest_existing_path(view: HostView, path: str) -> str:
     """Returns the path if it exists, else its nearest existing parent."""
     while path not in {"", "/"} and not view.exists(path):
         path = path.rpartition("/")[0]
@@ -88,7 +88,7 @@ class Mount(NamedTuple):
         return "ro" in self.options
 
 
-def mounts(view: HostView) -> list[Mount]:
+def read_mounts(view: HostView) -> list[Mount]:
     """Returns the entries of /proc/mounts in order. Raises ``CannotTellError`` if the file is unreadable."""
     text = view.text("/proc/mounts")
     if text is None:
@@ -101,19 +101,19 @@ def mounts(view: HostView) -> list[Mount]:
     return entries
 
 
-def mount_of(table: list[Mount], path: str) -> Mount | None:
+def find_mount(table: list[Mount], path: str) -> Mount | None:
     """Returns the mount that a path is on: the deepest above the path, and the last of equally deep mounts."""
     above = [m for m in table if m.directory == "/" or f"{path}/".startswith(m.directory.rstrip("/") + "/")]
     longest = max((len(m.directory) for m in above), default=0)
     return next((m for m in reversed(above) if len(m.directory) == longest), None)
 
 
-def shown(view: HostView, text: str) -> str:
+def strip_recording_root(view: HostView, text: str) -> str:
     """Returns the text with a recorded host's root removed from its paths; unchanged for a live host."""
     return text if view.live else text.replace(f"{view.root}/", "/").replace(str(view.root), "/")
 
 
-def own_name(context: CheckContext, hostname: str, addresses: frozenset[str]) -> str:
+def resolve_node_name(context: CheckContext, hostname: str, addresses: frozenset[str]) -> str:
     """Returns this node's name as the planner finds it: from the settings, by peer address, or the host name."""
     settings = context.settings
     if settings is None:

@@ -12,7 +12,7 @@ from typing import Final
 from kvtierd.command_lines.unit_file import Unit, parse
 from kvtierd.host.view import HostView
 
-DIRECTORIES: Final = (
+UNIT_DIRECTORIES: Final = (
     "/etc/systemd/system",
     "/run/systemd/system",
     "/usr/local/lib/systemd/system",
@@ -27,9 +27,9 @@ def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()
 
     ``drop_in_directories`` are searched beside the unit's own, such as ``kvtier-.service.d``.
     """
-    file = next((f"{d}/{name}" for d in DIRECTORIES if view.exists(f"{d}/{name}")), None)
+    file = next((f"{d}/{name}" for d in UNIT_DIRECTORIES if view.exists(f"{d}/{name}")), None)
     drop_ins: dict[str, str] = {}
-    for directory in DIRECTORIES:
+    for directory in UNIT_DIRECTORIES:
         for below in (*drop_in_directories, f"{name}.d"):
             for entry in view.names(f"{directory}/{below}"):
                 if entry.endswith(".conf"):

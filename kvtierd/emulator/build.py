@@ -39,7 +39,7 @@ VERSION_INFO = "Innerversion=V100R001C23SPC005B219\n"
 _DRIVER_SOURCES = ("ascend_driver.c", "ascend_rdma.c")
 _REDIRECT_SOURCE = "redirect.c"
 _SOURCE_NAMES = ("ascend_driver.h", "delays.h", *_DRIVER_SOURCES, _REDIRECT_SOURCE)
-_DIGEST = "library.sha256"
+_DIGEST_FILE = "library.sha256"
 _FLAGS = ("-std=gnu11", "-O2", "-shared", "-fPIC", "-fvisibility=hidden", "-Wall", "-pthread")
 _BUILD_TIMEOUT_SECONDS = 600.0  # it takes a second; this only ends a compiler that hangs
 _MAX_OUTPUT_CHARS = 4000
@@ -75,10 +75,12 @@ class EmulatedDriver:
 
 def locate_driver(cache_dir: Path) -> EmulatedDriver:
     """Returns the driver for this machine in ``cache_dir``, without building it or checking that it exists."""
-    return EmulatedDriver(cache_dir.absolute() / driver_directory_name(b"".join(map(_source, _SOURCE_NAMES))))
+    return EmulatedDriver(
+        cache_dir.absolute() / driver_directory_name(b"".join(map(_read_packaged_source, _SOURCE_NAMES)))
+    )
 
 
-def _source(name: str) -> bytes:
+def _read_packaged_source(name: str) -> bytes:
     return resources.files(__package__).joinpath(name).read_bytes()
 
 
@@ -91,7 +93,7 @@ def ensure_driver(cache_dir: Path) -> EmulatedDriver:
     """
     driver = locate_driver(cache_dir)
     home = driver.home
-    if _is_whole(home):
+    if _is_intact(home):
         return driver
     compiler = _find_compiler()
     try:
@@ -101,7 +103,7 @@ def ensure_driver(cache_dir: Path) -> EmulatedDriver:
         raise _cache_error(cache_dir, error) from error
     try:
         _build_into(building, compiler)
-        if not _is_whole(home):
+        if not _is_intact(home):
             shutil.rmtree(home, ignore_errors=True)
         _publish(building, home)
     except OSError as error:
@@ -136,7 +138,7 @@ def _find_compiler() -> list[str]:
     )
 
 
-def _compile(compiler: list[str], sources: Iterable[Path], library: Path) -> None:
+def _compile_library(compiler: list[str], sources: Iterable[Path], library: Path) -> None:
     """Compiles C sources into a shared library. Raises ``EmulatorError``."""
     # Before glibc 2.34, dlsym is in a library of its own.
     argv = [*compiler, *_FLAGS, "-o", str(library), *map(str, sources), "-ldl"]
@@ -173,11 +175,11 @@ def _build_into(directory: Path, compiler: list[str]) -> None:
     libraries = directory / "lib64"
     libraries.mkdir()
     for name in _SOURCE_NAMES:
-        (directory / name).write_bytes(_source(name))
+        (directory / name).write_bytes(_read_packaged_source(name))
     first = libraries / LIBRARY_NAMES[0]
     redirect = directory / REDIRECT_LIBRARY
-    _compile(compiler, [directory / name for name in _DRIVER_SOURCES], first)
-    _compile(compiler, [directory / _REDIRECT_SOURCE], redirect)
+    _compile_library(compiler, [directory / name for name in _DRIVER_SOURCES], first)
+    _compile_library(compiler, [directory / _REDIRECT_SOURCE], redirect)
     for name in LIBRARY_NAMES[1:]:
         os.link(first, libraries / name)
     version = directory / "driver" / "version.info"
@@ -186,11 +188,11 @@ def _build_into(directory: Path, compiler: list[str]) -> None:
     # mkdtemp makes the directory private; units of other users read it.
     for path in (directory, libraries, version.parent):
         path.chmod(0o755)
-    digest = directory / _DIGEST
+    digest = directory / _DIGEST_FILE
     digest.write_text(_libraries_digest(directory), encoding="ascii")
     for file in (version, digest):
         file.chmod(0o644)
-    _sync((first, redirect, version, digest, libraries, version.parent, directory))
+    _fsync_paths((first, redirect, version, digest, libraries, version.parent, directory))
 
 
 def _libraries_digest(home: Path) -> str:
@@ -199,13 +201,13 @@ def _libraries_digest(home: Path) -> str:
     return hashlib.sha256(b"".join(library.read_bytes() for library in libraries)).hexdigest()
 
 
-def _is_whole(home: Path) -> bool:
+def _is_intact(home: Path) -> bool:
     """Returns whether the libraries exist and match their saved digest.
 
     A power cut can leave them empty, and the pool would then hang.
     """
     try:
-        return _libraries_digest(home) == (home / _DIGEST).read_text(encoding="ascii")
+        return _libraries_digest(home) == (home / _DIGEST_FILE).read_text(encoding="ascii")
     except OSError:
         return False
 
@@ -218,10 +220,10 @@ def _publish(building: Path, home: Path) -> None:
         if not home.is_dir():
             raise
     else:
-        _sync((home.parent,))
+        _fsync_paths((home.parent,))
 
 
-def _sync(paths: Iterable[Path]) -> None:
+def _fsync_paths(paths: Iterable[Path]) -> None:
     for path in paths:
         handle = os.open(path, os.O_RDONLY)
         try:

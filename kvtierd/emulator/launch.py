@@ -109,7 +109,7 @@ def _write_install_info(path: Path, ascend_home: Path) -> None:
     written.replace(path)
 
 
-def _parse(argv: Sequence[str]) -> tuple[Path, list[str]]:
+def _parse_arguments(argv: Sequence[str]) -> tuple[Path, list[str]]:
     """Returns the root and the command from ``--root DIR [--] ARGV...``. Raises ``UsageError``.
 
     argparse would double the time that every launch takes.
@@ -128,7 +128,7 @@ def _parse(argv: Sequence[str]) -> tuple[Path, list[str]]:
     )
 
 
-def _redirect_library(ascend_home: Path) -> Path:
+def _ensure_redirect_library(ascend_home: Path) -> Path:
     """Returns the library to preload, from this release's driver (built if needed) if ``ascend_home`` lacks it.
 
     The loader would only warn of a missing library, and MemCache would use the host's paths.
@@ -147,15 +147,15 @@ def _with_redirection(env: Mapping[str, str], root: Path, library: Path) -> dict
     # TMPDIR is a link because the path of a socket may have only 107 bytes.
     result = {"TMPDIR": str(short_link_for(root)), **env}
 
-    def append(variable: str, entry: str) -> None:
+    def append_path_entry(variable: str, entry: str) -> None:
         """Sets a colon-separated variable in ``result`` to its value in ``env``, followed by ``entry``."""
         result[variable] = f"{env[variable]}:{entry}" if env.get(variable) else entry
 
     if " " in str(library):  # the loader splits LD_PRELOAD at spaces, but not its search path
-        append("LD_LIBRARY_PATH", str(library.parent))
-        append("LD_PRELOAD", library.name)
+        append_path_entry("LD_LIBRARY_PATH", str(library.parent))
+        append_path_entry("LD_PRELOAD", library.name)
     else:
-        append("LD_PRELOAD", str(library))
+        append_path_entry("LD_PRELOAD", str(library))
     for number, (fixed, actual) in enumerate(redirected_paths(root).items()):
         result[f"EMULATED_PATH_{number}"] = f"{fixed}={actual}"
     return result
@@ -171,7 +171,7 @@ def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
             code="emulator.driver",
         )
     prepare(root, Path(home))
-    env = _with_redirection(env, root, _redirect_library(Path(home)))
+    env = _with_redirection(env, root, _ensure_redirect_library(Path(home)))
     try:
         os.execvpe(argv[0], list(argv), env)  # noqa: S606 - becoming the command is the point
     except OSError as error:
@@ -181,7 +181,7 @@ def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
 def main() -> NoReturn:
     """Executes the command line's command in the emulation. Exits 77 if that fails, and 2 on a usage error."""
     try:
-        root, command = _parse(sys.argv[1:])
+        root, command = _parse_arguments(sys.argv[1:])
         launch(root, command, os.environ)
     except KvtierError as error:
         # One line: the last one is what the status shows of a unit that ended at once.

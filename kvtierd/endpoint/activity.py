@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.endpoint.relay.actions import HIT_LIFE_SECONDS, LATE_LOAD_SECONDS, LOAD_SECONDS, LinkState
 from kvtierd.endpoint.relay.link import Link
 from kvtierd.memcache.framing import LOOKUP_OPCODES
@@ -53,7 +53,7 @@ class ActivitySummary(NamedTuple):
         return self.taken_at - max(started, self.traffic_at) >= min(quiet_seconds, settled_seconds)
 
 
-def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
+def summarize_activity(links: Sequence[Link], now: float) -> ActivitySummary:
     activities = [link.activity for link in links]
     of_ranks = [link.activity for link in links if link.client.has_rank]
     waiting_since = [a.requests.oldest_load_at for a in activities]
@@ -68,7 +68,7 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
         unfinished_traffic_at=max(
             (link.traffic_at for link in links if link.activity.server_requests), default=None
         ),
-        copying_since=min((a.copies.since(now) for a in activities), default=math.inf),
+        copying_since=min((a.copies.oldest_granted_at(now) for a in activities), default=math.inf),
         layerwise_until=max((link.layerwise_until for link in links), default=-math.inf),
         hit_at=max((a.hit_at for a in activities), default=-math.inf),
         read_at=max((a.read_at for a in activities), default=-math.inf),
@@ -83,7 +83,7 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
 def describe_activity(requests_in_flight: int, summaries: Sequence[ActivitySummary]) -> str:
     """Returns why the links are not quiet. ``summaries`` is empty while a relay process has not reported."""
     if requests_in_flight:
-        return f"{counted(requests_in_flight, 'request')} in flight"
+        return f"{pluralize(requests_in_flight, 'request')} in flight"
     if not summaries:
         return "a relay process has not reported"
     if any(s.in_flight for s in summaries):

@@ -12,14 +12,14 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
-from kvtierd.endpoint.gate.history import ListHistory
+from kvtierd.endpoint.gate.list_status import ListStatus
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame
 
 MAX_CARRIED_ANSWERS = 1024
 MAX_TABLE_ENTRIES = 256
-MAX_MISSING = 1024
-MAX_JUMP = 4096  # a bigger step in the numbers is not a gap but a new count
+MAX_MISSING_NUMBERS = 1024
+MAX_SEQUENCE_JUMP = 4096  # a bigger step in the numbers is not a gap but a new count
 # How many numbers beyond the highest are taken to be lost when no later request shows a gap.
 GUESS_AHEAD = 8
 MAX_RANKS = 1024  # MemCache's limit
@@ -30,7 +30,7 @@ ClientKind = Literal["P", "F", "S", "?"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Identity:
+class ProcessIdentity:
     """A client process: pid and start time (clock ticks since boot), or only an address.
 
     A client whose process cannot be found (another network or pid namespace) has ``pid`` 0 and its host address.
@@ -98,14 +98,18 @@ class SequenceTracker:
         self._highest = max(0, unanswered - 1 - RESUME_BEHIND)
         self._ahead = RESUME_BEHIND + RESUME_AHEAD
 
-    def note(self, number: int, now: float) -> None:
+    def record_arrival(self, number: int, now: float) -> None:
         """Records a request's sequence number: skipped numbers become gaps, and a late number closes its gap."""
         self._ahead = GUESS_AHEAD
         step = number - self._highest
         if step == 1:
             self._highest = number
         elif step > 1:
-            if self._highest and step <= MAX_JUMP and len(self._missing) + step <= MAX_MISSING:
+            if (
+                self._highest
+                and step <= MAX_SEQUENCE_JUMP
+                and len(self._missing) + step <= MAX_MISSING_NUMBERS
+            ):
                 for missing in range(self._highest + 1, number):
                     self._missing[missing] = now
             self._highest = number
@@ -118,7 +122,7 @@ class SequenceTracker:
         return min(self._missing, default=self._highest + 1)
 
     @property
-    def gaps(self) -> bool:
+    def has_gaps(self) -> bool:
         return bool(self._missing)
 
     def take_missing(self, older_than: float) -> list[int]:
@@ -130,7 +134,7 @@ class SequenceTracker:
             del self._missing[number]
         return taken
 
-    def next_ones(self) -> range:
+    def guess_lost_numbers(self) -> range:
         """Returns the numbers after the highest received, which may have been taken without being sent.
 
         The range is empty before the first request.
@@ -147,7 +151,7 @@ class ClientTraffic:
     provider: bool = False
     seen_data_request: bool = False
     layerwise: bool = False  # it has saved or loaded layer by layer
-    queries: bool = False  # it has made the lookup of a layer-wise engine
+    has_queried: bool = False  # it has made the lookup of a layer-wise engine
     last_found_keys: int = 0  # by its last BATCH_QUERY
     last_leased_keys: int = 0
 
@@ -169,14 +173,14 @@ class ClientProcess:
     - ``planned_pause_until``: until then it lacks a MetaService by plan, as in a restart or a switchover.
     """
 
-    identity: Identity
+    identity: ProcessIdentity
     name: str = ""
     joined: bool = False
     left: bool = False
     connected_unix_seconds: float = 0.0
     disconnected_at: float | None = None  # monotonic
-    # Open connections on both ports: ``AdmissionControl.admit`` counts up, ``EndpointService.gone`` down. ``waiting``
-    # counts those of them that wait for admission.
+    # Open connections on both ports: ``AdmissionControl.admit`` counts up, ``EndpointService.on_client_closed`` down.
+    # ``waiting`` counts those of them that wait for admission.
     links: int = 0
     waiting: int = 0
     has_rank: bool | None = None
@@ -186,7 +190,7 @@ class ClientProcess:
     recomputes: bool = False
     planned_pause_until: float = -math.inf
     rank_owners: dict[int, str] = dataclasses.field(default_factory=dict)  # see ``relay.rank_reuse``
-    list_histories: dict[int, ListHistory] = dataclasses.field(default_factory=dict)  # by rank
+    list_statuses: dict[int, ListStatus] = dataclasses.field(default_factory=dict)  # by rank
     joins: int = 0  # how often it has asked for a rank
     ranks_stale: bool = False  # they may be out of date, so its data requests miss
     # Its newest ``StoreConnection``, which sets and clears this. ``relay.pump`` imports this module, hence ``object``.
@@ -204,37 +208,37 @@ class ClientProcess:
     carried_requests: list[tuple[Frame, int, float]] = dataclasses.field(default_factory=list)  # held ones
     deliver: Callable[[bytes], None] | None = None
     log_accesses: Callable[[list[bytes]], None] | None = None  # not for other nodes' clients
-    record_unanswered: Callable[[int, int], None] | None = None  # likewise; see ``number_file``
-    _deliverer: object = None
+    record_unanswered: Callable[[int, int], None] | None = None  # likewise; see ``state.sequence_file``
+    _answer_link: object = None
     _traffic: ClientTraffic = dataclasses.field(default_factory=ClientTraffic)
     _account_batch: Callable[[], None] | None = None
 
     @property
-    def survivor(self) -> bool:
+    def is_survivor(self) -> bool:
         """Whether the client has joined and not left, so that a new MetaService admits it first and waits for it."""
         return self.joined and not self.left
 
-    def with_rank(self, rank: int | None) -> ClientProcess:
+    def process_with_rank(self, rank: int | None) -> ClientProcess:
         """Returns the entry of this rank's process behind a shared address, or else this entry.
 
         The returned entry knows whose memory the rank has mapped.
         """
         return self if rank is None else self.by_rank.get(rank, self)
 
-    def note_rank(self, rank: int | None, process: ClientProcess) -> None:
+    def record_rank(self, rank: int | None, process: ClientProcess) -> None:
         """Stores ``process`` in ``by_rank``, unless the process is this entry or the rank is invalid."""
         if process is not self and rank is not None and 0 <= rank < MAX_RANKS:
             self.by_rank[rank] = process
 
-    def defer(self, account_batch: Callable[[], None]) -> None:
+    def begin_batch(self, account_batch: Callable[[], None]) -> None:
         """Accounts for any open batch of frames, and stores the callback that will account for the new batch.
 
         So frames of different links count in the order of arrival.
         """
-        self.catch_up()
+        self.flush_batch()
         self._account_batch = account_batch
 
-    def catch_up(self) -> None:
+    def flush_batch(self) -> None:
         """Accounts for the open batch, if there is one (see ``relay.accounting``)."""
         if self._account_batch is not None:
             account_batch = self._account_batch
@@ -248,7 +252,7 @@ class ClientProcess:
 
         Up to date until the next frame: do not keep the result, or a part of it, across an ``await``.
         """
-        self.catch_up()
+        self.flush_batch()
         return self._traffic
 
     @property
@@ -256,7 +260,7 @@ class ClientProcess:
         return self.traffic.counters
 
     @property
-    def numbers(self) -> SequenceTracker:
+    def sequence_tracker(self) -> SequenceTracker:
         return self.traffic.numbers
 
     @property
@@ -268,15 +272,15 @@ class ClientProcess:
     def provider(self, provider: bool) -> None:
         self.traffic.provider = provider
 
-    def attach(self, link: object, deliver: Callable[[bytes], None]) -> None:
+    def attach_link(self, link: object, deliver: Callable[[bytes], None]) -> None:
         """Makes ``link`` the link that takes the client's carried answers, through ``deliver``."""
-        self._deliverer = link
+        self._answer_link = link
         self.deliver = deliver
 
-    def detach(self, link: object) -> None:
+    def detach_link(self, link: object) -> None:
         """Stops delivering answers to ``link``. Does nothing if a newer link has taken its place."""
-        if self._deliverer is link:
-            self._deliverer = self.deliver = None
+        if self._answer_link is link:
+            self._answer_link = self.deliver = None
 
     @property
     def kind(self) -> ClientKind:
@@ -290,7 +294,7 @@ class ClientProcess:
             return "S"
         return "F" if self.traffic.seen_data_request else "P"
 
-    def harmless(self, answer: bytes) -> bytes:
+    def mask_failed_save(self, answer: bytes) -> bytes:
         """Returns the answer, rewritten as a success if it says that a layer-wise save could not finish.
 
         The save's keys are then absent, as after an eviction. vLLM Ascend would end the engine for the error.
@@ -301,12 +305,12 @@ class ClientProcess:
             else answer
         )
 
-    def carry(self, answer: bytes, now: float) -> None:
+    def carry_answer(self, answer: bytes, now: float) -> None:
         """Delivers a synthetic answer on the client's live link, or queues the answer for the next link.
 
         For a request that was pending at our FIN or arrived behind it. Counts in ``synthetic_answers``.
         """
-        answer = self.harmless(answer)
+        answer = self.mask_failed_save(answer)
         self.counters.synthetic_answers += 1
         if self.deliver is not None:
             self.deliver(answer)
@@ -315,7 +319,7 @@ class ClientProcess:
         if self.carried_since is None:
             self.carried_since = now
 
-    def take_carried(self) -> bytes:
+    def take_carried_answers(self) -> bytes:
         answers = b"".join(self.carried)
         self.carried.clear()
         self.carried_since = None
@@ -353,8 +357,8 @@ class ClientTable:
         self.log_accesses: Callable[[list[bytes]], None] | None = None  # given to new entries
         self.record_unanswered: Callable[[int, int], None] | None = None  # likewise
         self._limit = limit
-        self._clients: dict[Identity, ClientProcess] = {}
-        self._dropped = ClientCounters()
+        self._clients: dict[ProcessIdentity, ClientProcess] = {}
+        self._evicted_counters = ClientCounters()
 
     def __iter__(self) -> Iterator[ClientProcess]:
         return iter(self._clients.values())
@@ -362,21 +366,21 @@ class ClientTable:
     def __len__(self) -> int:
         return len(self._clients)
 
-    def get(self, identity: Identity) -> ClientProcess | None:
+    def get(self, identity: ProcessIdentity) -> ClientProcess | None:
         return self._clients.get(identity)
 
-    def obtain(self, identity: Identity, name: str, unix_seconds: float) -> ClientProcess:
+    def get_or_create(self, identity: ProcessIdentity, name: str, unix_seconds: float) -> ClientProcess:
         """Returns the client's entry. Creating a new entry may evict a disconnected client from a full table."""
         client = self._clients.get(identity)
         if client is None:
-            self._evict()
+            self._evict_if_full()
             client = ClientProcess(identity, name=name, connected_unix_seconds=unix_seconds)
             client.log_accesses = self.log_accesses
             client.record_unanswered = self.record_unanswered
             self._clients[identity] = client
         return client
 
-    def forget_ended(self, is_alive: Callable[[Identity], bool]) -> int:
+    def forget_ended(self, is_alive: Callable[[ProcessIdentity], bool]) -> int:
         """Clears ``joined`` of the disconnected clients that no longer run, and returns their number.
 
         So nobody waits for them. Their entries stay.
@@ -388,16 +392,16 @@ class ClientTable:
 
     def survivors(self) -> list[ClientProcess]:
         """Returns every process that has joined and is not known to have left or ended."""
-        return [client for client in self._clients.values() if client.survivor]
+        return [client for client in self._clients.values() if client.is_survivor]
 
     def totals(self) -> ClientCounters:
         """Returns the sum of all clients' counters, including evicted clients."""
-        totals = dataclasses.replace(self._dropped)
+        totals = dataclasses.replace(self._evicted_counters)
         for client in self._clients.values():
             totals.add(client.counters)
         return totals
 
-    def _evict(self) -> None:
+    def _evict_if_full(self) -> None:
         """Removes the longest-disconnected clients until a new entry fits, and keeps their counts in the totals."""
         while len(self._clients) >= self._limit:
             idle = [c for c in self._clients.values() if not c.links and not c.waiting]
@@ -405,5 +409,5 @@ class ClientTable:
                 return
             # Those that have joined go last: a forgotten survivor would be admitted only as a newcomer.
             oldest = min(idle, key=lambda c: (c.joined, c.disconnected_at or 0.0))
-            self._dropped.add(oldest.counters)
+            self._evicted_counters.add(oldest.counters)
             del self._clients[oldest.identity]

@@ -90,7 +90,7 @@ class CommandServer:
         """Binds the socket (mode 0660). Raises ``EndpointError`` (``endpoint.control-socket``)."""
         try:
             if self._path.is_socket():
-                await self._refuse_if_alive()
+                await self._raise_if_socket_in_use()
                 self._path.unlink()
             self._server = await asyncio.start_unix_server(
                 self._accept, str(self._path), limit=MAX_REQUEST_BYTES
@@ -111,7 +111,7 @@ class CommandServer:
         with contextlib.suppress(OSError):
             self._path.unlink()
 
-    async def _refuse_if_alive(self) -> None:
+    async def _raise_if_socket_in_use(self) -> None:
         """Raises ``EndpointError`` if another process accepts connections on the socket."""
         try:
             async with asyncio.timeout(1.0):
@@ -142,7 +142,7 @@ class CommandServer:
                     line = await reader.readline()
                 if not line:
                     return
-                _send(writer, await self._answer(line))
+                _write_answer(writer, await self._handle_request(line))
                 async with asyncio.timeout(10.0):
                     await writer.drain()
         except ValueError:  # a line beyond the limit
@@ -155,7 +155,7 @@ class CommandServer:
         finally:
             writer.close()
 
-    async def _answer(self, line: bytes) -> dict[str, Any]:
+    async def _handle_request(self, line: bytes) -> dict[str, Any]:
         """Parses a request line, runs the handler, and returns the answer object with the result or the error."""
         request_id: Any = None
         try:
@@ -172,7 +172,7 @@ class CommandServer:
             return {"id": request_id, "ok": False, "error": error.as_dict()}
 
 
-def _send(writer: asyncio.StreamWriter, answer: dict[str, Any]) -> None:
+def _write_answer(writer: asyncio.StreamWriter, answer: dict[str, Any]) -> None:
     """Writes the answer as a JSON line.
 
     A result's ``descriptor`` is taken out and passed with the line, unless earlier answers are still unsent.
@@ -206,7 +206,7 @@ class EndpointControl:
         self._last_id = 0
 
     async def status(self) -> dict[str, Any]:
-        """Returns the endpoint's status, which ``kvtierd.endpoint.status`` describes."""
+        """Returns the endpoint's status, which ``kvtierd.endpoint.commands.status`` describes."""
         return await self._call("status")
 
     async def set_target(self, target: Mapping[str, str] | None, *, epoch: int | None = None) -> None:

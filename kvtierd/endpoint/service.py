@@ -13,28 +13,28 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from kvtierd.base.tasks import Background, spawn
+from kvtierd.base.tasks import BackgroundTasks, spawn
 from kvtierd.endpoint.access_log import AccessLog
-from kvtierd.endpoint.activity import ActivitySummary, describe_activity, is_drained, summarize
-from kvtierd.endpoint.admission import AdmissionControl, NotAdmitted, Signal
+from kvtierd.endpoint.activity import ActivitySummary, describe_activity, is_drained, summarize_activity
 from kvtierd.endpoint.config import EndpointConfig, load_config, wants_gate
+from kvtierd.endpoint.connect.admission import AdmissionControl, ChangeSignal, NotAdmitted
+from kvtierd.endpoint.connect.dial import Dialer
+from kvtierd.endpoint.connect.listeners import BACKLOG
+from kvtierd.endpoint.connect.process_lookup import is_alive
+from kvtierd.endpoint.connect.watcher import MetaWatcher
 from kvtierd.endpoint.control import DRAIN_SECONDS, CommandServer
-from kvtierd.endpoint.dial import Dialer
 from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
 from kvtierd.endpoint.gate.wiring import GateSignals, LocalGate
-from kvtierd.endpoint.identity import is_alive
-from kvtierd.endpoint.inbound import PeerListener
-from kvtierd.endpoint.listeners import BACKLOG
-from kvtierd.endpoint.number_file import NumberFile
-from kvtierd.endpoint.peers.certificates import Certificates
+from kvtierd.endpoint.inbound.listener import PeerListener
+from kvtierd.endpoint.peers.certificates import HopTlsContexts
 from kvtierd.endpoint.relay.actions import LinkState, LinkTimes, Mode
 from kvtierd.endpoint.relay.connection import MetaConnection
 from kvtierd.endpoint.relay.link import Link
 from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS, ClientConnection, StoreConnection
-from kvtierd.endpoint.saver import StateSaver
-from kvtierd.endpoint.state import Admission, EndpointState
-from kvtierd.endpoint.targets import AnyTarget, Target
-from kvtierd.endpoint.watcher import BackendWatcher
+from kvtierd.endpoint.state.machine import Admission, EndpointState
+from kvtierd.endpoint.state.saver import StateSaver
+from kvtierd.endpoint.state.sequence_file import SequenceFile
+from kvtierd.endpoint.targets import AnyTarget, DirectTarget
 from kvtierd.errors import EndpointError
 
 _log = logging.getLogger(__name__)
@@ -58,15 +58,15 @@ class EndpointService:
             quiesce_limit_seconds=config.quiesce_limit_seconds,
             cluster=config.cluster,
         )
-        self.certificates = None if config.tls is None else Certificates(config.tls)
-        self.changed = Signal()
-        self.gate = LocalGate(self.state.gate, self._gate_changed)
+        self.certificates = None if config.tls is None else HopTlsContexts(config.tls)
+        self.changed = ChangeSignal()
+        self.gate = LocalGate(self.state.gate, self._on_gate_changed)
         self._gate_instance_id: int | None = None  # the MetaService for which it was last switched
         self.dialer = Dialer(config, self.state, self.certificates)
-        self.dialer.on_higher_epoch = self._heard_of_epoch
-        self._watcher = BackendWatcher(self.state, self.dialer, config.silence_seconds, self._backend_changed)
+        self.dialer.on_higher_epoch = self._record_peer_epoch_soon
+        self._watcher = MetaWatcher(self.state, self.dialer, config.silence_seconds, self._on_meta_checked)
         self.admission_control = AdmissionControl(
-            config, self.state, self.dialer, self._watcher, self.changed, self.gate, self._after_saving
+            config, self.state, self.dialer, self._watcher, self.changed, self.gate, self._save_then_call
         )
         self.peer_listener = PeerListener(
             config,
@@ -74,21 +74,21 @@ class EndpointService:
             self._watcher,
             self.changed,
             self.certificates,
-            self._see_epoch,
-            self._relay_failed,
+            self._record_peer_epoch,
+            self._on_relay_failed,
             self.gate,
         )
         self.access_log = AccessLog()
         self.state.clients.log_accesses = self.access_log.append
-        self._numbers = NumberFile(config.control_socket.with_suffix(".numbers"))
-        self.state.clients.record_unanswered = self._numbers.write
+        self._sequence_file = SequenceFile(config.control_socket.with_suffix(".numbers"))
+        self.state.clients.record_unanswered = self._sequence_file.write
         self._saver = StateSaver(config.state_file, self.state)
         self._control: CommandServer | None = None
         self._connections: set[ClientConnection] = set()
         # The connections that do not relay yet. A cut and a change of master skip them.
         self._admissions: dict[ClientConnection, asyncio.Task[None]] = {}
         self._servers: list[asyncio.Server] = []
-        self._background = Background()
+        self._background = BackgroundTasks()
         self._epoch_lock = asyncio.Lock()
         self._stopping = asyncio.Event()
         self._wake_ticker = asyncio.Event()  # a deadline of milliseconds has begun
@@ -97,7 +97,7 @@ class EndpointService:
         self.overdue_drains = 0
         self._refusal_logged_at = 0.0
         self.state.on_mode_change = self._apply_mode
-        self.state.on_new_master = self._leave_master
+        self.state.on_new_master = self._drop_links_to_old_master
 
     # -- lifecycle -------------------------------------------------------------------------------
 
@@ -113,7 +113,7 @@ class EndpointService:
         # Before any grant, or a kill would leave the predecessor's ``stopped_quiet`` for the next endpoint.
         self._saver.save_now()
         self.gate.announce_changes()
-        self._numbers.open(self.state.clients)
+        self._sequence_file.open(self.state.clients)
         if control is not None:
             await control.start()
             self._control = control
@@ -145,7 +145,7 @@ class EndpointService:
             self.begin_drain("stop", math.inf)
             await self.wait_drained(DRAIN_SECONDS)
             self.state.begin_stop()
-            await self._finish_replication()
+            await self._wait_for_replication()
         finally:
             await self._shut_down(tasks, listening)
 
@@ -157,7 +157,7 @@ class EndpointService:
         listening.cancel()
         self.peer_listener.close()
         await self._close_links()
-        self._numbers.close()  # only now, because links record their unanswered calls in it
+        self._sequence_file.close()  # only now, because links record their unanswered calls in it
         for task in loops:
             task.cancel()
         await self._background.close()
@@ -185,7 +185,7 @@ class EndpointService:
         # In the other modes no load can go on.
         while self.state.mode is Mode.DRAIN:
             now = time.monotonic()
-            summaries = self._summaries(now)
+            summaries = self._poll_activity(now)
             # An older report of a relay process may be from the previous drain.
             if summaries and all(s.taken_at >= began for s in summaries) and is_drained(summaries):
                 return
@@ -201,9 +201,9 @@ class EndpointService:
     @property
     def _target_is_local(self) -> bool:
         """Whether this endpoint connects to a MetaService itself, not through the master's endpoint."""
-        return isinstance(self.state.target, Target)
+        return isinstance(self.state.target, DirectTarget)
 
-    async def _finish_replication(self) -> None:
+    async def _wait_for_replication(self) -> None:
         """Waits briefly, on the master, until all links are quiet, and then sets ``stopped_quiet``.
 
         Requests miss meanwhile. The MetaService hangs if a link closes while it waits for a reply to REPLICATE.
@@ -234,7 +234,7 @@ class EndpointService:
 
     # -- connections -----------------------------------------------------------------------------
 
-    def opened(self, connection: ClientConnection) -> None:
+    def on_client_connected(self, connection: ClientConnection) -> None:
         """Registers the connection and starts its admission task, or refuses it at ``max_connections``."""
         if len(self._connections) >= self.config.max_connections:
             self._refuse(connection, f"{self.config.max_connections} connections are open already")
@@ -267,12 +267,12 @@ class EndpointService:
             _log.warning("refused a connection from %s: %s (%d so far)", peer, why, self.refused)
         connection.transport.close()
 
-    def backend_lost(self) -> None:
+    def on_server_lost(self) -> None:
         """Requests a health check of the MetaService, and wakes the tick loop."""
         self._wake_ticker.set()
         self._watcher.request_check()
 
-    def gone(self, connection: ClientConnection) -> None:
+    def on_client_closed(self, connection: ClientConnection) -> None:
         """Forgets the connection, cancels its admission and counts down the client's links.
 
         Also records a meta link's open copies, or detaches a config-store connection from its process.
@@ -317,7 +317,7 @@ class EndpointService:
             report.activity.in_flight for report in self.peer_listener.relays.reports()
         )
 
-    def _backend_changed(self) -> None:
+    def _on_meta_checked(self) -> None:
         """Acts on a health check of the MetaService, and wakes the connections that wait for admission.
 
         If the MetaService is reachable, sets the gate and makes orphaned links reconnect. After an unplanned loss, has
@@ -326,7 +326,7 @@ class EndpointService:
         planned = self.state.is_planned_pause
         if planned:  # clients go on without the store for a while, and would not hear of a new provider
             self.state.newcomers_wait_until = (self.state.held_until or time.monotonic()) + RECONNECT_SECONDS
-        if self.state.backend.reachable:
+        if self.state.meta.reachable:
             self._switch_gate()
             for connection, link in self.links():
                 if link.state is not LinkState.ORPHAN:
@@ -345,13 +345,13 @@ class EndpointService:
 
         Acts once for each MetaService, before its first link: the gate must see all links or none.
         """
-        if self._gate_instance_id == self.state.backend.instance_id:
+        if self._gate_instance_id == self.state.meta.instance_id:
             return
-        self._gate_instance_id = self.state.backend.instance_id
+        self._gate_instance_id = self.state.meta.instance_id
         self.state.gate.on = wants_gate(self.config, self._config_path) and not self.state.gate.off_reason
-        self.peer_listener.relays.gate_switched()
+        self.peer_listener.relays.announce_gate_state()
 
-    def _gate_changed(self, former: GateSignals) -> None:
+    def _on_gate_changed(self, former: GateSignals) -> None:
         """Orders mode ``recover`` after a new doubt or a broken replay, and pauses or resumes saves on all links.
 
         A broken replay also closes admission. Logs the gate's faults, and wakes the waiting tasks.
@@ -366,7 +366,7 @@ class EndpointService:
             # The daemon has the MetaService drop those keys before anybody reads them or takes their rank.
             _log.warning("a provider's replay has broken off")
             self.state.recover()
-            self.state.admit(Admission.SURVIVORS)
+            self.state.set_admission(Admission.SURVIVORS)
         if signals.pauses_saves != former.pauses_saves:
             self.peer_listener.relays.pause_saves(paused=signals.pauses_saves)
             for _, link in self.links():
@@ -380,22 +380,22 @@ class EndpointService:
         if not gate.lost_leases.may_be_in_use:
             return
         if self._target_is_local:
-            summaries = self._summaries(now)
+            summaries = self._poll_activity(now)
             copying_since = min((summary.copying_since for summary in summaries), default=-math.inf)
             seen_at = min((summary.taken_at for summary in summaries), default=-math.inf)
         else:
             copying_since = seen_at = math.inf  # the new master waits for them
-        gate.review_copies(copying_since=copying_since, seen_at=seen_at, now=now)
+        gate.resume_if_copies_ended(copying_since=copying_since, seen_at=seen_at, now=now)
         self.gate.announce_changes()
 
-    def _after_saving(self, callback: Callable[[], None]) -> None:
+    def _save_then_call(self, callback: Callable[[], None]) -> None:
         """Saves the state in the background, and calls ``callback`` only if that succeeds."""
 
-        async def save() -> None:
+        async def save_and_call() -> None:
             if await self._saver.save():
                 callback()
 
-        self._background.start("saving the history of a list", save())
+        self._background.start("saving the history of a list", save_and_call())
 
     def _apply_mode(self, reason: str) -> None:
         """Gives the state's new mode to all links, and wakes the connections that wait for admission."""
@@ -405,7 +405,7 @@ class EndpointService:
         self._wake_ticker.set()
         for connection, link in self.links():
             # Read anew for each link: a call that one link releases can make the gate change the mode again.
-            connection.run(link.set_mode(self.state.mode, now))
+            connection.run_actions(link.set_mode(self.state.mode, now))
         self.changed.notify()
 
     def is_quiet(
@@ -417,14 +417,14 @@ class EndpointService:
         """
         if self._has_unseen_copies(now):
             return False
-        summaries = self._summaries(now)
+        summaries = self._poll_activity(now)
         return bool(summaries) and all(s.is_quiet(started, quiet_seconds, settled_seconds) for s in summaries)
 
     def describe_activity(self, now: float) -> str:
         """Says what keeps the links from being quiet."""
         if self._has_unseen_copies(now):
             return "a save or load from before a broken link may still be open"
-        return describe_activity(self.requests_in_flight, self._summaries(now))
+        return describe_activity(self.requests_in_flight, self._poll_activity(now))
 
     def _has_unseen_copies(self, now: float) -> bool:
         """Returns whether this is the master, and a copy may go on that no open link can report."""
@@ -432,9 +432,9 @@ class EndpointService:
 
     def replicated_at(self, now: float) -> float:
         """Returns when a provider last answered a change of its list of keys; 0 or less if that is unknown."""
-        return max((summary.replicated_at for summary in self._summaries(now)), default=0.0)
+        return max((summary.replicated_at for summary in self._poll_activity(now)), default=0.0)
 
-    def _summaries(self, now: float) -> list[ActivitySummary]:
+    def _poll_activity(self, now: float) -> list[ActivitySummary]:
         """Returns the activity of the local links and of each relay, and requests new reports.
 
         Empty until all relays have reported the present mode.
@@ -443,7 +443,10 @@ class EndpointService:
         self.peer_listener.relays.request_reports()
         if any(report.mode is not self.state.mode for report in reports):
             return []
-        return [summarize([link for _, link in self.links()], now), *(report.activity for report in reports)]
+        return [
+            summarize_activity([link for _, link in self.links()], now),
+            *(report.activity for report in reports),
+        ]
 
     def cut(self) -> int:
         """Makes all clients reconnect together, the peers' too (see ``peers.hop``), and returns the link count.
@@ -453,7 +456,7 @@ class EndpointService:
         connected = [c for c in self._connections if c not in self._admissions]
         # A new client would take the rank of one that is not back yet. The daemon reopens admission when all are, but
         # may not see at once that they are gone.
-        self.state.admit(Admission.SURVIVORS)
+        self.state.set_admission(Admission.SURVIVORS)
         self.state.newcomers_wait_until = time.monotonic() + RECONNECT_SECONDS
         # When a provider's store connection closes, MemCache 1.3 drops its memory and then closes its link. If the
         # link were cut first, the MetaService could wait on it for an answer and hang, or close the next link instead.
@@ -464,7 +467,7 @@ class EndpointService:
         asyncio.get_running_loop().call_later(RELEASE_SECONDS, self._cut_remaining, awaited)
         self.state.set_connection_generation(secrets.randbits(63) | 1)  # never 0, which means none
         self._wake_ticker.set()
-        peer_link_count = self.peer_listener.drop()
+        peer_link_count = self.peer_listener.drop_links()
         return len(connected) + peer_link_count
 
     def _cut_remaining(self, connections: set[MetaConnection]) -> None:
@@ -473,7 +476,7 @@ class EndpointService:
             connection.cut()
         self._wake_ticker.set()
 
-    def _relay_failed(self) -> None:
+    def _on_relay_failed(self) -> None:
         """Cuts all links on a master, assumes open copies for one lease, and fails an incomplete quiesce.
 
         Some links broke, so all must: as after a restart of the endpoint, survivors reconnect first.
@@ -490,7 +493,7 @@ class EndpointService:
     # -- the master changes ----------------------------------------------------------------------
 
     async def set_target(self, target: AnyTarget | None, epoch: int | None) -> None:
-        """Persists and then applies the daemon's target. Raises ``EndpointError`` (see ``epochs``)."""
+        """Persists and then applies the daemon's target. Raises ``EndpointError`` (see ``state.epochs``)."""
         async with self._epoch_lock:
             epochs = self.state.epochs.assign(epoch, target)
             assigned = None if self.state.suspended else self.state.target
@@ -502,45 +505,45 @@ class EndpointService:
             before = self.state.target
             self.state.set_target(target, epochs, time.monotonic())
             if self.state.target != before:
-                self._watcher.target_changed()
-            self._master_changed()
+                self._watcher.restart_checks()
+            self._on_master_changed()
 
-    async def _see_epoch(self, epoch: int) -> None:
+    async def _record_peer_epoch(self, epoch: int) -> None:
         """Saves and applies a higher epoch that a peer has named, which stops relaying until the next target."""
         async with self._epoch_lock:
-            epochs = self.state.epochs.saw(epoch)
+            epochs = self.state.epochs.with_seen_epoch(epoch)
             if epochs == self.state.epochs:
                 return
             try:
                 await self._saver.save_epochs(epochs, self.state.target)
             except EndpointError as error:
                 _log.error("%s", error)  # the epoch applies even if it was not saved
-            self.state.see_epoch(epochs)
-            if epochs.outdated:
+            self.state.record_seen_epoch(epochs)
+            if epochs.is_outdated:
                 _log.warning("epoch %d has begun: this endpoint waits to be told its master", epoch)
-            self._master_changed()
+            self._on_master_changed()
 
-    def _heard_of_epoch(self, epoch: int) -> None:
+    def _record_peer_epoch_soon(self, epoch: int) -> None:
         """Starts a background task that saves and applies the epoch that a peer has named."""
-        self._background.start("recording a higher epoch", self._see_epoch(epoch))
+        self._background.start("recording a higher epoch", self._record_peer_epoch(epoch))
 
-    def _leave_master(self) -> None:
+    def _drop_links_to_old_master(self) -> None:
         """Drops every link to the previous MetaService, at once; what was in flight is answered with errors."""
-        self.peer_listener.drop()
+        self.peer_listener.drop_links()
         now = time.monotonic()
         for connection in list(self._connections):
             if connection in self._admissions:
                 continue  # its admission task detects the change
             if isinstance(connection, MetaConnection):
                 if connection.link is not None:
-                    connection.run(connection.link.server_lost(now))
+                    connection.run_actions(connection.link.on_server_lost(now))
             else:
                 connection.cut()
         self._wake_ticker.set()
 
-    def _master_changed(self) -> None:
+    def _on_master_changed(self) -> None:
         """Rescales the relay processes, wakes the waiting connections and requests a health check."""
-        self.peer_listener.scale()
+        self.peer_listener.scale_relays()
         self.changed.notify()
         self._watcher.request_check()
 
@@ -566,7 +569,7 @@ class EndpointService:
                 code="endpoint.restart-needed",
             )
         self.config = self.dialer.config = config
-        self.peer_listener.peers_changed(config)
+        self.peer_listener.apply_peers(config)
         self._watcher.request_check()
         return [peer.name for peer in config.peers]
 
@@ -596,5 +599,5 @@ class EndpointService:
         expired = self.state.expire(now)
         if expired:
             self.changed.notify()
-            self.peer_listener.scale()
+            self.peer_listener.scale_relays()
         return max(pause, MIN_TICK_SECONDS)

@@ -40,14 +40,14 @@ class Address:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Target:
+class DirectTarget:
     """A MetaService that is reached without a hop: its own port and its config-store port."""
 
     meta: Address
     config_store: Address
 
     @classmethod
-    def parse(cls, value: object, where: str = "target") -> Target:
+    def parse(cls, value: object, where: str = "target") -> DirectTarget:
         """Parses ``{"meta": "host:port", "config_store": "host:port"}``. Raises ``EndpointError``."""
         if not isinstance(value, dict) or set(value) != {"meta", "config_store"}:
             raise config_error(
@@ -80,7 +80,7 @@ class PeerTarget:
         return f"the endpoint of {self.peer}"
 
 
-AnyTarget = Target | PeerTarget
+AnyTarget = DirectTarget | PeerTarget
 
 
 def parse_target(value: object, where: str = "target") -> AnyTarget | None:
@@ -89,7 +89,7 @@ def parse_target(value: object, where: str = "target") -> AnyTarget | None:
         return None
     if isinstance(value, dict) and set(value) == {"peer"} and isinstance(value["peer"], str):
         return PeerTarget(value["peer"])
-    return Target.parse(value, where)
+    return DirectTarget.parse(value, where)
 
 
 def target_dict(target: AnyTarget | None) -> dict[str, str] | None:

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable
 
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.plan.engine import EngineObservation
 
 DRAIN_SECONDS = 30.0  # before a restart or a stop
@@ -22,14 +22,14 @@ Observe = Callable[[], Awaitable[EngineObservation | None]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Drained:
+class DrainResult:
     """How a drain ended. ``left`` requests were still there; ``None`` when the engine does not say."""
 
     seconds: float
     left: int | None
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the drain cut off no request, as far as the engine's metrics tell."""
         return self.left == 0
 
@@ -38,7 +38,7 @@ class Drained:
         if self.left is None:
             return f"it does not say how many requests it has; waited {self.seconds:.1f} s"
         if self.left:
-            return f"after {self.seconds:.0f} s the stop cuts off {counted(self.left, 'request')} that had not finished"
+            return f"after {self.seconds:.0f} s the stop cuts off {pluralize(self.left, 'request')} that had not finished"
         return f"drained in {self.seconds:.1f} s"
 
 
@@ -48,7 +48,7 @@ async def drain(
     deadline_seconds: float,
     clock: Callable[[], float] = monotonic_seconds,
     ended: Callable[[], bool] = lambda: False,
-) -> Drained:
+) -> DrainResult:
     """Waits until the engine has had no requests and no progress for ``QUIET_SECONDS``, or until the deadline.
 
     Args:
@@ -74,7 +74,7 @@ async def drain(
             quiet_since = None if left else quiet_since
             progress = sample.progress
         if quiet_since is not None and now - quiet_since >= QUIET_SECONDS:
-            return Drained(now - started, 0)
+            return DrainResult(now - started, 0)
         if now - started >= deadline_seconds or ended():
-            return Drained(now - started, left)
+            return DrainResult(now - started, left)
         await asyncio.sleep(POLL_SECONDS)

@@ -37,14 +37,14 @@ class UnconfirmedReports(NamedTuple):
 
 
 @dataclasses.dataclass(slots=True)
-class _Source:
+class _SourceCount:
     """The failed loads that one rank, or the scheduler, has reported."""
 
     loads: int = 0
     last_id: str | None = None
     lines_of_last: int = 0
 
-    def take(self, report: EngineObservation) -> None:
+    def add_report(self, report: EngineObservation) -> None:
         """Adds the report's failed loads, unless the report is a further line about the previous load."""
         is_same = report.failed_load_id is not None and report.failed_load_id == self.last_id
         if is_same and self.lines_of_last != report.failed_load_lines:
@@ -56,19 +56,19 @@ class _Source:
 
 
 @dataclasses.dataclass(slots=True)
-class _Output:
+class _RunReports:
     """The reports of failed loads in the log of one run."""
 
     instance: str
     counted: list[int] = dataclasses.field(default_factory=list)  # checksums of lines, oldest first
     counted_earlier: collections.Counter[int] = dataclasses.field(default_factory=collections.Counter)
-    sources: dict[str | None, _Source] = dataclasses.field(default_factory=dict)
+    sources: dict[str | None, _SourceCount] = dataclasses.field(default_factory=dict)
     ids: list[str] = dataclasses.field(default_factory=list)  # of loads without a source, oldest first
     deferred: list[tuple[float, int]] = dataclasses.field(default_factory=list)  # time and new loads
     last_seconds: float = 0.0
     scheduler_seconds: float = -math.inf  # of its last line that was counted
 
-    def loads(self) -> int:
+    def highest_source_count(self) -> int:
         return max((source.loads for source in self.sources.values()), default=0)
 
     def count_new_loads(self, report: EngineObservation, now_seconds: float) -> int:
@@ -88,9 +88,9 @@ class _Output:
             if several_ranks_failed and now_seconds < self.scheduler_seconds + REPEAT_SECONDS:
                 return 0
             self.scheduler_seconds = now_seconds
-        before = self.loads()
-        self.sources.setdefault(report.failed_load_source, _Source()).take(report)
-        return self.loads() - before
+        before = self.highest_source_count()
+        self.sources.setdefault(report.failed_load_source, _SourceCount()).add_report(report)
+        return self.highest_source_count() - before
 
 
 class FailedLoads:
@@ -102,11 +102,11 @@ class FailedLoads:
 
     def __init__(self, reread_lines: int) -> None:
         self._reread_lines = reread_lines
-        self._outputs: dict[str, _Output] = {}
+        self._outputs: dict[str, _RunReports] = {}
         self._failed_runs: set[tuple[str, str]] = set()
         self.unconfirmed: dict[str, UnconfirmedReports] = {}
 
-    def count(
+    def record_genuine(
         self, unit: str, instance: str, line: str, report: EngineObservation, now_seconds: float
     ) -> int:
         """Records a genuine report of failed loads, and returns how many of the loads are new."""
@@ -141,11 +141,11 @@ class FailedLoads:
             self._record_failure(unit, output.instance)
         return sum(confirmed)
 
-    def _register_line(self, unit: str, instance: str, line: str) -> _Output | None:
+    def _register_line(self, unit: str, instance: str, line: str) -> _RunReports | None:
         """Remembers the line and returns the state of its run; ``None`` if the last daemon has read the line."""
         output = self._outputs.get(unit)
         if output is None or output.instance != instance:
-            output = self._outputs[unit] = _Output(instance)
+            output = self._outputs[unit] = _RunReports(instance)
         checksum = zlib.crc32(line.encode(errors="replace"))
         if output.counted_earlier[checksum] > 0:
             output.counted_earlier[checksum] -= 1
@@ -174,11 +174,11 @@ class FailedLoads:
         self._failed_runs = set()
         return runs
 
-    def save(self) -> dict[str, tuple[str, list[int]]]:
+    def export_state(self) -> dict[str, tuple[str, list[int]]]:
         """Returns, by unit, the instance and the checksums of the lines that were counted last."""
         return {unit: (output.instance, list(output.counted)) for unit, output in self._outputs.items()}
 
     def restore(self, saved: Mapping[str, tuple[str, list[int]]]) -> None:
         """Loads the previous daemon's ``export_state``, so that lines which are read again are not counted twice."""
         for unit, (instance, counted) in saved.items():
-            self._outputs[unit] = _Output(instance, list(counted), collections.Counter(counted))
+            self._outputs[unit] = _RunReports(instance, list(counted), collections.Counter(counted))

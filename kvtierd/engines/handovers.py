@@ -76,7 +76,7 @@ class HandoverWatch:
         self._node = node
         self._detectors: dict[tuple[str, str | None], HandoverDetector] = {}  # by unit and instance
 
-    def round(self) -> None:
+    def run_round(self) -> None:
         """Drops the detectors of runs that have ended, and clears their units' handover problem."""
         supervisor = self._node.supervisor
         for unit_id, instance in list(self._detectors):

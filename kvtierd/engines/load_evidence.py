@@ -17,7 +17,7 @@ from kvtierd.pool.link import PoolLink
 PEER_SILENCE_SECONDS = 30.0  # after so long, a peer's memory counts as lost
 
 
-class _Run(NamedTuple):
+class _RunFact(NamedTuple):
     unit_id: str
     instance: str | None
 
@@ -79,7 +79,7 @@ class LoadEvidence:
         is_stop_planned = now_seconds - self._planned_stop_seconds <= PEER_SILENCE_SECONDS
         has_lost_memory = bool(lost_memory) and not is_stop_planned
         has_lost_service = not self._service_facts <= service_facts
-        has_crash = any(self._has_crashed(fact.unit_id) for fact in lost_memory if isinstance(fact, _Run))
+        has_crash = any(self._has_crashed(fact.unit_id) for fact in lost_memory if isinstance(fact, _RunFact))
         # The healer runs first in a round, so it may have closed the incident whose purge is seen now.
         is_healing = bool(incidents) or self._was_healing
         if (has_lost_memory or has_lost_service or has_crash) and not is_healing:
@@ -100,7 +100,7 @@ class LoadEvidence:
     def _read_service_facts(self, plan: NodePlan) -> set[Hashable]:
         """Returns markers of the state of MetaService and endpoint. Losing one can fail a load, also during a drain."""
         facts: set[Hashable] = set()
-        tier = self._pool.tier
+        tier = self._pool.pool_view
         if tier.state != "down" and tier.phase != "recovering":
             facts.add("serving")
         status = self._pool.status
@@ -109,19 +109,19 @@ class LoadEvidence:
         for unit in plan.units:
             view = self._node.view(unit.id)
             if unit.kind in {"meta", "endpoint"} and view is not None and view.pid is not None:
-                facts.add(_Run(unit.id, view.instance))
+                facts.add(_RunFact(unit.id, view.instance))
         return facts
 
     def _read_memory_facts(self, plan: NodePlan) -> set[Hashable]:
         """Returns markers of the pool's readiness and of its providers. One disappears when memory leaves the pool."""
         facts: set[Hashable] = set()
         # Not "joinable" alone, which also ends for a moment when an engine starts.
-        if self._pool.tier.state in {"pool_ready", "joinable"}:
+        if self._pool.pool_view.state in {"pool_ready", "joinable"}:
             facts.add("ready")
         for unit in filter(plan.pool.is_provider, plan.units):
             view = self._node.view(unit.id)
             if view is not None and view.pid is not None:
-                facts.add(_Run(unit.id, view.instance))
+                facts.add(_RunFact(unit.id, view.instance))
         for name, peer in self._node.membership.peer_facts(PEER_SILENCE_SECONDS).items():
             facts.update(("rank", name, rank.rank) for rank in peer.ranks)
         return facts

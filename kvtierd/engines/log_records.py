@@ -5,8 +5,8 @@ from __future__ import annotations
 import enum
 from typing import Final, NamedTuple
 
-from kvtierd.units.client_text import Continuation, without_log_tags
-from kvtierd.units.output_lines import split_line, split_trailing_process
+from kvtierd.units.output.client_text import Continuation, without_log_tags
+from kvtierd.units.output.lines import parse_output_line, split_trailing_process
 
 HEADER_CHARS: Final = 500
 MAX_HEADERS: Final = 256
@@ -80,5 +80,5 @@ def _problem_header(text: str) -> str:
     beginning = text[:HEADER_CHARS]
     if not any(level in beginning for level in _PROBLEM_LEVELS):  # spares most lines the parsing
         return ""
-    line = split_line(beginning)
+    line = parse_output_line(beginning)
     return line.header if line.level in _PROBLEM_LEVELS else ""

@@ -11,13 +11,13 @@ from pathlib import Path
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import LOG_TAGS
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import StateError
 from kvtierd.plan.docker import with_passed_variable
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.record import Record
-from kvtierd.units.client_text import LOG_TAG_BYTES, format_log_tag
+from kvtierd.units.output.client_text import LOG_TAG_BYTES, format_log_tag
 
 
 class _StoredTags(Record):
@@ -46,7 +46,7 @@ class LogTags:
             return spec
         tag = format_log_tag(secrets.token_bytes(LOG_TAG_BYTES))
         self._tags[spec.id] = tag
-        with suppressed("save the log tags", StateError):  # the status reports a full directory
+        with suppress_and_log("save the log tags", StateError):  # the status reports a full directory
             self._file.write({"tags": self._tags})
         env = {**spec.env, variable: spec.env.get(variable, "") + tag}
         argv = with_passed_variable(spec.argv, variable)

@@ -9,19 +9,19 @@ from typing import NamedTuple
 
 from kvtierd.base.foreign import describe_exception
 from kvtierd.engines.log_records import CUT_START_LINES, LogRecord, ReportChecker, ReportOrigin, split_records
-from kvtierd.memcache.start_errors import FirstMemcacheError, read_start_error
+from kvtierd.memcache.start_errors import FirstMemcacheError, parse_start_error
 from kvtierd.plan.engine import EngineDriver, EngineObservation
-from kvtierd.units.client_text import without_request
-from kvtierd.units.first_error import Crash, FirstError
+from kvtierd.units.crash.first_error import Crash, FirstErrorFinder
+from kvtierd.units.output.client_text import without_request
 
 # A line is slow if it takes more CPU time than this. Slow lines and errors are counted over a run's whole output.
 SLOW_SECONDS = 0.02
-MAX_SLOW = 20
+MAX_SLOW_LINES = 20
 MAX_ERRORS = 5
 MAX_LINE_CHARS = 64 * 1024
 
 
-def merged(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
+def merge_observations(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
     """Returns a copy of ``older``, updated with every value of ``newer`` that is not ``None``."""
     return older.model_copy(update={name: value for name, value in vars(newer).items() if value is not None})
 
@@ -68,8 +68,8 @@ class OutputParser:
         self._checker = ReportChecker()
         self._cut_start_lines = CUT_START_LINES if may_be_cut else 0  # that are still to come
         self._has_seen_tag = False
-        self._first_error = FirstError()
-        self._crash: tuple[FirstError, Crash | None] = (self._first_error, None)  # as of the last batch
+        self._first_error = FirstErrorFinder()
+        self._crash: tuple[FirstErrorFinder, Crash | None] = (self._first_error, None)  # as of the last batch
         self.logs_client_text = logs_client_text(driver)
         self.error: str | None = None
         self.fault: str | None = None
@@ -89,7 +89,7 @@ class OutputParser:
         return self._first_error.is_complete
 
     def forget_crash(self) -> None:
-        self._first_error = FirstError()
+        self._first_error = FirstErrorFinder()
 
     def parse_batch(self, lines: Sequence[str]) -> ParsedBatch:
         """Returns the values and load reports that the driver finds in the lines, and updates the attributes.
@@ -118,15 +118,15 @@ class OutputParser:
     def _parse_record(self, record: LogRecord, line: str, batch: ParsedBatch) -> None:
         """Adds a record's values and load report to ``batch``, and records any fatal or MemCache error."""
         text = record.text[:MAX_LINE_CHARS]
-        parsed = self._ask_driver(text)
+        parsed = self._parse_with_driver(text)
         fatal = self._find_own_fatal_error(text, parsed)
         self._first_error.read(text, fatal)
         if self.memcache_error is None:
-            self._read_memcache_error(text)
+            self._record_memcache_error(text)
         if fatal:
             self.last_fatal_line = line
         if parsed is not None:
-            batch.values = parsed if batch.values is None else merged(batch.values, parsed)
+            batch.values = parsed if batch.values is None else merge_observations(batch.values, parsed)
         report = parsed if parsed is not None and parsed.failed_loads else None
         if not self.logs_client_text:
             origin = ReportOrigin.ENGINE
@@ -139,20 +139,20 @@ class OutputParser:
         if report is not None:
             batch.load_reports.append(LoadReport(line, report, origin))
 
-    def _read_memcache_error(self, text: str) -> None:
+    def _record_memcache_error(self, text: str) -> None:
         """Sets ``memcache_error`` if the text, outside any logged request, has a MemCache error of known cause."""
         # Requests are cut out only of the few lines that need it.
-        error = read_start_error(text) and read_start_error(without_request(text))
+        error = parse_start_error(text) and parse_start_error(without_request(text))
         if error and error.cause:
             self.memcache_error = error
 
     def _find_own_fatal_error(self, text: str, parsed: EngineObservation | None) -> str | None:
         """Returns the fatal error that the driver finds outside a logged request, since the status shows its text."""
         if parsed is not None and parsed.fatal and (own_text := without_request(text)) != text:
-            parsed = self._ask_driver(own_text)
+            parsed = self._parse_with_driver(own_text)
         return parsed.fatal if parsed else None
 
-    def _ask_driver(self, text: str) -> EngineObservation | None:
+    def _parse_with_driver(self, text: str) -> EngineObservation | None:
         """Returns the driver's ``read_line`` result.
 
         If that fails, counts the failure, sets ``error`` and returns ``None``.
@@ -174,4 +174,4 @@ class OutputParser:
             return None  # or a few awkward requests would hide all later failed loads
         if self._errors >= MAX_ERRORS:
             return "fails"
-        return "is too slow" if self._slow_lines >= MAX_SLOW else None
+        return "is too slow" if self._slow_lines >= MAX_SLOW_LINES else None

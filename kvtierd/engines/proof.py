@@ -20,7 +20,7 @@ PROOF_SECONDS = 60.0  # the first token of a large model may take long: kernels 
 RETRY_SECONDS = 2.0
 
 
-class _Failure(NamedTuple):
+class _FailedProbe(NamedTuple):
     instance: str
     why: str
     at_seconds: float
@@ -39,7 +39,7 @@ class GenerationProof:
         # By unit, the instance and its latest request. The task outlives the ``check`` that began it; it is cancelled by
         # a ``check`` of another instance, or by ``close``.
         self._requests: dict[str, tuple[str, asyncio.Task[None]]] = {}
-        self._failed: dict[str, _Failure] = {}  # by unit
+        self._failed: dict[str, _FailedProbe] = {}  # by unit
 
     async def check(self, spec: UnitSpec, process: UnitProcess) -> str | None:
         """Returns ``None`` once this instance has generated a token or need not; before that, why it is not ready.
@@ -59,7 +59,7 @@ class GenerationProof:
         idle = task is None or task.done()
         due = failure is None or loop.time() - failure.at_seconds >= RETRY_SECONDS
         if idle and due:
-            task = spawn(f"first token of {spec.id}", self._prove(spec, process))
+            task = spawn(f"first token of {spec.id}", self._probe_and_record(spec, process))
             self._requests[spec.id] = (process.instance, task)
             await asyncio.wait({task}, timeout=0.2)  # a small engine has answered by then
             if self._proved.get(spec.id) == process.instance:
@@ -70,11 +70,11 @@ class GenerationProof:
             return f"it has not generated a token: {failure.why}"
         return "waits for its first generated token"
 
-    def _last_failure(self, spec: UnitSpec, process: UnitProcess) -> _Failure | None:
+    def _last_failure(self, spec: UnitSpec, process: UnitProcess) -> _FailedProbe | None:
         failure = self._failed.get(spec.id)
         return failure if failure is not None and failure.instance == process.instance else None
 
-    async def _prove(self, spec: UnitSpec, process: UnitProcess) -> None:
+    async def _probe_and_record(self, spec: UnitSpec, process: UnitProcess) -> None:
         """Sends a probe, and records the instance as proven or why the probe failed. May call ``on_embeds``."""
         try:
             embedding = await self._probes.send(spec, process.instance, timeout_seconds=PROOF_SECONDS)
@@ -86,7 +86,7 @@ class GenerationProof:
             if embedding is not None:
                 self._on_embeds(spec)
             return
-        self._failed[spec.id] = _Failure(process.instance, why, asyncio.get_running_loop().time())
+        self._failed[spec.id] = _FailedProbe(process.instance, why, asyncio.get_running_loop().time())
 
     async def close(self) -> None:
         """Cancels the requests in progress."""

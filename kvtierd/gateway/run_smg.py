@@ -55,7 +55,7 @@ class StartError(Exception):
         self.status = status
 
 
-def _log(text: object) -> None:
+def _log_error(text: object) -> None:
     sys.stderr.write(f"ERROR: {text}\n")
 
 
@@ -69,7 +69,7 @@ def _read_config(path: str) -> Any:
 # --- the main process ---
 
 
-def _addresses(config_path: str) -> list[tuple[str, int]]:
+def _read_addresses(config_path: str) -> list[tuple[str, int]]:
     """Returns the (host, port) for clients and that for metrics.
 
     The listeners and a child's descriptors keep this order.
@@ -92,7 +92,7 @@ def _listen(host: str, port: int) -> socket.socket:
     return listener
 
 
-def _readable(sockets: list[socket.socket], timeout_seconds: float | None) -> list[object]:
+def _wait_readable(sockets: list[socket.socket], timeout_seconds: float | None) -> list[object]:
     """Waits until any socket is readable, and returns the readable sockets; empty after the timeout.
 
     Unlike ``select``, this takes descriptors above 1023, which connections to the placeholders can lead to.
@@ -103,7 +103,7 @@ def _readable(sockets: list[socket.socket], timeout_seconds: float | None) -> li
         return [key.fileobj for key, _ in selector.select(timeout_seconds)]
 
 
-def _control_socket(purpose: str) -> socket.socket:
+def _open_control_socket(purpose: str) -> socket.socket:
     """Listens on the abstract Unix socket ``kvtierd-PURPOSE-PID``, with a random suffix if that name is taken."""
     control = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     name = f"\0kvtierd-{purpose}-{os.getpid()}"
@@ -159,29 +159,29 @@ class Launcher:
     """The main process. A child reports on its channel how its start went, and drains when the channel is closed."""
 
     def __init__(self, argv: list[str]) -> None:
-        self._addresses = _addresses(argv[-1])
+        self._addresses = _read_addresses(argv[-1])
         servers = _load_sibling("placeholder_servers").PlaceholderServers()
         # Before the gateway can answer: kvtierd takes one that runs without this socket for an older release's.
-        placeholders = _serve_placeholders(_control_socket("placeholders"), servers)
+        placeholders = _serve_placeholders(_open_control_socket("placeholders"), servers)
         threading.Thread(target=asyncio.run, args=(placeholders,), daemon=True).start()
         self._listeners = [_listen(*address) for address in self._addresses]
-        self._control = _control_socket("restart")
+        self._control = _open_control_socket("restart")
         self._draining: list[subprocess.Popen[bytes]] = []
-        self._child, self._channel = self._start(argv)
+        self._child, self._channel = self._start_child(argv)
 
     def run(self) -> NoReturn:
         """Serves restart requests until SIGTERM or the end of the current child."""
         try:
             while True:
-                readable = _readable([self._channel, self._control], 1 if self._draining else None)
+                readable = _wait_readable([self._channel, self._control], 1 if self._draining else None)
                 self._draining = [child for child in self._draining if child.poll() is None]
                 # The child has already reported its start, so its channel becomes readable only when it fails or ends.
                 if self._channel in readable:
-                    _log(f"SMG ended with status {self._child.wait()}")
+                    _log_error(f"SMG ended with status {self._child.wait()}")
                     sys.exit(1)
                 if readable:
                     with contextlib.suppress(OSError, ValueError), self._control.accept()[0] as peer:
-                        self._answer(peer)
+                        self._handle_restart_request(peer)
         finally:
             # Asked first, since the steps below end a healthy child too.
             crashed = self._child.poll() is not None
@@ -194,16 +194,16 @@ class Launcher:
                 for child in children:
                     child.wait()  # bounded by the unit's stop timeout
 
-    def _answer(self, peer: socket.socket) -> None:
+    def _handle_restart_request(self, peer: socket.socket) -> None:
         """Starts a new child with the requested command, lets the old child drain, and answers "ok" or the error.
 
         If the addresses have changed, nothing is started and no answer is sent.
         """
         argv = _read_request(peer)
         try:
-            if _addresses(argv[-1]) != self._addresses:
+            if _read_addresses(argv[-1]) != self._addresses:
                 return  # no answer: kvtierd stops and starts the unit
-            started = self._start(argv)
+            started = self._start_child(argv)
         except StartError as error:
             peer.send(str(error).encode())
             return
@@ -216,7 +216,7 @@ class Launcher:
         self._child, self._channel = started
         peer.send(OK.encode())
 
-    def _start(self, argv: list[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    def _start_child(self, argv: list[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
         """Starts a child and waits until it accepts connections.
 
         On success the caller owns the child and its channel. A ``StartError`` leaves neither behind.
@@ -231,7 +231,7 @@ class Launcher:
             raise StartError(f"{argv[0]} cannot be run: {error.strerror}; check [gateway] python") from None
         answer = f"SMG did not start within {START_SECONDS:g} s"
         try:
-            if _readable([channel], START_SECONDS):
+            if _wait_readable([channel], START_SECONDS):
                 answer = channel.recv(MAX_MESSAGE_BYTES).decode(errors="replace")
         except SystemExit:  # SIGTERM; the child serves nobody yet
             child.kill()
@@ -249,7 +249,7 @@ class Launcher:
 # --- a child ---
 
 
-def _read_key(path: str) -> str:
+def _read_key_file(path: str) -> str:
     """Reads a key from its file, by the same rules as ``kvtierd.base.secrets.files``."""
     try:
         with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
@@ -264,9 +264,9 @@ def _read_key(path: str) -> str:
     return words[-1].decode()
 
 
-def _api_key(config: dict[str, Any]) -> str | None:
+def _read_api_key(config: dict[str, Any]) -> str | None:
     """Returns the clients' API key, or ``None`` if no key file is configured."""
-    return _read_key(config["api_key_file"]) if config["api_key_file"] else None
+    return _read_key_file(config["api_key_file"]) if config["api_key_file"] else None
 
 
 def _install_hint() -> str:
@@ -283,7 +283,7 @@ def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
     import http.client
     import ssl
 
-    def ready_count() -> int:
+    def fetch_ready_count() -> int:
         connection = http.client.HTTPConnection(LOOPBACK, options["port"], timeout=2)
         if options["server_cert_path"]:
             tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -307,7 +307,7 @@ def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
     since = None
     while True:  # the main process enforces the deadline
         with contextlib.suppress(OSError):
-            ready = ready_count()
+            ready = fetch_ready_count()
             since = since or time.monotonic()
             limit_seconds = ALL_WORKERS_SECONDS if ready else ANY_WORKER_SECONDS
             if ready >= listed_count() or time.monotonic() - since > limit_seconds:
@@ -338,14 +338,14 @@ def _is_on_port(fd: int, port: int, *, listening: bool) -> bool:
     return False
 
 
-def _wait_for_clients(config_path: str, port: int, api_key: str | None) -> None:
+def _wait_for_clients_to_leave(config_path: str, port: int, api_key: str | None) -> None:
     """Blocks until no connection on the port is open, the API key has changed, or ``KEEP_ALIVE_SECONDS`` are over.
 
     On SIGTERM, SMG closes keep-alive connections without notice, which fails a request that is being sent just then.
     """
     deadline = time.monotonic() + KEEP_ALIVE_SECONDS
     with contextlib.suppress(StartError):
-        while time.monotonic() < deadline and _api_key(_read_config(config_path)) == api_key:
+        while time.monotonic() < deadline and _read_api_key(_read_config(config_path)) == api_key:
             if not any(
                 _is_on_port(int(fd.name), port, listening=False) for fd in Path("/proc/self/fd").iterdir()
             ):
@@ -353,7 +353,7 @@ def _wait_for_clients(config_path: str, port: int, api_key: str | None) -> None:
             time.sleep(1)
 
 
-def _swap(listener: tuple[int, int, bytes], new_fd: int) -> None:
+def _swap_listener(listener: tuple[int, int, bytes], new_fd: int) -> None:
     """Replaces the socket behind one of SMG's listeners with that of ``new_fd``, also in epoll, and closes ``new_fd``."""
     fd, epoll_fd, event = listener
     epoll_ctl = ctypes.CDLL(None, use_errno=True).epoll_ctl  # select.epoll cannot set an event's data
@@ -374,7 +374,7 @@ def _share_ports(
     It runs in a thread beside SMG. When the clients have left, or on a failure, it ends this process with SIGTERM.
     """
     try:
-        _, client_port = _addresses(config_path)[0]
+        _, client_port = _read_addresses(config_path)[0]
         # First, since SMG registers its listener twice. With the first registration, it would never accept again.
         _wait_for_workers(options, admin_key)
         listeners = []
@@ -383,20 +383,20 @@ def _share_ports(
                 time.sleep(0.02)
             listeners.append(listener)
         for index, listener in enumerate(listeners):
-            _swap(listener, fds[index])
+            _swap_listener(listener, fds[index])
         # Only after the swap: on this answer the main process lets the old child drain.
         channel.send(OK.encode())
         channel.recv(1)  # blocks until the main process closes the channel
         for listener in listeners:
             # SMG keeps accepting, but on a port that no client knows. Its open connections are not touched.
-            _swap(listener, _listen(LOOPBACK, 0).detach())
-        _wait_for_clients(config_path, client_port, options["api_key"])
+            _swap_listener(listener, _listen(LOOPBACK, 0).detach())
+        _wait_for_clients_to_leave(config_path, client_port, options["api_key"])
     finally:
         # SMG runs in the main thread and shuts down on this signal, also after a failure in this thread.
         os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _serve(config_path: str, channel: socket.socket, fds: list[int]) -> None:
+def _run_smg(config_path: str, channel: socket.socket, fds: list[int]) -> None:
     """Runs SMG until it shuts down, on temporary ports until a thread swaps in ``fds``. Raises ``StartError``."""
     try:
         from smg.router import Router
@@ -405,9 +405,9 @@ def _serve(config_path: str, channel: socket.socket, fds: list[int]) -> None:
         raise StartError(f"SMG is not installed ({error}); to install it: {_install_hint()}") from None
     config = _read_config(config_path)
     options = config["options"]
-    admin_key = _read_key(config["admin_key_file"])
+    admin_key = _read_key_file(config["admin_key_file"])
     options["control_plane_api_keys"] = [("kvtierd", "kvtierd", admin_key, "admin")]
-    options["api_key"] = _api_key(config)
+    options["api_key"] = _read_api_key(config)
     # Bound but not listening: that reserves the ports, and SMG can still bind them.
     with socket.socket() as api, socket.socket() as metrics:
         for name, reserved in (("port", api), ("prometheus_port", metrics)):
@@ -442,7 +442,7 @@ def main() -> None:
     channel = socket.socket(fileno=fds[0]) if fds else None
     try:
         if channel is not None:
-            _serve(config_path, channel, fds[1:])
+            _run_smg(config_path, channel, fds[1:])
             return
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)  # a request takes two descriptors
         with contextlib.suppress(ValueError, OSError):
@@ -451,7 +451,7 @@ def main() -> None:
         Launcher([sys.executable, "-I", "-u", *sys.argv]).run()
     except StartError as error:
         if channel is None:
-            _log(error)
+            _log_error(error)
         else:
             channel.send(str(error).encode())
         sys.exit(error.status)

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from kvtierd.plan.addresses import LOOPBACK
 from kvtierd.plan.engine import API_VERSION
 from kvtierd.plan.gateway import GatewayContext, GatewayLaunch, GatewayObservation, Worker, WorkerState
 from kvtierd.plan.model import FileSpec, HttpCall, StopPolicy
+from kvtierd.plan.network.addresses import LOOPBACK
 from kvtierd.plan.samples import Sample, read_samples
 
 LAUNCHER = str(Path(__file__).with_name("run_smg.py"))
@@ -46,7 +46,7 @@ class SmgDriver:
         config = {
             "admin_key_file": context.admin_key_file,
             "api_key_file": context.settings.api_key_file,
-            "options": _options(context),
+            "options": _router_options(context),
         }
         file = FileSpec(path=f"{context.conf_dir}/smg.json", content=json.dumps(config, indent=2) + "\n")
         return GatewayLaunch(
@@ -61,7 +61,7 @@ class SmgDriver:
 
     def render_workers(self, workers: Sequence[Worker]) -> str:
         # SMG rejects the whole file if an address occurs twice.
-        entries = {worker.url: _entry(worker) for worker in workers}
+        entries = {worker.url: _discovery_entry(worker) for worker in workers}
         return json.dumps({"version": 1, "workers": list(entries.values())}, indent=2) + "\n"
 
     def read_workers(self, body: bytes) -> dict[str, WorkerState]:
@@ -91,7 +91,7 @@ class SmgDriver:
         responses = Counter[str]()
         for sample in samples.get(_RESPONSES, ()):
             if not sample.labels.get("path", "").startswith(_CONTROL_PATHS):
-                responses[_status(sample.labels)] += int(sample.value)
+                responses[_response_status(sample.labels)] += int(sample.value)
         model_requests = Counter[str]()
         for sample in samples.get(_MODEL_REQUESTS, ()):
             model_requests[sample.labels.get("model", "")] += int(sample.value)
@@ -119,7 +119,7 @@ def _model_responses(samples: Mapping[str, list[Sample]]) -> dict[str, dict[str,
     return dict(models)
 
 
-def _status(labels: Mapping[str, str]) -> str:
+def _response_status(labels: Mapping[str, str]) -> str:
     """Returns the HTTP status in a sample's labels, but "429" for a timeout in the queue.
 
     Such a request gets 503, and counts like a request that found the queue full.
@@ -127,7 +127,7 @@ def _status(labels: Mapping[str, str]) -> str:
     return "429" if labels.get("error_code") == "admission_queue_timeout" else labels.get("status_code", "")
 
 
-def _entry(worker: Worker) -> dict[str, Any]:
+def _discovery_entry(worker: Worker) -> dict[str, Any]:
     """Returns a worker's entry in SMG's list. It names no model, since SMG asks the engine for the name that it serves."""
     entry: dict[str, Any] = {"id": worker.id, "url": worker.url}
     if worker.role != "both":
@@ -141,7 +141,7 @@ def _entry(worker: Worker) -> dict[str, Any]:
     return entry
 
 
-def _options(context: GatewayContext) -> dict[str, Any]:
+def _router_options(context: GatewayContext) -> dict[str, Any]:
     """Returns SMG's options, as fields of its ``RouterArgs``."""
     settings = context.settings
     return {

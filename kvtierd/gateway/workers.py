@@ -13,9 +13,9 @@ from typing import Literal, NamedTuple
 
 from kvtierd.base.wording import HEADLESS_PART
 from kvtierd.cluster.v1.peers_pb2 import Traffic
-from kvtierd.plan.addresses import MAX_PORT, canonical_host
 from kvtierd.plan.gateway import Worker
-from kvtierd.plan.gateway_unit import other_weights
+from kvtierd.plan.gateways.launch import describe_weights_mismatch
+from kvtierd.plan.network.addresses import MAX_PORT, canonical_host
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -46,7 +46,7 @@ class EngineEntry:
     role: str = ""
 
     @property
-    def key(self) -> tuple[str, str]:
+    def run_id(self) -> tuple[str, str]:
         """The unit and the instance, which identify this run of the engine on its node."""
         return self.unit, self.instance
 
@@ -111,7 +111,7 @@ class Confirmation:
         return not self.problem and (entry.worker.id in self.routed) == wanted
 
 
-def engine_entry(
+def next_engine_entry(
     view: UnitView,
     planned: Worker | str,
     before: EngineEntry | None,
@@ -156,7 +156,7 @@ def _next_listing(
 ) -> tuple[Listing, str]:
     """Returns the listing for this run of an engine, and why that is not "in". The first case that applies decides."""
     if view.pid is None or view.state is UnitState.STOPPING:
-        return "out", f"it is {_STATES.get(view.state, view.state)}"
+        return "out", f"it is {_STATE_PHRASES.get(view.state, view.state)}"
     if unfit:
         return "out", unfit
     if view.serving and not suspect:
@@ -172,7 +172,7 @@ def _next_listing(
     return before.listing, before.reason
 
 
-_STATES: Mapping[str, str] = {
+_STATE_PHRASES: Mapping[str, str] = {
     UnitState.PLANNED: "not started yet",
     UnitState.BACKOFF: "down",
     UnitState.FAILED: "down",
@@ -195,7 +195,7 @@ def _host_and_port(worker: Worker) -> tuple[str, int]:
     return (canonical_host(url["host"]), int(url["port"])) if url else (worker.url, 0)
 
 
-def worker_list(
+def choose_workers(
     reports: Mapping[str, WorkerReport],
     here: str,
     model: str | None,
@@ -223,7 +223,7 @@ def worker_list(
             continue
         if node != here and not is_well_formed(worker, node):
             continue  # saved by an earlier release; the id may be another node's
-        why = None if node == here else _why_not_from_peer(worker, node, here, peer_hosts)
+        why = None if node == here else _why_not_list_peer_worker(worker, node, here, peer_hosts)
         is_prefill_or_decode = worker.role != "both"
         if why is not None:
             excluded[worker.id] = why
@@ -234,9 +234,9 @@ def worker_list(
     workers = [worker for _, worker in offered]
     # The name "" groups the workers whose name does not count: all of them if only one model is served, and
     # otherwise those whose name is not known.
-    names = _names(workers) if models is not None else {worker.id: "" for worker in workers}
+    names = _served_names_by_id(workers) if models is not None else {worker.id: "" for worker in workers}
     if models is None or not mixed_weights:
-        excluded |= _with_other_weights(workers, names, {"": model or "", **(models or {})})
+        excluded |= _exclusions_for_other_weights(workers, names, {"": model or "", **(models or {})})
     offered = [(entry, worker) for entry, worker in offered if worker.id not in excluded]
     healthy = {(names[w.id], w.role) for e, w in offered if e.listing == "in"}
     by_address: dict[tuple[str, int], Worker] = {}
@@ -253,13 +253,13 @@ def worker_list(
     return sorted(by_address.values(), key=lambda w: w.id), excluded
 
 
-def _names(workers: Sequence[Worker]) -> dict[str, str]:
+def _served_names_by_id(workers: Sequence[Worker]) -> dict[str, str]:
     """Returns each worker's served name by id. A node before 0.3 reports none, so that of the same model is taken."""
     by_model = {worker.model: worker.served_name for worker in workers if worker.served_name}
     return {worker.id: worker.served_name or by_model.get(worker.model, "") for worker in workers}
 
 
-def _with_other_weights(
+def _exclusions_for_other_weights(
     workers: Sequence[Worker], names: Mapping[str, str], wanted: Mapping[str, str]
 ) -> dict[str, str]:
     """Returns, by id, why a worker must stay out so that each served name stands for one model."""
@@ -276,13 +276,13 @@ def _with_other_weights(
                 "it is not known under which name it serves, and the gateway has other models"
             )
         elif worker.model != served and name:
-            excluded[worker.id] = other_weights(worker.model, name, served)
+            excluded[worker.id] = describe_weights_mismatch(worker.model, name, served)
         elif worker.model != served:
             excluded[worker.id] = f"its model is {worker.model!r}, and the gateway serves {served!r}"
     return excluded
 
 
-def _why_not_from_peer(
+def _why_not_list_peer_worker(
     worker: Worker, node: str, here: str, peer_hosts: Mapping[str, Collection[str]]
 ) -> str | None:
     """Returns a reason if the peer may run no engines, or its worker's address is loopback or unknown; else ``None``."""

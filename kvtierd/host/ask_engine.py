@@ -28,7 +28,7 @@ MARK = "KVTIERD-ENGINE "
 SAMPLES = {"word": "kvtierd", "whole": "1", "number": "1.5", "size": "1K", "object": "{}", "list": "[]"}
 
 
-def accepted_by(action: argparse.Action) -> list[str]:
+def accepted_forms(action: argparse.Action) -> list[str]:
     """Returns the forms of value that an option accepts, found by calling its type function with samples."""
     kind: Any = action.type
     if kind is None or action.choices is not None:
@@ -47,7 +47,7 @@ def describe_option(action: argparse.Action, names: list[str], deprecated: bool)
     """Returns the ``EngineOption`` fields of an argparse action."""
     option: dict[str, Any] = {"names": names}
     if action.nargs != 0:
-        option["accepts"] = accepted_by(action)
+        option["accepts"] = accepted_forms(action)
     if action.choices is not None:
         option["choices"] = [str(choice) for choice in action.choices]
     if action.nargs not in (None, 0):
@@ -61,27 +61,27 @@ def describe_option(action: argparse.Action, names: list[str], deprecated: bool)
     return option
 
 
-def parser_of(parser: argparse.ArgumentParser, words: list[str]) -> argparse.ArgumentParser:
+def find_subparser(parser: argparse.ArgumentParser, words: list[str]) -> argparse.ArgumentParser:
     """Returns the parser of the innermost subcommand that these words name, else ``parser`` itself."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for word in words:
                 if word in action.choices:
-                    return parser_of(action.choices[word], words)
+                    return find_subparser(action.choices[word], words)
     return parser
 
 
-def options_of(start: list[str]) -> list[dict[str, Any]]:
+def capture_options(start: list[str]) -> list[dict[str, Any]]:
     """Runs the program in this process up to its argument parsing, and returns its options. argparse stays patched."""
     options: list[dict[str, Any]] = []
 
     # A BaseException, so that an "except Exception" in the engine does not catch it.
-    class ReachedError(BaseException):
+    class ParserReachedError(BaseException):
         pass
 
-    def caught(self: argparse.ArgumentParser, *_: object) -> None:
+    def collect_options_and_stop(self: argparse.ArgumentParser, *_: object) -> None:
         """Stands in for ``parse_known_args``: appends the parser's options to the result, then raises."""
-        parser = parser_of(self, start)
+        parser = find_subparser(self, start)
         names: dict[int, list[str]] = {}
         for name, action in parser._option_string_actions.items():  # also names that the help hides
             names.setdefault(id(action), []).append(name)
@@ -89,10 +89,10 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
         for action in {id(a): a for a in parser._option_string_actions.values()}.values():
             is_old = action in old or bool(getattr(action, "deprecated", False))
             options.append(describe_option(action, names[id(action)], is_old))
-        raise ReachedError
+        raise ParserReachedError
 
     # parse_args calls this method too. It is never restored, since the process ends after one answer.
-    setattr(argparse.ArgumentParser, "parse_known_args", caught)  # noqa: B010 - mypy refuses the plain way
+    setattr(argparse.ArgumentParser, "parse_known_args", collect_options_and_stop)  # noqa: B010 - mypy refuses the plain way
     try:
         if start[0] == "-m":
             sys.argv = start[1:]
@@ -100,12 +100,12 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
         else:
             sys.argv = start
             runpy.run_path(start[0], run_name="__main__")
-    except ReachedError:
+    except ParserReachedError:
         pass
     return options
 
 
-def files_of(path: str) -> Iterator[str]:
+def find_package_files(path: str) -> Iterator[str]:
     """Yields the installed Python files at ``package/file.py`` or below ``package/directory``, without importing."""
     package, _, rest = path.partition("/")
     spec = importlib.util.find_spec(package)
@@ -117,7 +117,7 @@ def files_of(path: str) -> Iterator[str]:
             yield from (os.path.join(directory, name) for name in sorted(names) if name.endswith(".py"))
 
 
-def fingerprints_of(paths: list[str]) -> dict[str, Any]:
+def fingerprint_files(paths: list[str]) -> dict[str, Any]:
     """Returns each path's SHA-256 under ``fingerprints``, and the files' times under ``modified_ns``.
 
     The times tell when a cached answer is outdated.
@@ -125,14 +125,14 @@ def fingerprints_of(paths: list[str]) -> dict[str, Any]:
     fingerprints = dict.fromkeys(paths, "")
     modified_ns = {}
     for path in paths:
-        for file in files_of(path):
+        for file in find_package_files(path):
             modified_ns[file] = os.stat(file).st_mtime_ns
             with open(file, "rb") as stream:
                 fingerprints[path] = hashlib.sha256(stream.read()).hexdigest()
     return {"fingerprints": fingerprints, "modified_ns": modified_ns}
 
 
-def keys_in(paths: str) -> dict[str, Any]:
+def scan_json_option_keys(paths: str) -> dict[str, Any]:
     """Scans the source files at ``paths``, separated by blanks, for the JSON keys of an option.
 
     Returns ``keys`` (fields and names that are looked up), ``refused`` (with the messages), and ``strict`` (whether
@@ -141,29 +141,35 @@ def keys_in(paths: str) -> dict[str, Any]:
     keys: set[str] = set()
     refused: dict[str, str] = {}
     strict = False
-    for file in (file for path in paths.split() for file in files_of(path)):
+    for file in (file for path in paths.split() for file in find_package_files(path)):
         with open(file, encoding="utf-8") as stream:
             nodes = list(ast.walk(ast.parse(stream.read())))
-        forbids = any(forbids_others(node) for node in nodes)
+        forbids = any(forbids_extra_fields(node) for node in nodes)
         strict = strict or forbids
         # Skip nested conditions: they reject a key only in combination with another.
         inner = {id(n) for o in nodes if isinstance(o, ast.If) for part in o.body for n in ast.walk(part)}
         for node in nodes:
-            keys.update(name for name in lookup_keys(node) if isinstance(name, str) and name.isidentifier())
+            keys.update(
+                name for name in possible_dict_keys(node) if isinstance(name, str) and name.isidentifier()
+            )
             if forbids and isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
                 keys.add(node.target.id)
             elif (
-                isinstance(node, ast.If) and id(node) not in inner and (reason := raise_message(node.body[0]))
+                isinstance(node, ast.If)
+                and id(node) not in inner
+                and (reason := message_of_raise(node.body[0]))
             ):
                 # A key is refused by 'if "key" in table: raise ...'. Of an "or", only the first part is read.
                 either = isinstance(node.test, ast.BoolOp) and isinstance(node.test.op, ast.Or)
                 test = node.test.values[0] if either else node.test  # type: ignore[attr-defined]
                 if isinstance(test, ast.Compare) and isinstance(test.ops[0], ast.In):
-                    refused.update({name: reason for name in lookup_keys(test) if isinstance(name, str)})
+                    refused.update(
+                        {name: reason for name in possible_dict_keys(test) if isinstance(name, str)}
+                    )
     return {"keys": sorted(keys - set(refused)), "refused": refused, "strict": strict}
 
 
-def forbids_others(node: ast.AST) -> bool:
+def forbids_extra_fields(node: ast.AST) -> bool:
     """Returns whether the node is pydantic's ``extra="forbid"``, or a class with vLLM's ``@config``, which implies it."""
     if isinstance(node, ast.keyword):
         return node.arg == "extra" and getattr(node.value, "value", "") == "forbid"
@@ -172,7 +178,7 @@ def forbids_others(node: ast.AST) -> bool:
     )
 
 
-def lookup_keys(node: ast.AST) -> list[Any]:
+def possible_dict_keys(node: ast.AST) -> list[Any]:
     """Returns the constants in this AST node that are, or may later be, used as dictionary keys."""
     candidates: list[ast.AST] = []
     if isinstance(node, ast.Call) and getattr(node.func, "attr", "").startswith(("get", "pop")):
@@ -198,7 +204,7 @@ def is_config_variable(node: ast.AST) -> bool:
     return name.endswith("config")
 
 
-def raise_message(statement: ast.stmt) -> str:
+def message_of_raise(statement: ast.stmt) -> str:
     """Returns the joined string constants of a ``raise`` statement; "" for any other statement."""
     if not isinstance(statement, ast.Raise):
         return ""
@@ -213,11 +219,13 @@ def main() -> None:
     request = json.loads(sys.argv[1])
     answer = os.dup(1)
     os.dup2(2, 1)
-    result: dict[str, Any] = {"tables": {n: keys_in(path) for n, path in request.get("tables", {}).items()}}
+    result: dict[str, Any] = {
+        "tables": {n: scan_json_option_keys(path) for n, path in request.get("tables", {}).items()}
+    }
     if request.get("files"):
-        result.update(fingerprints_of(request["files"]))
+        result.update(fingerprint_files(request["files"]))
     try:
-        result["options"] = options_of(request["start"])
+        result["options"] = capture_options(request["start"])
         if not result["options"]:
             result["problem"] = "it does not read its arguments with argparse"
     except BaseException as error:

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import psutil
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import HostError
 from kvtierd.host.docker_client import ContainerState, DockerClient
-from kvtierd.host.outside import run_outside
+from kvtierd.host.sandbox import run_outside
 from kvtierd.host.view import HostView
-from kvtierd.plan.homes import homes_directory
+from kvtierd.plan.runner.homes import homes_directory
 
 # The first process of each container that was seen running, so that probes go on while docker's daemon is away.
 _first_processes: dict[tuple[str, str], psutil.Process] = {}
@@ -26,7 +26,7 @@ _first_processes: dict[tuple[str, str], psutil.Process] = {}
 def docker_client(program: str, user: str | None = None, view: HostView | None = None) -> DockerClient:
     """Returns a client that runs as a unit's does: as ``user``, and outside the daemon's sandbox, which breaks podman."""
 
-    def run(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
+    def run_outside_sandbox(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
         command = run_outside(view or HostView(), argv, timeout_seconds=seconds, user=user)
         with ThreadPoolExecutor(1) as thread:  # the caller's own thread may run an event loop
             result = thread.submit(asyncio.run, command).result()
@@ -36,7 +36,7 @@ def docker_client(program: str, user: str | None = None, view: HostView | None =
             raise OSError(result.error)
         return subprocess.CompletedProcess(argv, result.code, result.stdout, result.stderr)
 
-    return DockerClient(program, run, f"user {user}" if user else "this user")
+    return DockerClient(program, run_outside_sandbox, f"user {user}" if user else "this user")
 
 
 def inspect_container(name: str, docker: str, user: str | None = None) -> ContainerState | None:
@@ -74,7 +74,7 @@ def container_pid(name: str, docker: str = "docker") -> int | None:
     """
     if remembered_pid(name, docker) is None:
         answered = False
-        with suppressed(f"asking {docker} about the container {name}", HostError):
+        with suppress_and_log(f"asking {docker} about the container {name}", HostError):
             inspect_container(name, docker)
             answered = True
         if not answered:
@@ -105,7 +105,7 @@ def container_hosts_file(name: str, docker: str = "docker") -> Path | None:
     Docker copies the host's when it makes the container, also with the host's network; later changes of the host's do not
     reach it. It is mounted as a file: whoever changes it must write in place.
     """
-    with suppressed(f"finding the hosts file of the container {name}", HostError):
+    with suppress_and_log(f"finding the hosts file of the container {name}", HostError):
         state = inspect_container(name, docker)
         if state is not None and state.hosts_file.startswith("/"):
             return Path(state.hosts_file)

@@ -30,7 +30,7 @@ class DiskLedger:
         Raises ``StateError`` if unreadable.
         """
         try:
-            return self._file.read(_parse) or {}
+            return self._file.read(_parse_entries) or {}
         except StateError as error:
             if error.stable_code != "state.damaged":
                 raise
@@ -62,5 +62,5 @@ class DiskLedger:
             os.close(handle)
 
 
-def _parse(content: dict[str, Any]) -> Entries:
+def _parse_entries(content: dict[str, Any]) -> Entries:
     return {identity: {**entry, "name": str(entry["name"])} for identity, entry in content["disks"].items()}

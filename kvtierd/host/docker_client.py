@@ -69,7 +69,7 @@ class ContainerState(NamedTuple):
         return bool(self.host_config.get("AutoRemove")) if self.owner is None else self.owner == owner
 
 
-def _run_here(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
+def _run_subprocess(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         argv,
         stdin=subprocess.DEVNULL,
@@ -91,7 +91,7 @@ class DockerClient:
         who: Who runs it, for messages.
     """
 
-    def __init__(self, program: str, run: Run = _run_here, who: str = "this user") -> None:
+    def __init__(self, program: str, run: Run = _run_subprocess, who: str = "this user") -> None:
         self.program = program
         self._run = run
         self._who = who
@@ -116,7 +116,7 @@ class DockerClient:
                 code="docker.no-client",
             ) from None
         if result.returncode != 0:
-            raise self._error(arguments, result)
+            raise self._error_from_stderr(arguments, result)
         return result
 
     def container(self, name: str) -> ContainerState | None:
@@ -168,7 +168,9 @@ class DockerClient:
             ) from None
         return details
 
-    def _error(self, arguments: Sequence[str], result: subprocess.CompletedProcess[str]) -> HostError:
+    def _error_from_stderr(
+        self, arguments: Sequence[str], result: subprocess.CompletedProcess[str]
+    ) -> HostError:
         lines = [line for line in result.stderr.splitlines() if line.strip() and "--help'" not in line]
         last_line = lines[-1][:500] if lines else f"exit {result.returncode}"
         default_message = f"{self.program} {arguments[0]} failed: {last_line}"

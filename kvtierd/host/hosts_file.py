@@ -39,7 +39,7 @@ def with_alias(data: bytes, name: str, address: str | None) -> bytes:
         raise HostError(f"{name!r} at {address!r} cannot be a line of a hosts file", code="hosts.name")
     other_lines: list[bytes] = []
     place: int | None = None
-    for line in _lines(data):
+    for line in _split_lines(data):
         if not _has_name(line, name):
             other_lines.append(line)
         elif MARK not in line:
@@ -61,7 +61,7 @@ def with_alias(data: bytes, name: str, address: str | None) -> bytes:
     return b"".join((*other_lines[:place], our_line, *other_lines[place:]))
 
 
-def _lines(data: bytes) -> list[bytes]:
+def _split_lines(data: bytes) -> list[bytes]:
     """Splits at line feeds only, as the C library does, and keeps them."""
     pieces = data.split(b"\n")
     return [p + b"\n" for p in pieces[:-1]] + ([pieces[-1]] if pieces[-1] else [])
@@ -86,7 +86,7 @@ def point_alias(name: str, address: str | None, *, path: Path = HOSTS_FILE, in_p
             it was.
     """
     path = Path(os.path.realpath(path))
-    before = _read(path)
+    before = _read_hosts_file(path)
     after = with_alias(before, name, address)
     if after == before:
         return False
@@ -94,9 +94,9 @@ def point_alias(name: str, address: str | None, *, path: Path = HOSTS_FILE, in_p
         if in_place:
             _write_in_place(path, before, after)
         else:
-            _replace(path, before, after)
+            _replace_file(path, before, after)
     except OSError as error:
-        raise _read_only(path, error) from error
+        raise _read_only_error(path, error) from error
     return True
 
 
@@ -106,25 +106,25 @@ def check_writable(path: Path = HOSTS_FILE) -> None:
     try:
         os.close(os.open(path, os.O_RDWR | os.O_CLOEXEC))
     except FileNotFoundError as error:
-        raise _unreadable(path, error) from error
+        raise _unreadable_error(path, error) from error
     except OSError as error:
-        raise _read_only(path, error) from error
+        raise _read_only_error(path, error) from error
 
 
-def _read(path: Path) -> bytes:
+def _read_hosts_file(path: Path) -> bytes:
     try:
         with path.open("rb") as stream:
             if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
                 raise OSError(errno.EINVAL, "it is not a file")
             data = stream.read(MAX_BYTES + 1)
     except OSError as error:
-        raise _unreadable(path, error) from error
+        raise _unreadable_error(path, error) from error
     if len(data) > MAX_BYTES:
-        raise _unreadable(path, OSError(errno.EFBIG, f"it has more than {MAX_BYTES} bytes"))
+        raise _unreadable_error(path, OSError(errno.EFBIG, f"it has more than {MAX_BYTES} bytes"))
     return data
 
 
-def _replace(path: Path, before: bytes, after: bytes) -> None:
+def _replace_file(path: Path, before: bytes, after: bytes) -> None:
     """Replaces the file atomically, keeping mode, owner and attributes; falls back to writing in place."""
     status = path.stat()
     try:
@@ -133,7 +133,7 @@ def _replace(path: Path, before: bytes, after: bytes) -> None:
             after,
             mode=stat.S_IMODE(status.st_mode),
             owner=(status.st_uid, status.st_gid),
-            attributes=_attributes(path),
+            attributes=_read_extended_attributes(path),
         )
     except StateError as error:
         # write_atomic wraps the OSError. It is unwrapped here, so that point_alias reports it as hosts.read-only.
@@ -144,7 +144,7 @@ def _replace(path: Path, before: bytes, after: bytes) -> None:
         _write_in_place(path, before, after)
 
 
-def _attributes(path: Path) -> dict[str, bytes]:
+def _read_extended_attributes(path: Path) -> dict[str, bytes]:
     """Returns the file's readable extended attributes, which include the SELinux label."""
     attributes = {}
     for name in os.listxattr(path):
@@ -178,11 +178,11 @@ def _write_from(descriptor: int, data: bytes, start: int) -> None:
     os.fsync(descriptor)
 
 
-def _unreadable(path: Path, error: OSError) -> HostError:
+def _unreadable_error(path: Path, error: OSError) -> HostError:
     return HostError(f"{path} cannot be read: {error.strerror or error}", code="hosts.unreadable")
 
 
-def _read_only(path: Path, error: OSError) -> HostError:
+def _read_only_error(path: Path, error: OSError) -> HostError:
     return HostError(
         f"{path} cannot be written: {error.strerror or error}",
         why="it holds the master's alias; kvtierd.service sees /etc read-only unless told otherwise",

@@ -31,7 +31,7 @@ class PathAnswer(NamedTuple):
     is_file: bool = False
 
     @property
-    def missing(self) -> bool:
+    def is_missing(self) -> bool:
         return self.error_number in {errno.ENOENT, errno.ENOTDIR}
 
 
@@ -42,7 +42,7 @@ def reader_ids(user: str | None) -> list[int]:
 
 
 @system_call
-async def look_at(
+async def inspect_path(
     path: str,
     *,
     with_text: bool = False,

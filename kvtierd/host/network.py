@@ -73,7 +73,7 @@ def read_ports(view: HostView) -> tuple[PortOwner, ...]:
     )
 
 
-def still_listening(owners: Iterable[PortOwner]) -> tuple[PortOwner, ...]:
+def filter_still_listening(owners: Iterable[PortOwner]) -> tuple[PortOwner, ...]:
     """Returns the entries of an earlier ``read_ports`` of this host whose socket and process still exist."""
     listening = {(listener.port, listener.address) for listener in listeners_on(ALL_PORTS)}
     return tuple(

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from kvtierd.base.accounts import runs_as
+from kvtierd.base.accounts import account_for_program
 from kvtierd.base.openat import opener
 from kvtierd.errors import HostError
 from kvtierd.plan.inventory import CommandFault
@@ -98,7 +98,7 @@ class CommandRunner(Protocol):
         """Runs ``argv`` without a shell; ``env`` is the whole environment, ``None`` inherits.
 
         ``user`` owns the unit that the program belongs to: where we are root it is run as that user
-        (``kvtierd.base.accounts.runs_as``).
+        (``kvtierd.base.accounts.account_for_program``).
         """
         ...
 
@@ -122,7 +122,7 @@ class SystemRunner:
         words = tuple(argv)
         who = ""
         try:
-            account = await asyncio.to_thread(runs_as, words[0], user)
+            account = await asyncio.to_thread(account_for_program, words[0], user)
             if account is not None:
                 who = f" as {account.name}"
                 # Do not leak root's environment to that user.
@@ -130,13 +130,13 @@ class SystemRunner:
                     {n: v for n, v in os.environ.items() if n in _INHERITED_VARIABLES} if env is None else env
                 )
             transport, collector = await asyncio.get_running_loop().subprocess_exec(
-                _Collector,
+                _OutputCollector,
                 *words,
                 stdin=asyncio.subprocess.DEVNULL,
                 env=None if env is None else dict(env),
                 cwd="/",
                 start_new_session=True,
-                **(account.process if account else {}),
+                **(account.popen_arguments if account else {}),
             )
         except FileNotFoundError:
             return CommandResult.not_installed(words)
@@ -174,7 +174,7 @@ class SystemRunner:
         )
 
 
-class _Collector(asyncio.SubprocessProtocol):
+class _OutputCollector(asyncio.SubprocessProtocol):
     """Keeps the first ``OUTPUT_LIMIT_BYTES`` of each stream.
 
     ``finished`` is set when the process has ended and its output is complete, or when it exceeds the limit (``full``).

@@ -43,18 +43,18 @@ _VERSION_1_FILE = re.compile(
 def model_files(path: Path) -> dict[str, Path]:
     """Returns the files that an engine may load, by a name that is equal in every copy; none for a missing path."""
     if not path.is_dir():
-        return _single_file_model(path) if path.is_file() else {}
-    files = [file for file in _walk(path, ()) if not _TRAINING_STATE.fullmatch(file.name)]
+        return _files_of_single_file_model(path) if path.is_file() else {}
+    files = [file for file in _walk_model_directory(path, ()) if not _TRAINING_STATE.fullmatch(file.name)]
     configurations = [file for file in files if _CONFIGURATION.fullmatch(file.name)]
     weights = [file for file in files if _WEIGHTS.fullmatch(file.name)]
-    weights += _indexed(configurations)
+    weights += _files_named_by_indexes(configurations)
     if not weights:  # a format that is not known here
         weights = [file for file in files if _is_large(file) and not _LOG_OR_DOWNLOAD.fullmatch(file.name)]
-    loaded = (*configurations, *weights, *_own_code(configurations, files))
+    loaded = (*configurations, *weights, *_model_code_files(configurations, files))
     return {os.path.relpath(file, path): file for file in loaded}
 
 
-def _single_file_model(path: Path) -> dict[str, Path]:
+def _files_of_single_file_model(path: Path) -> dict[str, Path]:
     """Returns the file as "."; for GGUF also the parts of its split, and the configuration and projector beside it."""
     files = {".": path}
     if path.suffix != ".gguf":
@@ -67,7 +67,7 @@ def _single_file_model(path: Path) -> dict[str, Path]:
     return files | {file.name: file for file in beside}
 
 
-def _walk(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
+def _walk_model_directory(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
     """Yields the files in and below a directory, except hidden ones and directories that no engine loads.
 
     ``above`` has the real paths that lead to the directory, since links may form a loop.
@@ -81,24 +81,24 @@ def _walk(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
         if not os.path.isdir(entry):  # noqa: PTH112 - never raises
             yield entry
         elif not _UNLOADED_DIRECTORY.fullmatch(entry.name) and os.access(entry, os.R_OK | os.X_OK):
-            yield from _walk(entry, (*above, real))
+            yield from _walk_model_directory(entry, (*above, real))
 
 
-def _indexed(configurations: list[Path]) -> list[Path]:
+def _files_named_by_indexes(configurations: list[Path]) -> list[Path]:
     """Returns the existing files that a ``*.index.json`` names. A download may have an index without its files."""
     named: set[Path] = set()
     for index in configurations:
         if index.name.endswith(".index.json"):
-            names = set(map(str, _weight_map(index).values()))
+            names = set(map(str, _read_weight_map(index).values()))
             named |= {index.parent / name for name in names}
     return [file for file in named if file.is_file()]
 
 
-def _own_code(configurations: list[Path], files: list[Path]) -> list[Path]:
+def _model_code_files(configurations: list[Path], files: list[Path]) -> list[Path]:
     """Returns the Python files that an ``auto_map`` names, and the model's files that they import."""
     unused = {file for file in files if file.suffix == ".py"}
     used: list[Path] = []
-    references = [text for file in configurations for text in _AUTO_MAP.findall(_text_of(file))]
+    references = [text for file in configurations for text in _AUTO_MAP.findall(_read_text_if_regular(file))]
     while references:
         words = set(re.findall(r"\w+(?:-\w+)*", references.pop()))
         for file in list(unused):
@@ -106,18 +106,18 @@ def _own_code(configurations: list[Path], files: list[Path]) -> list[Path]:
             if module in words:
                 unused.remove(file)
                 used.append(file)
-                references += _IMPORT.findall(_text_of(file))
+                references += _IMPORT.findall(_read_text_if_regular(file))
     return used
 
 
-def _weight_map(index: Path) -> dict[str, object]:
+def _read_weight_map(index: Path) -> dict[str, object]:
     try:
-        return dict(json.loads(_text_of(index))["weight_map"])
+        return dict(json.loads(_read_text_if_regular(index))["weight_map"])
     except (ValueError, LookupError, TypeError):
         return {}
 
 
-def _text_of(file: Path) -> str:
+def _read_text_if_regular(file: Path) -> str:
     if not file.is_file():  # a pipe would never open
         return ""
     with file.open(encoding="utf-8", errors="replace") as opened:
@@ -163,7 +163,7 @@ def fingerprint(file: int, size_bytes: int) -> str:
     return digest.hexdigest()[:32]
 
 
-def read(path: Path, fingerprints_by_stamp: dict[str, str]) -> tuple[str, str]:
+def stamp_and_fingerprint(path: Path, fingerprints_by_stamp: dict[str, str]) -> tuple[str, str]:
     """Returns a file's stamp and its fingerprint, which is computed only if the stamp is unknown.
 
     The stamp changes with the file, and is "" if the file is too young for that to be certain.
@@ -193,7 +193,9 @@ def main() -> None:
     with ThreadPoolExecutor(16) as readers:  # parallel reads hide the latency of a network file system
         for path in paths:
             files = files_of(Path(path))
-            results = readers.map(lambda file: read(file, fingerprints_by_stamp), files.values())
+            results = readers.map(
+                lambda file: stamp_and_fingerprint(file, fingerprints_by_stamp), files.values()
+            )
             for name, (stamp, digest) in zip(files, results, strict=True):
                 print(json.dumps([path, name, stamp, digest]), flush=True)
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvtierd.importing.engine import EngineTable
-from kvtierd.plan.card_numbers import claimed_dies
-from kvtierd.plan.device_files import die_paths, driver_number, driver_numbers
 from kvtierd.plan.inventory import Npu, NumaNode
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.runner.device_files import die_paths, driver_number, driver_numbers
+from kvtierd.plan.validation.card_numbers import claimed_dies
 from kvtierd.quantities import format_cpu_list, parse_cpu_list
 
 
-def use_logical_numbers(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> None:
+def convert_to_logical_devices(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> None:
     """Replaces the driver's numbers in ``devices`` with logical ones, if a container limited the dies.
 
     The numbers of device files are higher on a host that lacks a card.
@@ -23,7 +23,7 @@ def use_logical_numbers(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> 
             engine.table["devices"] = [logical.get(number, number) for number in engine.table["devices"]]
 
 
-def use_cpus_of_nodes(engines: Sequence[EngineTable], nodes: Sequence[NumaNode]) -> None:
+def set_cpus_from_numa_nodes(engines: Sequence[EngineTable], nodes: Sequence[NumaNode]) -> None:
     """Sets ``cpus`` for each engine that was bound to NUMA nodes, or adds a remark if this host lacks one."""
     cpus_by_node = {node.node: node.cpus for node in nodes if node.cpus}
     for engine in engines:

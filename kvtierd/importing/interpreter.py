@@ -7,8 +7,8 @@ import shutil
 from collections.abc import Callable
 
 from kvtierd.command_lines.shebang import parse_interpreter
-from kvtierd.importing.found import FoundEngine
-from kvtierd.importing.preparations import SYSTEM_PATH
+from kvtierd.importing.found_engine import FoundEngine
+from kvtierd.importing.setup_commands import SYSTEM_PATH
 
 
 def find_interpreter(
@@ -28,7 +28,7 @@ def find_interpreter(
     named = parse_interpreter(text or "")
     if named.startswith("/"):
         return named
-    if named and (on_path := engine.python or _search_path(engine, named)):
+    if named and (on_path := engine.python or _find_on_engine_path(engine, named)):
         return on_path
     problem = "cannot be read here" if text is None else "does not name the path of its Python"
     remarks.append(
@@ -38,7 +38,7 @@ def find_interpreter(
     return from_driver
 
 
-def _search_path(engine: FoundEngine, name: str) -> str | None:
+def _find_on_engine_path(engine: FoundEngine, name: str) -> str | None:
     """Returns the program's path in the engine's ``PATH``; ``None`` if it is missing, or for a container."""
     if engine.container is not None:
         return None

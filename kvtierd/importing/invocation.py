@@ -9,10 +9,10 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final, Self
 
-from kvtierd.command_lines.words import as_written, unknowns
-from kvtierd.importing.found import FoundEngine
+from kvtierd.command_lines.unknown_parts import as_written, find_unknown_parts
+from kvtierd.importing.found_engine import FoundEngine
 
-MAX_NOTED: Final = 60
+MAX_RECORDED_ITEMS: Final = 60
 MAX_SHOWN_CHARS: Final = 80
 
 
@@ -49,20 +49,20 @@ class Invocation(FoundEngine):
     def with_source(self, file: Path) -> Self:
         return dataclasses.replace(self, sources=tuple(dict.fromkeys((*self.sources, file))))
 
-    def path_of(self, name: str) -> str:
+    def absolute_path(self, name: str) -> str:
         """Resolves a path against the command's directory; returns "" if the result is not known."""
-        if unknowns(name):
+        if find_unknown_parts(name):
             return ""
         path = posixpath.join(self.directory, name)
         return posixpath.normpath(path) if path.startswith("/") else ""
 
-    def running(self, argv: Iterable[str]) -> Self:
+    def with_argv(self, argv: Iterable[str]) -> Self:
         return dataclasses.replace(self, argv=tuple(argv))
 
-    def dropping(self, *words: str) -> Self:
+    def with_dropped(self, *words: str) -> Self:
         """Returns a copy that lists these words in ``dropped``, as one item that is not taken over."""
         text = as_written(" ".join(word for word in words if word))
-        if len(self.dropped) >= MAX_NOTED:
+        if len(self.dropped) >= MAX_RECORDED_ITEMS:
             text = "further commands"
         if text in self.dropped:
             return self
@@ -73,15 +73,15 @@ class Invocation(FoundEngine):
         return dataclasses.replace(self, remarks=(*self.remarks, f"{self.where}: {text}"))
 
     def with_faults(self, *faults: str) -> Self:
-        return dataclasses.replace(self, faults=(*self.faults, *faults)[:MAX_NOTED])
+        return dataclasses.replace(self, faults=(*self.faults, *faults)[:MAX_RECORDED_ITEMS])
 
     def with_setting(self, key: str, value: object) -> Self:
         return dataclasses.replace(self, settings={**self.settings, key: value})
 
-    def in_directory(self, name: str) -> Self:
-        return dataclasses.replace(self, directory=self.path_of(name))
+    def with_directory(self, name: str) -> Self:
+        return dataclasses.replace(self, directory=self.absolute_path(name))
 
-    def as_user(self, user: str) -> Self:
+    def with_user(self, user: str) -> Self:
         """Returns a copy that runs as this user.
 
         In a container that sets docker's ``--user``, since the field ``user`` is who runs docker's client.

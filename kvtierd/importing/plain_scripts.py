@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from kvtierd.importing.found import FoundEngine
+from kvtierd.importing.found_engine import FoundEngine
 from kvtierd.plain.identity import remove_fixed_identity
 from kvtierd.plain.scripts import ORIGIN_PREFIX
 
@@ -16,7 +16,7 @@ def find_script_directory(text: str) -> str:
     return rest.partition("\n")[0]
 
 
-def restore_command(engine: FoundEngine, script: str) -> FoundEngine:
+def strip_fixed_identity(engine: FoundEngine, script: str) -> FoundEngine:
     """Returns the engine without the fixed identity that ``plan --scripts`` wrote, and with ``script_directory``.
 
     That identity would keep it from other engines' blocks. The engine of any other script is returned unchanged.

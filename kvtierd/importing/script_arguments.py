@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterable
 from typing import Final
 
-from kvtierd.command_lines.words import IS_ARGUMENT, NOT_READ
+from kvtierd.command_lines.unknown_parts import IS_ARGUMENT, NOT_READ
 from kvtierd.errors import KvtierError
 
 ARGUMENTS_HINT: Final = (

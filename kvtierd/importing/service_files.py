@@ -10,15 +10,15 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvtierd.command_lines.unit_file import Assignment, Unit, parse
-from kvtierd.doctor.unit_files import DIRECTORIES
-from kvtierd.importing.found import read_named
+from kvtierd.doctor.unit_files import UNIT_DIRECTORIES
+from kvtierd.importing.found_engine import read_referenced_file
 
 MAX_NAMED_FILES: Final = 32
 MAX_UNIT_LINES: Final = 2000
 MAX_UNIT_CHARS: Final = 128 * 1024
 # systemctl set-property writes into the first two.
-SYSTEM_DIRECTORIES: Final = ("/etc/systemd/system.control", "/run/systemd/system.control", *DIRECTORIES)
-_FIRST_SIGN: Final = re.compile(r"^[ \t]*+(\[(Unit|Service)\][ \t]*$|ExecStart=)", re.MULTILINE)
+SYSTEM_DIRECTORIES: Final = ("/etc/systemd/system.control", "/run/systemd/system.control", *UNIT_DIRECTORIES)
+_UNIT_LINE: Final = re.compile(r"^[ \t]*+(\[(Unit|Service)\][ \t]*$|ExecStart=)", re.MULTILINE)
 # What systemctl cat prints above each file.
 _UNIT_HEADING: Final = re.compile(r"\s*+# (/\S{1,1000}\.service)[ \t]*\n")
 _DROP_IN_HEADING: Final = re.compile(r"^(?=# /\S+\.conf[ \t]*$)", re.MULTILINE)
@@ -42,15 +42,15 @@ def is_unit(path: Path, text: str) -> bool:
     """Returns whether the file is a systemd unit or drop-in, and not a script that writes one."""
     if path.suffix == ".service":
         return True
-    if sign := _FIRST_SIGN.search(text):
+    if sign := _UNIT_LINE.search(text):
         before = re.sub(r"(?m)^[ \t]*+[#;].*", "", text[: sign.start()])
         return re.search(r"""<<|['"]|\|\n""", before) is None
     return False
 
 
-def writes_unit(script: str) -> bool:
+def has_unit_text(script: str) -> bool:
     """Returns whether a line of the script is ``[Unit]`` or ``[Service]``, or begins with ``ExecStart=``."""
-    return _FIRST_SIGN.search(script) is not None
+    return _UNIT_LINE.search(script) is not None
 
 
 def is_drop_in(path: Path, text: str) -> bool:
@@ -61,45 +61,45 @@ def file_or_template(path: Path) -> Path:
     """Returns the path, or the existing template ``chat@.service`` for a ``chat@a.service`` that is no file."""
     if "@" not in path.name or os.path.lexists(path):
         return path
-    template = path.with_name(_template_of(path.name))
+    template = path.with_name(_template_name(path.name))
     return template if os.path.lexists(template) else path
 
 
-def _template_of(name: str) -> str:
+def _template_name(name: str) -> str:
     return re.sub(r"@.*\.service$", "@.service", name)
 
 
 def load_service(path: Path, given: Mapping[Path, str]) -> ServiceFiles:
     """Reads one of the given files with its drop-ins. Raises ``ValueError`` with the place."""
     file = file_or_template(path)
-    text = bounded_text(file, given[path])
+    text = check_text_length(file, given[path])
     directory = Path(os.path.normpath(file.absolute())).parent
     if directory.suffix in {".wants", ".requires"}:
         directory = directory.parent
     is_installed = _is_installed(file, directory)
     searched = [Path(each) for each in SYSTEM_DIRECTORIES] if is_installed else [directory]
     # In a file that systemd reads itself, such a heading is only a comment.
-    heading = None if is_installed or is_for_users(directory) else _UNIT_HEADING.match(text)
-    assignments = list(_parse_listing(str(file), text)) if heading else parse(str(file), text)
+    heading = None if is_installed or is_user_unit_directory(directory) else _UNIT_HEADING.match(text)
+    assignments = list(_parse_systemctl_cat(str(file), text)) if heading else parse(str(file), text)
     original = Path(heading[1]) if heading else searched[0] / path.name
-    name = _name(path, original, assignments)
+    name = _service_name(path, original, assignments)
 
-    drop_ins = _drop_ins([name, path.name], searched) | _given_drop_ins(name, given)
+    drop_ins = _find_drop_ins([name, path.name], searched) | _given_drop_ins(name, given)
     if len(drop_ins) > MAX_NAMED_FILES:
         raise ValueError(f"{file}: it has more than {MAX_NAMED_FILES} drop-ins")
     unmasked = [each for _, each in sorted(drop_ins.items()) if os.path.realpath(each) != os.devnull]
     for drop_in in unmasked:
-        drop_in_text = given[drop_in] if drop_in in given else read_named(drop_in, file)
+        drop_in_text = given[drop_in] if drop_in in given else read_referenced_file(drop_in, file)
         if drop_in_text is None:
             raise ValueError(f"{drop_in}: this drop-in cannot be read as UTF-8 text by the owner of {file}")
-        assignments += parse(str(drop_in), bounded_text(drop_in, drop_in_text))
+        assignments += parse(str(drop_in), check_text_length(drop_in, drop_in_text))
         if len(assignments) > MAX_UNIT_LINES:
             break
     if len(assignments) > MAX_UNIT_LINES:
         raise ValueError(f"{file}: it has more than {MAX_UNIT_LINES:,} directives")
 
     remarks = [f"{file} is read with its drop-in {drop_in}" for drop_in in unmasked]
-    for entry, installed in _drop_ins([name], [Path(each) for each in SYSTEM_DIRECTORIES]).items():
+    for entry, installed in _find_drop_ins([name], [Path(each) for each in SYSTEM_DIRECTORIES]).items():
         if entry not in drop_ins and f"# {installed}" not in text:
             remarks.append(
                 f"{installed} is not read, since {file} is not the installed unit; give it too if it applies"
@@ -110,14 +110,14 @@ def load_service(path: Path, given: Mapping[Path, str]) -> ServiceFiles:
     return ServiceFiles(unit, name, original.parent, remarks)
 
 
-def bounded_text(file: Path, text: str) -> str:
+def check_text_length(file: Path, text: str) -> str:
     """Returns the text of a unit, drop-in or environment file. Raises ``ValueError`` if it is too long."""
     if len(text) > MAX_UNIT_CHARS:
         raise ValueError(f"{file}: it has more than {MAX_UNIT_CHARS:,} characters")
     return text
 
 
-def is_for_users(directory: Path) -> bool:
+def is_user_unit_directory(directory: Path) -> bool:
     """Returns whether the directory's units are run by ``systemctl --user``."""
     return directory.match("systemd/user") or directory.is_relative_to("/run/user")
 
@@ -137,7 +137,7 @@ def _is_installed(file: Path, directory: Path) -> bool:
     return str(directory) in SYSTEM_DIRECTORIES
 
 
-def _parse_listing(file: str, text: str) -> Iterator[Assignment]:
+def _parse_systemctl_cat(file: str, text: str) -> Iterator[Assignment]:
     """Yields the directives in the output of ``systemctl cat``, where each drop-in begins outside any section."""
     first_line = 1
     for part in _DROP_IN_HEADING.split(text):
@@ -145,13 +145,13 @@ def _parse_listing(file: str, text: str) -> Iterator[Assignment]:
         first_line += part.count("\n")
 
 
-def _name(path: Path, original: Path, assignments: Sequence[Assignment]) -> str:
+def _service_name(path: Path, original: Path, assignments: Sequence[Assignment]) -> str:
     """Returns the service's name, such as ``chat@a.service``; "" if the file's name is not a valid one.
 
     A template gets its ``DefaultInstance``, and raises ``ValueError`` without one.
     """
     # For an instance, systemctl cat names only the template.
-    name = path.name if _template_of(path.name) == original.name else original.name
+    name = path.name if _template_name(path.name) == original.name else original.name
     if name.endswith("@.service"):
         default = Unit(None, (), tuple(assignments)).last("DefaultInstance")
         if default is None:
@@ -174,14 +174,14 @@ def _drop_in_directories(name: str) -> list[str]:
     return [f"{stem}.service.d" for stem in dict.fromkeys(stems)]
 
 
-def _drop_ins(names: Sequence[str], searched: Sequence[Path]) -> dict[str, Path]:
+def _find_drop_ins(names: Sequence[str], searched: Sequence[Path]) -> dict[str, Path]:
     """Returns the drop-ins of these services by file name. Of two with one name, the first found wins."""
     own = [each for name in names if name.endswith(".service") for each in _drop_in_directories(name)]
     directories = [directory / each for directory in searched for each in own]
     directories += [directory / "service.d" for directory in searched]
     drop_ins: dict[str, Path] = {}
     for directory in directories:
-        for entry in entries_of(directory):
+        for entry in list_visible_entries(directory):
             if entry.suffix == ".conf":
                 drop_ins.setdefault(entry.name, entry)
     return drop_ins
@@ -203,7 +203,7 @@ def _given_drop_ins(name: str, given: Mapping[Path, str]) -> dict[str, Path]:
     return own
 
 
-def entries_of(directory: Path) -> list[Path]:
+def list_visible_entries(directory: Path) -> list[Path]:
     """Returns a directory's sorted entries without hidden ones; empty if the directory is missing.
 
     Raises ``ValueError`` if it cannot be listed.

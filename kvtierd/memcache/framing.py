@@ -33,7 +33,7 @@ HANDSHAKE_ACCEPTED = b"\x00\x00"
 NO_RANK = 0xFFFF_FFFF_FFFF_FFFF
 ANONYMOUS_HANDSHAKE = HANDSHAKE_MAGIC + bytes(4) + b"\xff" * 8
 
-Key = tuple[int, int]  # sequence number and opcode: only both together name a request
+RequestId = tuple[int, int]  # sequence number and opcode: only both together name a request
 
 RESULT_OK = 0
 RESULT_NOT_LINKED = -3014  # what a client itself reports while its link is down
@@ -282,7 +282,7 @@ def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
         count = key_count(opcode, raw)
         if opcode == _LEASE:
             at += 8 * count + 20  # a u64 for each key; then milliseconds, direction and the count of keys
-        keys, at = _strings(raw, at, count)
+        keys, at = _read_strings(raw, at, count)
         sizes = []
         if opcode in WRITE_OPCODES:
             for _ in keys:
@@ -297,11 +297,11 @@ def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
 
 def begins_layerwise_copy(opcode: int, raw: bytes) -> bool:
     """Returns whether a request takes leases or allocates for ``batch_alloc``. The copies that follow send no frames."""
-    _, is_layerwise = requested_copy(opcode, raw)
+    _, is_layerwise = parse_copy_request(opcode, raw)
     return is_layerwise
 
 
-def requested_copy(opcode: int, raw: bytes) -> tuple[int, bool]:
+def parse_copy_request(opcode: int, raw: bytes) -> tuple[int, bool]:
     """Returns the operation number under which a read or write will be ended, and whether it is layer-wise.
 
     A damaged frame gives ``(0, False)``.
@@ -314,7 +314,7 @@ def requested_copy(opcode: int, raw: bytes) -> tuple[int, bool]:
         if opcode != _BATCH_ALLOC:
             return _U64.unpack_from(raw, FIELDS_AT)[0], False
         count = key_count(opcode, raw)
-        _keys, at = _strings(raw, _ITEMS_AT, count)
+        _keys, at = _read_strings(raw, _ITEMS_AT, count)
         _size_bytes, _copies, _medium, ranks = _ALLOC_OPTIONS.unpack_from(raw, at)
         options_bytes = _ALLOC_OPTIONS.size + 4 * ranks + 4  # the same for each key
         (flags,) = _U32.unpack_from(raw, at + options_bytes - 4)
@@ -339,7 +339,7 @@ def finished_operations(opcode: int, raw: bytes, keys: int) -> dict[int, int]:
     return collections.Counter(operations)
 
 
-def finished_keys(opcode: int, raw: bytes) -> int:
+def count_finished_keys(opcode: int, raw: bytes) -> int:
     """Returns for how many keys a request ends a copy: 0 except for BATCH_UPDATE and giving leases back."""
     if opcode == _BATCH_UPDATE:
         return key_count(opcode, raw)
@@ -377,7 +377,7 @@ def as_success(answer: bytes) -> bytes:
     return answer[:_ITEMS_AT].ljust(len(answer), b"\0")
 
 
-def _strings(raw: bytes, at: int, count: int) -> tuple[list[bytes], int]:
+def _read_strings(raw: bytes, at: int, count: int) -> tuple[list[bytes], int]:
     """Returns ``count`` length-prefixed strings from offset ``at``, and the offset behind them.
 
     Strings of equal length, as usual, take no loop.
@@ -410,10 +410,10 @@ def parse_registration(raw: bytes) -> Registration | None:
     at = FIELDS_AT + 4  # behind the rank
     name_bytes = int.from_bytes(raw[at : at + 4], "little")
     # Before 1.2 it has no name of a backend.
-    return _registration(raw, at + 4 + name_bytes) or _registration(raw, at)
+    return _parse_registration_at(raw, at + 4 + name_bytes) or _parse_registration_at(raw, at)
 
 
-def _registration(raw: bytes, at: int) -> Registration | None:
+def _parse_registration_at(raw: bytes, at: int) -> Registration | None:
     """Parses a REGISTER request whose vectors of segments begin at offset ``at``; ``None`` if they do not fit."""
     segment_counts = set()
     media_at = at + 8
@@ -448,7 +448,7 @@ def body_start(message_id: int) -> bytes:
     return struct.pack("<hhI", 0, message_id, 0)
 
 
-def _results(message_id: int, keys: int, result: int) -> bytes:
+def _encode_results_body(message_id: int, keys: int, result: int) -> bytes:
     """Returns the body of an answer that has the same result for each of ``keys`` keys."""
     return body_start(message_id) + _U64.pack(keys) + _I32.pack(result) * keys
 
@@ -467,11 +467,11 @@ def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT
         case Opcode.IS_EXIST:
             body = body_start(4) + _I32.pack(result)
         case Opcode.BATCH_IS_EXIST:
-            body = _results(5, keys, result)
+            body = _encode_results_body(5, keys, result)
         case Opcode.BATCH_REMOVE:
-            body = _results(6, keys, result)
+            body = _encode_results_body(6, keys, result)
         case Opcode.BATCH_UPDATE:
-            body = _results(11, keys, result)
+            body = _encode_results_body(11, keys, result)
         case Opcode.BATCH_GET | Opcode.BATCH_ALLOC:  # five empty vectors, then a result per key
             body = body_start(8) + bytes(40) + _U64.pack(keys) + _I32.pack(result) * keys
         case Opcode.QUERY:
@@ -490,7 +490,7 @@ def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT
     return encode_frame(opcode, sequence, body)
 
 
-def wake_up(sequence: int) -> bytes:
+def wake_up_answer(sequence: int) -> bytes:
     """Returns an error frame that wakes any call with this sequence number; a client without such a call drops it."""
     body = body_start(2) + _I32.pack(RESULT_NOT_LINKED) + bytes(8)
     return encode_frame(Opcode.BATCH_IS_EXIST, sequence, body)
@@ -505,7 +505,7 @@ def miss_answer(opcode: int, sequence: int, keys: int) -> bytes:
     return error_answer(opcode, sequence, keys, RESULT_NOT_FOUND if absent else RESULT_NOT_LINKED)
 
 
-def lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
+def count_lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
     """Returns how many of a lookup's keys were found, from the answer frame; 0 for a damaged answer."""
     try:
         if opcode == _IS_EXIST:
@@ -530,7 +530,7 @@ def lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
     return hits
 
 
-def granted_keys(opcode: int, raw: bytes, keys: int) -> int:
+def count_granted_keys(opcode: int, raw: bytes, keys: int) -> int:
     """Returns how many keys an answer frame has allocated for a write, or found for a read; 0 if it is damaged.
 
     The results end the answer's body, but for leases. A GET that finds nothing says so by having no blobs, with result 0.

@@ -13,7 +13,7 @@ import dataclasses
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from kvtierd.memcache.answers import (
+from kvtierd.memcache.rest_replies import (
     ACTIVE,
     PROVIDER,
     UNKNOWN_ROLE,
@@ -68,7 +68,7 @@ class ExpectedPool:
     alignment_bytes: int
 
 
-def meta_conditions(observation: MetaObservation, expected: Collection[Address]) -> Verdict:
+def check_meta_up(observation: MetaObservation, expected: Collection[Address]) -> Verdict:
     """Returns a verdict on whether the MetaService is alive, healthy and listening: META_UP without the hold-off.
 
     Args:
@@ -90,10 +90,10 @@ def meta_conditions(observation: MetaObservation, expected: Collection[Address])
         if others:
             text += f" but on {', '.join(f'{host}:{port}' for host, port in others)}"
         reasons.append(text)
-    return _verdict(reasons)
+    return _verdict_from_reasons(reasons)
 
 
-def pool_ready(
+def check_pool_ready(
     state: PoolState, expected: ExpectedPool, *, purge_due: bool = False, doubt: str = ""
 ) -> Verdict:
     """Returns a verdict on whether the planned memory is present and no purge is due.
@@ -116,10 +116,10 @@ def pool_ready(
         )
     if purge_due:
         reasons.append(f"the pool must be purged first: {doubt or 'its MetaService died uncleanly'}")
-    return _verdict(reasons)
+    return _verdict_from_reasons(reasons)
 
 
-def joinable(state: PoolState, expected: Mapping[int, str]) -> Verdict:
+def check_joinable(state: PoolState, expected: Mapping[int, str]) -> Verdict:
     """Returns a verdict on whether a new client may join: every expected rank must be back in its role.
 
     Args:
@@ -148,13 +148,13 @@ def joinable(state: PoolState, expected: Mapping[int, str]) -> Verdict:
             reasons.append(f"the segment of rank {number} is missing")
     reasons += [
         f"the role of rank {number} is unknown"
-        for number in unknown_roles(state.cluster)
+        for number in ranks_with_unknown_role(state.cluster)
         if number not in expected
     ]
-    return _verdict(reasons)
+    return _verdict_from_reasons(reasons)
 
 
-def unknown_roles(cluster: ClusterStatus) -> tuple[int, ...]:
+def ranks_with_unknown_role(cluster: ClusterStatus) -> tuple[int, ...]:
     """Returns the ranks that have reconnected without a role: their report was lost, or they were still joining."""
     return tuple(rank.rank for rank in cluster.ranks if rank.role == UNKNOWN_ROLE)
 
@@ -164,14 +164,14 @@ def joining_ranks(cluster: ClusterStatus) -> list[int]:
     return sorted(cluster.alive - cluster.roles().keys())
 
 
-def orphaned_segments(state: PoolState) -> list[int]:
+def ranks_with_orphaned_segment(state: PoolState) -> list[int]:
     """Returns the ranks that provide nothing, but of which the MetaService still counts an empty segment of DRAM."""
     roles = state.cluster.roles()
     empty = [s.rank for s in state.segments if s.medium == "DRAM" and s.total_bytes and not s.used_bytes]
     return [rank for rank in empty if rank is not None and roles.get(rank) not in (PROVIDER, UNKNOWN_ROLE)]
 
 
-def segments_without_provider(state: PoolState, linked_ranks: Collection[int]) -> list[int]:
+def ranks_without_provider(state: PoolState, linked_ranks: Collection[int]) -> list[int]:
     """Returns the ranks that have neither a provider's role nor its link, but whose DRAM the MetaService counts."""
     roles = state.cluster.roles()
     counted = {s.rank for s in state.segments if s.medium == "DRAM" and s.total_bytes and s.rank is not None}
@@ -192,5 +192,5 @@ def ranks_with_orphaned_keys(
     return [rank for rank in unlinked if sees_all_links or roles.get(rank) not in (PROVIDER, UNKNOWN_ROLE)]
 
 
-def _verdict(reasons: list[str]) -> Verdict:
+def _verdict_from_reasons(reasons: list[str]) -> Verdict:
     return Verdict(not reasons, tuple(reasons))

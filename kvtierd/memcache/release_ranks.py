@@ -31,8 +31,8 @@ async def release_free_ranks(
         for tries_left in reversed(range(TRIES)):
             try:
                 async with asyncio.timeout(RANK_SECONDS):
-                    if tls is None or await _is_free(host, port, rank, tls):
-                        await _release(host, port, rank, world_size, tls)
+                    if tls is None or await _probe_rank_is_free(host, port, rank, tls):
+                        await _release_rank(host, port, rank, world_size, tls)
                 break
             except (OSError, EOFError, asyncio.LimitOverrunError) as error:
                 if not tries_left or isinstance(error, ConnectionRefusedError):
@@ -40,7 +40,7 @@ async def release_free_ranks(
                 await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _is_free(host: str, port: int, rank: int, tls: ssl.SSLContext) -> bool:
+async def _probe_rank_is_free(host: str, port: int, rank: int, tls: ssl.SSLContext) -> bool:
     """Connects to the config store as a new client with this rank, and returns whether the store accepts it.
 
     A reconnect would not tell, since a garbled answer to it looks like a refusal.
@@ -60,7 +60,7 @@ async def _is_free(host: str, port: int, rank: int, tls: ssl.SSLContext) -> bool
     return True
 
 
-async def _release(host: str, port: int, rank: int, world_size: int, tls: ssl.SSLContext | None) -> None:
+async def _release_rank(host: str, port: int, rank: int, world_size: int, tls: ssl.SSLContext | None) -> None:
     """Reconnects as this rank, reports links to all other ranks and leaves, so that the clients unmap the rank.
 
     Without TLS, returns early if the store refuses because the rank is in use.
@@ -77,7 +77,7 @@ async def _release(host: str, port: int, rank: int, world_size: int, tls: ssl.SS
             return  # the rank is in use
         peers = set(range(world_size)) - {rank}
         for frame in (
-            store.link_report(rank, store.empty_provider(rank), peers, store.LINK_CONNECTED, 0),
+            store.encode_link_report(rank, store.encode_empty_provider(rank), peers, store.LINK_CONNECTED, 0),
             store.StoreMessage(store.GET_PREFIX, (b"kvtierd/",), sequence=_SEQUENCE).encode(),
         ):
             writer.write(frame[:HEADER_BYTES])  # the store overlooks the rest of a TLS record

@@ -11,21 +11,21 @@ from http import HTTPStatus
 
 from kvtierd.base.http import HttpError, TlsFiles, http_request
 from kvtierd.errors import MemcacheError
-from kvtierd.memcache.answers import (
+from kvtierd.memcache.health import PoolState
+from kvtierd.memcache.rest_replies import (
     Capacity,
     ClusterStatus,
     MetaHealth,
     Segment,
-    capacity_of,
+    capacity_from_segments,
+    cluster_status_from_segments,
     parse_all_segments,
     parse_capacity,
     parse_cluster_status,
     parse_health,
     parse_keys,
     parse_segments,
-    providers_of,
 )
-from kvtierd.memcache.health import PoolState
 
 _HINTS = {
     "http.url": "write metrics_url as http://HOST:PORT, or https:// with [meta] tls",
@@ -61,7 +61,7 @@ class MetaClient:
     async def capacity(self) -> Capacity:
         """Fetches the pool's size and use by medium, in bytes."""
         body = await self._get_if_offered("/api/v1/capacity/usage")
-        return capacity_of(await self.segments()) if body is None else parse_capacity(body)
+        return capacity_from_segments(await self.segments()) if body is None else parse_capacity(body)
 
     async def segments(self) -> tuple[Segment, ...]:
         """Fetches the capacity and usage of each rank's memory."""
@@ -73,7 +73,11 @@ class MetaClient:
     async def cluster_status(self) -> ClusterStatus:
         """Fetches the pool's ranks and their roles; before MemCache 1.3, only the providers."""
         body = await self._get_if_offered("/api/v1/mf/cluster_status")
-        return providers_of(await self.segments()) if body is None else parse_cluster_status(body)
+        return (
+            cluster_status_from_segments(await self.segments())
+            if body is None
+            else parse_cluster_status(body)
+        )
 
     async def pool_state(self) -> PoolState:
         """Fetches capacity, segments and ranks, one after another (the service has no snapshot of all)."""

@@ -44,7 +44,7 @@ CLONE_NEWNS = 0x20000
 SOLE_OWNER_OF_DISKS = re.compile(rb"^ubsio\.standalone\.device_count *= *1$", re.MULTILINE)
 
 
-class Call(threading.Thread):
+class LibraryCallThread(threading.Thread):
     """One library call in a thread of its own; ``result`` is None until it has returned."""
 
     def __init__(self, function: Callable[..., int], *arguments: int) -> None:
@@ -67,7 +67,7 @@ def log(text: str) -> None:
     print(f"kvtierd-pool: {text}", file=sys.stderr, flush=True)
 
 
-def stop_requested(seconds: float) -> bool:
+def wait_for_stop_signal(seconds: float) -> bool:
     """Waits up to ``seconds`` for a stop signal, and returns whether one came.
 
     SIGHUP is swallowed: there is nothing to reload.
@@ -82,7 +82,7 @@ def stop_requested(seconds: float) -> bool:
             return False
 
 
-def leave_other_owners_of_disks() -> None:
+def unshare_mount_namespace() -> None:
     """Moves the process into a mount namespace of its own, with the same mounts. A failure is only logged.
 
     UBS IO takes all processes of one namespace for owners of the same disks, and would refuse a second holder.
@@ -95,10 +95,10 @@ def leave_other_owners_of_disks() -> None:
 def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
     """Joins the pool and prints the ready line. Returns ``None`` on success, else the exit status."""
     started = time.monotonic()
-    call = Call(store.init, device)
+    call = LibraryCallThread(store.init, device)
     call.start()
     while call.is_alive():
-        if stop_requested(POLL_SECONDS):
+        if wait_for_stop_signal(POLL_SECONDS):
             call.join(INIT_GRACE_SECONDS)
             if not call.is_alive():
                 # The wait has consumed the signal. Raised again, it stays pending until ``main`` leaves the pool for it.
@@ -121,9 +121,9 @@ def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
 def leave_pool(store: Any, deadline_seconds: float) -> int:
     """Closes the LocalService, whose segment leaves the pool. Returns 0, or ``EXIT_UNCLEAN`` after the deadline."""
     try:  # the C function behind close(), which itself keeps the interpreter lock past any deadline
-        call = Call(ctypes.CDLL(inspect.getfile(type(store))).mmc_uninit)
+        call = LibraryCallThread(ctypes.CDLL(inspect.getfile(type(store))).mmc_uninit)
     except (OSError, TypeError, AttributeError):
-        call = Call(store.close)
+        call = LibraryCallThread(store.close)
     call.start()
     call.join(deadline_seconds)
     if call.is_alive():
@@ -144,7 +144,7 @@ def main() -> int:
         log(f"MMC_LOCAL_CONFIG_PATH={path!r} is not a file")
         return EXIT_CONFIG
     if SOLE_OWNER_OF_DISKS.search(Path(path).read_bytes()):
-        leave_other_owners_of_disks()
+        unshare_mount_namespace()
     signal.pthread_sigmask(signal.SIG_BLOCK, CAUGHT_SIGNALS)  # before the library starts its threads
     # Run by path, the script's directory is first in sys.path: its modules must not shadow the interpreter's own.
     sys.path[:] = [entry for entry in sys.path if Path(entry).resolve() != Path(__file__).resolve().parent]
@@ -160,7 +160,7 @@ def main() -> int:
     failed = join_pool(store, arguments.device, arguments.init_deadline)
     if failed is not None:
         return failed
-    while not stop_requested(1.0):  # the daemon takes a holder that never runs for frozen
+    while not wait_for_stop_signal(1.0):  # the daemon takes a holder that never runs for frozen
         pass
     return leave_pool(store, arguments.close_deadline)
 

@@ -75,7 +75,7 @@ def main() -> int:
     outcome: list[int] = []
     store = DistributedObjectStore()
 
-    def work() -> None:
+    def purge_in_thread() -> None:
         """Purges the pool and appends the exit status to ``outcome``. An exception is logged and counts as a refusal."""
         try:
             outcome.append(purge(store, arguments.device))
@@ -83,7 +83,7 @@ def main() -> int:
             log(str(error))
             outcome.append(EXIT_REFUSED)
 
-    threading.Thread(target=work, daemon=True).start()
+    threading.Thread(target=purge_in_thread, daemon=True).start()
     while not outcome:
         if signal.sigtimedwait(STOP_SIGNALS, POLL_SECONDS) is not None:
             log("told to stop before it was done")

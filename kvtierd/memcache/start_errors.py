@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 
 MAX_LINE_CHARS: Final = 600
 
@@ -126,14 +126,14 @@ def find_start_error(lines: Iterable[str]) -> FirstMemcacheError | None:
     The cause may come from a later line, because MemCache also logs errors that it survives, such as a refused connection.
     """
     first = None
-    for error in filter(None, map(read_start_error, lines)):
+    for error in filter(None, map(parse_start_error, lines)):
         first = first or error
         if error.cause:
             return error._replace(line=first.line)
     return first
 
 
-def read_start_error(line: str) -> FirstMemcacheError | None:
+def parse_start_error(line: str) -> FirstMemcacheError | None:
     """Returns MemCache's error in one line of output, with cause and remedy if known; ``None`` for other lines."""
     if "ERROR" not in line and "_hybrid" not in line:  # every line of an engine comes here
         return None
@@ -144,7 +144,7 @@ def read_start_error(line: str) -> FirstMemcacheError | None:
     if len(text) > MAX_LINE_CHARS:
         # After a whole word: half a secret could not be masked.
         text = text[:MAX_LINE_CHARS].rpartition(" ")[0] + " ..."
-    text = readable(text)
+    text = sanitize(text)
     for known in _KNOWN_ERRORS:
         if re.search(known.pattern, text):
             return FirstMemcacheError(text, known.code, known.cause, known.remedy)

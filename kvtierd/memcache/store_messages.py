@@ -98,13 +98,15 @@ def added_ranks(message: StoreMessage) -> set[int]:
     return ranks if offset == len(value) else set()
 
 
-def removal(recipient: int, ranks: Collection[int], request_id: bytes) -> bytes:
+def encode_removal(recipient: int, ranks: Collection[int], request_id: bytes) -> bytes:
     """Returns the frame that tells a client to unmap the memory of these ranks."""
     value = _COUNT.pack(len(ranks)) + b"".join(_RANK.pack(rank, 0) for rank in sorted(ranks))
     return StoreMessage(CONTROL, (REMOVE,), (value,), recipient, request_id=request_id).encode()
 
 
-def link_report(rank: int, description: bytes, peers: Collection[int], state: int, sequence: int) -> bytes:
+def encode_link_report(
+    rank: int, description: bytes, peers: Collection[int], state: int, sequence: int
+) -> bytes:
     """Returns the frame that tells the store the state of a rank's links.
 
     The store ignores peers that are not connected.
@@ -113,7 +115,7 @@ def link_report(rank: int, description: bytes, peers: Collection[int], state: in
     return StoreMessage(CONTROL, (REPORT,), (description, links), rank, sequence).encode()
 
 
-def empty_provider(rank: int) -> bytes:
+def encode_empty_provider(rank: int) -> bytes:
     """Returns the encoded description of a provider without memory."""
     return _RANK.pack(rank, 0) + _COUNT.pack(0) + PROVIDER_ROLE
 

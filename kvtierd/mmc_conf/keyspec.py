@@ -10,7 +10,7 @@ from typing import Literal, TypeVar
 from kvtierd.mmc_conf.versions import MmcVersion
 
 FileKind = Literal["meta", "local"]
-KIND_NAMES: Mapping[FileKind, str] = {"meta": "mmc-meta.conf", "local": "mmc-local.conf"}
+FILE_NAME_BY_KIND: Mapping[FileKind, str] = {"meta": "mmc-meta.conf", "local": "mmc-local.conf"}
 OTHER_KIND: Mapping[FileKind, FileKind] = {"meta": "local", "local": "meta"}
 
 PREFIX = "ock.mmc."
@@ -85,31 +85,31 @@ class KeySpec:
     min_port: int = 1025
     note: str = ""
 
-    def known_in(self, version: MmcVersion) -> bool:
+    def is_known_in(self, version: MmcVersion) -> bool:
         return self.since <= version and (self.until is None or version <= self.until)
 
     def default_in(self, version: MmcVersion) -> str | None:
-        return _at(self.defaults, version, None)
+        return _value_for_version(self.defaults, version, None)
 
     def choices_in(self, version: MmcVersion) -> tuple[str, ...]:
-        return _at(self.choices, version, ())
+        return _value_for_version(self.choices, version, ())
 
-    def required_in(self, version: MmcVersion) -> bool:
+    def is_required_in(self, version: MmcVersion) -> bool:
         """Returns whether this release refuses a file without the conf key."""
         if self.required is None:
             return False
         first, last = self.required
         return first <= version and (last is None or version <= last)
 
-    def hot_in(self, kind: FileKind, version: MmcVersion) -> bool:
+    def is_hot_reloaded_in(self, kind: FileKind, version: MmcVersion) -> bool:
         """Returns whether this release reloads the conf key from this file without a restart."""
         first = (self.hot_since or {}).get(kind)
         return first is not None and first <= version
 
 
-def _at(steps: tuple[tuple[MmcVersion, _T], ...], version: MmcVersion, otherwise: _T) -> _T:
+def _value_for_version(steps: tuple[tuple[MmcVersion, _T], ...], version: MmcVersion, default: _T) -> _T:
     """Returns the value of the last (release, value) pair that is not newer than ``version``, else ``default``."""
-    latest = otherwise
+    latest = default
     for since, value in steps:
         if since <= version:
             latest = value

@@ -7,7 +7,7 @@ import unicodedata
 from collections.abc import Iterable
 from functools import cache
 
-from kvtierd.mmc_conf.keys import KEYS
+from kvtierd.mmc_conf.keys import CONF_KEYS
 from kvtierd.mmc_conf.keyspec import PREFIX, UBSIO_PREFIX, FileKind, KeySpec
 from kvtierd.mmc_conf.ubsio import UBSIO_KEYS
 from kvtierd.mmc_conf.versions import MmcVersion
@@ -15,18 +15,18 @@ from kvtierd.mmc_conf.versions import MmcVersion
 _MAX_COMPARED_CHARS = 200
 # Letters of other scripts that look like Latin ones and occur in keys.
 _LOOKALIKES = str.maketrans("аеорсухкмтвіѕԁɡοαερκνιυ", "aeopcyxkmtbisdgoaepkviu")
-_TABLE = {(kind, spec.name): spec for spec in (*KEYS, *UBSIO_KEYS) for kind in spec.kinds}
+_TABLE = {(kind, spec.name): spec for spec in (*CONF_KEYS, *UBSIO_KEYS) for kind in spec.kinds}
 
 
-def find_key(kind: FileKind, name: str) -> KeySpec | None:
+def find_key_spec(kind: FileKind, name: str) -> KeySpec | None:
     """Returns the spec of a conf key in this kind of file, in any release; ``None`` if there is none."""
     return _TABLE.get((kind, name))
 
 
 @cache
-def keys_of(kind: FileKind, version: MmcVersion) -> tuple[KeySpec, ...]:
+def supported_key_specs(kind: FileKind, version: MmcVersion) -> tuple[KeySpec, ...]:
     """Returns the specs of all conf keys that this file may have in this release, in the table's order."""
-    return tuple(spec for (of, _), spec in _TABLE.items() if of == kind and spec.known_in(version))
+    return tuple(spec for (of, _), spec in _TABLE.items() if of == kind and spec.is_known_in(version))
 
 
 def has_known_prefix(name: str) -> bool:
@@ -40,10 +40,10 @@ def nearest_key(name: str, kind: FileKind, version: MmcVersion) -> str | None:
     Case, quotes, invisible and look-alike characters, hyphens for underscores and a missing or misspelt prefix do
     not count as differences.
     """
-    return nearest(name, (spec.name for spec in keys_of(kind, version)))
+    return find_nearest_name(name, (spec.name for spec in supported_key_specs(kind, version)))
 
 
-def nearest(name: str, known: Iterable[str], min_similarity: float = 0.72) -> str | None:
+def find_nearest_name(name: str, known: Iterable[str], min_similarity: float = 0.72) -> str | None:
     """Returns the name in ``known`` that is most like ``name``; ``None`` if none is similar enough."""
     wanted = _normalise(name)
     if not wanted:

@@ -57,7 +57,9 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
     entries: list[ConfEntry] = []
     if data.startswith(_UTF8_BOM):
         data = data.removeprefix(_UTF8_BOM)
-        problems.append(_bom(data.partition(b"\n")[0].strip(), drops_foreign_keys=drops_foreign_keys))
+        problems.append(
+            _byte_order_mark_problem(data.partition(b"\n")[0].strip(), drops_foreign_keys=drops_foreign_keys)
+        )
     crlf_lines = data.count(b"\r\n")
     if crlf_lines:
         first = data[: data.index(b"\r\n")].count(b"\n") + 1
@@ -71,7 +73,7 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
                 "warning",
             )
         )
-    for number, raw in _lines(data):
+    for number, raw in _numbered_lines(data):
         entry = _parse_line(number, raw, problems)
         if entry is not None:
             entries.append(entry)
@@ -80,7 +82,7 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
     return ParsedConf(tuple(entries), tuple(problems))
 
 
-def _bom(first_line: bytes, *, drops_foreign_keys: bool) -> ConfProblem:
+def _byte_order_mark_problem(first_line: bytes, *, drops_foreign_keys: bool) -> ConfProblem:
     """Returns an error if the byte order mark spoils a first line that MemCache reads; else a warning."""
     hint = "save the file as UTF-8 without a byte order mark"
     if b"=" not in first_line or (first_line.startswith(b"#") and drops_foreign_keys):
@@ -117,7 +119,7 @@ def _whole_file_problem(data: bytes) -> ConfProblem | None:
     return None
 
 
-def _lines(data: bytes) -> Iterator[tuple[int, bytes]]:
+def _numbered_lines(data: bytes) -> Iterator[tuple[int, bytes]]:
     number = start = 0
     while start <= len(data):
         number += 1
@@ -144,12 +146,12 @@ def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEnt
             )
         )
         return None
-    text = _decode(number, line, problems)
+    text = _decode_line(number, line, problems)
     if text is None:
         return None
     left, equals, right = text.partition("=")
     if not equals:
-        problems.append(_no_equals(number, text))
+        problems.append(_missing_equals_problem(number, text))
         return None
     key = left.strip(" \t\r")
     value = right.strip(" \t\r")
@@ -164,10 +166,10 @@ def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEnt
             )
         )
         return None
-    return ConfEntry(key, value, number, shown=printable(key))
+    return ConfEntry(key, value, number, shown=escape_for_message(key))
 
 
-def _decode(number: int, line: bytes, problems: list[ConfProblem]) -> str | None:
+def _decode_line(number: int, line: bytes, problems: list[ConfProblem]) -> str | None:
     """Returns the line as text; adds a problem and returns ``None`` for a NUL, a lone CR or invalid UTF-8."""
     if b"\x00" in line:
         problems.append(
@@ -212,11 +214,13 @@ def is_foreign_comment(text: str) -> bool:
     return not text or text.startswith((";", "//", "#", "\uff03", "```"))
 
 
-def _no_equals(number: int, text: str) -> ConfProblem:
+def _missing_equals_problem(number: int, text: str) -> ConfProblem:
     """Returns the error for a line that MemCache drops; only a warning for a foreign comment or section header."""
     if is_foreign_comment(text) or (text.startswith("[") and text.endswith("]")):
         what = (
-            "a section header" if text.startswith("[") else f"a line that begins with '{printable(text[0])}'"
+            "a section header"
+            if text.startswith("[")
+            else f"a line that begins with '{escape_for_message(text[0])}'"
         )
         return ConfProblem(
             number,
@@ -228,7 +232,7 @@ def _no_equals(number: int, text: str) -> ConfProblem:
         )
     lookalike_note = " (only a full-width one, U+FF1D)" if "\uff1d" in text else ""
     # A line with a private key is a secret and is not quoted.
-    shown = "the line" if "private_key" in text else repr(printable(text))
+    shown = "the line" if "private_key" in text else repr(escape_for_message(text))
     return ConfProblem(
         number,
         None,
@@ -238,13 +242,13 @@ def _no_equals(number: int, text: str) -> ConfProblem:
     )
 
 
-def printable(text: str, limit: int = 120) -> str:
+def escape_for_message(text: str, limit: int = 120) -> str:
     """Returns the text with control and invisible characters escaped, and cut off with "..." after ``limit``."""
     shown = "".join(c if c.isprintable() and c != "\xa0" else f"\\u{ord(c):04x}" for c in text[:limit])
     return shown + "..." if len(text) > limit else shown
 
 
-def odd_character(text: str) -> str | None:
+def describe_odd_character(text: str) -> str | None:
     """Returns the code point and name of the first character outside printable ASCII, or ``None``."""
     for character in text:
         if not " " <= character <= "~":

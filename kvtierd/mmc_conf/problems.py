@@ -52,7 +52,7 @@ PathLookup = Callable[[str], PathInfo]
 """How the pure checker asks about the file system; the caller decides what it may see."""
 
 
-def in_order(problems: Iterable[ConfProblem]) -> tuple[ConfProblem, ...]:
+def sort_problems(problems: Iterable[ConfProblem]) -> tuple[ConfProblem, ...]:
     """Returns the problems by line and column, without duplicates; those without a line come last."""
     unique = dict.fromkeys(problems)
     return tuple(sorted(unique, key=lambda p: (p.line is None, p.line or 0, p.column or 0)))

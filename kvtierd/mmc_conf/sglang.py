@@ -113,10 +113,12 @@ def render_sglang_meta(
     values = {
         name: value
         for name, value in conf.values().items()
-        if name in conf.extra or META_ATTRIBUTES[name].known_in(release)
+        if name in conf.extra or META_ATTRIBUTES[name].is_known_in(release)
     }
     text = json.dumps(values, indent=4) + "\n"
-    _refuse("metaservice_config.json", check_sglang_meta(text.encode(), release, allow_exposed=allow_exposed))
+    _raise_first_error(
+        "metaservice_config.json", check_sglang_meta(text.encode(), release, allow_exposed=allow_exposed)
+    )
     return text
 
 
@@ -128,11 +130,11 @@ def render_sglang_storage(conf: SglangStorageConf, version: str | MmcVersion, *,
     """
     release = resolve_version(version)
     text = json.dumps(conf.values())
-    _refuse("SGLang's storage configuration", check_sglang_storage(text.encode(), release, a3=a3))
+    _raise_first_error("SGLang's storage configuration", check_sglang_storage(text.encode(), release, a3=a3))
     return text
 
 
-def _refuse(what: str, problems: tuple[ConfProblem, ...]) -> None:
+def _raise_first_error(what: str, problems: tuple[ConfProblem, ...]) -> None:
     """Raises ``ConfError`` for the first error or unaligned size among the problems."""
     for problem in problems:
         if problem.severity == "error" or problem.code == "size-unaligned":

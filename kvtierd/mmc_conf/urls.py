@@ -82,7 +82,7 @@ def parse_url(text: str, schemes: tuple[str, ...], *, min_port: int = MIN_PORT) 
     Raises:
         UrlError: ``url-scheme``, ``url-host``, ``url-port``, ``url-trailing`` or ``url``.
     """
-    example = _example(schemes)
+    example = _format_expected_forms(schemes)
     scheme, separator, rest = text.partition("://")
     if not separator:
         scheme = ""
@@ -134,7 +134,7 @@ def _check_host(text: str, host: str, *, bracketed: bool, example: str) -> None:
         raise UrlError("url-host", f"{text!r}: {host!r} is not a host name or address", f"write {example}")
 
 
-def _example(schemes: tuple[str, ...]) -> str:
+def _format_expected_forms(schemes: tuple[str, ...]) -> str:
     """Returns the forms for a hint, such as ``tcp://HOST:PORT``, joined by "or". Leaves out etcd."""
     forms = [f"{scheme}://HOST:PORT" if scheme else "HOST:PORT" for scheme in schemes if scheme != "etcd"]
     return " or ".join(forms)

@@ -55,7 +55,7 @@ def resolve_version(text: str | MmcVersion, *, assume: str | None = None) -> Mmc
             return min(newest, newest._replace(patch=int(match[3]))) if match[3] else newest
     if assume is not None:
         return resolve_version(assume)
-    nearest = _nearest(match)
+    nearest = _nearest_known_version(match)
     raise ConfError(
         f"MemCache {text!r} is not a version that kvtierd knows; known are {KNOWN_VERSIONS[0]} to {KNOWN_VERSIONS[-1]}",
         why="an older or newer MemCache may refuse to start because of a key it does not know",
@@ -65,7 +65,7 @@ def resolve_version(text: str | MmcVersion, *, assume: str | None = None) -> Mmc
     )
 
 
-def _nearest(match: re.Match[str] | None) -> MmcVersion:
+def _nearest_known_version(match: re.Match[str] | None) -> MmcVersion:
     """Returns the oldest known release for a version before it; otherwise, and for ``None``, the newest."""
     if match is None:
         return KNOWN_VERSIONS[-1]

@@ -19,7 +19,7 @@ _INHERITED: Final = ("dtype", "torch_dtype", "quantization_config", "compression
 
 
 @functools.cache
-def _classes() -> Mapping[str, Mapping[str, Any]]:
+def _load_model_classes() -> Mapping[str, Mapping[str, Any]]:
     """Returns the defaults and aliases of transformers' classes by model type, from ``make model-classes``."""
     return dict(json.loads((resources.files("kvtierd") / "data/model_classes.json").read_bytes())["classes"])
 
@@ -38,10 +38,10 @@ class TextModel:
         levels = [config]
         while inner := _nested_config(levels[-1]):
             levels.append(inner)
-        self.name = _family(levels)
+        self.name = _detect_family(levels)
         without_mla = self.name == "deepseek_v2" and levels[-1].get("use_mla") is False  # small DeepSeek-VL2
         self.kind = AttentionKind() if without_mla else KINDS[self.name]
-        recorded = _classes().get(self.name, {})
+        recorded = _load_model_classes().get(self.name, {})
         self._defaults = recorded.get("defaults", {})
         self._aliases = {**recorded.get("aliases", {}), **self.kind.aliases}
         # The innermost level that has a value wins.
@@ -72,24 +72,26 @@ class TextModel:
                 return self._defaults[key]
         return None
 
-    def optional(self, *names: str, minimum: int = 1) -> int | None:
+    def optional_int(self, *names: str, minimum: int = 1) -> int | None:
         """Returns the first of these fields that is set, or ``None``. Raises ``WorkloadError`` if it is implausible."""
-        return self.checked(" or ".join(names), self.get(*names), minimum)
+        return self.check_dimension(" or ".join(names), self.get(*names), minimum)
 
-    def required(self, *names: str) -> int:
+    def required_int(self, *names: str) -> int:
         """Returns the first of these fields that is set. Raises ``WorkloadError`` unless it is a plausible dimension."""
-        value = self.optional(*names)
+        value = self.optional_int(*names)
         if value is None:
-            raise self.error(f"{' or '.join(names)} is missing")
+            raise self.field_error(f"{' or '.join(names)} is missing")
         return value
 
-    def checked(self, name: str, value: object, minimum: int = 1) -> int | None:
+    def check_dimension(self, name: str, value: object, minimum: int = 1) -> int | None:
         """Returns the value if it is ``None`` or a plausible whole number, and raises ``WorkloadError`` otherwise."""
         if value is None or (type(value) is int and minimum <= value <= _MAX_DIMENSION):
             return value
-        raise self.error(f"{name} is {value!r:.60}, not a whole number from {minimum} to {_MAX_DIMENSION:,}")
+        raise self.field_error(
+            f"{name} is {value!r:.60}, not a whole number from {minimum} to {_MAX_DIMENSION:,}"
+        )
 
-    def error(self, problem: str) -> WorkloadError:
+    def field_error(self, problem: str) -> WorkloadError:
         """Returns the ``sizing.model-field`` error for a field that is missing or wrong."""
         return WorkloadError(
             f"in the configuration of {self.name}, {problem}",
@@ -107,7 +109,7 @@ def _nested_config(config: Mapping[str, Any]) -> Mapping[str, Any] | None:
     return None
 
 
-def _family(levels: list[Mapping[str, Any]]) -> str:
+def _detect_family(levels: list[Mapping[str, Any]]) -> str:
     """Returns the key of ``KINDS`` for a model whose nested configurations are ``levels``, outermost first.
 
     Raises ``WorkloadError`` if the family is not known.
@@ -137,7 +139,7 @@ def _family(levels: list[Mapping[str, Any]]) -> str:
         )
     else:
         for name in names:
-            family: str = _classes().get(name, {}).get("text_model", name)
+            family: str = _load_model_classes().get(name, {}).get("text_model", name)
             # A wrapper such as llava takes any text model: its default does not replace an unknown one.
             if family in KINDS and (name == names[0] or family == f"{name}_text"):
                 return family

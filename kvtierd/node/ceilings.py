@@ -10,7 +10,7 @@ from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.mmc_conf.render import WORLD_SIZE
-from kvtierd.mmc_conf.rules import DRAM, MAX_OF
+from kvtierd.mmc_conf.rules import CEILING_OF, DRAM_SIZE
 from kvtierd.mmc_conf.sizes import parse_mmc_size
 from kvtierd.node.state import Node
 from kvtierd.plan.model import Ceilings
@@ -41,7 +41,7 @@ def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: 
         key=lambda facts: (facts.role != "master", facts.node),
     )
     with_members = [facts for facts in planned if facts.members_run]
-    of_older_releases = list(filter(_is_older, planned))
+    of_older_releases = list(filter(_is_pool_node_before_0_3, planned))
     with_meta = [] if local.meta_runs else [facts for facts in planned if facts.meta_runs]
     # The order is the precedence. Within each list the master comes first, then the nodes by name.
     if binding := [*with_members, *of_older_releases, *with_meta]:
@@ -57,7 +57,7 @@ def local_pool(node: Node) -> LocalPool:
     """Returns this node's ceilings, and whether pool members and the MetaService run here."""
     running = node.supervisor.running_digests()
     if node.plan is None:
-        return LocalPool(_written_ceilings(node) if running else None, members_run=bool(running))
+        return LocalPool(_read_ceilings_from_conf(node) if running else None, members_run=bool(running))
     ceilings = node.plan.pool.ceilings if node.plan.meta is not None else None
     return LocalPool(ceilings, bool(node.pool_members()), META_ID in running)
 
@@ -70,22 +70,24 @@ def running_ceilings(node: Node) -> Ceilings | None:
 
 def has_older_peers(node: Node) -> bool:
     """Returns whether a peer of a release before 0.3 has a part in the pool."""
-    return any(map(_is_older, node.membership.peer_facts(math.inf).values()))
+    return any(map(_is_pool_node_before_0_3, node.membership.peer_facts(math.inf).values()))
 
 
-def _is_older(facts: NodeFacts) -> bool:
+def _is_pool_node_before_0_3(facts: NodeFacts) -> bool:
     # A node before 0.3 sends no ``max_rank_bytes``; one without a part in the pool has no ``world_size``.
     return bool(facts.world_size) and not facts.max_rank_bytes
 
 
-def _written_ceilings(node: Node) -> Ceilings | None:
+def _read_ceilings_from_conf(node: Node) -> Ceilings | None:
     """Returns the ceilings in the engines' ``mmc-local.conf``, or ``None`` if they cannot be read.
 
     This is for units that run although the stored plan is lost.
     """
     try:
-        entries = parse_conf((node.state / "conf" / "mmc-local.conf").read_bytes()).entries
+        entries = parse_conf((node.state_dir / "conf" / "mmc-local.conf").read_bytes()).entries
         values = {entry.key: entry.value for entry in entries}
-        return Ceilings(world_size=int(values[WORLD_SIZE]), rank_bytes=parse_mmc_size(values[MAX_OF[DRAM]]))
+        return Ceilings(
+            world_size=int(values[WORLD_SIZE]), rank_bytes=parse_mmc_size(values[CEILING_OF[DRAM_SIZE]])
+        )
     except (OSError, KeyError, ValueError, ConfError):
         return None

@@ -17,7 +17,7 @@ from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.ceilings import has_older_peers, local_pool, running_ceilings
 from kvtierd.node.state import Node
 from kvtierd.plan.model import Ceilings, PoolPlan, UnitSpec
-from kvtierd.plan.resize import describe_ceilings
+from kvtierd.plan.pool.resize import describe_ceilings
 from kvtierd.units.views import UnitView
 
 RETRY_SECONDS = 30.0
@@ -45,7 +45,7 @@ class PoolFit:
         local = local_pool(self._node)
         return dataclasses.replace(facts, members_run=local.members_run, meta_runs=local.meta_runs)
 
-    def round(self) -> None:
+    def run_round(self) -> None:
         """Tells the peers when this node's part of the pool starts or stops, and plans again if that is due."""
         node = self._node
         plan = self._node.plan
@@ -53,13 +53,13 @@ class PoolFit:
             return
         local = local_pool(node)
         runs = (local.members_run, local.meta_runs)
-        if runs != self._announced and node.membership.clustered and node.membership.send_heartbeats():
+        if runs != self._announced and node.membership.is_clustered and node.membership.send_heartbeats():
             self._announced = runs
         oversized = bool(plan.hugepages.pages and node.oversized_members(plan))
         self._pages_to_release |= oversized
         pages_are_free = self._pages_to_release and not oversized
         due = pages_are_free or not _has_ceilings(plan.pool, running_ceilings(node))
-        if due and node.plan_state.accepted and monotonic_seconds() >= self._retry_at:
+        if due and node.plan_state.is_accepted and monotonic_seconds() >= self._retry_at:
             self.job.start(self._plan_again, plan.pool.ceilings)
 
     def why_wait(self, spec: UnitSpec, view: UnitView | None) -> str | None:
@@ -70,7 +70,7 @@ class PoolFit:
             return None
         ceilings = running_ceilings(node)
         # After a refusal the old ceilings do as long as no other ones bind.
-        must_follow = node.plan_state.accepted and (ceilings is not None or not self._error)
+        must_follow = node.plan_state.is_accepted and (ceilings is not None or not self._error)
         if must_follow and not _has_ceilings(plan.pool, ceilings):
             return f"waits for a plan with the pool's ceilings{self._error}"
         if spec.kind == "meta":
@@ -82,12 +82,12 @@ class PoolFit:
             return f"waits for {', '.join(members)} to give memory back (kvtierctl apply restarts them)"
         return None
 
-    def why_unknown(self) -> str | None:
+    def why_ceilings_unknown(self) -> str | None:
         """Returns a reason for a member to wait while no node of the cluster has told the pool's ceilings, or ``None``."""
         node = self._node
         local = local_pool(node)
         peers = node.membership.peer_facts(math.inf).values()
-        if not node.membership.clustered or local.members_run or local.meta_runs:
+        if not node.membership.is_clustered or local.members_run or local.meta_runs:
             return None
         if any(f.members_run or f.meta_runs for f in peers) or has_older_peers(node):
             return None

@@ -28,7 +28,7 @@ class RestartTarget(enum.StrEnum):
     RUNNING = "running"
 
 
-class Wait(enum.Enum):
+class WaitReason(enum.Enum):
     """The kind of thing that a restart request waits for."""
 
     READING = enum.auto()  # kvtierd has yet to find out what the restart changes
@@ -68,7 +68,7 @@ class Restart:
     heals: bool = False
     successor: str = ""
     state: Literal["waiting", "running", "done", "failed", "dropped"] = "waiting"
-    waits_for: Wait | None = None
+    waits_for: WaitReason | None = None
     detail: str = ""
     before: UnitView | None = None
     began_seconds: float = 0.0
@@ -76,12 +76,12 @@ class Restart:
     flushed: bool = False
 
     @property
-    def automatic(self) -> bool:
+    def is_automatic(self) -> bool:
         """Whether recovery, the policy or the watchdog asked for the restart."""
         return self.requester in AUTOMATIC
 
     @property
-    def pending(self) -> bool:
+    def is_pending(self) -> bool:
         """Whether the request is waiting or running."""
         return self.state in {"waiting", "running"}
 
@@ -94,18 +94,18 @@ class Restart:
         """Returns whether the unit runs as another instance than the one whose restart was requested."""
         return unit is not None and unit.pid is not None and not self.is_for(unit)
 
-    def wait(self, waits_for: Wait, why: str) -> None:
+    def mark_waiting(self, waits_for: WaitReason, why: str) -> None:
         self.state = "waiting"
         self.waits_for = waits_for
         self.detail = why
 
-    def begin(self, now_seconds: float) -> None:
+    def mark_running(self, now_seconds: float) -> None:
         self.state = "running"
         self.waits_for = None
         self.detail = ""
         self.began_seconds = now_seconds
 
-    def end(self, state: Literal["done", "failed", "dropped"], detail: str) -> None:
+    def mark_ended(self, state: Literal["done", "failed", "dropped"], detail: str) -> None:
         self.state = state
         self.waits_for = None
         self.detail = detail
@@ -135,7 +135,7 @@ class RestartQueue:
         self.unproven: list[Restart] = []
         self.on_request: Callable[[], None] = lambda: None
 
-    def ask(self, restart: Restart) -> Restart:
+    def enqueue(self, restart: Restart) -> Restart:
         """Queues a request for the unit's current instance, calls ``on_request``, and returns the request.
 
         It replaces the unit's finished requests, and a waiting request of the same requester.
@@ -143,14 +143,14 @@ class RestartQueue:
         restart.before = self._view(restart.unit)
         restart.drain &= restart.before is not None and restart.before.kind == "engine"
         self.withdraw(restart.unit, restart.requester, "it was asked for again")
-        self.requests = [*(r for r in self.requests if r.pending or r.unit != restart.unit), restart]
+        self.requests = [*(r for r in self.requests if r.is_pending or r.unit != restart.unit), restart]
         self.on_request()
         return restart
 
     def withdraw(self, unit: str, requester: Requester, why: str) -> None:
         """Drops the requester's waiting request for the unit; a restart that has begun goes on."""
         for restart in self.find_waiting(unit, requester):
-            restart.end("dropped", why)
+            restart.mark_ended("dropped", why)
 
     def find_waiting(self, unit: str, requester: Requester) -> list[Restart]:
         """Returns the requester's waiting requests for the unit, which a new request would replace.
@@ -163,24 +163,24 @@ class RestartQueue:
     def drop(self, unit: str, why: str) -> None:
         """Drops all requests for a unit, also those that have begun."""
         for restart in self.requests:
-            if restart.unit == unit and restart.pending:
-                restart.end("dropped", why)
+            if restart.unit == unit and restart.is_pending:
+                restart.mark_ended("dropped", why)
 
-    def forget(self, cause: str) -> None:
+    def forget_unproven(self, cause: str) -> None:
         """Removes the restarts with this cause from ``unproven``, because the fault is a new one."""
         self.unproven = [r for r in self.unproven if r.cause != cause]
 
     def pending(self) -> list[Restart]:
-        return [r for r in self.requests if r.pending]
+        return [r for r in self.requests if r.is_pending]
 
-    def awaits_turn(self) -> bool:
+    def is_awaiting_turn(self) -> bool:
         """Returns whether a request waits for another restart or start, on any node."""
-        return any(r.waits_for in {Wait.TURN, Wait.EARLIER_RELEASE} for r in self.requests)
+        return any(r.waits_for in {WaitReason.TURN, WaitReason.EARLIER_RELEASE} for r in self.requests)
 
-    def halted(self) -> list[Restart]:
+    def halted_requests(self) -> list[Restart]:
         """Returns the requests that wait because their change has failed."""
-        return [r for r in self.requests if r.waits_for is Wait.HALT]
+        return [r for r in self.requests if r.waits_for is WaitReason.HALT]
 
-    def held_up(self) -> list[Restart]:
+    def blocked_requests(self) -> list[Restart]:
         """Returns the requests that are halted or face an obstacle, and so may wait for ever without an operator."""
-        return [*self.halted(), *(r for r in self.requests if r.waits_for is Wait.OBSTACLE)]
+        return [*self.halted_requests(), *(r for r in self.requests if r.waits_for is WaitReason.OBSTACLE)]

@@ -27,7 +27,7 @@ def write_as(account: Account, path: str, data: bytes, *, mode: int) -> None:
     Raises:
         StateError: The user cannot write there, or the child was killed or took too long.
     """
-    who = (*account.owner, *account.process["extra_groups"])
+    who = (*account.owner, *account.popen_arguments["extra_groups"])
     command = [sys.executable, "-I", "-S", "-c", _BOOT, _IMPORT_ROOT, path, str(mode), *map(str, who)]
     try:
         done = subprocess.run(command, input=data, capture_output=True, timeout=TIMEOUT_SECONDS, check=False)

@@ -17,7 +17,7 @@ from kvtierd.observe.snapshot import WINDOWS_SECONDS
 MAX_COUNT = 2.0**53
 """Floats lose integer precision above this; no real counter reaches it."""
 MAX_NAMES = 512
-POINTS = 60
+POINTS_PER_WINDOW = 60
 """Samples kept per window."""
 LATE_SECONDS = 10.0
 """A lazy counter starts from zero if it appears at least this long after the source's first sample."""
@@ -37,13 +37,13 @@ class CounterIncrease(NamedTuple):
         """Returns a counter's increase per second, or ``None`` if unknown."""
         return self.increase[name] / self.seconds if name in self.increase else None
 
-    def whole(self, name: str) -> int | None:
+    def rounded_increase(self, name: str) -> int | None:
         """Returns a counter's increase as an integer, or ``None`` if unknown."""
         return round(self.increase[name]) if name in self.increase else None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Reading:
+class _CounterReading:
     raw: float
     total: float
 
@@ -57,9 +57,9 @@ class _RunningTotal:
 
     raw: float
     total: float = 0.0
-    before: _Reading | None = None
+    before: _CounterReading | None = None
 
-    def take(self, raw: float, *, restarted: bool) -> str:
+    def record_value(self, raw: float, *, restarted: bool) -> str:
         """Adds a raw value's increase to the total, allowing for restarts. Returns what is odd about the value, or ""."""
         if restarted:
             self.total += raw
@@ -80,7 +80,7 @@ class _RunningTotal:
         if raw > self.raw / 2:
             # A sum read while its parts changed. Counting resumes above the previous maximum.
             return "fell a little without a restart"
-        self.before = _Reading(self.raw, self.total)
+        self.before = _CounterReading(self.raw, self.total)
         self.total += raw
         self.raw = raw
         return "fell, as after a restart"
@@ -93,7 +93,7 @@ class Counters:
         self._counters: dict[str, _RunningTotal] = {}
         self._instance: str | None = None
         self._at_seconds = self._began_seconds = -math.inf
-        self._rings = {window: _Ring(window) for window in windows_seconds}
+        self._rings = {window: _WindowSamples(window) for window in windows_seconds}
         # The points in the rings refer to this mapping. Replace it: a change in place would alter old samples.
         self._totals: dict[str, float] = {}
         self._valid_values: dict[str, object] | None = None  # the last sample, unless it was flagged
@@ -116,7 +116,7 @@ class Counters:
         counter = self._counters.get(name)
         return None if counter is None else round(counter.total)
 
-    def take(
+    def record_sample(
         self,
         at_seconds: float,
         instance: str | None,
@@ -138,7 +138,7 @@ class Counters:
         """
         if not math.isfinite(at_seconds) or at_seconds <= self._at_seconds:
             if at_seconds != self._at_seconds:
-                self._flag("time", f"went back or is invalid ({at_seconds!r})")
+                self._flag_value("time", f"went back or is invalid ({at_seconds!r})")
             return {}
         restarted = instance is not None and self._instance is not None and instance != self._instance
         if instance is not None:
@@ -156,14 +156,14 @@ class Counters:
         for name, value in values.items():
             if value is None:
                 continue
-            raw, wrong = _count(value)
+            raw, wrong = _parse_count(value)
             if wrong:
-                self._flag(name, wrong)
+                self._flag_value(name, wrong)
                 continue
             counter = self._counters.get(name)
             if counter is None:
                 if len(self._counters) >= MAX_NAMES:
-                    self._flag("names", f"more than {MAX_NAMES}: the rest is left out")
+                    self._flag_value("names", f"more than {MAX_NAMES}: the rest is left out")
                     continue
                 counter = self._counters[name] = _RunningTotal(raw)
                 if name in lazy and at_seconds - self._began_seconds >= LATE_SECONDS:
@@ -172,9 +172,9 @@ class Counters:
                     self._late.add(name)
             else:
                 before = counter.total
-                problem = counter.take(raw, restarted=restarted)
+                problem = counter.record_value(raw, restarted=restarted)
                 if problem:
-                    self._flag(name, problem)
+                    self._flag_value(name, problem)
                 increase[name] = counter.total - before
             new_totals[name] = counter.total
         if restarted:  # counters that the new instance has not reported yet start from zero
@@ -194,14 +194,14 @@ class Counters:
         for ring in self._rings.values():
             ring.add(point)
 
-    def over(self, window_seconds: int, now_seconds: float) -> CounterIncrease | None:
+    def increase_over(self, window_seconds: int, now_seconds: float) -> CounterIncrease | None:
         """Returns the counters' increase in the last ``window_seconds``.
 
         Returns ``None`` if the window is not full yet, or the source went silent. A counter that was not known at both
         ends of the window is left out.
         """
         ring = self._rings[window_seconds]
-        ends = ring.ends(now_seconds)
+        ends = ring.first_and_last(now_seconds)
         if ends is None:
             return None
         first, last = ends
@@ -215,7 +215,7 @@ class Counters:
         }
         return CounterIncrease(last.at_seconds - first.at_seconds, increase)
 
-    def _flag(self, name: str, what: str) -> None:
+    def _flag_value(self, name: str, what: str) -> None:
         """Counts an implausible value and adds its description to ``flags``, which keeps the newest 64."""
         self.flagged += 1
         text = f"{name[:80]}: {what}"
@@ -230,13 +230,15 @@ class _Point(NamedTuple):
     totals: Mapping[str, float]
 
 
-class _Ring:
+class _WindowSamples:
     """The samples of one window, at least 1/60 of it apart, so that memory does not depend on the sampling rate."""
 
     def __init__(self, window_seconds: int) -> None:
         self._window = window_seconds
-        self._spacing = window_seconds / POINTS
-        self._points: collections.deque[_Point] = collections.deque(maxlen=int(POINTS * _MAX_SPAN_RATIO) + 2)
+        self._spacing = window_seconds / POINTS_PER_WINDOW
+        self._points: collections.deque[_Point] = collections.deque(
+            maxlen=int(POINTS_PER_WINDOW * _MAX_SPAN_RATIO) + 2
+        )
         self._last: _Point | None = None
 
     def add(self, point: _Point) -> None:
@@ -249,7 +251,7 @@ class _Ring:
         while len(self._points) > 1 and self._points[1].at_seconds <= point.at_seconds - self._window:
             self._points.popleft()
 
-    def ends(self, now_seconds: float) -> tuple[_Point, _Point] | None:
+    def first_and_last(self, now_seconds: float) -> tuple[_Point, _Point] | None:
         """Returns the points at both ends of the window; ``None`` if they are stale, or span too little or too much."""
         last = self._last
         if last is None or not 0 <= now_seconds - last.at_seconds <= self._window / 2:
@@ -261,7 +263,7 @@ class _Ring:
         return first, last
 
 
-def _count(value: object) -> tuple[float, str]:
+def _parse_count(value: object) -> tuple[float, str]:
     """Returns ``(count, "")`` for a valid count, else ``(0.0, problem)``."""
     if type(value) is int and 0 <= value <= MAX_COUNT:  # nearly always
         return float(value), ""

@@ -38,7 +38,7 @@ class PoolCurve:
     sampling_rate: float | None = None
     error: float | None = None
 
-    def at(self, factor: float) -> float | None:
+    def hit_rate_at(self, factor: float) -> float | None:
         """Returns the interpolated hit rate at a multiple of the pool's size; ``None`` outside the curve."""
         position = factor * POINTS_PER_POOL
         if not 0 <= position <= len(self.hit_rates) - 1:
@@ -49,7 +49,7 @@ class PoolCurve:
     @property
     def by_factor(self) -> dict[float, float]:
         """The hit rate at each of ``FACTORS`` times the pool's size; empty without a prediction."""
-        return {factor: rate for factor in FACTORS if (rate := self.at(factor)) is not None}
+        return {factor: rate for factor in FACTORS if (rate := self.hit_rate_at(factor)) is not None}
 
     @property
     def summary(self) -> str:

@@ -13,7 +13,7 @@ from typing import Final
 from kvtierd.base.tasks import FORGET_FAILURES_SECONDS, Job
 from kvtierd.errors import KvtierError
 from kvtierd.host.inventory import read_npus
-from kvtierd.host.memory import SHM, parse_meminfo, read_nodes, read_pools
+from kvtierd.host.memory import SHM, parse_meminfo, read_hugepage_pools, read_numa_nodes
 from kvtierd.host.view import HostView
 from kvtierd.observe.snapshot import HostSnapshot, NpuSnapshot, NumaSnapshot
 
@@ -51,12 +51,12 @@ def read_host(
         available_bytes=meminfo.get("MemAvailable"),
         total_bytes=meminfo.get("MemTotal"),
         headroom_bytes=headroom_bytes,
-        hugepages=() if meminfo.get("Hugetlb") == 0 else _hugepages(view),
+        hugepages=() if meminfo.get("Hugetlb") == 0 else _read_hugepages(view),
         shm_free_bytes=free_space(shm) if shm else None,
     )
 
 
-def _hugepages(view: HostView) -> tuple[NumaSnapshot, ...]:
+def _read_hugepages(view: HostView) -> tuple[NumaSnapshot, ...]:
     """Returns the total and free bytes of hugepages for each NUMA node that has any.
 
     If the kernel lists none by node, all of the host's count as node 0.
@@ -67,11 +67,11 @@ def _hugepages(view: HostView) -> tuple[NumaSnapshot, ...]:
             sum(size * pages for size, pages in node.hugepages_total.items()),
             sum(size * node.hugepages_free.get(size, 0) for size in node.hugepages_total),
         )
-        for node in read_nodes(view)
+        for node in read_numa_nodes(view)
         if node.hugepages_total
     ]
     if not snapshots:
-        pools = read_pools(view)
+        pools = read_hugepage_pools(view)
         total = sum(p.page_size_bytes * p.total_pages for p in pools)
         snapshots = [NumaSnapshot(NO_NUMA, total, sum(p.page_size_bytes * p.free_pages for p in pools))]
     return tuple(snapshot for snapshot in snapshots if snapshot.total_bytes)
@@ -104,7 +104,7 @@ class NpuWatch:
         self._next_seconds = float("-inf")
         self._job = Job("polling npu-smi")
 
-    def step(self, now_seconds: float) -> None:
+    def poll_if_due(self, now_seconds: float) -> None:
         """Starts a background poll if one is due and none is running."""
         if now_seconds < self._next_seconds or self._job.busy:
             return
@@ -120,7 +120,7 @@ class NpuWatch:
             npus, problems, _, fault = await read_npus(self._view, timeout_seconds=self._timeout_seconds)
         except Exception as error:
             self.problem = f"cannot run npu-smi: {type(error).__name__}: {error}"[:MAX_PROBLEM_CHARS]
-            self._pause(now_seconds, min(NPU_MAX_RETRY_SECONDS, 2 * self._pause_seconds))
+            self._schedule_next_poll(now_seconds, min(NPU_MAX_RETRY_SECONDS, 2 * self._pause_seconds))
             if not isinstance(error, KvtierError):
                 raise  # the job logs and counts it, so the status shows a poll that keeps failing
             return
@@ -136,8 +136,8 @@ class NpuWatch:
             )
         # A hung npu-smi leaves an unkillable process: polling every minute would pile them up.
         longer = NPU_MAX_SECONDS if absent else min(NPU_MAX_SECONDS, 2 * self._pause_seconds)
-        self._pause(now_seconds, NPU_SECONDS if npus else longer)
+        self._schedule_next_poll(now_seconds, NPU_SECONDS if npus else longer)
 
-    def _pause(self, now_seconds: float, pause_seconds: float) -> None:
+    def _schedule_next_poll(self, now_seconds: float, pause_seconds: float) -> None:
         self._pause_seconds = pause_seconds
         self._next_seconds = now_seconds + self._pause_seconds

@@ -15,18 +15,22 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.engines.docker_run import find_shell_preload
 from kvtierd.errors import HostError, PlanError, UsageError
 from kvtierd.host.docker_client import DockerClient
-from kvtierd.node.assembly import cache_directory, inventory_of_this_host, make_toolchain
-from kvtierd.node.carry_out import last_plan
-from kvtierd.node.host_plan import beside_last_plan, owned_pids_and_pages, without_ended_listeners
+from kvtierd.node.host_setup import load_stored_plan
+from kvtierd.node.planning.host_plan import (
+    owned_pids_and_pages,
+    waive_refusals_in_force,
+    without_ended_listeners,
+)
+from kvtierd.node.planning.inputs import emulator_cache_directory, inventory_of_this_host, make_toolchain
 from kvtierd.plain.commands import PlainNode, list_optional_mounts
 from kvtierd.plain.contents import ScriptDirectory, make_contents
-from kvtierd.plain.emulation import move_emulation
+from kvtierd.plain.emulation import emulation_in_directory
 from kvtierd.plain.settings import reduce_settings
 from kvtierd.plan.docker import wrapper_options
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import SECRET_MARK, NodePlan
 from kvtierd.plan.planner import make_plan
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import Settings
 
@@ -41,9 +45,9 @@ def export_scripts(
     Raises:
         KvtierError: ``scripts.*``; nothing is left behind.
     """
-    directory = _check_target(target)
+    directory = _resolve_new_directory(target)
     installed = make_toolchain(settings)
-    toolchain = _move_toolchain(installed, directory)
+    toolchain = _toolchain_in_directory(installed, directory)
     reduced = reduce_settings(settings, directory)
     if recorded is None:
         node = asyncio.run(_plan_this_host(settings, reduced, plugins, toolchain, node_name))
@@ -52,17 +56,17 @@ def export_scripts(
         node = PlainNode(reduced, recorded, toolchain, plan)
     _check_plan(node.plan, directory)
     if recorded is None and node_name is None:
-        absent_paths = frozenset(_find_absent_paths(node.plan))
+        absent_paths = frozenset(_find_absent_optional_mounts(node.plan))
         node = dataclasses.replace(node, absent_paths=absent_paths, preloads=_find_preloads(node))
     if recorded is None and node.plan.emulated:
-        ensure_driver(cache_directory())
+        ensure_driver(emulator_cache_directory())
     holder_program = Path(installed.run_pool_script).read_text(encoding="utf-8")
     contents = make_contents(node, settings, plugins.bounded, holder_program)
     _write_directory(contents)
     return contents
 
 
-def _check_target(target: Path) -> str:
+def _resolve_new_directory(target: Path) -> str:
     """Returns the target's path without links, which MemCache refuses. Raises if it exists or has unsafe characters."""
     directory = os.path.realpath(target)
     if os.path.lexists(target) or os.path.lexists(directory):
@@ -82,12 +86,12 @@ def _check_target(target: Path) -> str:
     return directory
 
 
-def _move_toolchain(toolchain: Toolchain, directory: str) -> Toolchain:
+def _toolchain_in_directory(toolchain: Toolchain, directory: str) -> Toolchain:
     changes = {
         # Never written, since the script calls MemCache itself. The planner mounts this file's directory.
         "run_meta_script": f"{directory}/bin/run_meta.py",
         "run_pool_script": f"{directory}/bin/run_pool.py",
-        "emulation": toolchain.emulation and move_emulation(toolchain.emulation, directory),
+        "emulation": toolchain.emulation and emulation_in_directory(toolchain.emulation, directory),
     }
     return toolchain.model_copy(update=changes)
 
@@ -107,9 +111,9 @@ async def _plan_this_host(
         node=node_name,
         owned_pids=pids,
         owned_pages=pages,
-        earlier=last_plan(settings, lambda _: None),
+        earlier=load_stored_plan(settings, lambda _: None),
     )
-    return PlainNode(reduced, inventory, toolchain, beside_last_plan(plan, settings, inventory))
+    return PlainNode(reduced, inventory, toolchain, waive_refusals_in_force(plan, settings, inventory))
 
 
 def _check_plan(plan: NodePlan, directory: str) -> None:
@@ -146,7 +150,7 @@ def _check_plan(plan: NodePlan, directory: str) -> None:
             )
 
 
-def _find_absent_paths(plan: NodePlan) -> Iterator[str]:
+def _find_absent_optional_mounts(plan: NodePlan) -> Iterator[str]:
     for path in {path for unit in plan.units for path in list_optional_mounts(unit)}:
         try:
             Path(path).stat()
@@ -166,7 +170,7 @@ def _find_preloads(node: PlainNode) -> dict[str, str]:
     preloads = {}
     for unit in node.plan.units:
         shell = wrapper_options(unit.argv).get("--preload-of")
-        image = node.settings_of(unit).image or ""
+        image = node.unit_settings(unit).image or ""
         if shell and image in present_images and image not in preloads:
             preloads[image] = find_shell_preload(docker, image, shell)
     return preloads

@@ -9,7 +9,7 @@ import re
 from pathlib import PurePosixPath
 from typing import Final
 
-from kvtierd.plan.keys import short_hash
+from kvtierd.plan.engines.identity import short_hash
 from kvtierd.plan.model import KeyPlan, NodePlan
 from kvtierd.plan.units import engine_id
 from kvtierd.settings import EngineSettings, Settings

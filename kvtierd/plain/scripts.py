@@ -42,11 +42,11 @@ def make_script(directory: str, name: str, purpose: Sequence[str], lines: Sequen
 def make_start_script(command: PlainCommand, node: PlainNode, redactor: Redactor) -> list[FileSpec]:
     """Returns the unit's script, followed by the file with its secrets if it has any."""
     words = _ShellWords(redactor)
-    lines = list(_hand_over_files(command, node))
+    lines = list(_format_chown_lines(command, node))
     if command.container is None:
-        lines += _run_on_host(command, words)
+        lines += _format_host_start(command, words)
     else:
-        lines += _run_in_container(command, command.container, words)
+        lines += _format_container_start(command, command.container, words)
     secret_files = []
     if words.secret_lines:
         path = f"{node.directory}/secrets/{command.name}.env"
@@ -92,7 +92,7 @@ class _ShellWords:
         return f'{prefix}"${variable}"'
 
 
-def _hand_over_files(command: PlainCommand, node: PlainNode) -> Iterator[str]:
+def _format_chown_lines(command: PlainCommand, node: PlainNode) -> Iterator[str]:
     unit = command.unit
     if unit.user is None:
         return
@@ -101,7 +101,7 @@ def _hand_over_files(command: PlainCommand, node: PlainNode) -> Iterator[str]:
         yield f"chown -h -- {quote(unit.user)} {quote(path)}"
 
 
-def _run_on_host(command: PlainCommand, words: _ShellWords) -> Iterator[str]:
+def _format_host_start(command: PlainCommand, words: _ShellWords) -> Iterator[str]:
     """Yields the script's lines that set variables and limits and exec the program. Secrets go to ``words``."""
     unit = command.unit
     assignments = []
@@ -121,13 +121,15 @@ def _run_on_host(command: PlainCommand, words: _ShellWords) -> Iterator[str]:
         wrappers.append(f"taskset -c {quote(unit.resources.cpus)}")
     if unit.resources.nice:
         wrappers.append(f"nice -n {quote(str(unit.resources.nice))}")
-    wrappers += _switch_user(command)
+    wrappers += _runuser_prefix(command)
     if assignments:
         wrappers += words.format_lines(["env", *assignments])
-    yield _join_exec([*wrappers, *words.format_lines(command.argv)])
+    yield _format_exec_command([*wrappers, *words.format_lines(command.argv)])
 
 
-def _run_in_container(command: PlainCommand, container: PlainContainer, words: _ShellWords) -> Iterator[str]:
+def _format_container_start(
+    command: PlainCommand, container: PlainContainer, words: _ShellWords
+) -> Iterator[str]:
     """Yields the script's lines that exec ``docker run`` with the program. Secrets go to ``words``."""
     variables = []
     inner_lines = []
@@ -140,19 +142,19 @@ def _run_in_container(command: PlainCommand, container: PlainContainer, words: _
         else:
             variables += ["-e", f"{name}={value}"]
     # The variables come first, so that those among the operator's options win.
-    parts = [*_switch_user(command), f"{quote(container.client)} run"]
+    parts = [*_runuser_prefix(command), f"{quote(container.client)} run"]
     parts += words.format_lines([*variables, *make_mounts_strict(container.options)])
     parts.append(quote(container.image))
     if inner_lines:
         yield "# The shell in the container puts these search paths before the image's own."
         (inner_script,) = words.format_lines(["\n         ".join((*inner_lines, 'exec "$@"'))])
         parts.append(f"sh -c {inner_script} sh")
-    yield _join_exec([*parts, *words.format_lines(command.argv)])
+    yield _format_exec_command([*parts, *words.format_lines(command.argv)])
 
 
-def _switch_user(command: PlainCommand) -> list[str]:
+def _runuser_prefix(command: PlainCommand) -> list[str]:
     return [f"runuser -u {quote(command.unit.user)} --"] if command.unit.user else []
 
 
-def _join_exec(parts: Sequence[str]) -> str:
+def _format_exec_command(parts: Sequence[str]) -> str:
     return "exec " + " \\\n  ".join(parts)

@@ -115,7 +115,7 @@ def eviction_thresholds(pool: PoolSettings, ssd: SsdPlan | None, adjusted: Adjus
     return adjusted.thresholds or (pool.evict_high, pool.evict_low)
 
 
-def added_die(pool: PoolPlan, holder: AddedHolder) -> int:
+def die_of_added_holder(pool: PoolPlan, holder: AddedHolder) -> int:
     """Returns the holder's die: the ``index``-th of the dies that the plan's own holders leave free."""
     die = pool.providers + holder.index
     for extra in pool.extra_holders:  # in ascending order
@@ -124,7 +124,7 @@ def added_die(pool: PoolPlan, holder: AddedHolder) -> int:
     return die
 
 
-def check_holders(
+def fit_added_holders(
     holders: Iterable[AddedHolder], pool: PoolPlan, devices: int | None, remarks: Remarks
 ) -> tuple[AddedHolder, ...]:
     """Returns the added holders that fit this plan, capped and aligned, and adds a note for each of the others.
@@ -143,7 +143,7 @@ def check_holders(
         )
         if pool.placement != "standalone":
             why = "the engines hold the pool here"
-        elif devices is not None and added_die(pool, holder) >= devices:
+        elif devices is not None and die_of_added_holder(pool, holder) >= devices:
             why = f"it needs a die of its own, and this node has {devices}"
         elif fitting_bytes == 0:
             why = f"{format_size(holder.dram_bytes)} is less than one alignment unit"
@@ -170,7 +170,7 @@ def engine_shares(
     allowed_bytes = min((dram_max_bytes or 0) // pool.providers, ceiling_bytes)
     most_bytes = max(least_bytes, align_down(allowed_bytes, step_bytes))
 
-    def share(unit: str, count: int) -> EngineShare:
+    def build_share(unit: str, count: int) -> EngineShare:
         """Returns an engine's share, with the policy's size clamped between the configured size and the maximum."""
         wanted_bytes = align_down(adjusted.engine_bytes.get(unit, 0) // count, step_bytes)
         rank_bytes = min(max(wanted_bytes, least_bytes), most_bytes)
@@ -185,7 +185,7 @@ def engine_shares(
             step_bytes * count,
         )
 
-    return tuple(share(unit, count) for unit, count in ranks.items() if count)
+    return tuple(build_share(unit, count) for unit, count in ranks.items() if count)
 
 
 def max_growth_bytes(pool: PoolPlan, *, devices: int | None, added: int, spare_bytes: int) -> int:
@@ -193,7 +193,7 @@ def max_growth_bytes(pool: PoolPlan, *, devices: int | None, added: int, spare_b
 
     Args:
         pool: As planned, added holders included.
-        devices: As in ``check_holders``.
+        devices: As in ``fit_added_holders``.
         added: Holders that were added already.
         spare_bytes: What the host can give.
     """

@@ -11,7 +11,6 @@ from typing import Any, Final, Literal, Protocol
 from pydantic import Field
 
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
-from kvtierd.plan.addresses import local_address
 from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
@@ -30,6 +29,7 @@ from kvtierd.plan.model import (
     Tier,
 )
 from kvtierd.plan.model_cache import ModelCache, PoolSupport
+from kvtierd.plan.network.addresses import local_address
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.samples import Sample, only_samples, read_buckets, read_samples
 

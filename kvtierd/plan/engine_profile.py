@@ -158,7 +158,7 @@ def argument_problems(
                 instead = f"write {option.deprecated} instead" if option.deprecated else ""
                 yield ArgumentProblem(f"{name} is deprecated in {engine}", instead, fatal=False)
             if all(map(is_known, values)):
-                yield from _wrong_values(name, option, values, profile)
+                yield from _value_problems(name, option, values, profile)
 
 
 def option_values(words: Sequence[str], profile: EngineProfile) -> Iterator[tuple[str, list[str]]]:
@@ -198,7 +198,7 @@ def _parse_options(
         yield name, values
 
 
-def _wrong_values(
+def _value_problems(
     name: str, option: EngineOption, values: list[str], profile: EngineProfile
 ) -> Iterator[ArgumentProblem]:
     """Yields a problem for each missing, unexpected or invalid value of one option."""
@@ -217,15 +217,15 @@ def _wrong_values(
                 yield ArgumentProblem(
                     f"{name} does not take {value!r}", f"{hint}it takes {', '.join(option.choices)}"
                 )
-        elif "word" not in option.accepts and not set(_forms(value)) & set(option.accepts):
+        elif "word" not in option.accepts and not set(_value_forms(value)) & set(option.accepts):
             yield ArgumentProblem(
                 f"{name} takes {' or '.join(_FORM_NAMES[f] for f in option.accepts)}, not {value!r}"
             )
         else:
-            yield from _wrong_keys(name.lstrip("-"), value, profile)
+            yield from _json_key_problems(name.lstrip("-"), value, profile)
 
 
-def _forms(value: str) -> Iterator[Form]:
+def _value_forms(value: str) -> Iterator[Form]:
     """Yields the forms, other than "word", as which this text can be read."""
     if re.fullmatch(r"[+-]?\d+", value):
         yield from ("whole", "number")
@@ -233,28 +233,28 @@ def _forms(value: str) -> Iterator[Form]:
         yield "size"
     elif re.fullmatch(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", value):
         yield "number"
-    parsed = _json(value)
+    parsed = _parse_json_or_none(value)
     if isinstance(parsed, dict):
         yield "object"
     elif isinstance(parsed, list):
         yield "list"
 
 
-def _json(text: str) -> Any:
+def _parse_json_or_none(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError):
         return None
 
 
-def _wrong_keys(table: str, value: str, profile: EngineProfile) -> Iterator[ArgumentProblem]:
+def _json_key_problems(table: str, value: str, profile: EngineProfile) -> Iterator[ArgumentProblem]:
     """Yields a problem for each refused or unknown key in an option's JSON and its known nested objects."""
-    parsed = _json(value)
+    parsed = _parse_json_or_none(value)
     for place, keys in profile.tables.items():
         outer, _, inner = place.partition(".")
         if outer != table:
             continue
-        for given in _objects(parsed, inner):
+        for given in _find_json_objects(parsed, inner):
             for key in given:
                 if key in keys.refused:
                     yield ArgumentProblem(
@@ -270,7 +270,7 @@ def _wrong_keys(table: str, value: str, profile: EngineProfile) -> Iterator[Argu
                     )
 
 
-def _objects(value: Any, inner: str) -> Iterator[dict[str, Any]]:
+def _find_json_objects(value: Any, inner: str) -> Iterator[dict[str, Any]]:
     """Yields the object itself, or with ``inner`` every nested object under that key."""
     if isinstance(value, dict):
         if not inner:
@@ -279,7 +279,7 @@ def _objects(value: Any, inner: str) -> Iterator[dict[str, Any]]:
         if isinstance(value.get(inner), dict):
             yield value[inner]
         for part in value.values():
-            yield from _objects(part, inner)
+            yield from _find_json_objects(part, inner)
     elif isinstance(value, list):
         for part in value:
-            yield from _objects(part, inner)
+            yield from _find_json_objects(part, inner)

@@ -10,7 +10,7 @@ from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_PYTHON
 from kvtierd.plan.hardware import series_env
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
 from kvtierd.plan.model import Series
-from kvtierd.plan.toolchain import UNIT_PATH, Toolchain
+from kvtierd.plan.runner.toolchain import UNIT_PATH, Toolchain
 from kvtierd.settings import EngineSettings, MetaSettings, Settings
 
 UnitSettings = EngineSettings | MetaSettings
@@ -49,7 +49,7 @@ def is_same_version(written: str, installed: str) -> bool:
     return installed == written or installed.startswith((f"{written}.", f"{written}+"))
 
 
-def find_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | None:
+def find_memcache_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | None:
     """Returns the host's MemCache that the settings name, else the first that works, else the first broken one.
 
     Returns ``None`` if the inventory lacks the named installation, or has none at all.
@@ -68,7 +68,7 @@ def find_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | 
     return wanted[0] if wanted else None
 
 
-def start_environment(
+def find_start_environment(
     settings: Settings, unit: UnitSettings, inventory: Inventory | None
 ) -> StartEnvironment:
     """Returns the inventory's record of the environment in which this engine or MemCache starts.
@@ -196,7 +196,7 @@ def expand_references(
         # Splits at the colons outside ${...}: "/opt/bin:${PATH:-}" has two entries.
         for entry in re.findall(r"(?:\$\{[^}]*\}|[^:])+", text):
             if all(values.get(reference[1] or reference[2]) for reference in _REFERENCE.finditer(entry)):
-                entries += _expanded(entry, values).split(":")
+                entries += _substitute_variables(entry, values).split(":")
             else:
                 unknown.append(f"{entry} in {name}")
         result = merge_env(result, {name: ":".join(dict.fromkeys(filter(None, entries)))})
@@ -211,6 +211,6 @@ def with_operator_env(
     return expand_references(merge_env(env, plain), referring, start)
 
 
-def _expanded(text: str, values: Mapping[str, str]) -> str:
+def _substitute_variables(text: str, values: Mapping[str, str]) -> str:
     # expand_references has checked that values has every name.
     return _REFERENCE.sub(lambda reference: values[reference[1] or reference[2]], text)

@@ -25,12 +25,14 @@ class SeriesDefaults:
     protocols: tuple[str, ...]  # all supported protocols
 
 
-_HOST = ("host_shm", "host_rdma", "host_urma")
+_HOST_PROTOCOLS = ("host_shm", "host_rdma", "host_urma")
 _DEFAULTS: dict[Series, SeriesDefaults] = {
     "300I-A2": SeriesDefaults("device_rdma", True, "engine", ("device_rdma", "host_rdma", "host_shm")),
     "800I-A2": SeriesDefaults("device_rdma", True, "engine", ("device_rdma", "host_rdma", "host_shm")),
-    "A3": SeriesDefaults("device_sdma", False, "standalone", ("device_sdma", "device_rdma", *_HOST)),
-    "A5": SeriesDefaults("device_urma", False, "engine", ("device_urma", "device_uboe", *_HOST)),
+    "A3": SeriesDefaults(
+        "device_sdma", False, "standalone", ("device_sdma", "device_rdma", *_HOST_PROTOCOLS)
+    ),
+    "A5": SeriesDefaults("device_urma", False, "engine", ("device_urma", "device_uboe", *_HOST_PROTOCOLS)),
     "emulated": SeriesDefaults("host_shm", False, "standalone", ("host_shm", "device_sdma", "device_rdma")),
 }
 

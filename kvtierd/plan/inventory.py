@@ -117,7 +117,7 @@ class MemcacheInstall(Record):
 
     @model_validator(mode="before")
     @classmethod
-    def _from_earlier_release(cls, content: Any) -> Any:
+    def _derive_interpreter_fault(cls, content: Any) -> Any:
         """Adds ``interpreter_fault`` to data from a release that had it only in the words of ``problem``."""
         if not isinstance(content, dict) or not str(content.get("problem")).startswith("the interpreter "):
             return content
@@ -171,7 +171,8 @@ class StartEnvironment(Record):
     @property
     def full_key(self) -> tuple[object, ...]:
         """``key``, followed by ``cann_home`` if that is set. Units with the same one share their environment."""
-        # kvtierd.host.environments stores its answers under this tuple; after a change it finds none of the old ones.
+        # kvtierd.host.software.environments stores its answers under this tuple; after a change it finds none of the
+        # old ones.
         return (*self.key, self.cann_home) if self.cann_home else self.key
 
 
@@ -244,7 +245,7 @@ class Inventory(Record):
 
     @model_validator(mode="before")
     @classmethod
-    def _from_earlier_release(cls, content: Any) -> Any:
+    def _derive_npu_problems(cls, content: Any) -> Any:
         """Adds ``npu_problems`` to data from a release that listed them only among ``problems``."""
         if not isinstance(content, dict) or not isinstance(content.get("problems"), list):
             return content

@@ -491,7 +491,7 @@ Means = Literal["conf", "alias", "restart"]
 
 
 class DirectClient(Record):
-    """How one client without an endpoint follows a failover (see ``kvtierd.plan.direct``), and why."""
+    """How one client without an endpoint follows a failover (see ``kvtierd.plan.network.direct``), and why."""
 
     unit: str
     means: Means
@@ -629,7 +629,7 @@ class NodePlan(Record):
     made_by: str = Field(default="", exclude_if=lambda value: not value)
     # With device_sdma: how much of the host's memory can hold the pool, if that is known.
     fabric_memory_bytes: int | None = Field(default=None, exclude_if=lambda value: value is None)
-    # The messages of the refusals of ``known_failures`` that this host has run with, newest first.
+    # The messages of the refusals of ``validation.known_failures`` that this host has run with, newest first.
     tolerated_failures: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
     # With ``direct``: the plan for each possible master. Neither shown nor stored.
     failover_plans: dict[str, NodePlan] = Field(default_factory=dict, exclude=True, repr=False)

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from kvtierd.base.wording import unit_name
 from kvtierd.errors import UsageError
-from kvtierd.plan.launcher import MemcacheLauncher
+from kvtierd.plan.memcache.launcher import MemcacheLauncher
 from kvtierd.plan.model import (
     HttpProbe,
     HttpTls,
@@ -24,7 +24,7 @@ from kvtierd.plan.model import (
     TcpProbe,
     UnitSpec,
 )
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.quantities import GIB
 
 ENDPOINT_ID = "kvtier-endpoint-main"
@@ -66,13 +66,13 @@ def gateway_id(name: str) -> str:
     return f"kvtier-gateway-{name}"
 
 
-def _port(url: str) -> int:
+def _port_of_url(url: str) -> int:
     return int(url.rsplit(":", 1)[1])
 
 
 def endpoint_unit(toolchain: Toolchain, address: MetaAddress, config_path: str) -> UnitSpec:
     """Builds the unit of the local endpoint, which engines connect to. It has no dependencies."""
-    ports = (_port(address.client_meta_url), _port(address.client_config_store_url))
+    ports = (_port_of_url(address.client_meta_url), _port_of_url(address.client_config_store_url))
     return UnitSpec(
         id=ENDPOINT_ID,
         kind="endpoint",
@@ -100,7 +100,7 @@ def meta_unit(
     kill_silent_after_seconds: float | None = None,
 ) -> UnitSpec:
     """Builds the unit of the MetaService, by wheel or by run package, on the host or in a container."""
-    argv, env = launcher.command(
+    argv, env = launcher.build_command(
         toolchain,
         name=META_ID,
         command=(launcher.program,) if launcher.program else (launcher.python, toolchain.run_meta_script),
@@ -117,9 +117,9 @@ def meta_unit(
         cwd=launcher.cwd(META_ID),
         files=(conf_path,),
         ports=(
-            _port(address.server_meta_url),
-            _port(address.server_config_store_url),
-            _port(address.metrics_url),
+            _port_of_url(address.server_meta_url),
+            _port_of_url(address.server_config_store_url),
+            _port_of_url(address.metrics_url),
         ),
         namespace=toolchain.namespace,
         readiness=Readiness(
@@ -152,7 +152,7 @@ def allocation_seconds(dram_bytes: int) -> int:
 
 def pool_unit(
     toolchain: Toolchain,
-    index: int,
+    die: int,
     *,
     launcher: MemcacheLauncher,
     conf_path: str,
@@ -167,9 +167,9 @@ def pool_unit(
     ssd_failures: Mapping[str, int] | None = None,
 ) -> UnitSpec:
     """Builds the unit of a pool holder: a LocalService in a process of its own that contributes DRAM and disks."""
-    name = name or str(index)
-    devices = () if emulated else (index,)
-    device = index if emulated else launcher.number_of(index)
+    name = name or str(die)
+    devices = () if emulated else (die,)
+    device = die if emulated else launcher.device_number_in_holder(die)
     disks = ssd.owned_by(pool_id(name)) if ssd else ()
     paths = tuple(disk.path for disk in disks)
     ssd_seconds = ssd.start_seconds if ssd and disks else 0
@@ -182,7 +182,7 @@ def pool_unit(
     # UBS IO never takes a failed disk back. This changes the digest, so that apply restarts a holder that outlived one.
     failures = sum((ssd_failures or {}).get(disk.name, 0) for disk in disks)
     marker = {"KVTIER_SSD_FAILURES": str(failures)} if failures else {}
-    argv, env = launcher.command(
+    argv, env = launcher.build_command(
         toolchain,
         name=pool_id(name),
         command=(launcher.python, toolchain.run_pool_script, "--device", str(device), *deadline_args),

@@ -12,13 +12,13 @@ from kvtierd.base.tasks import run_shielded
 from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import ActionError, ClusterError, UnitError
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.detached import POLICY
 from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
+from kvtierd.node.stores.detached_engines import POLICY
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
-from kvtierd.policy.holders import RESIZE_RULE
 from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
+from kvtierd.policy.pool_sizer import RESIZE_RULE
 from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.pool.link import PoolLink
 from kvtierd.units.unit_state import UnitState
@@ -29,9 +29,9 @@ REMOTE_REMOVAL_SECONDS = 420.0  # a holder is stopped there, and hundreds of GiB
 POLL_SECONDS = 0.1
 
 
-def restart_of(proposal: Proposal) -> Restart:
+def build_restart_request(proposal: Proposal) -> Restart:
     """Returns the request for the restart that a rule proposes, with the rule as its cause."""
-    # ``Limits.why_not``, the executor and ``PoolSizer`` pass on only proposals of this kind.
+    # ``ActionLimits.why_not_act``, the executor and ``PoolSizer`` pass on only proposals of this kind.
     assert isinstance(proposal.action, RestartUnit)
     action = proposal.action
     return Restart(
@@ -64,7 +64,7 @@ class NodeActions:
         self._applier = applier
         self._pool = pool
         self._l3 = l3
-        self._newest = newest
+        self._newest_snapshot = newest
         # Makes request tokens unique even if proposal numbers start again after a restart.
         self._nonce = secrets.token_hex(4)
         self._remote_changes = 0  # that are under way
@@ -74,7 +74,7 @@ class NodeActions:
         return self._node.name
 
     def snapshot(self) -> Snapshot | None:
-        return self._newest()
+        return self._newest_snapshot()
 
     def adjustments(self) -> Adjustments:
         """Returns the adjustments of the plan in force, which are also the saved adjustments."""
@@ -85,7 +85,7 @@ class NodeActions:
         await run_shielded("adjusting the plan", self._applier.adjust(change))
         self._node.supervisor.wake()
 
-    def shortage(self) -> str:
+    def hugepage_shortage(self) -> str:
         """Returns the first line of the reason why hugepages are short, or ""."""
         return self._node.hugepages.problem.splitlines()[0] if self._node.hugepages.problem else ""
 
@@ -106,9 +106,9 @@ class NodeActions:
             return None
         return UnitCondition(view.state, view.instance if view.pid is not None else None, view.reason or "")
 
-    def awaits_start(self) -> bool:
+    def is_awaiting_start(self) -> bool:
         """Returns whether this node waits for a unit's start, or for a change that it asked of another node."""
-        return self._remote_changes > 0 or self._node.awaits_start()
+        return self._remote_changes > 0 or self._node.is_awaiting_start()
 
     async def stop_unit(self, unit: str) -> None:
         """Stops the unit, without saving that it is stopped, and waits until its process has ended.
@@ -124,10 +124,10 @@ class NodeActions:
 
     async def restart_unit(self, proposal: Proposal) -> str:
         """Queues the restart that a rule proposes, waits until the unit serves again, and describes the result."""
-        restart = self._node.queue_restart(restart_of(proposal))
+        restart = self._node.queue_restart(build_restart_request(proposal))
         try:
-            # The callers set the deadline: ``Executor.carry_out`` and ``PoolSizer._restart_engine``.
-            while restart.pending:  # noqa: ASYNC110 - the queue is pure and has no event
+            # The callers set the deadline: ``Executor.execute`` and ``PoolSizer._restart_engine``.
+            while restart.is_pending:  # noqa: ASYNC110 - the queue is pure and has no event
                 await asyncio.sleep(POLL_SECONDS)
         finally:
             # After a cancellation, this drops a request that still waits. One that has begun or ended is not affected.

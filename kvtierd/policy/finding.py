@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from kvtierd.observe.snapshot import (
     Snapshot,
 )
-from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.proposals import Proposal
 from kvtierd.settings.policy import PolicySettings
 

@@ -60,7 +60,7 @@ class ActionInterface(Protocol):
         """Replans with the change and applies the plan: reserves hugepages, writes files, updates units."""
         ...
 
-    def shortage(self) -> str:
+    def hugepage_shortage(self) -> str:
         """Describes the planned hugepages that could not be reserved; "" if all were."""
         ...
 
@@ -72,7 +72,7 @@ class ActionInterface(Protocol):
         """Returns the unit's current state; ``None`` if there is no such unit."""
         ...
 
-    def awaits_start(self) -> bool:
+    def is_awaiting_start(self) -> bool:
         """Returns whether a unit is starting or waits for its turn, here or for an action on another node."""
         ...
 

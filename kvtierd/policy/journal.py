@@ -23,7 +23,7 @@ from typing import Any
 import structlog
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
-from kvtierd.base.files import aside_name
+from kvtierd.base.files import unused_backup_path
 from kvtierd.policy.proposals import ActionState, Proposal, proposal_to_json
 
 log = structlog.get_logger(__name__)
@@ -119,7 +119,7 @@ class ActionJournal:
         *,
         kept_rows: int = KEPT_ROWS,
         now: Callable[[], float] = unix_seconds,
-        told: Callable[[str], None] | None = None,
+        on_problem: Callable[[str], None] | None = None,
     ) -> None:
         self.path = directory / FILE_NAME
         self.problem = ""
@@ -133,7 +133,7 @@ class ActionJournal:
         self._node = node
         self._kept_rows = kept_rows
         self._now = now
-        self._report = told or (lambda text: log.error(text, kind="act.journal"))
+        self._report = on_problem or (lambda text: log.error(text, kind="act.journal"))
         # Several threads share the connection. ``__init__``, ``close``, ``_write`` and ``_read`` take this
         # lock, and the other methods that use ``_db`` expect it held. ``on_problem`` runs under it, so it must not
         # call the journal.
@@ -151,7 +151,7 @@ class ActionJournal:
         """Records the start of an action. Returns the entry's id, or 0 if it could not be written."""
         return self._insert(proposal, ActionState.UNDER_WAY, precondition=precondition)
 
-    def note(self, proposal: Proposal, state: ActionState, outcome: str = "") -> int:
+    def record_instant(self, proposal: Proposal, state: ActionState, outcome: str = "") -> int:
         """Records an entry without a duration: a dry run, advice or a refused action. Returns its id, or 0."""
         return self._insert(proposal, state, outcome=outcome, ended=True)
 
@@ -165,7 +165,7 @@ class ActionJournal:
 
     # -- reading
 
-    def last(self, count: int = 100, *, target: str = "") -> list[JournaledAction]:
+    def newest_entries(self, count: int = 100, *, target: str = "") -> list[JournaledAction]:
         """Returns the newest entries, oldest first; only of ``target`` if given. Empty if the file is unreadable."""
         if target:
             newest_first = self._read("WHERE target = ? ORDER BY id DESC LIMIT ?", (target, count))
@@ -205,7 +205,7 @@ class ActionJournal:
         marks = ", ".join("?" * len(values))
         cursor = self._write(
             f"INSERT INTO actions ({', '.join(values)}) VALUES ({marks})",  # noqa: S608 - our own column names
-            tuple(_truncated(name, v) for name, v in values.items()),
+            tuple(_truncate_column_value(name, v) for name, v in values.items()),
         )
         return 0 if cursor is None or cursor.lastrowid is None else cursor.lastrowid
 
@@ -216,7 +216,7 @@ class ActionJournal:
             assignments = ", ".join(f"{name} = ?" for name in values)
             self._write(
                 f"UPDATE actions SET {assignments} WHERE id = ?",  # noqa: S608 - our own column names
-                (*(_truncated(name, v) for name, v in values.items()), entry_id),
+                (*(_truncate_column_value(name, v) for name, v in values.items()), entry_id),
             )
 
     def _write(self, statement: str, values: tuple[Any, ...]) -> sqlite3.Cursor | None:
@@ -227,7 +227,7 @@ class ActionJournal:
         with self._lock:
             try:
                 if self._db is None:
-                    self._reopen()
+                    self._reopen_if_due()
                 if self._db is None:
                     self.unwritten += 1
                     return None
@@ -238,7 +238,7 @@ class ActionJournal:
                     self._prune()
             except (sqlite3.Error, OSError) as error:
                 self.unwritten += 1
-                self._failed(error)
+                self._record_failure(error)
                 return None
             if self.problem:
                 self._report(
@@ -258,9 +258,9 @@ class ActionJournal:
                     values,
                 ).fetchall()
             except (sqlite3.Error, OSError) as error:
-                self._failed(error)
+                self._record_failure(error)
                 return []
-        return [_entry(row) for row in rows]
+        return [_entry_from_row(row) for row in rows]
 
     def _open(self) -> None:
         """Opens the database, replacing a damaged file with a new one. A failure is reported, not raised."""
@@ -269,16 +269,16 @@ class ActionJournal:
             self._db = self._connect()
         except sqlite3.DatabaseError as error:
             # A lock, a full disk or missing rights are no fault of the file, so it stays in place.
-            if isinstance(error, sqlite3.OperationalError) and not _damaged(error):
-                self._failed(error)
+            if isinstance(error, sqlite3.OperationalError) and not _is_corruption(error):
+                self._record_failure(error)
                 return
             self._set_aside(error)
             try:
                 self._db = self._connect()
             except (sqlite3.Error, OSError) as again:
-                self._failed(again)
+                self._record_failure(again)
         except OSError as error:
-            self._failed(error)
+            self._record_failure(error)
 
     def _connect(self) -> sqlite3.Connection:
         """Returns a new connection, after checking the file's integrity and creating a missing schema."""
@@ -316,7 +316,7 @@ class ActionJournal:
 
     def _set_aside(self, error: Exception) -> None:
         """Renames the unusable database together with its WAL files, and reports that."""
-        target = aside_name(self.path, "set-aside", self._now())
+        target = unused_backup_path(self.path, "set-aside", self._now())
         try:
             self.path.replace(target)
         except OSError as moving:
@@ -331,20 +331,20 @@ class ActionJournal:
             f"{self.path} cannot be used ({error}); it was set aside as {target}, and a new one begun"
         )
 
-    def _reopen(self) -> None:
+    def _reopen_if_due(self) -> None:
         """Tries to open the database, at most once every ``_REOPEN_SECONDS``."""
         now = monotonic_seconds()
         if now >= self._next_try:
             self._next_try = now + _REOPEN_SECONDS
             self._open()
 
-    def _failed(self, error: Exception) -> None:
+    def _record_failure(self, error: Exception) -> None:
         """Sets ``problem`` and reports the error if it is new. Closes a damaged file, so the next write reopens it."""
         text = f"{self.path} cannot be used: {error}"
         if text != self.problem:
             self.problem = text
             self._report(f"{text}; actions go on without being written down")
-        if _damaged(error):
+        if _is_corruption(error):
             self._disconnect()
             self._next_try = 0.0
 
@@ -362,7 +362,7 @@ class ActionJournal:
             rows = self._db.execute(
                 f"SELECT {_COLUMNS} FROM actions WHERE state = 'under way' ORDER BY id"  # noqa: S608 - our own names
             ).fetchall()
-            self.interrupted = tuple(_entry(row) for row in rows)
+            self.interrupted = tuple(_entry_from_row(row) for row in rows)
             with self._db:
                 self._db.execute(
                     "UPDATE actions SET state = 'half done', outcome = 'kvtierd ended while this was under way'"
@@ -370,7 +370,7 @@ class ActionJournal:
                 )
             self._prune()
         except (sqlite3.Error, OSError) as error:
-            self._failed(error)
+            self._record_failure(error)
 
     def _prune(self) -> None:
         """Deletes the rows beyond ``kept_rows``. Half-done actions stay twice as long, and running actions always."""
@@ -389,21 +389,21 @@ class ActionJournal:
             )
 
 
-def _damaged(error: Exception) -> bool:
+def _is_corruption(error: Exception) -> bool:
     """Returns whether the file itself is at fault, and not the disk, a lock or missing rights."""
     code = getattr(error, "sqlite_errorcode", None)
     # The low byte of an extended result code is SQLite's primary code.
     return code is not None and (code & 0xFF) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}
 
 
-def _truncated(name: str, value: Any) -> Any:
+def _truncate_column_value(name: str, value: Any) -> Any:
     """Returns the value, cut to ``_MAX_TEXT`` characters if it is a text of any column but ``proposal``."""
     # The proposal is JSON, which a cut would make unreadable.
     long = isinstance(value, str) and name != "proposal" and len(value) > _MAX_TEXT
     return f"{value[:_MAX_TEXT]}..." if long else value
 
 
-def _entry(row: tuple[Any, ...]) -> JournaledAction:
+def _entry_from_row(row: tuple[Any, ...]) -> JournaledAction:
     values = dict(zip((field.name for field in dataclasses.fields(JournaledAction)), row, strict=True))
     try:
         proposal = json.loads(values["proposal"])

@@ -22,13 +22,13 @@ POOL = "pool"
 WRONG_BLOCKS = "wrong-blocks"
 """The name of the rule that empties the caches after an ignored failed load."""
 
-FROZEN = "unit-frozen"
+UNIT_FROZEN = "unit-frozen"
 """Stands for a rule when the restart of a frozen unit is charged."""
 
 HANDOVER_FAILING = "handover-failing"
 """The name of the rule that restarts a decode engine to which no handover succeeds."""
 
-REPAIRS = frozenset({"meta-hung", "engine-hung", HANDOVER_FAILING, FROZEN})
+REPAIR_RULES = frozenset({"meta-hung", "engine-hung", HANDOVER_FAILING, UNIT_FROZEN})
 """The rules that restart a unit which serves nobody."""
 
 EVERYTHING = "*"
@@ -275,7 +275,7 @@ def opposite_of(direction: str) -> Direction:
 
 # The names of these classes and of their fields are stored, so renaming one makes saved state unreadable. A
 # new action must be listed here. ``Rebalance`` is handled apart, because it contains two actions.
-_BY_NAME: dict[str, type[Any]] = {
+_ACTION_CLASSES: dict[str, type[Any]] = {
     c.__name__: c
     for c in (
         SetThresholds, AddHolder, RemoveHolder, ResizeEngine, RestartUnit, DetachL3, AttachL3, Purge, Advise,
@@ -307,7 +307,7 @@ def action_from_json(stored: Mapping[str, Any]) -> Action:
             if isinstance(add, AddHolder) and isinstance(remove, RemoveHolder):
                 return Rebalance(add, remove)
             raise TypeError("not a holder to add and one to remove")
-        action: Action = from_stored(_BY_NAME[stored["kind"]], stored)
+        action: Action = from_stored(_ACTION_CLASSES[stored["kind"]], stored)
     except (KeyError, TypeError, AttributeError) as error:
         raise StateError(
             f"an action cannot be read: {dict(stored)!r}", why=str(error), code="state.action-unknown"

@@ -12,13 +12,16 @@ import dataclasses
 from collections.abc import Mapping
 
 from kvtierd.cluster.leadership import PoolRank
-from kvtierd.memcache.answers import PROVIDER, UNKNOWN_ROLE
+from kvtierd.memcache.rest_replies import PROVIDER, UNKNOWN_ROLE
 
 # From when the MetaService answers. Clients take 2 s through an endpoint, 7.2 to 11 s without one.
-DEADLINE_SECONDS = 30.0
+RECONNECT_DEADLINE_SECONDS = 30.0
 HOLDER_DEADLINE_SECONDS = 10.0
 DIRECT_HOLDER_DEADLINE_SECONDS = 20.0
-FENCED = "the other nodes released its memory when this node's link to the master broke, and accept only a new process"
+FENCED_REASON = (
+    "the other nodes released its memory when this node's link to the master broke,"
+    " and accept only a new process"
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -68,7 +71,7 @@ class MetaServiceState:
 def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -> str:
     """Returns what a client's registration lacks, or "" if the client is connected as far as can be seen."""
     if client.fenced:
-        return FENCED
+        return FENCED_REASON
     if client.linked is False:
         prefix = "" if client.follows else "it cannot be redirected to another master: "
         return f"{prefix}it has no link with the MetaService"
@@ -112,7 +115,7 @@ class ClientRecovery:
     # Engine runs that had no link before the MetaService changed: they are not expected after it.
     _already_unlinked: frozenset[tuple[str, str | None]] = frozenset()
 
-    def connected(self, unit: str, instance: str | None) -> bool | None:
+    def is_connected(self, unit: str, instance: str | None) -> bool | None:
         """Returns whether this run of a unit is registered with the MetaService.
 
         Returns ``None`` if that cannot be seen, or the pool cannot be joined.
@@ -169,7 +172,7 @@ class ClientRecovery:
             missing[run] = (
                 now_seconds if changed or meta.is_busy else self._missing_since.get(run, now_seconds)
             )
-            deadline_seconds = holder_seconds if client.holder else DEADLINE_SECONDS
+            deadline_seconds = holder_seconds if client.holder else RECONNECT_DEADLINE_SECONDS
             late = not client.follows or now_seconds - missing[run] >= deadline_seconds
             if (meta.up and late) or (client.fenced and client.holder):
                 overdue[unit] = why

@@ -6,7 +6,7 @@ import math
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.events import EventLog
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.endpoint.control import DRAIN_SECONDS
 from kvtierd.endpoint.relay.actions import LOAD_WAIT_SECONDS
 from kvtierd.pool.endpoint_status import EndpointStatus, GateStatus
@@ -23,7 +23,7 @@ class EndpointEvents:
     def __init__(self, events: EventLog) -> None:
         self._events = events
         self._since_unix_seconds = unix_seconds()
-        self._last: EndpointStatus | None = None
+        self._last_status: EndpointStatus | None = None
         self._discarded_keys = 0  # not reported yet
         self._refused_saves = 0  # likewise
         self._next_refusal_event_seconds = -math.inf
@@ -38,17 +38,17 @@ class EndpointEvents:
         return sorted(pid for pid, since in self._unlinked_since_seconds.items() if since <= before)
 
     @property
-    def refuses_saves(self) -> bool:
+    def is_refusing_saves(self) -> bool:
         """Whether the gate has been refusing saves for a while, and still does."""
         is_recent = monotonic_seconds() <= self._last_refusal_seconds + REFUSAL_GAP_SECONDS
         return (
             is_recent and self._last_refusal_seconds >= self._first_refusal_seconds + LASTING_REFUSAL_SECONDS
         )
 
-    def report(self, status: EndpointStatus) -> None:
+    def report_changes(self, status: EndpointStatus) -> None:
         """Records a new status, and adds events for the failures that the endpoint has counted since the last."""
-        before = self._last
-        self._last = status
+        before = self._last_status
+        self._last_status = status
         self._time_unlinked_clients(status)
         if before is None and status.started_unix_seconds < self._since_unix_seconds:
             return
@@ -58,7 +58,7 @@ class EndpointEvents:
             self._events.add(
                 "error",
                 "tier.load-overdue",
-                f"{counted(status.overdue_loads - before.overdue_loads, 'load')} from the pool failed:"
+                f"{pluralize(status.overdue_loads - before.overdue_loads, 'load')} from the pool failed:"
                 f" no MetaService answered within {LOAD_WAIT_SECONDS:g} s",
             )
         if status.overdue_drains > before.overdue_drains:
@@ -93,7 +93,7 @@ class EndpointEvents:
             self._events.add(
                 "warning",
                 "tier.blocks-dropped",
-                f"dropped {counted(self._discarded_keys, 'block')}:"
+                f"dropped {pluralize(self._discarded_keys, 'block')}:"
                 f" a provider has reconnected with a list of keys that may be outdated{remedy}",
             )
             self._discarded_keys = 0
@@ -122,7 +122,7 @@ class EndpointEvents:
             self._events.add(
                 "warning",
                 "tier.saves-refused",
-                f"the reuse gate refused {counted(self._refused_saves, 'save')}: a provider did not answer in time",
+                f"the reuse gate refused {pluralize(self._refused_saves, 'save')}: a provider did not answer in time",
             )
             self._refused_saves = 0
             self._next_refusal_event_seconds = now + REFUSAL_EVENT_SECONDS

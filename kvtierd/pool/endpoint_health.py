@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtierd.base.wording import counted, listed
+from kvtierd.base.wording import join_names, pluralize
 from kvtierd.pool.endpoint_status import EndpointStatus
 
 LONG_DRAIN_SECONDS = 25.0  # beyond a usual action, and the expiry of a drain whose daemon has died
-SAVES_PAUSED = (
+SAVES_PAUSED_NOTE = (
     "the pool takes no saves for some seconds, since a copy from before a broken link may still be open;"
     " lookups and loads go on"
 )
@@ -55,12 +55,12 @@ def endpoint_notes(status: EndpointStatus, drain_actions: Sequence[str]) -> list
         notes.append(f"lookups miss for now: {_describe_drain(drain_actions)}")
     if status.gate is not None and status.gate.outdated_lists:
         notes.append(
-            f"a crash of the MetaService now would drop the blocks of {counted(status.gate.outdated_lists, 'provider')}"
+            f"a crash of the MetaService now would drop the blocks of {pluralize(status.gate.outdated_lists, 'provider')}"
             " that the reuse gate found too slow"
         )
     return notes
 
 
 def _describe_drain(actions: Sequence[str]) -> str:
-    purpose = listed(actions) if actions else "an action of another node or an earlier kvtierd"
+    purpose = join_names(actions) if actions else "an action of another node or an earlier kvtierd"
     return f"the pool is drained for {purpose}"

@@ -1,4 +1,4 @@
-"""What the daemon reads of the endpoint's status. ``kvtierd.endpoint.status`` describes the whole answer.
+"""What the daemon reads of the endpoint's status. ``kvtierd.endpoint.commands.status`` describes the whole answer.
 
 An endpoint of an earlier release may still run after an upgrade, so fields that came later have defaults.
 """

@@ -1,6 +1,7 @@
 """Reports an endpoint that still runs the code of another release, and what its restart costs. Pure.
 
-The endpoint's specification is the same in every release, so ``kvtierd.plan.upgrade`` does not notice such a process.
+The endpoint's specification is the same in every release, so ``kvtierd.plan.changes.upgrade`` does not notice such a
+process.
 """
 
 from __future__ import annotations

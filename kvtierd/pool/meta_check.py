@@ -11,7 +11,7 @@ from collections.abc import Collection
 from kvtierd.base.http import TlsFiles
 from kvtierd.errors import MemcacheError
 from kvtierd.host.containers import container_pid
-from kvtierd.memcache.health import Address, MetaObservation, meta_conditions
+from kvtierd.memcache.health import Address, MetaObservation, check_meta_up
 from kvtierd.memcache.listening import listening_addresses
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import MemcacheTls
@@ -49,7 +49,7 @@ async def check_meta(
         health = await MetaClient(metrics_url, timeout_seconds=HEALTH_SECONDS, tls=tls_files(tls)).health()
     except MemcacheError:
         health = None
-    verdict = meta_conditions(MetaObservation(str(pid), health, listening), expected)
+    verdict = check_meta_up(MetaObservation(str(pid), health, listening), expected)
     return None if verdict.ok else "; ".join(verdict.reasons)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvtierd.base.wording import listed
+from kvtierd.base.wording import join_names
 from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
@@ -38,10 +38,10 @@ class StuckSegments:
         if not stuck:
             self._reason = ""
             if request is not None and request.state == "waiting":
-                request.end("dropped", "the memory has been dropped")
+                request.mark_ended("dropped", "the memory has been dropped")
             return
-        self._reason = f"the MetaService still counts the memory of the lost rank {listed(stuck)}"
-        if request is None or not request.pending:
+        self._reason = f"the MetaService still counts the memory of the lost rank {join_names(stuck)}"
+        if request is None or not request.is_pending:
             restart = Restart(META_ID, "recovery", self._reason, target=RestartTarget.RUNNING, budgeted=True)
             self._request = self._node.queue_restart(restart)
 

@@ -8,12 +8,12 @@ from kvtierd.base.clock import kernel_boot_id
 from kvtierd.base.files import LOCK_NAME
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import BOOT
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import StateError
 from kvtierd.plan.record import Record
 
 
-class _Stored(Record):
+class _StoredBoot(Record):
     """The content of ``boot.json``, which each daemon writes.
 
     ``has_fallen_back``: a daemon has fallen back, and no settings from the file were accepted since.
@@ -52,11 +52,13 @@ class BootRecord:
         stored = self._load()
         return stored is not None and stored.has_fallen_back and stored.boot_id == kernel_boot_id()
 
-    def _load(self) -> _Stored | None:
-        return self._file.load(_Stored.from_stored, None)
+    def _load(self) -> _StoredBoot | None:
+        return self._file.load(_StoredBoot.from_stored, None)
 
     def _save(self, *, has_fallen_back: bool) -> None:
         """Writes the flag and the current boot id to the file. A failed write is ignored."""
-        stored = _Stored(boot_id=kernel_boot_id(), has_fallen_back=has_fallen_back)
-        with suppressed("save the record of this boot", StateError):  # the status reports a full directory
+        stored = _StoredBoot(boot_id=kernel_boot_id(), has_fallen_back=has_fallen_back)
+        with suppress_and_log(
+            "save the record of this boot", StateError
+        ):  # the status reports a full directory
             self._file.write(stored.model_dump(mode="json"))

@@ -12,7 +12,7 @@ from pydantic import field_validator
 
 from kvtierd.plan.record import Record
 from kvtierd.settings import Settings
-from kvtierd.settings.copies import FileCopy, contents_of
+from kvtierd.settings.copies import FileCopy, contents_by_path
 
 MAX_ENTRIES: Final = 10
 MAX_RECENT: Final = 5
@@ -20,7 +20,7 @@ MAX_BAD: Final = 50
 MAX_CONTENT_BYTES: Final = 8 * 1024 * 1024  # in base64, it must stay below ``state_file.MAX_BYTES``
 
 
-class Loaded(Record):
+class LoadedContents(Record):
     """What the names in an engine's settings stood for at its start.
 
     Attributes:
@@ -39,7 +39,7 @@ class GoodSettings(Record):
 
     Attributes:
         id: Unique on this node. ``SettingsHistory`` sets it.
-        digest: See ``digest_of``.
+        digest: See ``settings_digest``.
         units: The digest of each unit's specification.
         engines: By unit.
     """
@@ -49,11 +49,11 @@ class GoodSettings(Record):
     digest: str
     files: tuple[FileCopy, ...]
     units: dict[str, str] = {}  # noqa: RUF012
-    engines: dict[str, Loaded] = {}  # noqa: RUF012
+    engines: dict[str, LoadedContents] = {}  # noqa: RUF012
 
     @field_validator("files")
     @classmethod
-    def _begin_with_the_main_file(cls, files: tuple[FileCopy, ...]) -> tuple[FileCopy, ...]:
+    def _require_main_file_first(cls, files: tuple[FileCopy, ...]) -> tuple[FileCopy, ...]:
         if not files or files[0].drop_in:
             raise ValueError("the main file is missing")
         return files
@@ -80,7 +80,7 @@ class SettingsHistory(Record):
         bad: The digests of the settings whose last verdict was "bad".
         returned_to: The entry that the last change was taken back to, until the next change; else 0.
         voters: Those that the daemon goes by.
-        weights_ids: By unit, ``Loaded.weights_id`` of its last start, even if that has failed.
+        weights_ids: By unit, ``LoadedContents.weights_id`` of its last start, even if that has failed.
         recent: The last settings that were applied, the newest last. Settings that were only reloaded are not
             among them while a unit waits for its restart. Empty from a daemon before 0.5.
         already_down: The units that went down under good settings, and have not been ready since.
@@ -109,7 +109,7 @@ class SettingsHistory(Record):
         return candidates[-1] if candidates else None
 
     @property
-    def milestones(self) -> list[GoodSettings]:
+    def rollback_targets(self) -> list[GoodSettings]:
         """The settings that a plain rollback may return to, the newest last: all whose own change has worked."""
         recent_digests = {settings.digest for settings in self.recent}
         milestones = [entry for entry in self.entries if entry.digest not in recent_digests]
@@ -133,15 +133,15 @@ class SettingsHistory(Record):
         if digest == self.in_force:
             return self
         history = self.model_copy(update={"in_force": digest, "change": self.change + 1})
-        known = next((each for each in reversed(self.milestones) if each.digest == digest), None)
+        known = next((each for each in reversed(self.rollback_targets) if each.digest == digest), None)
         target = self.entry(self.returned_to)
         if target is not None and target.digest == digest:
             return history
         if self.entry_in_force is None and known is not None:
-            return history.returning_to(known.id)  # a failed change was taken back by hand
-        return history.returning_to(0)
+            return history.with_returned_to(known.id)  # a failed change was taken back by hand
+        return history.with_returned_to(0)
 
-    def returning_to(self, entry_id: int) -> Self:
+    def with_returned_to(self, entry_id: int) -> Self:
         """Returns a copy that notes a rollback to this entry; 0 means no rollback."""
         return self.model_copy(update={"returned_to": entry_id})
 
@@ -233,18 +233,18 @@ class SettingsHistory(Record):
         # These settings may have counted as good when a unit went down by them.
         return self.model_copy(update={"bad": bad, "entries": entries, "already_down": ()})
 
-    def before_last_change(
+    def entry_before_last_change(
         self, main_file: Path, present: Mapping[Path, bytes | None]
     ) -> GoodSettings | None:
         """Returns the entry that takes the last change back, or ``None``. ``present`` is the files' content now."""
-        milestones = self.milestones
+        milestones = self.rollback_targets
         if not milestones:
             return None
         newest = milestones[-1]
         if newest.digest != self.in_force:
             return newest
         previous = milestones[-2] if len(milestones) > 1 else None
-        versions = [contents_of(main_file, entry.files) for entry in milestones[-2:]]
+        versions = [contents_by_path(main_file, entry.files) for entry in milestones[-2:]]
         # A file that is back at its previous version is no new edit: a node that shares it has restored it.
         for path in {*present, *versions[-1]}:
             if all(present.get(path, "absent") != version.get(path, "absent") for version in versions):
@@ -252,7 +252,7 @@ class SettingsHistory(Record):
         return previous
 
 
-def digest_of(settings: Settings) -> str:
+def settings_digest(settings: Settings) -> str:
     """Returns a SHA-256 of the set values, which ignores comments and layout. Keep it as private as the settings."""
     values = json.dumps(settings.model_dump(exclude_unset=True), sort_keys=True, default=str)
     return hashlib.sha256(values.encode()).hexdigest()

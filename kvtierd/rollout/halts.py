@@ -20,7 +20,7 @@ from kvtierd.rollout.turn import Stage
 HALT_ADVICE = "kvtierctl rollback takes the change back here (other ways: kvtierctl why)"
 
 
-def ways_out(units: Sequence[str]) -> list[str]:
+def halt_remedies(units: Sequence[str]) -> list[str]:
     """Returns all that an operator can do about the halted restarts of these units, the safest first."""
     names = " ".join(map(unit_name, units))
     return [
@@ -36,7 +36,7 @@ def has_values(target: Values, values: Values) -> bool:
     return all(target.get(key, "") in {value, UNREADABLE} for key, value in values.items())
 
 
-def repeats(change: Change, attempt: Attempt) -> bool:
+def repeats_attempt(change: Change, attempt: Attempt) -> bool:
     """Returns whether the change brings what the attempt has tried."""
     if attempt.values:
         brings_some = not attempt.values.keys().isdisjoint(change.values)
@@ -70,7 +70,7 @@ def is_corrected_by(failure: Attempt, revision: Revision, change: Change | None)
     return not has_values(values, failure.values) and not has_values(values, failure.earlier_values)
 
 
-def own_values(change: Change, failure: Attempt) -> Values:
+def suspect_values(change: Change, failure: Attempt) -> Values:
     """Returns the change's values for the settings that have failed, or for all if those are not known.
 
     A value that the failed unit has served with is no mistake, and is left out.
@@ -81,13 +81,13 @@ def own_values(change: Change, failure: Attempt) -> Values:
     return {key: value for key, value in values.items() if failure.earlier_values.get(key) != value}
 
 
-def resembles(change: Change, failure: Attempt, first_values: Values | None) -> bool:
+def resembles_failure(change: Change, failure: Attempt, first_values: Values | None) -> bool:
     """Returns whether the change may be the failed change with this host's own values.
 
     Args:
         first_values: ``suspect_values`` of the first change that met the failure here; ``None`` if this is the first.
     """
     if first_values is None:
-        return failure.stage == Stage.FAILED and bool(own_values(change, failure))
+        return failure.stage == Stage.FAILED and bool(suspect_values(change, failure))
     is_corrected_there = failure.stage == Stage.TAKEN_BACK and bool(failure.serves_with)
     return not is_corrected_there and has_values(change.target, first_values)

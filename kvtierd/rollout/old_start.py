@@ -37,23 +37,24 @@ class OldStart(NamedTuple):
         ``spec`` is the revision's specification, or its variant with L3 off.
         """
         paths = self._moved_paths() | {path: file.path for path, file in self.files.items()}
-        argv = _redirected_argv(spec.argv, paths)
+        argv = _replace_paths_in_argv(spec.argv, paths)
         served_name = self.revision.served_name or self.revision.model
         name_was_the_path = served_name in paths and not any(word.startswith(_SERVED_NAME) for word in argv)
         if name_was_the_path and self.has_served_names:
             argv += [_SERVED_NAME, served_name]
         if self.revision.image:
-            argv = self._in_old_image(argv)
+            argv = self._with_old_image(argv)
         return spec.model_copy(
             update={
                 "argv": tuple(argv),
-                "env": {name: _redirected(value, paths) for name, value in spec.env.items()},
-                "kv_keys": spec.kv_keys and redirected_keys(spec.kv_keys, paths | self.revision.copied_paths),
+                "env": {name: _replace_paths(value, paths) for name, value in spec.env.items()},
+                "kv_keys": spec.kv_keys
+                and redirect_key_plan(spec.kv_keys, paths | self.revision.copied_paths),
                 "planned_digest": spec.digest,
             }
         )
 
-    def unnamed_paths(self) -> list[str]:
+    def unredirectable_paths(self) -> list[str]:
         """Returns the moved paths that the command, the environment and the weights' link do not name.
 
         The engine would load new weights under the old weights' keys.
@@ -63,16 +64,18 @@ class OldStart(NamedTuple):
         words = [*spec.env.values(), *(link or ()), *spec.argv]
         unnamed = []
         for path, real_path in self.moved.items():
-            names = dict.fromkeys(self._names_of(path), real_path)
-            if _redirected_argv(tuple(words), names) == words:
+            names = dict.fromkeys(self._path_aliases(path), real_path)
+            if _replace_paths_in_argv(tuple(words), names) == words:
                 unnamed.append(path)
         return unnamed
 
     def _moved_paths(self) -> dict[str, str]:
         """Returns ``moved`` with further entries for the paths as the container sees them."""
-        return {name: real_path for path, real_path in self.moved.items() for name in self._names_of(path)}
+        return {
+            name: real_path for path, real_path in self.moved.items() for name in self._path_aliases(path)
+        }
 
-    def _names_of(self, path: str) -> list[str]:
+    def _path_aliases(self, path: str) -> list[str]:
         """Returns a path of the host, followed by where the operator's mounts show it in the container."""
         names = [path]
         for mount in self.revision.mounts:
@@ -81,7 +84,7 @@ class OldStart(NamedTuple):
                 names.append(str(target / PurePosixPath(path).relative_to(source)))
         return names
 
-    def _in_old_image(self, argv: list[str]) -> list[str]:
+    def _with_old_image(self, argv: list[str]) -> list[str]:
         """Returns the docker command with the old image's id, and read-only mounts added for the moved paths."""
         # ``plan.docker`` writes: WRAPPER -- run OPTION... -- IMAGE COMMAND...
         image_at = argv.index(self.revision.image, argv.index("run"))
@@ -114,23 +117,23 @@ def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
     return files
 
 
-def redirected_keys(keys: KeyPlan, paths: Mapping[str, str]) -> KeyPlan:
+def redirect_key_plan(keys: KeyPlan, paths: Mapping[str, str]) -> KeyPlan:
     """Returns a copy of the key plan with the paths of weights and option file replaced by ``paths``."""
 
-    def redirected(weights: tuple[str, ...]) -> tuple[str, ...]:
+    def replace_weight_paths(weights: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(paths.get(path, path) for path in weights)
 
     return keys.model_copy(
         update={
-            "weights": redirected(keys.weights),
-            "option_file": _redirected(keys.option_file, paths),
-            "link": keys.link and (keys.link[0], _redirected(keys.link[1], paths)),
-            "version_1": keys.version_1 and (redirected(keys.version_1[0]), keys.version_1[1]),
+            "weights": replace_weight_paths(keys.weights),
+            "option_file": _replace_paths(keys.option_file, paths),
+            "link": keys.link and (keys.link[0], _replace_paths(keys.link[1], paths)),
+            "version_1": keys.version_1 and (replace_weight_paths(keys.version_1[0]), keys.version_1[1]),
         }
     )
 
 
-def _redirected_argv(argv: tuple[str, ...], paths: Mapping[str, str]) -> list[str]:
+def _replace_paths_in_argv(argv: tuple[str, ...], paths: Mapping[str, str]) -> list[str]:
     """Returns the command with the paths replaced, except in the values of ``--served-model-name``."""
     words = []
     option = ""
@@ -138,11 +141,11 @@ def _redirected_argv(argv: tuple[str, ...], paths: Mapping[str, str]) -> list[st
         if word.startswith("--"):
             option, _, _ = word.partition("=")
         # Clients know the model by that name, even if it looks like a path.
-        words.append(word if option == _SERVED_NAME else _redirected(word, paths))
+        words.append(word if option == _SERVED_NAME else _replace_paths(word, paths))
     return words
 
 
-def _redirected(text: str, paths: Mapping[str, str]) -> str:
+def _replace_paths(text: str, paths: Mapping[str, str]) -> str:
     """Replaces each path, also at the start of a longer one, in JSON, after NAME= and in a mount."""
     if not paths:
         return text

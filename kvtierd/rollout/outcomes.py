@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvtierd.base.wording import state_sentence
-from kvtierd.node.restart_queue import DISCONNECTED, RESTART_SECONDS, Restart, RestartTarget, Wait
+from kvtierd.node.restart_queue import DISCONNECTED, RESTART_SECONDS, Restart, RestartTarget, WaitReason
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -29,11 +29,11 @@ class UnitProgress(NamedTuple):
     awaits_clients: bool = False
 
 
-def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) -> None:
+def update_request(restart: Restart, progress: UnitProgress | None, now_seconds: float) -> None:
     """Ends a pending request if it is over, or makes it wait again if the new run lacks its change."""
     before = restart.before
     if progress is None or before is None:
-        restart.end("dropped", "there is no such unit")
+        restart.mark_ended("dropped", "there is no such unit")
         return
     unit = progress.view
     state_changed = unit.since_unix_seconds != before.since_unix_seconds
@@ -41,27 +41,27 @@ def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) 
     is_new_run = restart.is_fulfilled_by(unit)
     is_overdue = _is_overdue(restart, unit, now_seconds)
     if unit.state is UnitState.STOPPED and (state_changed or restart.requester != "operator"):
-        restart.end("dropped", "it is stopped")
+        restart.mark_ended("dropped", "it is stopped")
     elif is_new_run and _lacks_change(restart, progress):
         restart.before = unit
         restart.urgent &= restart.ignores_halt  # the unit has been restarted at once; its change must wait
-        restart.wait(Wait.TURN, "it was started without its change")
+        restart.mark_waiting(WaitReason.TURN, "it was started without its change")
     elif restart.state == "waiting":
         if is_new_run:
-            restart.end("done", "it was restarted meanwhile")
+            restart.mark_ended("done", "it was restarted meanwhile")
         elif restart.cause == DISCONNECTED and progress.is_connected:
-            restart.end("dropped", "it has reconnected")
+            restart.mark_ended("dropped", "it has reconnected")
         elif has_failed_since and restart.requester == "settings":
-            restart.end("failed", state_sentence("it", unit.state, unit.reason))
+            restart.mark_ended("failed", state_sentence("it", unit.state, unit.reason))
     elif is_new_run and unit.kind == "gateway" and unit.state is UnitState.DEGRADED:
-        restart.end("failed", unit.reason)  # a restart in place: the old server still runs
+        restart.mark_ended("failed", unit.reason)  # a restart in place: the old server still runs
     elif is_new_run and unit.serving:
         if not progress.is_joining and (is_overdue or not progress.awaits_clients):
-            restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
+            restart.mark_ended("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
     elif unit.state is UnitState.STARTING:
         restart.starting_seconds = now_seconds  # the life cycle ends a start that makes no progress
     elif has_failed_since or is_overdue:
-        restart.end("failed", state_sentence("it", unit.state, unit.reason))
+        restart.mark_ended("failed", state_sentence("it", unit.state, unit.reason))
 
 
 def _is_overdue(restart: Restart, unit: UnitView, now_seconds: float) -> bool:
@@ -74,7 +74,7 @@ def _is_overdue(restart: Restart, unit: UnitView, now_seconds: float) -> bool:
 
 def _lacks_change(restart: Restart, progress: UnitProgress) -> bool:
     """Returns whether the request asked for the planned revision, and the new run started without it."""
-    if restart.automatic or restart.target is RestartTarget.RUNNING:
+    if restart.is_automatic or restart.target is RestartTarget.RUNNING:
         return False
     # A start that was under way at the time of an apply has the settings from before it.
     had_no_process = restart.before is not None and restart.before.pid is None

@@ -9,7 +9,7 @@ from typing import Final
 
 from pydantic import Field
 
-from kvtierd.plan.keys import path_on_host, short_hash
+from kvtierd.plan.engines.identity import path_on_host, short_hash
 from kvtierd.plan.model import FileSpec, KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.record import Record
 from kvtierd.settings import EngineSettings, Settings
@@ -20,10 +20,10 @@ POOL_SERVICE: Final = "pool"
 KINDS_WITH_REVISIONS: Final = POOL_KINDS | {"engine"}
 _NAME_KEY: Final = ".engine.name"
 # These differ between the engines of a model, and would keep two equal changes from being recognised.
-_OWN_KEYS: Final = frozenset({_NAME_KEY, ".engine.port", ".engine.devices"})
+_PER_ENGINE_SETTINGS: Final = frozenset({_NAME_KEY, ".engine.port", ".engine.devices"})
 OPTION_COPY_STEM: Final = "old-config"
 OPTION_FILE_KEY: Final = ".engine.args.config"
-_OPTIONS: Final = ".config"
+_OPTIONS_PREFIX: Final = ".config"
 _HASH_CHARS: Final = 10
 
 Values = Mapping[str, str]
@@ -111,7 +111,7 @@ class Revision(Record):
     @property
     def all_values(self) -> Values:
         """The settings, options, weights and image as short hashes by hashed name, as peers get them."""
-        return _shortened(_named_values(self))
+        return _to_peer_values(_named_values(self))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -142,21 +142,21 @@ def change_between(old: Revision, new: Revision) -> Change | None:
     if new.spec.kind in POOL_KINDS and old.pool != new.pool:
         return None  # the first of the pool's units could not work with the others
     differing = differing_values(old, new)
-    has_other_options = any(key.startswith(_OPTIONS) for key in differing)
+    has_other_options = any(key.startswith(_OPTIONS_PREFIX) for key in differing)
     if old.id == new.id and not has_other_options:
         return None
     if new.spec.kind in POOL_KINDS and not differing:
         return None
-    shared = {key: value for key, value in differing.items() if key not in _OWN_KEYS}
+    shared = {key: value for key, value in differing.items() if key not in _PER_ENGINE_SETTINGS}
     before = _named_values(old)
     return Change(
         revision=new.id,
         fingerprint=short_hash(differing) if differing else "",
         services=old.services | new.services,
-        values=_shortened(shared or differing),
+        values=_to_peer_values(shared or differing),
         target=new.all_values,
         readable=new.contents.readable,
-        earlier=_shortened({key: before.get(key) for key in shared or differing}),
+        earlier=_to_peer_values({key: before.get(key) for key in shared or differing}),
     )
 
 
@@ -165,18 +165,18 @@ def differing_values(old: Revision, new: Revision) -> dict[str, str | None]:
     before = _named_values(old)
     after = _named_values(new)
     changed_keys = [key for key in before | after if before.get(key) != after.get(key)]
-    return {key: after.get(key) for key in changed_keys if _is_known(key, old, new)}
+    return {key: after.get(key) for key in changed_keys if _is_known_to_both(key, old, new)}
 
 
 def is_mere_rename(old: Revision, new: Revision) -> bool:
     """Whether the revisions differ in the engine's name, and otherwise at most in its port and cards."""
     changed_keys = differing_values(old, new).keys()
-    return _NAME_KEY in changed_keys and changed_keys <= _OWN_KEYS
+    return _NAME_KEY in changed_keys and changed_keys <= _PER_ENGINE_SETTINGS
 
 
-def _is_known(key: str, old: Revision, new: Revision) -> bool:
+def _is_known_to_both(key: str, old: Revision, new: Revision) -> bool:
     """Returns whether both revisions say what this setting's value is. A value that one lacks counts as equal."""
-    if key.startswith(_OPTIONS):
+    if key.startswith(_OPTIONS_PREFIX):
         return old.contents.options is not None and new.contents.options is not None
     # Each release records all settings that it has. Only the keys of tables such as ``env`` come and go.
     is_setting = key.count(".") == 2
@@ -189,7 +189,7 @@ def _named_values(revision: Revision) -> dict[str, str]:
     return revision.values | (contents.options or {}) | {"weights": contents.weights, "image": contents.image}
 
 
-def _shortened(values: Mapping[str, str | None]) -> dict[str, str]:
+def _to_peer_values(values: Mapping[str, str | None]) -> dict[str, str]:
     """Returns the values by hashed name, both cut to ``_HASH_CHARS``. ``None`` becomes ""."""
     # ``UNREADABLE`` is short enough to stay whole.
     return {short_hash(key)[:_HASH_CHARS]: (value or "")[:_HASH_CHARS] for key, value in values.items()}
@@ -203,13 +203,13 @@ def may_be_in_contents(values: Values, revision: Revision) -> bool:
     # A key's hash does not show whether the key is an option of the ``config`` file.
     if not values or revision.option_file:
         return True
-    content_keys = _shortened({"weights": None, "image": None}).keys()
+    content_keys = _to_peer_values({"weights": None, "image": None}).keys()
     return not content_keys.isdisjoint(values)
 
 
 def hashed_options(options: dict[str, object]) -> dict[str, str]:
     """Returns a hash of each option of a ``config`` file by dotted name, for ``Contents.options``."""
-    return _hashed_values(_OPTIONS, options)
+    return _hashed_values(_OPTIONS_PREFIX, options)
 
 
 def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revision:
@@ -241,7 +241,7 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
         role=engine.role,
         image=(engine.image or "") if engine.runner == "docker" else "",
         mounts=engine.mounts,
-        weights=_weights_of(spec, engine),
+        weights=_weights_key_plan(spec, engine),
         option_file=option_file,
         option_copy=str(option_copy) if option_file else "",
         worker=plan.gateway.workers.get(spec.id) if plan.gateway else None,
@@ -259,7 +259,7 @@ def _connection_id(plan: NodePlan) -> str:
     return short_hash(addresses, plan.pool.ceilings, plan.pool.protocol)
 
 
-def _weights_of(spec: UnitSpec, engine: EngineSettings) -> KeyPlan:
+def _weights_key_plan(spec: UnitSpec, engine: EngineSettings) -> KeyPlan:
     """Returns a key plan with only the absolute paths of the engine's weights, and its ``weights_id``."""
     paths = spec.kv_keys.weights if spec.kv_keys else ()
     paths = paths or (path_on_host(engine.model, engine.mounts),)

@@ -66,12 +66,12 @@ _NOT_SET = SettingValue("", "", is_default=True)
 _TABLE_IS_SET = SettingValue("(set)", "table")
 
 
-def differences(old: Settings, new: Settings) -> list[SettingDifference]:
+def diff_settings(old: Settings, new: Settings) -> list[SettingDifference]:
     """Returns the settings whose values differ, sorted by key. Comments, layout and spelling do not count."""
-    return value_differences(setting_values(old), setting_values(new))
+    return diff_setting_values(setting_values(old), setting_values(new))
 
 
-def value_differences(
+def diff_setting_values(
     old: Mapping[str, SettingValue], new: Mapping[str, SettingValue]
 ) -> list[SettingDifference]:
     """Returns the differences between two results of ``setting_values``, sorted by key.
@@ -100,7 +100,7 @@ def difference_lines(found: Iterable[SettingDifference]) -> list[str]:
     return lines
 
 
-def may_restore_key(found: Iterable[_Difference], status: str) -> bool:
+def could_restore_api_key(found: Iterable[_Difference], status: str) -> bool:
     """Returns whether taking a change back could restore an API key. ``status`` is the clients' HTTP status.
 
     Whoever removes or replaces a key may be locking somebody out, so only an operator undoes that.
@@ -143,7 +143,7 @@ def _section_values(section: Section, prefix: str, redact: Redactor) -> Iterator
                 yield key, _TABLE_IS_SET
             yield from _section_values(value, f"{key}.", redact)
         elif isinstance(value, tuple) and any(map(_is_section, value)):
-            yield key, _masked(name, [entry.name for entry in value], redact)
+            yield key, _to_setting_value(name, [entry.name for entry in value], redact)
             for entry in value:
                 entry_values = dict(_section_values(entry, f"{key}.{entry.name}.", redact))
                 del entry_values[f"{key}.{entry.name}.name"]
@@ -152,9 +152,9 @@ def _section_values(section: Section, prefix: str, redact: Redactor) -> Iterator
             for inner_name, inner in value.items():
                 # More names mean a secret when they are options: --openai-key.
                 known_as = f"--{inner_name}" if name == "args" else inner_name
-                yield f"{key}.{inner_name}", _masked(known_as, inner, redact)
+                yield f"{key}.{inner_name}", _to_setting_value(known_as, inner, redact)
         elif value is not None:
-            masked = _masked(name, _with_unit(value, field), redact)
+            masked = _to_setting_value(name, _with_unit(value, field), redact)
             yield key, dataclasses.replace(masked, is_default=value == field.default)
 
 
@@ -163,7 +163,7 @@ def _is_section(value: object) -> bool:
     return hasattr(type(value), "model_fields")
 
 
-def _masked(name: str, value: Any, redact: Redactor) -> SettingValue:
+def _to_setting_value(name: str, value: Any, redact: Redactor) -> SettingValue:
     """Returns the value as JSON with secrets masked, together with a digest of the unmasked value."""
     # ``default`` is for TOML's dates, which an engine's args may hold.
     exact = json.dumps(value, sort_keys=True, default=str)

@@ -23,7 +23,7 @@ class SyntaxFault:
     message: str
 
 
-class Draft:
+class SettingsDraft:
     """The text of a settings file, which is corrected line by line in memory.
 
     ``rewrites`` has the suggestions by line number. Corrections never move a line.
@@ -55,7 +55,7 @@ class Draft:
                 faults += [SyntaxFault(line, "wrong brackets") for line in headers]
                 continue
             faults.append(fault)
-            if not self.correct(fault.line):
+            if not self.correct_line(fault.line):
                 break
         # A line that failed more than once is reported with its last fault.
         return sorted({fault.line: fault for fault in faults}.values(), key=lambda fault: fault.line)
@@ -69,11 +69,11 @@ class Draft:
                 path = tuple(header[2].split("."))
                 # [engine] is wrong because its items are tables, and [[pool]] because it is a table itself.
                 wrong = type_at((*path, 0) if header[1] == "[" else path) is dict
-                if wrong and self._replace(number):
+                if wrong and self._replace_line(number):
                     corrected[number] = header[2]
         return corrected
 
-    def correct(self, number: int) -> bool:
+    def correct_line(self, number: int) -> bool:
         """Applies the suggestion for this line if the file is then TOML up to and including it.
 
         Returns whether the line was replaced. Each line is tried only once.
@@ -82,7 +82,7 @@ class Draft:
             return False
         before = self._lines[number - 1]
         was_valid = not isinstance(self.parse(), SyntaxFault)
-        if not self._replace(number):
+        if not self._replace_line(number):
             return False
         after = self.parse()
         if isinstance(after, SyntaxFault) and (was_valid or after.line <= number):
@@ -92,7 +92,7 @@ class Draft:
             return False
         return True
 
-    def _replace(self, number: int) -> bool:
+    def _replace_line(self, number: int) -> bool:
         """Uses up one attempt, and records and applies the suggestion unchecked. Returns whether it replaced the line."""
         self._attempts_left -= 1
         context = context_after(self._lines[: number - 1]) if self._attempts_left >= 0 else None

@@ -17,7 +17,7 @@ from kvtierd.settings.model import Settings
 PREFIX = "KVTIERD_"
 
 
-class _Base(BaseSettings):
+class _EnvironmentBase(BaseSettings):
     model_config = SettingsConfigDict(
         env_prefix=PREFIX, env_nested_delimiter="__", env_ignore_empty=True, extra="ignore"
     )
@@ -25,10 +25,10 @@ class _Base(BaseSettings):
 
 _FIELDS: dict[str, Any] = {name: (field.annotation, field) for name, field in Settings.model_fields.items()}
 # Only a carrier of the fields, whose names and nesting the reader must know.
-_Environment = create_model("_Environment", __base__=_Base, **_FIELDS)
+_Environment = create_model("_Environment", __base__=_EnvironmentBase, **_FIELDS)
 
 
-class _Source(EnvSettingsSource):
+class _MappingEnvSource(EnvSettingsSource):
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
         super().__init__(_Environment)
@@ -40,4 +40,4 @@ class _Source(EnvSettingsSource):
 
 def environment_values(environment: Mapping[str, str]) -> dict[str, Any]:
     """Returns the settings in ``KVTIERD_*`` variables as nested dictionaries. Lists and tables are read as JSON."""
-    return dict(_Source(environment)())
+    return dict(_MappingEnvSource(environment)())

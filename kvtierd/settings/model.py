@@ -206,7 +206,7 @@ class PoolSettings(Section):
 
     @field_validator("ssd")
     @classmethod
-    def _devices(cls, names: tuple[str, ...]) -> tuple[str, ...]:
+    def _check_ssd_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
         """Returns the names, or raises ``ValueError`` if one is repeated or is no path in /dev."""
         for name in names:
             if not name.startswith("/dev/") or not name.isprintable():
@@ -217,14 +217,14 @@ class PoolSettings(Section):
 
     @field_validator("ssd_memory")
     @classmethod
-    def _whole_gib(cls, size_bytes: int) -> int:
+    def _check_ssd_memory(cls, size_bytes: int) -> int:
         """Returns the size, or raises ``ValueError`` unless it is a whole number of GiB from 5 to 3072."""
         if size_bytes % GIB or not 5 <= size_bytes // GIB <= 3072:
             raise ValueError("it must be a whole number of GiB from 5 to 3072")
         return size_bytes
 
     @model_validator(mode="after")
-    def _ranges(self) -> Self:
+    def _check_ranges(self) -> Self:
         """Raises ``ValueError`` unless ``evict_low`` is below ``evict_high`` and any ``dram_max`` is at least ``dram``."""
         if self.evict_low >= self.evict_high:
             raise ValueError(f"evict_low ({self.evict_low}) must be below evict_high ({self.evict_high})")
@@ -343,7 +343,7 @@ class MetaSettings(RunnerSettings):
 
     @field_validator("kill_silent_after", mode="before")
     @classmethod
-    def _longer_than_a_probe(cls, value: Any) -> Any:
+    def _check_kill_silent_after(cls, value: Any) -> Any:
         """Returns the value, or raises ``ValueError`` unless it is "never" or a duration of at least 2 s."""
         if value != "never" and parse_duration(value) < 2:
             raise ValueError('it must be at least 2s, which one probe may take, or "never"')
@@ -351,7 +351,7 @@ class MetaSettings(RunnerSettings):
 
     @field_validator("env")
     @classmethod
-    def _variables(cls, env: dict[str, str]) -> dict[str, str]:
+    def _check_env(cls, env: dict[str, str]) -> dict[str, str]:
         """Returns ``env``, or raises ``ValueError`` for an invalid name, a NUL, or a variable for MemCache's conf path."""
         for name, value in env.items():
             if not (name.isascii() and name.isidentifier()):
@@ -434,7 +434,7 @@ class Settings(Section):
         return {"pool": {}, **values} if isinstance(values, dict) and not values.get("engine") else values
 
     @model_validator(mode="after")
-    def _cluster_has_pool(self) -> Self:
+    def _require_pool_in_cluster(self) -> Self:
         if not self.has_pool and self.cluster.mode != "standalone":
             raise ValueError(
                 'the nodes of a cluster share a pool: add [pool] with, for example, dram = "256GiB"'
@@ -442,7 +442,7 @@ class Settings(Section):
         return self
 
     @model_validator(mode="after")
-    def _engines(self) -> Self:
+    def _check_engine_names_and_nodes(self) -> Self:
         """Raises ``ValueError`` if two engines have one name, or if an engine's node is not among the cluster's peers."""
         names = [e.name for e in self.engine]
         duplicates = sorted({n for n in names if names.count(n) > 1})
@@ -458,7 +458,7 @@ class Settings(Section):
         return self
 
     @model_validator(mode="after")
-    def _gateway_nodes(self) -> Self:
+    def _check_gateway_nodes(self) -> Self:
         """Raises ``ValueError`` if there is a cluster and [gateway] names a node that the cluster lacks."""
         node_names = [p.name for p in self.cluster.nodes]
         if not self.gateway or not node_names:

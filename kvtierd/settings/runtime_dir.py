@@ -18,7 +18,7 @@ from kvtierd.settings.sources import (
     MAX_FILE_BYTES,
     drop_ins,
     has_overrides,
-    private_drop_ins,
+    unreadable_drop_ins,
 )
 
 VALIDATED_FILE = "settings.validated"
@@ -63,12 +63,14 @@ def find_directory(
                 return None
             if header := _HEADER.match(line):
                 section = header[1] or header[2]
-                if _resembles(section, "pool"):  # the one section that all settings have
+                if _is_spelled_like(section, "pool"):  # the one section that all settings have
                     directory = directory or default
             elif not line.lstrip().startswith("#") and not section.startswith("engine"):
                 for key, *forms in _PAIR.findall(line.partition(" #")[0]):
                     value = "".join(forms)
-                    if _resembles(key, name) and (value.startswith("/") or _resembles(section, "paths")):
+                    if _is_spelled_like(key, name) and (
+                        value.startswith("/") or _is_spelled_like(section, "paths")
+                    ):
                         directory = value or "."
                 key = line.partition("=")[0].partition("#")[0]
                 if not key.isascii() and name in key and section != "meta":
@@ -95,10 +97,10 @@ def _node_values(lines: list[str], name: str) -> Iterator[str]:
             section = header[1] or header[2]
             continue
         is_inline = not section and line.lstrip().startswith("node")  # node.name = "a", node = { name = "a" }
-        if not is_inline and not _resembles(section, "node"):
+        if not is_inline and not _is_spelled_like(section, "node"):
             continue
         for key, *forms in _PAIR.findall(line.partition("#")[0]):
-            if _resembles(key, name) and key != "rdma_address":
+            if _is_spelled_like(key, name) and key != "rdma_address":
                 yield "".join(forms).strip()
 
 
@@ -108,11 +110,11 @@ def record_validated(file: Path, runtime: Path) -> None:
     The record is a cache: failures are ignored.
     """
     from kvtierd.base.files import write_atomic
-    from kvtierd.base.tasks import suppressed
+    from kvtierd.base.tasks import suppress_and_log
     from kvtierd.settings.load import check_settings
 
-    with suppressed("recording that the settings are valid", OSError, StateError):
-        fingerprint = fingerprint_of(file)  # first, so that a concurrent edit invalidates it
+    with suppress_and_log("recording that the settings are valid", OSError, StateError):
+        fingerprint = settings_fingerprint(file)  # first, so that a concurrent edit invalidates it
         settings, _ = check_settings(file, {})
         if settings is not None and Path(settings.paths.runtime) == runtime:
             write_atomic(runtime / VALIDATED_FILE, fingerprint.encode())
@@ -127,13 +129,13 @@ def validated_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | 
         if not file.is_file() or has_overrides(environment):  # a pipe can be read only once
             return None
         # If a private drop-in names another directory, the record in this one does not match.
-        runtime = find_directory(file, "runtime", DEFAULT_RUNTIME_DIRECTORY, None, private_drop_ins(file))
-        if runtime and (runtime / VALIDATED_FILE).read_text(encoding="ascii") == fingerprint_of(file):
+        runtime = find_directory(file, "runtime", DEFAULT_RUNTIME_DIRECTORY, None, unreadable_drop_ins(file))
+        if runtime and (runtime / VALIDATED_FILE).read_text(encoding="ascii") == settings_fingerprint(file):
             return runtime
     return None
 
 
-def fingerprint_of(file: Path) -> str:
+def settings_fingerprint(file: Path) -> str:
     """Returns the device, inode, size and change time of the file and each drop-in, a line for each.
 
     A digest of the contents would let others test guesses of the secrets in them.
@@ -142,5 +144,5 @@ def fingerprint_of(file: Path) -> str:
     return "".join(f"{s.st_dev} {s.st_ino} {s.st_size} {s.st_ctime_ns}\n" for s in stats)
 
 
-def _resembles(word: str, name: str) -> bool:
+def _is_spelled_like(word: str, name: str) -> bool:
     return bool(difflib.get_close_matches(word.lower(), [name], cutoff=0.7))

@@ -22,13 +22,13 @@ def type_at(path: KeyPath) -> type:
     annotation: Any = Settings
     for part in path:
         if get_origin(annotation) is tuple:
-            annotation = _plain_type(get_args(annotation)[0])
+            annotation = _unwrap_annotation(get_args(annotation)[0])
             if isinstance(part, int):
                 continue
         if get_origin(annotation) is dict:
-            annotation = _plain_type(get_args(annotation)[1])
+            annotation = _unwrap_annotation(get_args(annotation)[1])
         elif part in getattr(annotation, "model_fields", {}):
-            annotation = _plain_type(annotation.model_fields[part].annotation)
+            annotation = _unwrap_annotation(annotation.model_fields[part].annotation)
         else:
             return object
     if get_origin(annotation) is dict or hasattr(annotation, "model_fields"):
@@ -38,14 +38,14 @@ def type_at(path: KeyPath) -> type:
     return object if annotation is Any else annotation
 
 
-def _plain_type(annotation: Any) -> Any:
+def _unwrap_annotation(annotation: Any) -> Any:
     """Returns the type within ``Annotated`` or ``Literal``, or that of a union's last member other than ``None``."""
     origin = get_origin(annotation)
     members = get_args(annotation)
     if origin in {Union, types.UnionType}:
-        return _plain_type([member for member in members if member is not types.NoneType][-1])
+        return _unwrap_annotation([member for member in members if member is not types.NoneType][-1])
     if origin is Annotated:
-        return _plain_type(members[0])
+        return _unwrap_annotation(members[0])
     return type(members[0]) if origin is Literal else annotation
 
 

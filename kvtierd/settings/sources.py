@@ -22,7 +22,7 @@ def drop_ins(file: Path) -> list[Path]:
         return []
 
 
-def private_drop_ins(file: Path) -> list[Path]:
+def unreadable_drop_ins(file: Path) -> list[Path]:
     """Returns the drop-ins that the caller may not read, such as root's files with secrets."""
     return [
         path

@@ -38,7 +38,7 @@ def plugin_options(config: pytest.Config) -> PluginOptions | None:
     if not name:
         return None
 
-    def paths(option: str) -> tuple[Path, ...]:
+    def resolve_paths(option: str) -> tuple[Path, ...]:
         """Returns the option's paths, below pytest's start directory if they exist there, else below its root."""
         given = [Path(p) for p in config.getoption(option)]
         started = config.invocation_params.dir
@@ -47,9 +47,9 @@ def plugin_options(config: pytest.Config) -> PluginOptions | None:
     return PluginOptions(
         name,
         config.getoption("kvtierd_plugin_module") or "",
-        paths("kvtierd_plugin_metrics"),
-        paths("kvtierd_plugin_output"),
-        paths("kvtierd_plugin_args"),
+        resolve_paths("kvtierd_plugin_metrics"),
+        resolve_paths("kvtierd_plugin_output"),
+        resolve_paths("kvtierd_plugin_args"),
     )
 
 

@@ -91,7 +91,7 @@ class LoopbackServer:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _handle(self, request: Request) -> Answer:
+    def _record_and_answer(self, request: Request) -> Answer:
         """Adds the request to ``requests``, and returns the answer after any freeze and the answer's delay."""
         self.requests.append(request)
         self._running.wait(_MAX_WAIT_SECONDS)
@@ -138,7 +138,7 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = _MAX_WAIT_SECONDS
     server: _Server
 
-    def _any(self) -> None:
+    def _serve_request(self) -> None:
         """Reads a request of any method and sends the fake's answer, or 413 if the body is too large."""
         length = self.headers.get("Content-Length", "0")
         size = int(length) if length.isascii() and length.isdigit() else 0
@@ -153,7 +153,7 @@ class _Handler(BaseHTTPRequestHandler):
             {name.lower(): value for name, value in self.headers.items()},
             http_1_0=self.request_version == "HTTP/1.0",
         )
-        answer = self.server.fake._handle(request)
+        answer = self.server.fake._record_and_answer(request)
         self.send_response(answer.status)
         self.send_header("Content-Type", answer.content_type)
         self.send_header("Content-Length", str(len(answer.body)))
@@ -164,7 +164,7 @@ class _Handler(BaseHTTPRequestHandler):
         if not answer.no_body and self.command != "HEAD":
             self.wfile.write(answer.body)
 
-    do_GET = do_POST = do_PUT = do_DELETE = do_HEAD = _any  # noqa: N815 - the standard library's names
+    do_GET = do_POST = do_PUT = do_DELETE = do_HEAD = _serve_request  # noqa: N815 - the standard library's names
 
     def log_message(self, *_: Any) -> None:
         """Suppresses the access log of the base class."""

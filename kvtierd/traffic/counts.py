@@ -24,7 +24,7 @@ Responses = collections.Counter[str]
 """How many requests were ``SERVED``, and how many ended in each of ``FAILURES``."""
 
 
-def count_of(responses: Mapping[str, int], classes: Iterable[str]) -> int:
+def count_in_classes(responses: Mapping[str, int], classes: Iterable[str]) -> int:
     return sum(responses.get(name, 0) for name in classes)
 
 
@@ -41,7 +41,9 @@ def classify(by_status: Mapping[str, int]) -> Responses:
     return responses
 
 
-def increase(old: Mapping[_Key, int] | None, new: Mapping[_Key, int] | None) -> collections.Counter[_Key]:
+def counter_increase(
+    old: Mapping[_Key, int] | None, new: Mapping[_Key, int] | None
+) -> collections.Counter[_Key]:
     """Returns the positive growth of each counter, or the new values if the total has fallen below half.
 
     Such a large fall is a restart of the source; a small fall is a torn read.
@@ -74,25 +76,25 @@ def responses_by_model(
     old: GatewayObservation, new: GatewayObservation, models: Collection[str]
 ) -> dict[str, Responses]:
     """Returns a gateway's responses between two scrapes, for each of ``models`` and for ``NO_MODEL``."""
-    rest = increase(gateway_responses(old), gateway_responses(new))
+    rest = counter_increase(gateway_responses(old), gateway_responses(new))
     if new.model_responses is None:
         return {NO_MODEL: rest}
     rest[SERVED] = 0  # the total includes requests such as GET /v1/models
     rows = {model: Responses() for model in models}
     for name, by_status in new.model_responses.items():
-        responses = classify(increase((old.model_responses or {}).get(name), by_status))
+        responses = classify(counter_increase((old.model_responses or {}).get(name), by_status))
         if name in rows:
             rows[name] = responses
             rest -= responses - Responses({SERVED: responses[SERVED]})
         else:
             rest[SERVED] += responses[SERVED]
-    rest[SERVER_ERROR] = _share_server_errors(
-        rest[SERVER_ERROR], rows, increase(old.model_requests, new.model_requests)
+    rest[SERVER_ERROR] = _assign_server_errors(
+        rest[SERVER_ERROR], rows, counter_increase(old.model_requests, new.model_requests)
     )
     return rows | {NO_MODEL: +rest}
 
 
-def _share_server_errors(errors: int, rows: Mapping[str, Responses], received: Mapping[str, int]) -> int:
+def _assign_server_errors(errors: int, rows: Mapping[str, Responses], received: Mapping[str, int]) -> int:
     """Adds server errors without a model to the models whose requests lack a response. Returns how many are left."""
     unanswered = {model: received.get(model, 0) - responses.total() for model, responses in rows.items()}
     for model in sorted(rows, key=lambda model: -unanswered[model]):
@@ -116,7 +118,7 @@ class RecentCounts(Generic[_Key]):
         while self._increases and self._increases[0][0] <= at_seconds - WINDOW_SECONDS:
             self._increases.popleft()
 
-    def since(self, start_seconds: float) -> collections.Counter[_Key]:
+    def sum_since(self, start_seconds: float) -> collections.Counter[_Key]:
         total = collections.Counter[_Key]()
         for at_seconds, counts in reversed(self._increases):
             if at_seconds <= start_seconds:

@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterable, Mapping
 from kvtierd.cluster.peers.wire import MAX_MODELS
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.gateway.workers import WorkerReport
+from kvtierd.plan.engines.identity import short_hash
 from kvtierd.plan.gateway import GatewayObservation
-from kvtierd.plan.keys import short_hash
 from kvtierd.traffic import causes
 from kvtierd.traffic.counts import (
     NO_MODEL,
@@ -64,7 +64,7 @@ def engines_by_model(reports: Mapping[str, WorkerReport], routed: Collection[str
     return models
 
 
-class GatewaySource:
+class GatewayTraffic:
     """The responses and outages at this node's gateway, by model.
 
     Only the names that nodes have reported get a watch, so clients cannot add any.
@@ -97,9 +97,9 @@ class GatewaySource:
             if model == NO_MODEL:
                 served = sum(responses[SERVED] for responses in rows.values())
                 failures = {name: unnamed[name] for name in SERVER_FAILURES}
-                watch.add(at_seconds, Responses({SERVED: served, **failures}))
+                watch.add_responses(at_seconds, Responses({SERVED: served, **failures}))
             elif model in rows:
-                watch.add(at_seconds, rows[model] + refusals)
+                watch.add_responses(at_seconds, rows[model] + refusals)
 
     def update(
         self,
@@ -124,12 +124,12 @@ class GatewaySource:
             watch.update(now_seconds, now_unix_seconds, model, setup if model else {}, is_ready=is_ready)
             if model == NO_MODEL or model in models:
                 self._left_seconds.pop(model, None)
-            elif model in retired or not self._may_have_clients(model, now_seconds):
+            elif model in retired or not self._track_lost_model(model, now_seconds):
                 del self.watches[model]
                 self._responses.pop(model, None)
                 self._left_seconds.pop(model, None)
 
-    def _may_have_clients(self, model: str, now_seconds: float) -> bool:
+    def _track_lost_model(self, model: str, now_seconds: float) -> bool:
         """Records when a model lost its last engine, and returns whether to keep its watch.
 
         The watch is kept during an outage, and for ``QUIET_SECONDS`` if the model was in use.
@@ -144,7 +144,7 @@ class GatewaySource:
         has_models = self._last is not None and self._last[1].model_responses is not None
         for model, watch in sorted(self.watches.items()):
             engines = self._models.get(model, ModelEngines())
-            recent = self._responses.get(model, RecentCounts()).since(now_seconds - WINDOW_SECONDS)
+            recent = self._responses.get(model, RecentCounts()).sum_since(now_seconds - WINDOW_SECONDS)
             traffic.models.add(
                 model=model,
                 ready_engines=engines.routed,
@@ -160,7 +160,7 @@ class GatewaySource:
             traffic.outages.add(
                 model=model,
                 failure=record.failure,
-                text=causes.gateway_outage(
+                text=causes.describe_gateway_outage(
                     record, self._node, engines=engines.engines, can_serve=engines.can_serve
                 ),
                 changed_nodes=() if is_loading else record.blamed_nodes,

@@ -8,7 +8,7 @@ from typing import Final
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import TRAFFIC
-from kvtierd.base.tasks import Job, suppressed, write_in_thread
+from kvtierd.base.tasks import Job, suppress_and_log, write_in_thread
 from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MODELS
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
@@ -20,10 +20,10 @@ from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.record import Record
 from kvtierd.traffic import causes
-from kvtierd.traffic.counts import SERVED, SERVER_FAILURES, count_of
-from kvtierd.traffic.engine_source import EngineSource
-from kvtierd.traffic.figures import model_rows, sendable_traffic
-from kvtierd.traffic.gateway_source import GatewaySource, can_replace, engines_by_model
+from kvtierd.traffic.counts import SERVED, SERVER_FAILURES, count_in_classes
+from kvtierd.traffic.engine_source import EngineTraffic
+from kvtierd.traffic.figures import model_rows, truncate_traffic
+from kvtierd.traffic.gateway_source import GatewayTraffic, can_replace, engines_by_model
 from kvtierd.traffic.outage import FORGET_SECONDS, ServiceRecord
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import placeholder_spec
@@ -49,7 +49,7 @@ class _LostAddress(Record):
         return not self.role
 
 
-class _Stored(Record):
+class _StoredTraffic(Record):
     """The content of the file. ``engines`` goes by URL, and ``retired`` has when each name was given up."""
 
     gateway_url: str = ""
@@ -72,11 +72,11 @@ class TrafficMonitor:
         self._node = node
         self._gateway = gateway
         self._engine_scraper = engine_scraper
-        self._file = StateFile(node.state / TRAFFIC.name, TRAFFIC, node.events.damaged)
-        self._saved = stored = self._file.load(_Stored.from_stored, _Stored())
+        self._file = StateFile(node.state_dir / TRAFFIC.name, TRAFFIC, node.events.report_damaged_file)
+        self._saved = stored = self._file.load(_StoredTraffic.from_stored, _StoredTraffic())
         self._gateway_url = stored.gateway_url
-        self._gateway_source: GatewaySource | None = None
-        self._engines: dict[str, EngineSource] = {}
+        self._gateway_source: GatewayTraffic | None = None
+        self._engines: dict[str, EngineTraffic] = {}
         self._lost = list(stored.lost)
         self._retired = dict(stored.retired)
         self._is_restored = False
@@ -86,7 +86,7 @@ class TrafficMonitor:
 
     # -- the round
 
-    def round(self, plan: NodePlan) -> None:
+    def run_round(self, plan: NodePlan) -> None:
         """Updates the outage watches from the latest scrapes, adds outage events, and saves changes in the background.
 
         It does so at most every ``UPDATE_SECONDS``.
@@ -96,21 +96,21 @@ class TrafficMonitor:
             return
         self._next_update_seconds = now + UPDATE_SECONDS
         if not self._is_restored:
-            self._restore(now)
+            self._restore_watches(now)
         self._expire_retired_names(plan)
         self._gateway.retired_names = tuple(self._retired)
-        self._follow_engines(plan, now)
-        self._follow_gateway(plan, now)
-        self._lost = [lost for lost in self._lost if not self._may_forget(lost)][-MAX_MODELS:]
+        self._update_engine_traffic(plan, now)
+        self._update_gateway_traffic(plan, now)
+        self._lost = [lost for lost in self._lost if not self._can_forget(lost)][-MAX_MODELS:]
         self._record_events()
-        if now >= self._next_save_seconds and (stored := self._stored()) != self._saved:
+        if now >= self._next_save_seconds and (stored := self._state_to_save()) != self._saved:
             self._next_save_seconds = now + SAVE_SECONDS
             self.job.start(self._save, stored)
 
     async def close(self) -> None:
         """Ends the background save, and saves any state that has changed since."""
         await self.job.close()
-        if self._is_restored and (stored := self._stored()) != self._saved:
+        if self._is_restored and (stored := self._state_to_save()) != self._saved:
             await self._save(stored)
 
     def retire(self, names: Collection[str]) -> None:
@@ -128,33 +128,33 @@ class TrafficMonitor:
             if unix_seconds() - at_unix_seconds >= (PEER_SECONDS if is_planned else RETIRED_SECONDS):
                 del self._retired[name]
 
-    def _restore(self, now_seconds: float) -> None:
+    def _restore_watches(self, now_seconds: float) -> None:
         """Recreates the watches of engines and gateway from the previous daemon's records."""
         self._is_restored = True
         self._engines = {
-            url: EngineSource(record, now_seconds) for url, record in self._saved.engines.items()
+            url: EngineTraffic(record, now_seconds) for url, record in self._saved.engines.items()
         }
         if self._gateway_url:
-            self._gateway_source = GatewaySource(self._node.name, self._saved.gateway, now_seconds)
+            self._gateway_source = GatewayTraffic(self._node.name, self._saved.gateway, now_seconds)
 
-    def _follow_engines(self, plan: NodePlan, now_seconds: float) -> None:
+    def _update_engine_traffic(self, plan: NodePlan, now_seconds: float) -> None:
         """Gives each engine's watch its latest scrape and state, and adds and drops watches as addresses come and go.
 
         Without a gateway, an address that was removed while in use is recorded as lost.
         """
         node = self._node
-        specs = {_url_of(spec): spec for spec in self._engine_specs(plan)}
+        specs = {_base_url_of(spec): spec for spec in self._engine_specs(plan)}
         for url in self._engines.keys() - specs.keys():
             removed = self._engines.pop(url)
             if plan.gateway is None:  # a gateway sees what becomes of the clients
-                self._record_lost(removed.watch.record, url, removed.role)
+                self._record_lost_address(removed.watch.record, url, removed.role)
         for url, spec in specs.items():
             model = _served_name(spec)
             source = self._engines.get(url)
             is_retired = source is not None and source.watch.record.model in self._retired.keys() - {model}
             if source is None or is_retired:
-                source = self._engines[url] = EngineSource(ServiceRecord(model=model), now_seconds)
-            source.follow(spec.id, model, _role(spec))
+                source = self._engines[url] = EngineTraffic(ServiceRecord(model=model), now_seconds)
+            source.set_engine(spec.id, model, _role(spec))
             view = node.view(spec.id)
             instance = view.instance if view is not None and view.started else None
             sample = self._engine_scraper.samples.get(spec.id)
@@ -173,10 +173,10 @@ class TrafficMonitor:
         draining = {source.unit for source in self._engines.values()} & supervisor.running_digests().keys()
         specs = [*(placeholder_spec(unit) for unit in sorted(draining)), *plan.units]
         for spec in map(supervisor.running_spec, specs):
-            if spec.kind == "engine" and _url_of(spec):
+            if spec.kind == "engine" and _base_url_of(spec):
                 yield spec
 
-    def _follow_gateway(self, plan: NodePlan, now_seconds: float) -> None:
+    def _update_gateway_traffic(self, plan: NodePlan, now_seconds: float) -> None:
         """Updates the local gateway's watches from its latest scrape, and sets ``LocalGateway.traffic``.
 
         If the gateway was removed or has a new port, its old address is recorded as lost.
@@ -189,8 +189,8 @@ class TrafficMonitor:
             url = self._gateway_url or url  # after a reload, the gateway still listens at its old port
         if _port_of(url) != _port_of(self._gateway_url):
             for watch in self._gateway_source.watches.values() if self._gateway_source else ():
-                self._record_lost(watch.record, self._gateway_url, "")
-            self._gateway_source = GatewaySource(node.name, (), now_seconds) if url else None
+                self._record_lost_address(watch.record, self._gateway_url, "")
+            self._gateway_source = GatewayTraffic(node.name, (), now_seconds) if url else None
         self._gateway_url = url
         source = self._gateway_source
         if source is None or plan.gateway is None:
@@ -210,15 +210,15 @@ class TrafficMonitor:
         run = None if instance is None else f"{instance} {digest}"
         source.update(now_seconds, unix_seconds(), run, models, retired)
         figures = source.figures(now_seconds, unix_seconds(), is_scraped=observation is not None)
-        local.traffic = sendable_traffic(figures) if instance is not None else None
+        local.traffic = truncate_traffic(figures) if instance is not None else None
 
-    def _record_lost(self, record: ServiceRecord, url: str, role: str) -> None:
+    def _record_lost_address(self, record: ServiceRecord, url: str, role: str) -> None:
         """Remembers a removed address if its model was in use. ``role`` is "" for a gateway."""
         if record.model and record.usual is not None:
             lost = _LostAddress(model=record.model, url=url, role=role, at_unix_seconds=unix_seconds())
             self._lost.append(lost)
 
-    def _may_forget(self, lost: _LostAddress) -> bool:
+    def _can_forget(self, lost: _LostAddress) -> bool:
         """Returns whether a lost address has expired, its model is retired, or it is replaced and ``PEER_SECONDS`` old."""
         age_seconds = unix_seconds() - lost.at_unix_seconds
         if lost.model in self._retired or age_seconds >= FORGET_SECONDS:
@@ -259,19 +259,19 @@ class TrafficMonitor:
             )
         self._reported = set(texts)
 
-    def _stored(self) -> _Stored:
+    def _state_to_save(self) -> _StoredTraffic:
         gateway_watches = self._gateway_source.watches.values() if self._gateway_source else ()
         engines = {url: source.watch.record for url, source in self._engines.items()}
-        return _Stored(
+        return _StoredTraffic(
             gateway_url=self._gateway_url,
-            gateway=tuple(watch.record for watch in gateway_watches if _is_worth_keeping(watch.record)),
-            engines={url: record for url, record in engines.items() if _is_worth_keeping(record)},
+            gateway=tuple(watch.record for watch in gateway_watches if _is_worth_saving(watch.record)),
+            engines={url: record for url, record in engines.items() if _is_worth_saving(record)},
             lost=tuple(self._lost),
             retired=self._retired,
         )
 
-    async def _save(self, stored: _Stored) -> None:
-        with suppressed(
+    async def _save(self, stored: _StoredTraffic) -> None:
+        with suppress_and_log(
             "save what is known of the clients", StateError
         ):  # the status reports a full directory
             await write_in_thread(self._file.write, stored.model_dump(mode="json"))
@@ -291,14 +291,14 @@ class TrafficMonitor:
             is_starting = self._is_replacement_planned(lost)
             traffic.outages.add(
                 model=lost.model,
-                text=causes.lost_address(
+                text=causes.describe_lost_address(
                     lost.model, lost.url, is_gateway=lost.is_gateway, is_starting=is_starting
                 ),
                 changed_nodes=[] if is_starting else [self._node.name],
                 change_age_seconds=max(0.0, unix_seconds() - lost.at_unix_seconds),
                 is_current=True,
             )
-        return sendable_traffic(traffic)
+        return truncate_traffic(traffic)
 
     def gateway_figures(self) -> Traffic | None:
         """Returns the last minute's traffic and the outages of this node's gateway; ``None`` if none runs."""
@@ -324,7 +324,7 @@ class TrafficMonitor:
         """Returns the text of each outage whose clients still fail."""
         return [outage.text for outage in self.outages() if outage.is_current]
 
-    def engine_of(self, unit: str) -> EngineSource | None:
+    def engine_of(self, unit: str) -> EngineTraffic | None:
         return next((source for source in self._engines.values() if source.unit == unit), None)
 
     def names_lost(self, plan: NodePlan, served_names: Mapping[str, Collection[str]]) -> list[str]:
@@ -350,7 +350,7 @@ class TrafficMonitor:
         rows = [row for traffic in sources for row in traffic.models]
         # Refusals may be a scanner's.
         wanted = (SERVED, *SERVER_FAILURES)
-        return {row.model for row in rows if count_of(row.responses, wanted) >= MIN_REQUESTS_IN_USE}
+        return {row.model for row in rows if count_in_classes(row.responses, wanted) >= MIN_REQUESTS_IN_USE}
 
     def _roles_elsewhere(self, name: str, *, only_serving: bool = False) -> set[str]:
         """Returns the roles in which engines of other nodes serve this name, or load in order to serve it."""
@@ -365,7 +365,7 @@ class TrafficMonitor:
         return {replica.role for replica in replicas if replica.serving or not only_serving}
 
 
-def _url_of(spec: UnitSpec) -> str:
+def _base_url_of(spec: UnitSpec) -> str:
     return (spec.talk.base_url or "") if spec.talk else ""
 
 
@@ -381,6 +381,6 @@ def _role(spec: UnitSpec) -> str:
     return spec.setup.role if spec.setup else "both"
 
 
-def _is_worth_keeping(record: ServiceRecord) -> bool:
+def _is_worth_saving(record: ServiceRecord) -> bool:
     """Returns whether the record's model is in use or has an outage."""
     return record.usual is not None or bool(record.failure)

@@ -19,7 +19,7 @@ from kvtierd.traffic.counts import (
     WINDOW_SECONDS,
     RecentCounts,
     Responses,
-    count_of,
+    count_in_classes,
 )
 
 JUDGED_SECONDS: Final = 30.0  # the shortest time without service that is an outage
@@ -80,9 +80,9 @@ def find_failure(
     classes: tuple[str, ...] = SERVER_FAILURES
     if is_after_change and usual is not None:
         expected_refusals = REFUSAL_MARGIN * usual.refused * seconds
-        if count_of(responses, REFUSALS) >= expected_refusals + min_failures:
+        if count_in_classes(responses, REFUSALS) >= expected_refusals + min_failures:
             classes = FAILURES
-    failures = count_of(responses, classes)
+    failures = count_in_classes(responses, classes)
     served = responses.get(SERVED, 0)
     # Both must hold: a broken client beside good ones lowers the share, but not the rate.
     is_small_share = served <= share * (served + failures)
@@ -93,7 +93,7 @@ def find_failure(
 
 
 class OutageWatch:
-    """Follows one model's responses. Call ``add`` with each scrape, and ``update`` in each round.
+    """Follows one model's responses. Call ``add_responses`` with each scrape, and ``update`` in each round.
 
     Attributes:
         is_ready: Whether an engine was there to serve the model at the last update.
@@ -110,11 +110,11 @@ class OutageWatch:
         self._judged_from_seconds = now_seconds
         self._failed_seconds = now_seconds  # so an outage goes on being shown by the next daemon
 
-    def add(self, at_seconds: float, responses: Responses) -> None:
+    def add_responses(self, at_seconds: float, responses: Responses) -> None:
         """Records a scrape's new responses and, outside an outage, the time of any failure."""
         self._responses.add(at_seconds, responses)
         # In an outage single failures do not count, or a scanner would keep it up for ever.
-        if not self.record.failure and count_of(responses, FAILURES):
+        if not self.record.failure and count_in_classes(responses, FAILURES):
             self._failed_seconds = at_seconds
 
     def record_no_connection(self, now_seconds: float) -> None:
@@ -138,29 +138,29 @@ class OutageWatch:
             self._record_ready(now_seconds)
         self.is_ready = is_ready
         if self.is_served(now_seconds) or self._have_clients_left(now_seconds):
-            self._end_suspicion(now_seconds)
+            self._clear_outage_and_changes(now_seconds)
         if failure := self._find_failure(now_seconds):
-            self._set(failure=failure, has_outlasted_change=True)
+            self._update_record(failure=failure, has_outlasted_change=True)
             self._failed_seconds = now_seconds
         elif failure := self._find_failure_across_starts(now_seconds):
-            self._set(failure=failure)  # too early to blame what runs now
+            self._update_record(failure=failure)  # too early to blame what runs now
             self._failed_seconds = now_seconds
         if is_ready and not self.record.changed_nodes and not self.record.failure:
-            self._record_usual(now_seconds, model)
+            self._update_usual_rates(now_seconds, model)
 
-    def last_minute(self, now_seconds: float) -> Responses:
-        return self._responses.since(now_seconds - WINDOW_SECONDS)
+    def responses_in_last_minute(self, now_seconds: float) -> Responses:
+        return self._responses.sum_since(now_seconds - WINDOW_SECONDS)
 
-    def since_change(self, now_seconds: float) -> Responses:
+    def responses_since_change(self, now_seconds: float) -> Responses:
         """Returns the last minute's responses, without those from before the last change."""
-        return self._responses.since(max(now_seconds - WINDOW_SECONDS, self._changed_seconds))
+        return self._responses.sum_since(max(now_seconds - WINDOW_SECONDS, self._changed_seconds))
 
     def is_served(self, now_seconds: float) -> bool:
         """Returns whether a ready engine has served ``MIN_SERVED`` requests since the last change, and still serves."""
-        if not self.is_ready or self.since_change(now_seconds)[SERVED] < MIN_SERVED:
+        if not self.is_ready or self.responses_since_change(now_seconds)[SERVED] < MIN_SERVED:
             return False
         start_seconds = max(now_seconds - RECOVERY_SECONDS, self._changed_seconds)
-        recent = self._responses.since(start_seconds)
+        recent = self._responses.sum_since(start_seconds)
         is_failing = find_failure(
             recent,
             now_seconds - start_seconds,
@@ -183,14 +183,14 @@ class OutageWatch:
         record = self.record
         nodes = {node for node in (*record.setup, *setup) if record.setup.get(node) != setup.get(node)}
         self._changed_seconds = now_seconds
-        self._set(setup=dict(setup), has_outlasted_change=False)
+        self._update_record(setup=dict(setup), has_outlasted_change=False)
         if record.failure:
             self._judged_from_seconds = now_seconds  # the change may be the fix
         if record.usual is None:
             return
         if not record.changed_nodes:
-            self._set(changed_unix_seconds=now_unix_seconds)
-        self._set(changed_nodes=tuple(sorted(nodes.union(record.changed_nodes))))
+            self._update_record(changed_unix_seconds=now_unix_seconds)
+        self._update_record(changed_nodes=tuple(sorted(nodes.union(record.changed_nodes))))
 
     def _record_ready(self, now_seconds: float) -> None:
         """Records that an engine has become ready: the judging starts anew, and an outage of server errors ends.
@@ -202,9 +202,9 @@ class OutageWatch:
         if not is_first_update:
             # The failures while no engine was there say nothing about the one that has come.
             self._judged_from_seconds = now_seconds
-            self._set(has_outlasted_change=False)
+            self._update_record(has_outlasted_change=False)
             if self.record.failure in SERVER_FAILURES:
-                self._set(failure="")
+                self._update_record(failure="")
 
     def _have_clients_left(self, now_seconds: float) -> bool:
         """Returns whether nothing has failed or changed for ``QUIET_SECONDS``, or ``FORGET_SECONDS`` in an outage."""
@@ -214,10 +214,10 @@ class OutageWatch:
         # While an engine loads, its clients cannot even connect.
         return self.is_ready and min(quiet_seconds, now_seconds - self.ready_seconds) >= QUIET_SECONDS
 
-    def _end_suspicion(self, now_seconds: float) -> None:
+    def _clear_outage_and_changes(self, now_seconds: float) -> None:
         if self.record.failure:
             self._judged_from_seconds = now_seconds  # or the same failures would begin another outage
-        self._set(changed_nodes=(), failure="")
+        self._update_record(changed_nodes=(), failure="")
 
     def _find_failure(self, now_seconds: float) -> str:
         """Returns the commonest class of failure if the last half or whole minute was an outage, else ""."""
@@ -243,25 +243,27 @@ class OutageWatch:
 
     def _find_failure_within(self, seconds: float, now_seconds: float) -> str:
         """Returns the commonest class of failure if nearly all requests of the last ``seconds`` failed, else ""."""
-        responses = self._responses.since(now_seconds - seconds)
+        responses = self._responses.sum_since(now_seconds - seconds)
         is_after_change = bool(self.record.changed_nodes)
         return find_failure(responses, seconds, self.record.usual, is_after_change=is_after_change)
 
-    def _record_usual(self, now_seconds: float, model: str) -> None:
+    def _update_usual_rates(self, now_seconds: float, model: str) -> None:
         """Stores the last minute's rates (``None`` if too few were served), unless an outage may be beginning."""
-        recent = self._responses.since(now_seconds - RECOVERY_SECONDS)
-        if count_of(recent, SERVER_FAILURES) > recent[SERVED] and self.record.usual is not None:
+        recent = self._responses.sum_since(now_seconds - RECOVERY_SECONDS)
+        if count_in_classes(recent, SERVER_FAILURES) > recent[SERVED] and self.record.usual is not None:
             return  # an outage may be beginning, and must be compared with the time before it
-        responses = self.last_minute(now_seconds)
+        responses = self.responses_in_last_minute(now_seconds)
         seconds = min(WINDOW_SECONDS, now_seconds - self._began_seconds)
         if responses[SERVED] >= MIN_SERVED and seconds > 0:
-            usual = Rates(served=responses[SERVED] / seconds, refused=count_of(responses, REFUSALS) / seconds)
+            usual = Rates(
+                served=responses[SERVED] / seconds, refused=count_in_classes(responses, REFUSALS) / seconds
+            )
             if not _are_similar(usual, self.record.usual) or model != self.record.model:
-                self._set(usual=usual, model=model)
+                self._update_record(usual=usual, model=model)
         elif seconds == WINDOW_SECONDS:  # until then, the last daemon's figures hold
-            self._set(usual=None, model=model)
+            self._update_record(usual=None, model=model)
 
-    def _set(self, **fields: object) -> None:
+    def _update_record(self, **fields: object) -> None:
         if any(getattr(self.record, name) != value for name, value in fields.items()):
             self.record = self.record.model_copy(update=fields)
 

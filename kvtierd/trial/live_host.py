@@ -8,17 +8,17 @@ from pathlib import Path
 from typing import Final
 
 from kvtierd.base.files import LOCK_NAME
-from kvtierd.base.wording import listed
+from kvtierd.base.wording import join_names
 from kvtierd.doctor.processes import CONF_VARIABLES, Process, engine_processes, read_processes
 from kvtierd.errors import HostError
 from kvtierd.host.view import HostView
-from kvtierd.node.assembly import SOCKET_NAME
-from kvtierd.node.carry_out import last_plan
-from kvtierd.plan.devices import idle_limit_bytes
+from kvtierd.node.host_setup import load_stored_plan
+from kvtierd.node.planning.inputs import SOCKET_NAME
 from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.validation.cards import idle_limit_bytes
 from kvtierd.settings import Settings
 from kvtierd.settings.model import PathsSettings
-from kvtierd.units.intents import StopIntents
+from kvtierd.units.reconcile.stop_intents import StopIntents
 
 _MEMCACHE_FILES: Final = (b"/libmf_memcache.so", b"/_pymmc.", b"/mmc_meta_service")
 _COLLISION: Final = "two pools on one host collide over MemCache's lock, shared memory and cards"
@@ -30,7 +30,7 @@ def check_no_pool_runs(settings: Settings, view: HostView) -> None:
     processes = find_pool_processes(view, settings.paths.state, emulated=settings.node.series == "emulated")
     if processes:
         raise HostError(
-            f"a MetaService or a rank of a pool runs on this host: {listed([p.shown for p in processes])}",
+            f"a MetaService or a rank of a pool runs on this host: {join_names([p.label for p in processes])}",
             why=_COLLISION,
             hint=f"stop them first (kvtierd's own with kvtierctl stop --all); {_USE_VERIFY}",
             code="trial.pool-runs",
@@ -45,7 +45,7 @@ def check_no_pool_is_due(settings: Settings) -> None:
     for node in nodes:
         if due := _list_due_units(node):
             raise HostError(
-                f"kvtierd runs {listed(due)} on this host, or is about to",
+                f"kvtierd runs {join_names(due)} on this host, or is about to",
                 why=_COLLISION,
                 hint=f"run kvtierctl stop --all before the trial, and kvtierctl start --all after it; {_USE_VERIFY}",
                 code="trial.pool-due",
@@ -89,7 +89,7 @@ def _list_due_units(settings: Settings) -> list[str]:
     runtime = Path(settings.paths.runtime)
     if not _is_daemon_running(runtime):
         return []
-    plan = last_plan(settings, lambda _: None)
+    plan = load_stored_plan(settings, lambda _: None)
     if plan is None:
         return ["its units"]
     stopped = StopIntents(runtime)

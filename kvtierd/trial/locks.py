@@ -29,8 +29,10 @@ def lock_workspace(paths: PathsSettings) -> Iterator[None]:
         try:
             stack.enter_context(_make_missing_directories(Path(paths.state)))
             stack.enter_context(_make_missing_directories(runtime))
-            stack.enter_context(_lock(runtime / "trial.lock", wait_seconds=0))
-            shared_lock = stack.enter_context(_lock(runtime / "trial-workspace.lock", WATCHDOG_SECONDS))
+            stack.enter_context(_hold_lock_file(runtime / "trial.lock", wait_seconds=0))
+            shared_lock = stack.enter_context(
+                _hold_lock_file(runtime / "trial-workspace.lock", WATCHDOG_SECONDS)
+            )
         except OSError as error:
             raise StateError(
                 f"the trial cannot write to {error.filename}: {error.strerror}",
@@ -64,7 +66,7 @@ def _make_missing_directories(directory: Path) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _lock(file: Path, wait_seconds: float) -> Iterator[int]:
+def _hold_lock_file(file: Path, wait_seconds: float) -> Iterator[int]:
     """Yields the locked file's descriptor, then deletes the file. Raises ``StateError`` after ``wait_seconds``."""
     deadline = time.monotonic() + wait_seconds
     while (descriptor := try_lock(file)) < 0:

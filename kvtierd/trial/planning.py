@@ -13,13 +13,13 @@ from collections.abc import Mapping, Sequence
 from typing import Final, Literal, cast
 
 from kvtierd.base.wording import unit_name
-from kvtierd.plan.addresses import reachable_address
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.environment import merge_env
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import LogProbe, NodePlan, Readiness, StopPolicy, UnitSpec
+from kvtierd.plan.network.addresses import reachable_address
 from kvtierd.plan.planner import make_plan
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plan.units import (
     CONTAINER_STOP_SECONDS,
     EMULATED_JOIN_SECONDS,
@@ -45,7 +45,7 @@ PORT_SETTINGS: Final = (
 _FIRST_LINK_PORT: Final = 17000
 _DRIVER: Final = "trial"
 # MemCache's conf keys that reach beyond a private pool: disks, subscribers of events, its own election, other stores.
-_OUTWARD_KEY: Final = re.compile(r"ubs_?io|\.storage\.|\.rewarm\.|\.kv_events\.|\.ha\.|_url_domain$")
+_OUTWARD_CONF_KEY: Final = re.compile(r"ubs_?io|\.storage\.|\.rewarm\.|\.kv_events\.|\.ha\.|_url_domain$")
 
 
 def derive_paths(paths: PathsSettings) -> PathsSettings:
@@ -77,8 +77,8 @@ def derive_settings(
         "hcom_port": _find_link_ports(plan, inventory),
         "endpoint": route,
         "tls": False,
-        "conf": _drop_outward_keys(settings.meta.conf),
-        "local_conf": _drop_outward_keys(settings.meta.local_conf),
+        "conf": _without_outward_conf_keys(settings.meta.conf),
+        "local_conf": _without_outward_conf_keys(settings.meta.local_conf),
     }
     return Settings(
         node=settings.node.model_copy(update=node),
@@ -114,7 +114,7 @@ def plan_trial(
     return plan.model_copy(update={"units": tuple(units)})
 
 
-def rename_unit(unit: UnitSpec) -> UnitSpec:
+def with_trial_name(unit: UnitSpec) -> UnitSpec:
     """Returns the unit as ``kvtier-trial-NAME``, so that its service and container block no start by a daemon."""
     trial_id = f"kvtier-trial-{unit_name(unit.id)}"
     argv = tuple(trial_id if word == unit.id else word for word in unit.argv)
@@ -175,8 +175,8 @@ def _derive_pool(
     return pool.model_copy(update=changes)
 
 
-def _drop_outward_keys(keys: Mapping[str, str]) -> dict[str, str]:
-    return {key: value for key, value in keys.items() if not _OUTWARD_KEY.search(key)}
+def _without_outward_conf_keys(conf: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in conf.items() if not _OUTWARD_CONF_KEY.search(key)}
 
 
 def _find_link_ports(plan: NodePlan, inventory: Inventory) -> int:
@@ -189,7 +189,7 @@ def _find_link_ports(plan: NodePlan, inventory: Inventory) -> int:
     return first_port
 
 
-def _list_keys(engine: EngineSettings) -> list[str]:
+def _block_key_per_rank(engine: EngineSettings) -> list[str]:
     return [f"trial-{engine.name}-{rank}" for rank in range(count_ranks(engine))]
 
 
@@ -203,8 +203,8 @@ class _RankDriver:
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         engines = self.settings.engine
-        own_keys = _list_keys(engines[context.index])
-        earlier_keys = [key for engine in engines[: context.index] for key in _list_keys(engine)]
+        own_keys = _block_key_per_rank(engines[context.index])
+        earlier_keys = [key for engine in engines[: context.index] for key in _block_key_per_rank(engine)]
         env = merge_env(context.memcache_env, context.env)
         env["MMC_LOCAL_CONFIG_PATH"] = context.local_conf_path
         if context.devices:

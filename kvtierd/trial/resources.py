@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvtierd.base.wording import listed
+from kvtierd.base.wording import join_names
 from kvtierd.errors import HostError
-from kvtierd.plan.devices import health_fault, owner_fault, start_faults
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.validation.cards import health_fault, owner_fault, start_faults
 from kvtierd.quantities import MIB, format_size
 from kvtierd.settings import Settings
 
@@ -48,7 +48,9 @@ def check_cards(settings: Settings, plan: NodePlan, inventory: Inventory) -> str
             hint="stop what uses the card, or write free devices into the settings",
             code="trial.card-in-use",
         )
-    return f"idle and healthy: {listed([str(device) for device in devices], at_most=16) or 'none is needed'}"
+    return (
+        f"idle and healthy: {join_names([str(device) for device in devices], at_most=16) or 'none is needed'}"
+    )
 
 
 def check_free_memory(settings: Settings, plan: NodePlan, inventory: Inventory) -> str:

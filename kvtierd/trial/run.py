@@ -10,16 +10,16 @@ import threading
 from importlib import resources
 from typing import Final, NamedTuple
 
-from kvtierd.base.wording import counted, unit_name
+from kvtierd.base.wording import pluralize, unit_name
 from kvtierd.errors import HostError, KvtierError, PlanError
 from kvtierd.host.view import HostView
-from kvtierd.node.assembly import EMULATION_VARIABLE, make_toolchain, prepare_emulation
-from kvtierd.node.carry_out import check_host, make_directories, sync_files
 from kvtierd.node.homes import prepare_home
-from kvtierd.node.host_plan import plan_this_host
+from kvtierd.node.host_setup import check_host, make_directories, sync_files
+from kvtierd.node.planning.host_plan import plan_this_host
+from kvtierd.node.planning.inputs import EMULATION_VARIABLE, make_toolchain, prepare_emulation
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import FileSpec, NodePlan, UnitSpec
-from kvtierd.plan.pool import FABRIC_PROTOCOL
+from kvtierd.plan.pool.memory import FABRIC_PROTOCOL
 from kvtierd.plugins import PluginSet
 from kvtierd.pool.memory import SYNC_SECONDS
 from kvtierd.quantities import format_size
@@ -83,7 +83,7 @@ class _Trial:
         """
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
-                asyncio.get_running_loop().add_signal_handler(number, self._interrupt)
+                asyncio.get_running_loop().add_signal_handler(number, self._mark_interrupted)
         try:
             await self._clean_up("leftovers", "removed what an earlier trial had left")
             with self._report.step("host") as step:
@@ -98,7 +98,7 @@ class _Trial:
             if not any(step.error is error for step in self._report.steps):
                 self._report.add(TrialStep("host", error=error))
 
-    def _interrupt(self) -> None:
+    def _mark_interrupted(self) -> None:
         self._report.interrupted = True
 
     async def _clean_up(self, name: str, detail: str) -> None:
@@ -139,7 +139,7 @@ class _Trial:
             step.detail = check_cards(settings, plan, inventory)
         with self._report.step("memory") as step:
             step.detail = check_free_memory(settings, plan, inventory)
-            units = map(planning.rename_unit, plan.units)
+            units = map(planning.with_trial_name, plan.units)
             self._workspace.create(units, self._settings.daemon.backend, emulated=plan.emulated)
             remark = await finish_despite_cancellation(
                 asyncio.to_thread(self._prepare_memory, plan, inventory)
@@ -174,7 +174,7 @@ class _Trial:
         files = CacheKeepingFiles(lambda: live_host.is_engine_running(HostView(), inventory))
         if plan.hugepages.pages:
             added_pages = TrialHugepages(self._settings.paths, files).reserve(plan.hugepages, self._cancelled)
-            return f"added {counted(added_pages, 'hugepage')}"
+            return f"added {pluralize(added_pages, 'hugepage')}"
         if plan.pool.protocol == FABRIC_PROTOCOL and not plan.emulated:
             missed = files.compact_memory(SYNC_SECONDS)
             return f"not compacted: {missed}" if missed else "compacted"
@@ -182,7 +182,7 @@ class _Trial:
 
     async def _try_pool(self, pool: _TrialPool) -> None:
         """Writes the pool's files and starts its units in order, each as a step of the report. They keep running."""
-        await finish_despite_cancellation(asyncio.to_thread(_write_files, pool))
+        await finish_despite_cancellation(asyncio.to_thread(_prepare_files_and_homes, pool))
         route = _ROUTE_NAMES[pool.settings.meta.endpoint]
         backend = await self._workspace.open_backend()
         try:
@@ -197,11 +197,11 @@ class _Trial:
 def _check_not_refused(plan: NodePlan) -> None:
     if plan.refusals:
         first, *others = plan.shown().refusals
-        more = f" (kvtierctl plan shows {counted(len(others), 'more refusal')})" if others else ""
+        more = f" (kvtierctl plan shows {pluralize(len(others), 'more refusal')})" if others else ""
         raise PlanError(first.message + more, hint=first.hint, code=first.code)
 
 
-def _write_files(pool: _TrialPool) -> None:
+def _prepare_files_and_homes(pool: _TrialPool) -> None:
     settings, plan = pool
     if plan.emulated:
         prepare_emulation(settings)
@@ -220,4 +220,4 @@ def _describe_success(unit: UnitSpec, plan: NodePlan) -> str:
         return "answers"
     ranks = planning.count_ranks(unit)
     memory = f" with {format_size(ranks * rank_bytes)}" if plan.pool.is_provider(unit) else ""
-    return f"{counted(ranks, 'rank')} joined{memory}; {counted(ranks, 'block')} written and read back"
+    return f"{pluralize(ranks, 'rank')} joined{memory}; {pluralize(ranks, 'block')} written and read back"

@@ -60,19 +60,19 @@ class BlockCopier:
 
     def write(self, key: str) -> None:
         self._buffer[:BLOCK_BYTES] = make_block(key)
-        code = self._copy(self._store.batch_put_from, key, HOST_TO_POOL)
+        code = self._copy_with_retries(self._store.batch_put_from, key, HOST_TO_POOL)
         if code != 0:
             raise RankError(f"the block {key} could not be written ({code})")
 
     def read_and_compare(self, key: str) -> None:
         self._buffer[:BLOCK_BYTES] = bytes(BLOCK_BYTES)
-        code = self._copy(self._store.batch_get_into, key, POOL_TO_HOST)
+        code = self._copy_with_retries(self._store.batch_get_into, key, POOL_TO_HOST)
         if code != 0:
             raise RankError(f"the block {key} could not be read ({code})")
         if self._buffer[:BLOCK_BYTES] != make_block(key):
             raise RankError(f"the block {key} came back with other bytes than were written")
 
-    def _copy(self, call: Callable[..., list[int]], key: str, direction: int) -> int:
+    def _copy_with_retries(self, call: Callable[..., list[int]], key: str, direction: int) -> int:
         """Repeats ``call`` for one block until it succeeds or ``COPY_SECONDS`` pass, and returns its last code."""
         deadline = time.monotonic() + COPY_SECONDS
         while True:
@@ -97,7 +97,7 @@ def join_pool(device: int) -> Any:
 def run_rank(device: int, own_key: str, all_keys: list[str], done_pipe: int) -> NoReturn:
     """Joins the pool, writes one block and reads all blocks, in step with the other ranks; then exits the process."""
 
-    def end_phase() -> None:
+    def report_and_await_next_phase() -> None:
         os.write(done_pipe, b".")
         signal.sigwait([NEXT_PHASE])
 
@@ -105,12 +105,12 @@ def run_rank(device: int, own_key: str, all_keys: list[str], done_pipe: int) -> 
     try:
         store = join_pool(device)
         copier = BlockCopier(store)
-        end_phase()
+        report_and_await_next_phase()
         copier.write(own_key)
-        end_phase()
+        report_and_await_next_phase()
         for key in all_keys:
             copier.read_and_compare(key)
-        end_phase()
+        report_and_await_next_phase()
         store.close()
         status = 0
     except Exception as error:  # noqa: BLE001 - whatever the extension module raises
@@ -133,7 +133,7 @@ class RankProcesses:
                 run_rank(device, key, [*own_keys, *other_keys], writing_end)
             self._pids.add(pid)
 
-    def send(self, number: int) -> None:
+    def signal_all(self, number: int) -> None:
         for pid in self._pids:
             os.kill(pid, number)
 
@@ -141,7 +141,7 @@ class RankProcesses:
         """Waits until all ranks have ended their phase. Returns False if one has died, or a stop signal has come."""
         missing = len(self._pids)
         while missing:
-            if signal.sigtimedwait(STOP_SIGNALS, POLL_SECONDS) is not None or self._reap():
+            if signal.sigtimedwait(STOP_SIGNALS, POLL_SECONDS) is not None or self._reap_one_child():
                 return False
             try:
                 missing -= len(os.read(self._done_pipe, missing))
@@ -152,10 +152,10 @@ class RankProcesses:
     def wait_for_exits(self) -> None:
         deadline = time.monotonic() + CLOSE_SECONDS
         while self._pids and time.monotonic() < deadline:
-            if not self._reap():
+            if not self._reap_one_child():
                 time.sleep(POLL_SECONDS)
 
-    def _reap(self) -> bool:
+    def _reap_one_child(self) -> bool:
         """Reaps one ended child without blocking, logs a death by signal, and returns whether a child had ended."""
         pid, status = os.waitpid(-1, os.WNOHANG)
         self._pids.discard(pid)
@@ -179,11 +179,11 @@ def main() -> int:
             if phase == PHASES[-1]:
                 print(PASSED, flush=True)
                 signal.sigwait(STOP_SIGNALS)
-            ranks.send(NEXT_PHASE)
+            ranks.signal_all(NEXT_PHASE)
         ranks.wait_for_exits()
         return 0
     finally:
-        ranks.send(signal.SIGKILL)
+        ranks.signal_all(signal.SIGKILL)
 
 
 if __name__ == "__main__":

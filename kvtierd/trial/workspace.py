@@ -11,11 +11,11 @@ from typing import Final
 from kvtierd.base.openat import make_directory, remove_tree
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import TRIAL
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.emulator.memory import cleanup as remove_emulated_memory
 from kvtierd.errors import HugepageError, KvtierError, StateError
 from kvtierd.host.containers import docker_client
-from kvtierd.host.hugepage_files import HugepageFiles
+from kvtierd.host.hugepages.files import HugepageFiles
 from kvtierd.host.view import HostView
 from kvtierd.memcache.run_meta import LOCK as META_LOCK
 from kvtierd.plan.docker import container_of
@@ -28,7 +28,7 @@ from kvtierd.trial.hugepages import TrialHugepages
 from kvtierd.trial.live_host import find_pool_processes
 from kvtierd.trial.planning import derive_paths
 from kvtierd.units.backend import UnitBackend
-from kvtierd.units.choice import Wanted, choose_backend
+from kvtierd.units.backend_choice import BackendSetting, choose_backend
 
 FREEING_SECONDS: Final = 60.0  # the driver frees a rank's memory in the background
 
@@ -47,7 +47,7 @@ class TrialRecord(Record):
     ``earlier_files`` are MemCache's host-wide files from before the trial; ``None`` if the trial makes no such files.
     """
 
-    backend: Wanted = "auto"
+    backend: BackendSetting = "auto"
     containers: tuple[TrialContainer, ...] = ()
     earlier_files: tuple[str, ...] | None = None
 
@@ -64,7 +64,7 @@ class Workspace:
     def exists(self) -> bool:
         return any(Path(directory).exists() for directory in self._directories)
 
-    def create(self, units: Iterable[UnitSpec], backend: Wanted, *, emulated: bool) -> None:
+    def create(self, units: Iterable[UnitSpec], backend: BackendSetting, *, emulated: bool) -> None:
         """Makes the directories, and records what these units will make."""
         containers = []
         for unit in units:
@@ -78,7 +78,9 @@ class Workspace:
         self._file.write(record.model_dump(mode="json"))
 
     async def open_backend(self) -> UnitBackend:
-        choice = await choose_backend(self._read().backend, Path(self._paths.runtime), Path(self._paths.logs))
+        choice = await choose_backend(
+            self._read_record().backend, Path(self._paths.runtime), Path(self._paths.logs)
+        )
         return choice.backend
 
     async def remove_pool(self) -> None:
@@ -86,7 +88,7 @@ class Workspace:
 
         All units and containers are tried even if one fails. The first error is raised then, and the files stay.
         """
-        record = self._read()
+        record = self._read_record()
         errors = await self._stop_units()
         for container in record.containers:
             try:
@@ -117,7 +119,7 @@ class Workspace:
                 code="trial.directory",
             )
 
-    def _read(self) -> TrialRecord:
+    def _read_record(self) -> TrialRecord:
         return self._file.load(TrialRecord.from_stored, TrialRecord())
 
     async def _stop_units(self) -> list[KvtierError]:
@@ -150,7 +152,7 @@ class Workspace:
         if not new_files or find_pool_processes(HostView(), self._node_paths.state, emulated=False):
             return
         for file in new_files:
-            with suppressed(f"removing {file}", OSError):
+            with suppress_and_log(f"removing {file}", OSError):
                 Path(file).unlink()
 
     async def _release_hugepages(self) -> None:

@@ -100,7 +100,7 @@ class UnitBackend(Protocol):
         """
         ...
 
-    async def logged(self, unit_id: str, text: str) -> bool:
+    async def has_logged(self, unit_id: str, text: str) -> bool:
         """Returns whether the current run has logged ``text``, which a ``LogProbe`` of the unit must name."""
         ...
 

@@ -15,7 +15,7 @@ import socket
 import struct
 from pathlib import Path
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.base.system_calls import system_call
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
@@ -44,7 +44,7 @@ async def restart_in_place(spec: UnitSpec, pid: int) -> bool:
     except OSError:  # including the timeout
         return False
     if answer not in {b"", b"ok"}:
-        why = readable(answer.decode(errors="replace"))
+        why = sanitize(answer.decode(errors="replace"))
         raise UnitError(
             f"the restart failed and the old process still serves: {why}", code="unit.restart-failed"
         )

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 ProcessTable = dict[int, "Stat"]
 # The initial PID namespace, which has this number on every kernel.
-HOST_PROCESSES = "pid:[4026531836]"
+HOST_PID_NAMESPACE = "pid:[4026531836]"
 
 
 class Stat(
@@ -56,7 +56,7 @@ def boot_id() -> str:
     A container that is started again is in the same boot and has none of the processes it had.
     """
     boot = kernel_boot_id()
-    if os.readlink("/proc/self/ns/pid") == HOST_PROCESSES:  # noqa: PTH115
+    if os.readlink("/proc/self/ns/pid") == HOST_PID_NAMESPACE:  # noqa: PTH115
         return boot
     first = read_stat(1)
     return boot if first is None else f"{boot}:{first.start_ticks}"
@@ -113,7 +113,7 @@ def ancestors(pid: int) -> list[Stat]:
     return ancestry
 
 
-def namespace(pid: int) -> str:
+def pid_namespace(pid: int) -> str:
     """Returns the PID namespace of a process; "" if the process has ended or access is denied."""
     try:
         return os.readlink(f"/proc/{pid}/ns/pid")  # noqa: PTH115
@@ -173,7 +173,7 @@ def queued_seconds(pid: int) -> float:
         return 0.0
 
 
-def usage(pid: int) -> tuple[float, int]:
+def read_tree_usage(pid: int) -> tuple[float, int]:
     """Returns the CPU seconds and resident bytes of a process and its descendants; zeros if it has ended.
 
     Waiting for a processor counts as work: on a busy machine a process gets little of the time that it asks for.

@@ -25,7 +25,7 @@ class UnitState(StrEnum):
     FAILED = "failed"
 
 
-class Cause(StrEnum):
+class StopCause(StrEnum):
     """Why a running unit is being stopped, which decides what comes after its end."""
 
     WANTED = "wanted"  # by the operator or because the plan has no such unit: it stays stopped
@@ -109,12 +109,12 @@ class UnitSample:
     process_age_seconds: float = 0.0
     probe: ProbeResult | None = None
     busy: bool = False
-    gate: str | None = None
+    start_blocker: str | None = None
     port_conflict: str | None = None
     spec_digest: str = ""  # of the planned specification, if the caller has it at hand
     started_for: str = ""  # the planned digest at the last start, if this daemon made it
     run_spec: UnitSpec | None = None
-    stop_gate: str | None = None
+    stop_blocker: str | None = None
     problems: tuple[str, ...] = ()
     fatal_sign: str | None = None
     may_quote_clients: bool = False
@@ -178,7 +178,7 @@ class UnitStatus:
     in_start: bool = False
     note: str = ""
     stale: bool = False
-    cause: Cause | None = None
+    cause: StopCause | None = None
     hung: bool = False
     saw_fatal_sign: bool = False
     stop_issued: bool = False

@@ -62,12 +62,12 @@ class UnitEvent:
     severity: Severity
 
 
-Gate = Callable[[UnitSpec, Mapping[str, UnitView]], str | None]
+StartPrecondition = Callable[[UnitSpec, Mapping[str, UnitView]], str | None]
 ExtraCheck = Callable[[UnitSpec, UnitProcess], Awaitable[str | None]]
 ExplainCrash = Callable[[UnitSpec, UnitProcess, Sequence[str]], Awaitable[str]]
 
 
-def after_units_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+def why_not_dependencies_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
     """Returns a reason naming the first unit in ``spec.after`` that is missing or not ready, or ``None``.
 
     This is the default start precondition.

@@ -10,11 +10,11 @@ import time
 from kvtierd.units import procfs
 from kvtierd.units.subreaper import become_subreaper
 
-END_SECONDS = 30.0
+KILL_TIMEOUT_SECONDS = 30.0
 POLL_SECONDS = 0.02
 
 
-class Orphans:
+class OrphanReaper:
     """Makes this process a subreaper, which adopts orphaned descendants. Each unit's shim is orphaned at once."""
 
     def __init__(self) -> None:
@@ -22,17 +22,17 @@ class Orphans:
         self._inherited = {stat.pid for stat in procfs.descendants([os.getpid()], procfs.process_table())}
         become_subreaper()
 
-    def end_all(self) -> None:
+    def kill_all(self) -> None:
         """Kills and reaps all new children, and then their adopted descendants, for at most 30 seconds."""
-        deadline = time.monotonic() + END_SECONDS
-        while (children := self._children()) and time.monotonic() < deadline:
+        deadline = time.monotonic() + KILL_TIMEOUT_SECONDS
+        while (children := self._new_children()) and time.monotonic() < deadline:
             for child in children:
                 with contextlib.suppress(ChildProcessError, PermissionError):
                     procfs.send_signal(child, signal.SIGKILL)
                     os.waitpid(child.pid, os.WNOHANG)
             time.sleep(POLL_SECONDS)
 
-    def _children(self) -> list[procfs.Stat]:
+    def _new_children(self) -> list[procfs.Stat]:
         """Returns the children of this process, except processes that existed when the reaper was created."""
         processes = procfs.process_table().values()
         return [stat for stat in processes if stat.ppid == os.getpid() and stat.pid not in self._inherited]

@@ -10,10 +10,10 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-OURS = frozenset({"kvtierd", "kvtierd-refengine", "kvtierd-vllm", "kvtierd-sglang"})
+OWN_DISTRIBUTIONS = frozenset({"kvtierd", "kvtierd-refengine", "kvtierd-vllm", "kvtierd-sglang"})
 
 
-def closure(roots: Iterable[str], *, extras: frozenset[str] = frozenset()) -> frozenset[str]:
+def dependency_closure(roots: Iterable[str], *, extras: frozenset[str] = frozenset()) -> frozenset[str]:
     """Returns the names of ``roots`` and their transitive dependencies, from the installed metadata.
 
     Raises:
@@ -36,7 +36,7 @@ def closure(roots: Iterable[str], *, extras: frozenset[str] = frozenset()) -> fr
     return frozenset(needed)
 
 
-def locked(lock: Path, names: Iterable[str]) -> dict[str, str]:
+def read_lock_entries(lock: Path, names: Iterable[str]) -> dict[str, str]:
     """Returns the lock file's entry, with hashes, for each of these distributions.
 
     Leaves out kvtierd's own distributions, which are built from the checkout.
@@ -53,7 +53,7 @@ def locked(lock: Path, names: Iterable[str]) -> dict[str, str]:
         marker = Requirement(line.rstrip("\\ ")).marker
         if marker is None or marker.evaluate():
             entries[canonicalize_name(match[1])] = entry.strip() + "\n"
-    wanted = {canonicalize_name(n) for n in names} - OURS
+    wanted = {canonicalize_name(n) for n in names} - OWN_DISTRIBUTIONS
     missing = sorted(wanted - entries.keys())
     if missing:
         raise ValueError(f"not in {lock.name}: {', '.join(missing)}; run make lock")

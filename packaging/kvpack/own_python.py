@@ -43,7 +43,7 @@ def stage(root: Path, arch: str, cache: Path) -> None:
 
     Downloads the packages into ``cache`` first if needed.
     """
-    source, home = _environment(arch, cache), root / PACKAGE_PREFIX.lstrip("/")
+    source, home = _ensure_pinned_environment(arch, cache), root / PACKAGE_PREFIX.lstrip("/")
     library = f"lib/python{X_Y}"
     shutil.copytree(
         source / library, home / library, ignore=shutil.ignore_patterns(*NOT_KEPT), dirs_exist_ok=True
@@ -73,23 +73,25 @@ def link_authorities(root: Path, form: str) -> None:
         (directory / name).symlink_to(f"../../../..{target}")
 
 
-def pins(arch: str) -> list[list[str]]:
+def read_pins(arch: str) -> list[list[str]]:
     """Returns name, version, build and hash of each package that python.lock pins for the architecture."""
     rows = [line.split() for line in LOCK.read_text(encoding="ascii").splitlines()]
     return [row[1:] for row in rows if row[:1] == [PLATFORMS[arch]]]
 
 
-def _environment(arch: str, cache: Path) -> Path:
+def _ensure_pinned_environment(arch: str, cache: Path) -> Path:
     """Returns a directory in ``cache`` with the pinned packages, unpacked for their final path.
 
     Downloads the packages and checks their hashes, unless a directory for the same pins is complete.
     """
-    pinned = pins(arch)
+    pinned = read_pins(arch)
     prefix = cache.resolve() / f"python-{arch}-{hashlib.sha256(str(pinned).encode()).hexdigest()[:16]}"
     if not (prefix / ".complete").exists():
         shutil.rmtree(prefix, ignore_errors=True)
         specs = [f"{name}={version}={build}" for name, version, build, _ in pinned]
-        _create(prefix, arch, ["--no-deps", "--no-pyc", "--relocate-prefix", PACKAGE_PREFIX, *specs])
+        _run_micromamba_create(
+            prefix, arch, ["--no-deps", "--no-pyc", "--relocate-prefix", PACKAGE_PREFIX, *specs]
+        )
         for name, version, build, sha256 in pinned:
             record = json.loads((prefix / f"conda-meta/{name}-{version}-{build}.json").read_bytes())
             if record["sha256"] != sha256:
@@ -105,7 +107,7 @@ def _environment(arch: str, cache: Path) -> Path:
     return prefix
 
 
-def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
+def _run_micromamba_create(prefix: Path, arch: str, arguments: Sequence[str]) -> Any:
     """Runs ``micromamba create`` and returns the parsed JSON output.
 
     On a failure, prints the end of the output and raises ``subprocess.CalledProcessError``.
@@ -120,7 +122,7 @@ def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
         "--platform",
         PLATFORMS[arch],
     ]
-    command += [*_CHANNEL, *words]
+    command += [*_CHANNEL, *arguments]
     environment = {**os.environ, "CONDA_OVERRIDE_GLIBC": GLIBC}
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode:
@@ -129,7 +131,7 @@ def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
     return json.loads(done.stdout)
 
 
-def _sqlite(platform: str) -> str:
+def _search_sqlite_spec(platform: str) -> str:
     """Returns the spec of conda-forge's newest SQLite build that does not load ICU, which is larger than Python."""
     command = ["micromamba", "search", "--json", "--platform", platform, *_CHANNEL, "libsqlite"]
     builds = json.loads(subprocess.check_output(command))["result"]["pkgs"]
@@ -138,13 +140,13 @@ def _sqlite(platform: str) -> str:
     return f"libsqlite={newest['version']}={newest['build']}"
 
 
-def renew() -> None:
+def renew_pins() -> None:
     """Rewrites python.lock with conda-forge's newest Python 3.11 and the matching libraries."""
     lines = [HEADER]
     for arch, platform in PLATFORMS.items():
         with tempfile.TemporaryDirectory() as directory:
-            answer = _create(
-                Path(directory, "python"), arch, ["--dry-run", f"python={X_Y}", _sqlite(platform)]
+            answer = _run_micromamba_create(
+                Path(directory, "python"), arch, ["--dry-run", f"python={X_Y}", _search_sqlite_spec(platform)]
             )
         found = {package["name"]: package for package in answer["actions"]["LINK"]}
         rows = [[found[name][key] for key in ("name", "version", "build", "sha256")] for name in PACKAGES]
@@ -153,4 +155,4 @@ def renew() -> None:
 
 
 if __name__ == "__main__":
-    renew()
+    renew_pins()

@@ -49,7 +49,7 @@ def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
     (root / SITE).mkdir(parents=True)
     if own:
         own_python.stage(root, arch, cache)
-        _set_modes(home)
+        _normalize_file_modes(home)
     # With its own Python too: that keeps users' site directories out.
     base = f"{PACKAGE_PREFIX}/bin" if own else "/usr/bin"
     (home / "pyvenv.cfg").write_text(
@@ -61,8 +61,8 @@ def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
         program = home / "bin" / name
         program.write_text(LAUNCHER.format(module=module), encoding="ascii")
         program.chmod(0o755)
-    _link(root / "usr/bin/kvtierctl", "../lib/kvtierd/bin/kvtierctl")
-    _link(root / "usr/sbin/kvtierd", "../lib/kvtierd/bin/kvtierd")
+    _create_symlink(root / "usr/bin/kvtierctl", "../lib/kvtierd/bin/kvtierctl")
+    _create_symlink(root / "usr/sbin/kvtierd", "../lib/kvtierd/bin/kvtierd")
     (root / SITE / "kvtierd-plugins.pth").write_text("\n".join(PLUGIN_DIRECTORIES) + "\n", encoding="ascii")
 
 
@@ -73,15 +73,15 @@ def stage_distributions(root: Path, files: Sequence[Path], arch: str, *, directo
         write_text(root / SITE / f"{directory}.pth", f"{directory}\n")
     wheels.install(files, site, arch)
     for wheel in files:
-        licences.add_texts(wheel, site / f"{licences.name_distribution(wheel)}.dist-info/licenses")
+        licences.add_texts(wheel, site / f"{licences.dist_info_stem(wheel)}.dist-info/licenses")
     shutil.rmtree(site / "bin", ignore_errors=True)  # programs of libraries: none of them is kvtierd's
-    _clean(site)
-    _set_modes(site)
+    _remove_unneeded_files(site)
+    _normalize_file_modes(site)
     library = root / HOME / "lib"  # includes the standard library of a bundled Python
-    _compile(root, site if directory else library)
+    _compile_bytecode(root, site if directory else library)
 
 
-def _clean(site: Path) -> None:
+def _remove_unneeded_files(site: Path) -> None:
     for path in sorted(site.rglob("*"), key=lambda p: len(p.parts), reverse=True):
         relative = path.relative_to(site)
         whole = relative.parts[0].startswith(KEPT_WHOLE)
@@ -94,7 +94,7 @@ def _clean(site: Path) -> None:
                 path.unlink()
 
 
-def _set_modes(site: Path) -> None:
+def _normalize_file_modes(site: Path) -> None:
     for path in sorted(site.rglob("*")):
         if path.is_symlink():
             continue
@@ -108,7 +108,7 @@ def _set_modes(site: Path) -> None:
         path.chmod(0o755 if program else 0o644)
 
 
-def _compile(root: Path, directory: Path) -> None:
+def _compile_bytecode(root: Path, directory: Path) -> None:
     """Compiles unchecked bytecode, since packaging changes the mtimes of the sources."""
     subprocess.run(
         [sys.executable, "-m", "compileall", "-q", "-f", "--invalidation-mode", "unchecked-hash",
@@ -131,6 +131,6 @@ def write_text(path: Path, text: str, mode: int = 0o644) -> None:
     path.chmod(mode)
 
 
-def _link(path: Path, target: str) -> None:
+def _create_symlink(path: Path, target: str) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.symlink_to(target)

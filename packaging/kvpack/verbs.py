@@ -88,23 +88,29 @@ def program_help() -> str:
 def global_params() -> tuple[Param, ...]:
     """Returns the options before the verb, except typer's completion options: the packages bring completion."""
     params: list[Any] = typer.main.get_command(app).params
-    return tuple(_param(p) for p in params if "completion" not in str(p.name))
+    return tuple(_convert_typer_param(p) for p in params if "completion" not in str(p.name))
 
 
 @functools.cache
-def verbs() -> tuple[Verb, ...]:
+def list_verbs() -> tuple[Verb, ...]:
     """Returns all verbs in the order in which kvtierctl lists them."""
-    return tuple(_walk(typer.main.get_command(app), ()))
+    return tuple(_collect_leaf_verbs(typer.main.get_command(app), ()))
 
 
-def _walk(command: Any, words: tuple[str, ...]) -> list[Verb]:
+def _collect_leaf_verbs(command: Any, words: tuple[str, ...]) -> list[Verb]:
     children = getattr(command, "commands", None)
     if children is None:
-        return [Verb(words, inspect.cleandoc(command.help or ""), tuple(_param(p) for p in command.params))]
-    return [verb for name, child in children.items() for verb in _walk(child, (*words, name))]
+        return [
+            Verb(
+                words,
+                inspect.cleandoc(command.help or ""),
+                tuple(_convert_typer_param(p) for p in command.params),
+            )
+        ]
+    return [verb for name, child in children.items() for verb in _collect_leaf_verbs(child, (*words, name))]
 
 
-def _param(param: Any) -> Param:
+def _convert_typer_param(param: Any) -> Param:
     kind = param.type_descriptor.annotation
     kinds = get_args(kind) or (kind,)
     choices = tuple(

@@ -26,7 +26,7 @@ async def exporter() -> dict[str, Any]:
     served = Exporter(full)
     port = await served.start(ListenAddress("127.0.0.1", 0))
     try:
-        served.note()
+        served.refresh()
         pages = {path: await http_request(f"http://127.0.0.1:{port}{path}") for path in PAGES}
     finally:
         await served.close()

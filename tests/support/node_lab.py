@@ -146,7 +146,7 @@ def make_node(directory, *units, group=None, **fields):
 def make_pool(node, keeper=None, endpoint=None, status=None):
     """The node's link to its pool, with stand-ins for the parts that talk to other processes."""
     pool = PoolLink(node)
-    pool.keeper, pool.endpoint, pool.status = keeper, endpoint, status
+    pool.controller, pool.endpoint, pool.status = keeper, endpoint, status
     return pool
 
 

@@ -5,7 +5,7 @@ import pytest
 from kvtierd.base.events import EventLog
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
-from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.controller import PoolController
 from kvtierd.pool.link import PoolLink
 from tests.support.mocks import mock_of
 
@@ -17,10 +17,10 @@ from tests.support.mocks import mock_of
         lambda: mock_of(Node).settings.daemon,
         lambda: mock_of(Node).plan,
         lambda: mock_of(Node).view("unit"),
-        lambda: mock_of(PoolLink).tier,
-        lambda: mock_of(PoolLink).keeper,
-        lambda: mock_of(TierKeeper).removal,
-        lambda: mock_of(TierKeeper)._machine,
+        lambda: mock_of(PoolLink).pool_view,
+        lambda: mock_of(PoolLink).controller,
+        lambda: mock_of(PoolController).removal,
+        lambda: mock_of(PoolController)._machine,
     ],
     ids=["itself", "field", "optional", "result", "property", "annotated", "constructed", "parameter"],
 )
@@ -39,11 +39,11 @@ def test_an_unknown_name_is_not_configured(name):
 
 def test_fields_and_instance_attributes_are_present():
     assert mock_of(NodePlan, master="a").master == "a"
-    assert mock_of(PoolLink, keeper=None).keeper is None
+    assert mock_of(PoolLink, controller=None).controller is None
     assert isinstance(mock_of(Node).events, EventLog)
 
 
 async def test_a_coroutine_method_is_awaited():
-    keeper = mock_of(TierKeeper)
+    keeper = mock_of(PoolController)
     assert not hasattr(await keeper.fetch_pool(), "renamed")
     keeper.fetch_pool.assert_awaited_once_with()

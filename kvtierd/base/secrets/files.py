@@ -34,7 +34,7 @@ def read_secret(path: str) -> str:
         OSError: it cannot be read, or is a link or no file at all.
         ValueError: it is not a private file with a secret in it; the text says what it is, never what it holds.
     """
-    words = _read(path).split()
+    words = _read_private_file(path).split()
     if not words or not _is_secret(words[-1]):
         raise ValueError("its last word is not a secret")
     return words[-1]
@@ -43,7 +43,7 @@ def read_secret(path: str) -> str:
 def existing_secret(path: str, before: str, after: str) -> str | None:
     """Returns the secret of a file that consists of exactly ``before``, a secret and ``after``; else ``None``."""
     try:
-        text = _read(path)
+        text = _read_private_file(path)
     except (OSError, ValueError):
         return None
     secret = text[len(before) : len(text) - len(after)]
@@ -55,7 +55,7 @@ def _is_secret(word: str) -> bool:
     return len(word) >= MIN_SECRET_CHARS and set(word) <= _LETTERS
 
 
-def _read(path: str) -> str:
+def _read_private_file(path: str) -> str:
     """Returns the text of a real file. Raises ``ValueError`` if others can use the file or it is too long.
 
     The file belongs to the user of a unit, who might put a link to somebody else's file in its place.

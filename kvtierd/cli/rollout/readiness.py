@@ -6,10 +6,10 @@ import shlex
 from collections.abc import Collection
 from typing import Final
 
-from kvtierd.base.wording import listed, state_sentence
-from kvtierd.cli.rollout.verdict import CLIENTS, RolloutCheck, RolloutResult
+from kvtierd.base.wording import join_names, state_sentence
+from kvtierd.cli.rollout.verdict import CLIENTS_CHECK, RolloutCheck, RolloutResult
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.settings.difference import may_restore_key
+from kvtierd.settings.difference import could_restore_api_key
 
 MAX_STARTS: Final = 3
 
@@ -76,7 +76,9 @@ def _has_failed_in_place(unit: pb.Unit, now: pb.StatusReply) -> bool:
     return is_old_server and unit.id not in now.pending_restarts
 
 
-def halted(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck | None:
+def check_halted_restarts(
+    before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply
+) -> RolloutCheck | None:
     """Returns an unknown check if another engine's failed change halts a restart, so that waiting would not help.
 
     Returns ``None`` otherwise, and while another watched unit is starting, stopping or in backoff.
@@ -91,7 +93,7 @@ def halted(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) 
     return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(details)) if details else None
 
 
-def awaits_start(now: pb.StatusReply) -> bool:
+def is_start_pending(now: pb.StatusReply) -> bool:
     """Returns whether a unit is starting, or a restart waits for its turn."""
     return now.awaits_turn or any(unit.state == "starting" for unit in now.units)
 
@@ -109,7 +111,7 @@ def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
     return RolloutCheck("gateway", RolloutResult.PASS, f"routes to {', '.join(sorted(engines))}")
 
 
-def dead_end(
+def find_dead_end(
     before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply, waits_for: RolloutCheck
 ) -> str | None:
     """Returns why the check ``waits_for`` cannot pass without an operator, or ``None``.
@@ -123,7 +125,9 @@ def dead_end(
     earlier = {u.id: u for u in before.units}
     # An older daemon may say neither which units are suspended nor which restarts are pending.
     tells_all = all(u.HasField("suspended") for u in now.units)
-    lacking = [u for u in now.units if tells_all and u.kind in {"endpoint", "meta"} and _stays_down(u)]
+    lacking = [
+        u for u in now.units if tells_all and u.kind in {"endpoint", "meta"} and _is_down_and_not_suspended(u)
+    ]
     is_quiet = not now.pending_restarts and all(u.state in {"ready", "stopped", "failed"} for u in now.units)
     for unit in watched_units(before, change, now):
         if unit.blocked:
@@ -136,7 +140,7 @@ def dead_end(
     return None
 
 
-def _stays_down(unit: pb.Unit) -> bool:
+def _is_down_and_not_suspended(unit: pb.Unit) -> bool:
     return unit.state in {"stopped", "failed"} and not unit.suspended
 
 
@@ -151,24 +155,26 @@ def _has_lost_gateway(before: pb.StatusReply, change: pb.ReloadReply, now: pb.St
 def check_lost_names(change: pb.ReloadReply, retired_names: Collection[str]) -> RolloutCheck | None:
     """Returns a failed check if a name in use loses its last engine without being retired; else ``None``."""
     names = [name for name in change.lost_names if name not in retired_names]
-    if not names or may_restore_key(change.changed_settings, ""):
+    if not names or could_restore_api_key(change.changed_settings, ""):
         return None
     flags = " ".join(f"--retire {shlex.quote(name)}" for name in names)
-    detail = f"clients use {listed(names)}, and this change takes the last engine away; if that is meant, add {flags}"
-    return RolloutCheck(CLIENTS, RolloutResult.FAIL, detail)
+    detail = f"clients use {join_names(names)}, and this change takes the last engine away; if that is meant, add {flags}"
+    return RolloutCheck(CLIENTS_CHECK, RolloutResult.FAIL, detail)
 
 
-def new_outage(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck | None:
+def check_new_outage(
+    before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply
+) -> RolloutCheck | None:
     """Returns a failed check for an outage that has begun with this node's change; else ``None``."""
     earlier = {outage.model for outage in before.outages}
     for outage in now.outages:
         is_own = now.node in outage.changed_nodes and outage.model not in earlier
-        if is_own and not may_restore_key(change.changed_settings, outage.status):
-            return RolloutCheck(CLIENTS, RolloutResult.FAIL, outage.text)
+        if is_own and not could_restore_api_key(change.changed_settings, outage.status):
+            return RolloutCheck(CLIENTS_CHECK, RolloutResult.FAIL, outage.text)
     return None
 
 
-def crashed(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:
+def check_crashed_units(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:
     """Returns a failed check if a unit in ``ready`` has ended since; else ``None``.
 
     A stopped MetaService does not count, since it may move to another node.

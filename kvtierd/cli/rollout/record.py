@@ -8,7 +8,7 @@ from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError
 
 
-def change_number(client: ControlClient) -> int | None:
+def fetch_change_number(client: ControlClient) -> int | None:
     """Has the daemon save the settings history, and returns the number of the change just applied.
 
     If the daemon cannot say, returns ``None`` and, unless the daemon is too old, queues a warning.
@@ -16,7 +16,7 @@ def change_number(client: ControlClient) -> int | None:
     try:
         return client.save_history().change
     except KvtierError as error:
-        _warn(error)
+        _queue_not_recorded_warning(error)
         return None
 
 
@@ -32,9 +32,9 @@ def record_verdict(
     try:
         client.report_verdict(change, bad=verdict == RolloutVerdict.BAD, refusing_engines=refusing_engines)
     except KvtierError as error:
-        _warn(error)
+        _queue_not_recorded_warning(error)
 
 
-def _warn(error: KvtierError) -> None:
+def _queue_not_recorded_warning(error: KvtierError) -> None:
     if error.stable_code != "control.unsupported":  # an older daemon keeps no history
         final_warnings.add(f"the verdict was not recorded for kvtierctl rollback: {error.message}")

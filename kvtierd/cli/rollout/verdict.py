@@ -12,10 +12,10 @@ from kvtierd.observe.quantiles import quantile
 from kvtierd.observe.snapshot import sum_known
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
-from kvtierd.traffic.counts import REFUSALS, SERVED, Responses, count_of
+from kvtierd.traffic.counts import REFUSALS, SERVED, Responses, count_in_classes
 from kvtierd.traffic.outage import Rates, find_failure
 
-CLIENTS: Final = "clients"  # the name of the check
+CLIENTS_CHECK: Final = "clients"  # the name of the check
 MIN_FAILURES: Final = 3  # above the number expected from the rate before
 MIN_P95_REQUESTS: Final = 200  # ten above the quantile
 # A rise of the TTFT up to this always passes, whatever its ratio.
@@ -101,21 +101,25 @@ def traffic_between(first: EngineObservation, last: EngineObservation, seconds: 
     Counts only failures if the engine has restarted, or if kvtierd's idle probes may be all the traffic.
     """
 
-    def increase(name: str) -> int | None:
+    def counter_increase(name: str) -> int | None:
         value: int | None = getattr(last, name)
         return None if value is None else max(0, value - (getattr(first, name) or 0))
 
     buckets = {b: n - (first.ttft_buckets or {}).get(b, 0) for b, n in (last.ttft_buckets or {}).items()}
     served = max(buckets.values(), default=0)  # buckets are cumulative: the largest counts every request
-    queries = [n for tier in ("l1", "l2", "l3") if (n := increase(f"{tier}_query_tokens")) is not None]
+    queries = [
+        n for tier in ("l1", "l2", "l3") if (n := counter_increase(f"{tier}_query_tokens")) is not None
+    ]
     as_rare_as_probes = served <= seconds / PROBE_SECONDS + 1
     as_short_as_probes = max(queries, default=0) <= served * MAX_PROBE_TOKENS
     restarted = any(count < 0 for count in buckets.values())
     if restarted or (as_rare_as_probes and as_short_as_probes):
-        return WindowTraffic(failed=increase("failed_requests"))
-    hits = sum_known(increase(f"{tier}_hit_tokens") for tier in ("l1", "l2", "l3"))
+        return WindowTraffic(failed=counter_increase("failed_requests"))
+    hits = sum_known(counter_increase(f"{tier}_hit_tokens") for tier in ("l1", "l2", "l3"))
     # The first tier in use is asked for every token.
-    return WindowTraffic(served, increase("failed_requests"), buckets, max(queries, default=None), hits)
+    return WindowTraffic(
+        served, counter_increase("failed_requests"), buckets, max(queries, default=None), hits
+    )
 
 
 def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> WindowTraffic:
@@ -127,11 +131,11 @@ def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> Wind
     return WindowTraffic(requests - (failed or 0), failed)
 
 
-def find_turned_away(before: Responses, after: Responses, seconds: float) -> str:
+def find_rejection_status(before: Responses, after: Responses, seconds: float) -> str:
     """Returns the commonest status if clients were served before a change and nearly all fail since; else ""."""
     if before[SERVED] < MIN_FAILURES:
         return ""
-    usual = Rates(served=before[SERVED] / seconds, refused=count_of(before, REFUSALS) / seconds)
+    usual = Rates(served=before[SERVED] / seconds, refused=count_in_classes(before, REFUSALS) / seconds)
     return find_failure(after, seconds, usual, is_after_change=True, min_failures=MIN_FAILURES)
 
 
@@ -166,9 +170,9 @@ def check_failures(
     if is_over_limit and (after.failed or 0) >= base * after.requests + MIN_FAILURES:
         return dataclasses.replace(check, result=RolloutResult.FAIL)
     if not after.served:
-        return _unknown(check, "no request was served")
+        return _with_unknown_result(check, "no request was served")
     if is_over_limit and after.requests < limits.min_requests:
-        return _unknown(check, "too few requests to tell")
+        return _with_unknown_result(check, "too few requests to tell")
     if is_over_limit:
         return dataclasses.replace(
             check, detail=f"{detail}: a rise by fewer than {MIN_FAILURES} requests may be chance"
@@ -184,7 +188,7 @@ def judge_traffic(
     Failures count over all windows. TTFT and hit rate are those of the last one: caches are cold after a restart, so they
     may pass at any time, but fail only in a window that began after the warm-up.
     """
-    # ``RolloutWatch._compare`` adds a window before each call, so there is at least one.
+    # ``RolloutWatch._compare_traffic`` adds a window before each call, so there is at least one.
     after = windows[-1]
     failures = check_failures("failed_requests", before, sum_traffic(windows), limits)
     warmed_up = (len(windows) - 1) * limits.window_seconds >= limits.warmup_seconds
@@ -195,7 +199,7 @@ def judge_traffic(
         "requests", RolloutResult.PASS, detail, before.served, after.served, limits.min_requests
     )
     if served < limits.min_requests:
-        checks = [_unknown(traffic, "too few to compare TTFT and hit rate"), failures]
+        checks = [_with_unknown_result(traffic, "too few to compare TTFT and hit rate"), failures]
         # Further windows cannot make up for too few requests before the change.
         return checks, final or before.served < limits.min_requests
     cache = [
@@ -205,7 +209,10 @@ def judge_traffic(
     # Decided before cold caches turn a failure into UNKNOWN below: during the warm-up, it must lead to another window.
     final = final or all(check.result != RolloutResult.FAIL for check in cache)
     if cold := _why_cold(before, windows, limits, blocks_lost=blocks_lost):
-        cache = [_unknown(check, cold) if check.result == RolloutResult.FAIL else check for check in cache]
+        cache = [
+            _with_unknown_result(check, cold) if check.result == RolloutResult.FAIL else check
+            for check in cache
+        ]
     return [traffic, failures, *cache], final
 
 
@@ -263,5 +270,5 @@ def _check_hit_rate(before: WindowTraffic, after: WindowTraffic, limits: Thresho
     )
 
 
-def _unknown(check: RolloutCheck, why: str) -> RolloutCheck:
+def _with_unknown_result(check: RolloutCheck, why: str) -> RolloutCheck:
     return dataclasses.replace(check, result=RolloutResult.UNKNOWN, detail=f"{check.detail}: {why}")

@@ -14,15 +14,22 @@ from pydantic import BaseModel, Field
 
 from kvtierd.base.files import write_atomic
 from kvtierd.base.state_file import StateFile, StateFormat
-from kvtierd.cluster.certificates.identity import PEER_SECONDS, check_identity, own_name, why_peer_distrusts
 from kvtierd.cluster.certificates.tls import PeerTls
+from kvtierd.cluster.certificates.validation import (
+    PEER_TIMEOUT_SECONDS,
+    find_certificate_problems,
+    probe_tls_trust,
+    resolve_node_name,
+)
 from kvtierd.errors import ClusterError, StateError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import ClusterSettings, PeerSettings, TlsSettings
 from kvtierd.settings.sources import drop_ins
 
-_MAKE_ONE = "make one with kvtierctl certs bundle, where the CA is"
-NODE_BUNDLE = StateFormat("*.bundle", holds="a node's settings, certificate and key", when_lost=_MAKE_ONE)
+_MAKE_BUNDLE_HINT = "make one with kvtierctl certs bundle, where the CA is"
+NODE_BUNDLE = StateFormat(
+    "*.bundle", holds="a node's settings, certificate and key", when_lost=_MAKE_BUNDLE_HINT
+)
 
 
 class NodeBundle(BaseModel):
@@ -54,10 +61,12 @@ class NodeBundle(BaseModel):
             if error.stable_code != "state.damaged":
                 raise
             raise ClusterError(
-                f"{file} is not a node's bundle, or not all of one", hint=_MAKE_ONE, code="bundle.unreadable"
+                f"{file} is not a node's bundle, or not all of one",
+                hint=_MAKE_BUNDLE_HINT,
+                code="bundle.unreadable",
             ) from None
         if bundle is None:
-            raise ClusterError(f"there is no file {file}", hint=_MAKE_ONE, code="bundle.unreadable")
+            raise ClusterError(f"there is no file {file}", hint=_MAKE_BUNDLE_HINT, code="bundle.unreadable")
         return bundle
 
     def write(self, file: Path) -> None:
@@ -106,7 +115,7 @@ class NodeBundle(BaseModel):
             ClusterError: ``bundle.other-cluster``, ``bundle.other-node``, ``bundle.invalid``, ``bundle.not-trusted``.
         """
         cluster = settings.cluster
-        node = own_name(settings)
+        node = resolve_node_name(settings)
         self.check_cluster(settings)
         if node != self.node:
             raise ClusterError(
@@ -115,19 +124,21 @@ class NodeBundle(BaseModel):
                 hint="copy this host's own bundle here, or correct its address in [cluster] peers",
                 code="bundle.other-node",
             )
-        with self._staged() as tls:
+        with self._stage_tls_files() as tls:
             staged = settings.model_copy(update={"cluster": cluster.model_copy(update={"tls": tls})})
-            if wrong := [problem for problem in check_identity(staged, node=node) if problem.fatal]:
+            if wrong := [
+                problem for problem in find_certificate_problems(staged, node=node) if problem.fatal
+            ]:
                 why = wrong[0].message.replace(tls.cert, "its certificate").replace(tls.ca, "its CA")
                 raise ClusterError(
                     "the bundle cannot be used; nothing was changed",
                     why=why.replace(tls.key, "its key"),
-                    hint=_MAKE_ONE,
+                    hint=_MAKE_BUNDLE_HINT,
                     code="bundle.invalid",
                 )
             peers = [peer for peer in cluster.peers if peer.name != node and ask_peers]
             with concurrent.futures.ThreadPoolExecutor(32) as threads:
-                answers = list(threads.map(lambda peer: _ask_for_trust(staged.cluster, peer), peers))
+                answers = list(threads.map(lambda peer: _probe_peer_trust(staged.cluster, peer), peers))
         # An answer is the reason for distrust, "" for trust, or ``None`` from a peer that was not reached.
         if refusals := [f"{peer.name}: {why}" for peer, why in zip(peers, answers, strict=True) if why]:
             raise ClusterError(
@@ -167,7 +178,7 @@ class NodeBundle(BaseModel):
             write_atomic(name, text.encode(), mode=mode, owner=old and (old.st_uid, old.st_gid))
 
     @contextlib.contextmanager
-    def _staged(self) -> Iterator[TlsSettings]:
+    def _stage_tls_files(self) -> Iterator[TlsSettings]:
         """Writes the three PEM files to a private temporary directory and yields their paths.
 
         OpenSSL reads only files.
@@ -180,11 +191,11 @@ class NodeBundle(BaseModel):
             yield tls
 
 
-def _ask_for_trust(cluster: ClusterSettings, peer: PeerSettings) -> str | None:
+def _probe_peer_trust(cluster: ClusterSettings, peer: PeerSettings) -> str | None:
     """Connects to the peer and returns "" for mutual trust, the reason for distrust, or ``None`` for no answer.
 
     A health check comes first; the bare handshake of ``probe_tls_trust`` is needed only to explain a failure.
     """
-    if not cluster.insecure and PeerTls(cluster).answers(peer.name, PEER_SECONDS):
+    if not cluster.insecure and PeerTls(cluster).probe_health(peer.name, PEER_TIMEOUT_SECONDS):
         return ""
-    return why_peer_distrusts(cluster, peer)
+    return probe_tls_trust(cluster, peer)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvtierd.cluster.coordinators.following import Following
+from kvtierd.cluster.coordinators.master_tracker import MasterTracker
 from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
@@ -21,15 +21,15 @@ class ObserverCoordinator:
 
     mode = "lease"
 
-    def __init__(self, network: PeerNetwork, following: Following) -> None:
+    def __init__(self, network: PeerNetwork, following: MasterTracker) -> None:
         self._network = network
-        self._following = following
+        self._master_tracker = following
 
     @property
     def leadership(self) -> LeadershipState:
         """The state of a follower of the newest view, however old; role unknown without a usable view."""
-        view = self._following.view
-        problem = self._following.problem
+        view = self._master_tracker.view
+        problem = self._master_tracker.problem
         if problem:
             return LeadershipState(NodeRole.UNKNOWN, why=problem)
         if view is None:
@@ -48,12 +48,12 @@ class ObserverCoordinator:
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         """Follows the master until cancelled; calls ``changed`` at the start and after each change."""
 
-        def notify() -> None:
+        def publish_leadership() -> None:
             self._network.leadership = self.leadership
             changed(self.leadership)
 
-        notify()
-        await self._following.run(notify)
+        publish_leadership()
+        await self._master_tracker.run(publish_leadership)
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
         """Does nothing: a non-voting node never becomes the master."""

@@ -30,7 +30,7 @@ class StandaloneCoordinator:
         """Waits until cancelled, and never calls ``changed``."""
         await asyncio.Event().wait()
 
-    def set_eligible(self, fit: bool, why: str = "") -> None:
+    def set_eligible(self, eligible: bool, why: str = "") -> None:
         """Does nothing: there is no other candidate."""
 
     def peers(self) -> tuple[PeerContact, ...]:

@@ -34,7 +34,7 @@ async def check_successor(
             hint=f"choose one of {', '.join(candidates)}",
             code="cluster.no-such-node",
         )
-    if not network.just_heard(to):
+    if not network.has_fresh_facts(to):
         await _reach_successor(network, to)
     # The uptime comes from the last heartbeat, which the check above has shown to be fresh.
     up_seconds = network.uptime_seconds(to)
@@ -47,7 +47,7 @@ async def check_successor(
         )
 
 
-async def wait_until_old_enough(network: PeerNetwork, to: str, promise_seconds: float) -> None:
+async def wait_for_minimum_uptime(network: PeerNetwork, to: str, promise_seconds: float) -> None:
     """Waits until a voter has run for as long as ``check_successor`` demands, if that is only seconds away.
 
     Raises:

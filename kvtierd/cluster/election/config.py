@@ -30,7 +30,7 @@ class ElectorConfig:
         kill_margin_seconds: By then after the end of its lease the guard has killed the MetaService.
 
     Raises:
-        ClusterError: ``cluster.voters``, ``cluster.lease`` (also for drift and margin).
+        ClusterError: ``cluster.check_voters``, ``cluster.check_lease`` (also for drift and margin).
     """
 
     cluster: str
@@ -51,14 +51,14 @@ class ElectorConfig:
     def __post_init__(self) -> None:
         """Validates the parameters and fills in the derived fields."""
         self.check()
-        follows = {
+        derived = {
             "others": tuple(voter for voter in self.voters if voter != self.node),
             "quorum": self.majority(),
-            "digest": self._digest(),
+            "digest": self._compute_digest(),
             "stretch": (1.0 + self.drift) / (1.0 - self.drift),
         }
-        follows["promise_seconds"] = self.lease_seconds * follows["stretch"]  # type: ignore[operator]
-        for name, value in follows.items():
+        derived["promise_seconds"] = self.lease_seconds * derived["stretch"]  # type: ignore[operator]
+        for name, value in derived.items():
             object.__setattr__(self, name, value)
 
     def majority(self) -> int:
@@ -89,7 +89,7 @@ class ElectorConfig:
             )
 
     def _check_voters(self) -> None:
-        """Raises ``cluster.voters`` unless there are 3 or 5 distinct voters, including this node."""
+        """Raises ``cluster.check_voters`` unless there are 3 or 5 distinct voters, including this node."""
         count = len(self.voters)
         listed = ", ".join(self.voters) or "none"
         if len(set(self.voters)) != count:
@@ -125,7 +125,7 @@ class ElectorConfig:
                 code="cluster.voters",
             )
 
-    def _digest(self) -> str:
+    def _compute_digest(self) -> str:
         """Returns a hash of the settings that all voters must share. Voter order and lease length may differ."""
         # Epoch files store the digest and every message carries it. With another formula, or another default for
         # drift or kill margin, an upgraded voter would refuse its own file and all older voters.

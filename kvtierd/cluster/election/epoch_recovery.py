@@ -33,13 +33,13 @@ class EpochRecovery:
         self._epochs: dict[str, int | None] = {}
         self.promise_seconds = config.promise_seconds  # the longest that any voter reported
 
-    def note(self, answer: EpochAnswer) -> None:
+    def record_answer(self, answer: EpochAnswer) -> None:
         """Records a reply to one of this process's queries, replacing the sender's previous one."""
         if answer.sender in self._config.others:
             self._epochs[answer.sender] = answer.epoch if answer.remembers else None
             self.promise_seconds = max(self.promise_seconds, answer.promise_seconds)
 
-    def forget(self) -> None:
+    def discard_answers(self) -> None:
         """Discards the replies so far, which came too early."""
         self._epochs.clear()
 
@@ -52,10 +52,10 @@ class EpochRecovery:
             return 0
         return None
 
-    def everybody_has_a_file(self) -> bool:
+    def are_all_files_present(self) -> bool:
         """Returns whether all other voters have answered that they have an epoch file."""
         return len(self._epochs) == len(self._config.others) and None not in self._epochs.values()
 
-    def waits_for(self) -> tuple[str, ...]:
+    def missing_voters(self) -> tuple[str, ...]:
         """Returns the other voters that have not answered or have no epoch file."""
         return tuple(voter for voter in self._config.others if self._epochs.get(voter) is None)

@@ -25,7 +25,7 @@ from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import SEEN_EPOCH, VOTER_EPOCH
 from kvtierd.cluster.election.config import MAX_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election.messages import EpochState
-from kvtierd.cluster.election.voter_change import former_config, why_epochs_are_lost
+from kvtierd.cluster.election.voter_change import find_former_config, why_epochs_are_lost
 from kvtierd.errors import ClusterError, StateError
 
 VOTER_FILE = "epoch.json"
@@ -56,7 +56,7 @@ class EpochStore:
             ClusterError: ``cluster.epoch-damaged``, ``cluster.epoch-foreign``, ``cluster.voters-changed``.
             StateError: The file cannot be read.
         """
-        content = self._content()
+        content = self._read_content()
         if content is None:
             return None
         if content["digest"] != self._config.digest:
@@ -67,7 +67,7 @@ class EpochStore:
                 " or write the old list again",
                 code="cluster.voters-changed",
             )
-        return self._state(content)
+        return self._parse_state(content)
 
     def save(self, state: EpochState) -> None:
         """Writes and syncs the state. After an error the old state is still on disk.
@@ -83,12 +83,12 @@ class EpochStore:
                 hint="this is a fault of kvtierd: restart it, and please report it",
                 code="cluster.epoch-backwards",
             )
-        self._file.write({"kind": "voter", **self._whose(), **dataclasses.asdict(state)})
+        self._file.write({"kind": "voter", **self._owner_fields(), **dataclasses.asdict(state)})
         self._epoch = state.epoch
 
     def granted_epoch(self) -> int:
         """Reads the highest epoch granted, under any list of voters; 0 without a file. Raises for an unusable file."""
-        content = self._content()
+        content = self._read_content()
         return 0 if content is None else int(content["epoch"])
 
     def recover(self, epoch: int) -> EpochState:
@@ -127,7 +127,7 @@ class EpochStore:
         Raises:
             ClusterError: ``cluster.voters-unknown``, ``cluster.voters-unsafe``; or the file cannot be used.
         """
-        content = self._content()
+        content = self._read_content()
         if content is None:
             raise ClusterError(
                 f"{self.path} is missing, so there is nothing to accept",
@@ -136,7 +136,7 @@ class EpochStore:
             )
         if content["digest"] == self._config.digest:
             return ()
-        former = former_config(self._config, self._node, content["digest"], names)
+        former = find_former_config(self._config, self._node, content["digest"], names)
         if former is None:
             raise ClusterError(
                 "one of the former voters is not in the settings any more",
@@ -153,7 +153,7 @@ class EpochStore:
                 f" If this node has missed a change that the others have made, only remove {self.path}",
                 code="cluster.voters-unsafe",
             )
-        self._save_if_voter(self._state(content))
+        self._save_if_voter(self._parse_state(content))
         return tuple(sorted(former.voters))
 
     def _save_if_voter(self, state: EpochState) -> None:
@@ -166,7 +166,7 @@ class EpochStore:
         else:
             self._file.remove()
 
-    def _content(self) -> dict[str, Any] | None:
+    def _read_content(self) -> dict[str, Any] | None:
         """Returns the file's content (``None``: no file) and remembers its epoch. Raises if it is damaged or foreign."""
         content = read_verified(
             self._file,
@@ -189,13 +189,13 @@ class EpochStore:
         self._epoch = content["epoch"]
         return content
 
-    def _whose(self) -> dict[str, Any]:
+    def _owner_fields(self) -> dict[str, Any]:
         """Returns the cluster, node and digest that mark the epoch file as this voter's."""
         config = self._config
         return {"cluster": config.cluster, "node": self._node, "digest": config.digest}
 
     @staticmethod
-    def _state(content: dict[str, Any]) -> EpochState:
+    def _parse_state(content: dict[str, Any]) -> EpochState:
         # The field names of ``EpochState`` are the file's keys: a new or renamed field is missing in existing files.
         return EpochState(**{field.name: content[field.name] for field in dataclasses.fields(EpochState)})
 
@@ -239,7 +239,7 @@ class SeenEpochStore:
         self.master = master
         return self.epoch
 
-    def admit(self, epoch: int, master: str) -> bool:
+    def try_follow(self, epoch: int, master: str) -> bool:
         """Returns whether the fence lets this node follow the master, and first persists a higher epoch.
 
         Call ``load`` first: this compares with the epoch in memory, not with the file.
@@ -263,14 +263,14 @@ def read_verified(file: StateFile, kind: str, *, remedy: str) -> dict[str, Any] 
     files of interrupted writes.
     """
 
-    def of_this_kind(content: dict[str, Any]) -> dict[str, Any]:
+    def check_and_strip_kind(content: dict[str, Any]) -> dict[str, Any]:
         if content.pop("kind", None) != kind:
             raise ValueError(f"it does not hold what a file of kind {kind!r} holds")
         return content
 
-    _clear_leftovers(Path(file.path))
+    _remove_temporary_files(Path(file.path))
     try:
-        return file.read(of_this_kind)
+        return file.read(check_and_strip_kind)
     except StateError as error:
         if error.stable_code != "state.damaged":
             raise
@@ -282,7 +282,7 @@ def read_verified(file: StateFile, kind: str, *, remedy: str) -> dict[str, Any] 
         ) from error
 
 
-def _clear_leftovers(path: Path) -> None:
+def _remove_temporary_files(path: Path) -> None:
     """Deletes the leftovers of interrupted writes to ``path``; only one kvtierd works on a state directory."""
     with contextlib.suppress(OSError):
         # The pattern must match the temporary names that ``kvtierd.base.files`` uses.

@@ -13,7 +13,7 @@ import enum
 from typing import TypeAlias
 
 
-class Reason(enum.StrEnum):
+class VoteRefusalReason(enum.StrEnum):
     """Why a voter refuses. The values are sent to other nodes."""
 
     PROMISED = "promised"  # to the holder, for the remaining seconds
@@ -88,7 +88,7 @@ class Probe(Message):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Willing(Message):
+class PreVoteGranted(Message):
     """A granted pre-vote. ``epoch`` is the voter's highest."""
 
 
@@ -115,7 +115,7 @@ class Grant(Message):
 class LeaseRefusal(Message):
     """A rejected vote. ``epoch`` is the voter's highest; ``remaining_seconds`` is the delay before a retry."""
 
-    reason: Reason
+    reason: VoteRefusalReason
     holder: str = ""
     remaining_seconds: float = 0.0
 
@@ -145,7 +145,7 @@ class EpochAnswer(Message):
 
 
 AnyMessage: TypeAlias = (
-    Probe | Willing | LeaseRequest | Grant | LeaseRefusal | Release | EpochQuery | EpochAnswer
+    Probe | PreVoteGranted | LeaseRequest | Grant | LeaseRefusal | Release | EpochQuery | EpochAnswer
 )
 
 

@@ -15,7 +15,7 @@ from collections.abc import Collection
 from kvtierd.cluster.election.config import ElectorConfig
 
 
-def former_config(
+def find_former_config(
     config: ElectorConfig, node: str, digest: str, names: Collection[str]
 ) -> ElectorConfig | None:
     """Returns the config whose list of voters has this digest, or ``None`` if no list matches.

@@ -19,7 +19,7 @@ MAX_INCIDENTS = 32
 MAX_FAILED_VALUES = 32  # of an attempt
 MAX_DISPROVED = 64  # attempts
 MAX_SAMPLES = 8
-STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
+CLOCK_STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
 WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing logs
 
 
@@ -109,11 +109,11 @@ class EngineKeys(NamedTuple):
         return self.version in {"", "1"} and self.running not in {"", OLD_KEYS}
 
     @property
-    def in_use(self) -> str:
+    def id_in_use(self) -> str:
         """The id of the weights in the engine's keys. Engines with different ids share no blocks."""
         return self.running if self.runs_with_version_1 else self.running_v2 or self.running
 
-    def ids(self, version: int) -> WeightIds:
+    def weight_ids(self, version: int) -> WeightIds:
         """Returns the ids of the running, loaded and on-disk weights in this version of identities."""
         if version != 1:
             return WeightIds(self.running_v2, self.loaded_v2, self.on_disk_v2)
@@ -184,7 +184,7 @@ class Replica(NamedTuple):
     runs_old: bool = False
 
 
-class Farewell(enum.StrEnum):
+class ShutdownNotice(enum.StrEnum):
     """The scope of a planned stop, which a daemon sends in its last heartbeat. A crashing daemon sends none."""
 
     HOST = "host"  # no unit runs on
@@ -218,7 +218,7 @@ class NodeFacts:
         world_size: How many ranks it expects in the pool.
         max_rank_bytes: How much memory it allows a rank; 0 from a node before 0.3.
         members_run, meta_runs: Whether a member of the pool runs there, and whether a MetaService does.
-        farewell: A ``Farewell`` once its kvtierd has been told to stop, else "".
+        farewell: A ``ShutdownNotice`` once its kvtierd has been told to stop, else "".
         settings_digest: Of the settings that must agree.
         shared_settings: Their values as JSON, by ``[section] key``; empty from a node before 0.3.
         role, epoch, master: Its leadership state.
@@ -273,7 +273,7 @@ class NodeFacts:
     follower_halts: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
-def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:
+def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:
     """Describes the mismatches between two nodes, worst first. Unknown values are not compared.
 
     ``in_version``: whether different versions of kvtierd count as one.
@@ -293,15 +293,15 @@ def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) 
         ),
         ("version", in_version and mine.version, theirs.version, "fine during an upgrade, not for long"),
     ):
-        if name in CEILINGS and not (_holds_ceilings(mine) and _holds_ceilings(theirs)):
+        if name in CEILINGS and not (_has_fixed_ceilings(mine) and _has_fixed_ceilings(theirs)):
             continue
         if mine_is and theirs_is and mine_is != theirs_is:
-            by_key = _differing_keys(mine, theirs) if name == "settings_digest" else []
+            by_key = _describe_differing_settings(mine, theirs) if name == "settings_digest" else []
             mismatches += by_key or [f"{name} is {theirs_is} there and {mine_is} here: {matters}"]
     return tuple(mismatches)
 
 
-def _holds_ceilings(facts: NodeFacts) -> bool:
+def _has_fixed_ceilings(facts: NodeFacts) -> bool:
     """Returns whether a pool member runs on the node, or the node is older than 0.3.
 
     Any other node adopts its peers' ceilings.
@@ -310,7 +310,7 @@ def _holds_ceilings(facts: NodeFacts) -> bool:
     return facts.members_run or not facts.max_rank_bytes
 
 
-def _differing_keys(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
+def _describe_differing_settings(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
     mismatches = []
     for key, here in mine.shared_settings.items():
         # A key that the peer does not report counts as equal.
@@ -350,7 +350,7 @@ def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
     return notes
 
 
-class _Sample(NamedTuple):
+class _ClockSample(NamedTuple):
     offset_seconds: float
     delay_seconds: float
 
@@ -363,9 +363,9 @@ class ClockOffset:
     """
 
     def __init__(self) -> None:
-        self._samples: deque[_Sample] = deque(maxlen=MAX_SAMPLES)
+        self._samples: deque[_ClockSample] = deque(maxlen=MAX_SAMPLES)
 
-    def add(self, asked: float, received: float, sent: float, elapsed_seconds: float) -> None:
+    def add_sample(self, asked: float, received: float, sent: float, elapsed_seconds: float) -> None:
         """Records the offset measured by one exchange.
 
         An implausible sample is ignored, and a clock step discards the earlier samples.
@@ -382,9 +382,12 @@ class ClockOffset:
         offset = ((received - asked) + (sent - (asked + elapsed_seconds))) / 2
         estimate = self.seconds
         # The sample may be wrong by half its delay, and the estimate by its own error. Only the rest is a step.
-        if estimate is not None and abs(offset - estimate) > delay / 2 + self.error_seconds + STEP_SECONDS:
+        if (
+            estimate is not None
+            and abs(offset - estimate) > delay / 2 + self.error_seconds + CLOCK_STEP_SECONDS
+        ):
             self._samples.clear()  # a clock was set since: what was measured before says nothing any more
-        self._samples.append(_Sample(offset, delay))
+        self._samples.append(_ClockSample(offset, delay))
 
     @property
     def seconds(self) -> float | None:

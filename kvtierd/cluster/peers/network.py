@@ -13,11 +13,11 @@ import structlog
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
-from kvtierd.cluster.peers.facts import Farewell, NodeFacts, differences
-from kvtierd.cluster.peers.heartbeat import HELLO_SECONDS, Heartbeat, round_seconds
+from kvtierd.cluster.peers.facts import NodeFacts, ShutdownNotice, describe_mismatches
+from kvtierd.cluster.peers.heartbeat import HELLO_SECONDS, HeartbeatSender, round_seconds
 from kvtierd.cluster.peers.leader_cache import LeaderCache
-from kvtierd.cluster.peers.link import PeerLink, close_all
-from kvtierd.cluster.peers.refusals import Refusals
+from kvtierd.cluster.peers.link import PeerLink, close_links
+from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.server import PeerServer, RpcHandlers
 from kvtierd.cluster.peers.view_stream import ViewStream
@@ -28,9 +28,9 @@ from kvtierd.settings import ClusterSettings
 VOTER_BACKOFF_SECONDS = 1.0
 MAX_BACKOFF_SECONDS = 5.0
 LISTEN_AGAIN_SECONDS = 2.0
-JUST_HEARD_SECONDS = 0.05
+FRESH_FACTS_SECONDS = 0.05
 REACH_AGAIN_SECONDS = 0.2
-FAREWELL_SECONDS = 1.0  # for all peers together; it delays a restart of the daemon
+SHUTDOWN_NOTICE_SECONDS = 1.0  # for all peers together; it delays a restart of the daemon
 
 _log = structlog.get_logger(__name__)
 
@@ -67,9 +67,9 @@ class PeerNetwork:
         self.node = node
         self.leadership = LeadershipState(NodeRole.UNKNOWN)
         self.problem = ""
-        self.refusals = Refusals(now)
+        self.refusals = RefusalCounter(now)
         self._listening = False
-        self._farewell = ""
+        self._shutdown_notice = ""
         self._started_seconds = monotonic_seconds()
         self._facts = facts or (lambda: NodeFacts(node))
         self._now = now
@@ -77,7 +77,7 @@ class PeerNetwork:
         self._voters = frozenset(voters)
         self._security = security
         # Links to removed or moved peers, still open. The next ``change_peers`` or ``close`` closes them.
-        self._retired: list[PeerLink] = []
+        self._retired_links: list[PeerLink] = []
         # Other objects keep these two collections, so they are changed in place and never replaced.
         self.links = {peer.name: self._make_link(peer.name) for peer in settings.peers if peer.name != node}
         self._may_be_master = {peer.name for peer in settings.nodes}
@@ -87,7 +87,7 @@ class PeerNetwork:
             node, self.links, self.leader_cache, first=voters, hint=lambda: self.hint, now=now
         )
         self.hint = ""
-        self.heartbeat = Heartbeat(
+        self.heartbeat = HeartbeatSender(
             settings.name,
             self.links,
             self.leader_cache,
@@ -128,21 +128,21 @@ class PeerNetwork:
 
         The link to a removed peer is closed at the next change, since a call may still be under way on it.
         """
-        earlier = self._retired
-        self._retired = []
+        earlier = self._retired_links
+        self._retired_links = []
         before = {peer.name: peer.address for peer in self.settings.peers}
         wanted = {peer.name: peer.address for peer in settings.peers if peer.name != self.node}
         self.settings = settings
         # ``links`` was built from the previous settings, so each of its names is in ``before``.
         for name in [name for name in self.links if wanted.get(name) != before[name]]:
-            self._retired.append(self.links.pop(name))
+            self._retired_links.append(self.links.pop(name))
         self.links.update({name: self._make_link(name) for name in wanted if name not in self.links})
         self._may_be_master.clear()
         self._may_be_master.update(peer.name for peer in settings.nodes)
         self.heartbeat.round_seconds = round_seconds(len(settings.peers))
         self.stream.wake()
         # The only await comes last, so that no task sees settings and links that disagree.
-        await close_all(earlier)
+        await close_links(earlier)
 
     def link(self, name: str) -> PeerLink:
         """Returns the link to a peer. Raises ``ClusterError`` if the peer has been removed."""
@@ -162,16 +162,16 @@ class PeerNetwork:
             tasks.create_task(self.stream.run())
             tasks.create_task(self.heartbeat.run())
 
-    async def say_farewell(self, farewell: Farewell) -> None:
+    async def announce_shutdown(self, notice: ShutdownNotice) -> None:
         """Adds the notice to this node's facts and sends them to reachable peers, so that silence is no crash to them."""
-        self._farewell = farewell
-        await self.heartbeat.send_to_all(FAREWELL_SECONDS)
+        self._shutdown_notice = notice
+        await self.heartbeat.send_to_all(SHUTDOWN_NOTICE_SECONDS)
 
     async def close(self) -> None:
         """Stops listening and disconnects. ``run`` has been cancelled before."""
         if "server" in vars(self):  # or closing would make one
             await self.server.close()
-        await close_all([*self.links.values(), *self._retired])
+        await close_links([*self.links.values(), *self._retired_links])
 
     # -- what coordinators use
 
@@ -199,10 +199,10 @@ class PeerNetwork:
             await asyncio.sleep(REACH_AGAIN_SECONDS)
         return True
 
-    def just_heard(self, name: str) -> bool:
+    def has_fresh_facts(self, name: str) -> bool:
         """Returns whether the peer's last heartbeat is so recent that a new one would add nothing."""
         heard_seconds = self.link(name).facts_at_seconds
-        return heard_seconds is not None and self._now() - heard_seconds < JUST_HEARD_SECONDS
+        return heard_seconds is not None and self._now() - heard_seconds < FRESH_FACTS_SECONDS
 
     def uptime_seconds(self, name: str) -> float:
         """Returns the uptime of the peer's daemon in its last heartbeat; 0 without a heartbeat."""
@@ -252,7 +252,7 @@ class PeerNetwork:
             resize_unit=resize_unit,
         )
 
-    def set_hint(self, master: str) -> None:
+    def set_master_hint(self, master: str) -> None:
         """Records the likely master before any view names it, and wakes the view stream on a change."""
         if master != self.hint:
             self.hint = master
@@ -278,15 +278,17 @@ class PeerNetwork:
             role=leadership.role,
             epoch=leadership.epoch,
             master=leadership.master,
-            farewell=self._farewell,
+            farewell=self._shutdown_notice,
             uptime_seconds=monotonic_seconds() - self._started_seconds,
         )
 
-    def differences(self) -> dict[str, tuple[str, ...]]:
+    def mismatches_by_peer(self) -> dict[str, tuple[str, ...]]:
         """Returns descriptions of how each peer's facts conflict with this node's; matching peers are left out."""
         mine = self.facts()
         by_peer = {
-            name: differences(mine, link.facts) for name, link in self.links.items() if link.facts is not None
+            name: describe_mismatches(mine, link.facts)
+            for name, link in self.links.items()
+            if link.facts is not None
         }
         return {name: texts for name, texts in by_peer.items() if texts}
 

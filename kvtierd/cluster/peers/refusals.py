@@ -18,7 +18,7 @@ OTHERS = "(others)"
 _log = structlog.get_logger(__name__)
 
 
-class Refusals:
+class RefusalCounter:
     """One node's counts of refused and failed calls, by peer and cause."""
 
     def __init__(self, now: Callable[[], float] = boottime_seconds) -> None:
@@ -31,7 +31,7 @@ class Refusals:
         """Counts by peer (or address, for an unauthenticated caller) and cause."""
         return self._counts
 
-    def note(self, peer: str, cause: str, why: str = "", *, what: str = "refused") -> None:
+    def record(self, peer: str, cause: str, why: str = "", *, what: str = "refused") -> None:
         """Counts a refusal, or the failure that ``what`` names, and logs it unless it also occurred recently."""
         key = (peer, cause)
         if key not in self._counts and len(self._counts) >= MAX_PAIRS:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from kvtierd.command_lines.bash.tree import CommandList
 from kvtierd.command_lines.budget import ExpansionBudget
-from kvtierd.command_lines.words import NOT_SET, Unknown, UnknownWords, first_mark, is_known
+from kvtierd.command_lines.unknown_parts import NOT_SET, UnknownPart, UnknownWords, first_mark, is_known
 
 # These are kept like variables, under names that no script can assign to.
 ARGUMENTS: Final = "@"
@@ -24,7 +24,7 @@ IGNORE_CASE: Final = "shopt nocasematch"
 ON: Final = "on"
 
 DEFAULT_IFS: Final = " \t\n"
-DEPENDS: Final = "depends on the condition of this line"
+DEPENDS_ON_CONDITION: Final = "depends on the condition of this line"
 _NOT_FOLLOWED: Final = "is changed in a way that is not read"
 # The login and CANN's set_env.sh export these, so a new value reaches the engine without "export".
 _ALREADY_EXPORTED: Final = ("HOME", "PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
@@ -59,7 +59,7 @@ class ShellVariable(NamedTuple):
 _NOT_IN_FILE: Final = ShellVariable()
 
 
-class NewValue(NamedTuple):
+class ExpandedAssignment(NamedTuple):
     """An assignment after expansion. The value of an array is a tuple."""
 
     name: str
@@ -101,13 +101,13 @@ class ShellState(NamedTuple):
     @property
     def directory(self) -> str:
         """The working directory; "" if it is not known."""
-        return self.text(DIRECTORY) if is_known(self.text(DIRECTORY)) else ""
+        return self.get_text(DIRECTORY) if is_known(self.get_text(DIRECTORY)) else ""
 
     def get(self, name: str) -> ShellVariable:
         """Returns the visible variable; one whose ``items`` is ``None`` if the file does not set it."""
         return self.variables.get(name, _NOT_IN_FILE)
 
-    def text(self, name: str) -> str:
+    def get_text(self, name: str) -> str:
         """Returns a variable's value, or an array's first item; "" if it has none."""
         items = self.get(name).items
         return items[0] if items else ""
@@ -123,7 +123,9 @@ class ShellState(NamedTuple):
             for name, variable in scope.items():
                 if variable.is_in_environment and name not in env:
                     # Whether the outer one shows through depends on bash's version.
-                    env[name] = _mark(line, name, "is exported, but hidden by a local variable that is not")
+                    env[name] = _unknown_variable_mark(
+                        line, name, "is exported, but hidden by a local variable that is not"
+                    )
         return env
 
     def with_variable(self, name: str, variable: ShellVariable) -> ShellState:
@@ -146,19 +148,19 @@ class ShellState(NamedTuple):
     def with_unknown(self, name: str, line: int, why: str = _NOT_FOLLOWED) -> ShellState:
         """Returns the state with the variable's value replaced by a mark that says why it is unknown."""
         old = self.get(name)
-        mark = _mark(line, name, why)
+        mark = _unknown_variable_mark(line, name, why)
         items = (UnknownWords(mark) if old.is_array else mark,)
         return self._with_assigned(name, old._replace(items=items))
 
-    def without_track_of(self, name: str, line: int) -> ShellState:
+    def with_untracked(self, name: str, line: int) -> ShellState:
         """Returns the state with the variable unknown in every scope, whatever is assigned to it later."""
         exported = any(scope[name].exported for scope in (self.variables, *self.hidden) if name in scope)
-        items = (UnknownWords(_mark(line, name, _NOT_FOLLOWED)),)
+        items = (UnknownWords(_unknown_variable_mark(line, name, _NOT_FOLLOWED)),)
         unknown = ShellVariable(items, exported, stays_unknown=True)
         hidden = tuple(scope | {name: unknown} if name in scope else scope for scope in self.hidden)
         return self._replace(hidden=hidden)._with_assigned(name, unknown)
 
-    def assign(self, new: NewValue, line: int, budget: ExpansionBudget) -> ShellState:
+    def assign(self, new: ExpandedAssignment, line: int, budget: ExpansionBudget) -> ShellState:
         """Returns the state after ``NAME=value`` or ``NAME+=value``."""
         name, value, appends = new
         old = self.get(name)
@@ -179,9 +181,9 @@ class ShellState(NamedTuple):
             )
 
         if appends and old.items is None and name in _ALREADY_EXPORTED:
-            value = Unknown(line, f"${{{name}}}", NOT_SET).mark() + value
+            value = UnknownPart(line, f"${{{name}}}", NOT_SET).to_mark() + value
         elif appends:
-            value = self.text(name) + value
+            value = self.get_text(name) + value
         budget.spend_on_word(line, value)
         # A text replaces only the first item of an array.
         further_items = items if items and isinstance(items[0], UnknownWords) else items[1:]
@@ -189,7 +191,7 @@ class ShellState(NamedTuple):
 
     def _with_assigned(self, name: str, variable: ShellVariable) -> ShellState:
         """Returns the state with this variable, which is also exported if ``set -a`` is or may be on."""
-        export_all = self.text(EXPORT_ALL)
+        export_all = self.get_text(EXPORT_ALL)
         if export_all and not variable.exported:
             variable = variable._replace(exported=True, export_doubt=first_mark(export_all))
         return self.with_variable(name, variable)
@@ -215,11 +217,11 @@ class ShellState(NamedTuple):
                 variables[name] = outer._replace(exported=True, export_doubt=outer.hiding_doubt)
         return ShellState(variables, self.hidden[:-1], self.functions)
 
-    def merged(self, other: ShellState, line: int, budget: ExpansionBudget) -> ShellState:
+    def merge(self, other: ShellState, line: int, budget: ExpansionBudget) -> ShellState:
         """Returns the state where two branches meet: what differs becomes a mark for the condition in ``line``."""
         budget.spend(line, steps=(self.size + other.size) // 16)
         variables = {
-            name: _either(name, self.get(name), other.get(name), line, budget)
+            name: _merge_variable(name, self.get(name), other.get(name), line, budget)
             for name in self.variables | other.variables
         }
         hidden = []
@@ -227,11 +229,13 @@ class ShellState(NamedTuple):
             scope = {}
             for name in ours | theirs:
                 if name in ours and name in theirs:
-                    scope[name] = _either(name, ours[name], theirs[name], line, budget)
+                    scope[name] = _merge_variable(name, ours[name], theirs[name], line, budget)
                 else:
-                    mark = _mark(line, name, DEPENDS)
+                    mark = _unknown_variable_mark(line, name, DEPENDS_ON_CONDITION)
                     unhidden = variables[name]._replace(items=(UnknownWords(mark),), hiding_doubt=mark)
-                    scope[name] = _either(name, ours.get(name) or theirs[name], unhidden, line, budget)
+                    scope[name] = _merge_variable(
+                        name, ours.get(name) or theirs[name], unhidden, line, budget
+                    )
             budget.spend(line, steps=len(scope))
             hidden.append(scope)
         functions = self.functions | other.functions
@@ -253,19 +257,19 @@ class CommandOutcome(NamedTuple):
     failure: ShellState | None = None
 
     @classmethod
-    def of(cls, line: int, state: ShellState, succeeds: bool | None) -> CommandOutcome:
+    def from_status(cls, line: int, state: ShellState, succeeds: bool | None) -> CommandOutcome:
         """Returns an outcome with ``state`` as its success, its failure, or both if ``succeeds`` is ``None``."""
         success = None if succeeds is False else state
         failure = None if succeeds is True else state
         return cls(line, success, failure)
 
 
-def _mark(line: int, name: str, why: str) -> str:
+def _unknown_variable_mark(line: int, name: str, why: str) -> str:
     is_variable = name.isidentifier() or name == ARGUMENTS
-    return Unknown(line, f"${name}" if is_variable else name, why).mark()
+    return UnknownPart(line, f"${name}" if is_variable else name, why).to_mark()
 
 
-def _either(
+def _merge_variable(
     name: str, one: ShellVariable, other: ShellVariable, line: int, budget: ExpansionBudget
 ) -> ShellVariable:
     """Returns the variable after two branches: unchanged if equal, else their common first words and a mark.
@@ -277,11 +281,11 @@ def _either(
     ours = one.items or ()
     theirs = other.items or ()
     budget.spend(line, steps=4 + len(ours), chars=sum(map(len, ours + theirs)))
-    mark = _mark(line, name, DEPENDS)
+    mark = _unknown_variable_mark(line, name, DEPENDS_ON_CONDITION)
     if one.is_array or other.is_array or any(isinstance(item, UnknownWords) for item in ours + theirs):
-        items = (*_common_start(ours, theirs), UnknownWords(mark))
+        items = (*_common_known_prefix(ours, theirs), UnknownWords(mark))
     else:
-        words = _common_start("".join(ours).split(" "), "".join(theirs).split(" "))
+        words = _common_known_prefix("".join(ours).split(" "), "".join(theirs).split(" "))
         budget.spend(line, steps=len(words))
         items = (" ".join([*words, mark]),)
     return ShellVariable(
@@ -298,7 +302,7 @@ def _either(
     )
 
 
-def _common_start(ours: Sequence[str], theirs: Sequence[str]) -> list[str]:
+def _common_known_prefix(ours: Sequence[str], theirs: Sequence[str]) -> list[str]:
     common = []
     for our_word, their_word in zip(ours, theirs, strict=False):
         if our_word != their_word or not is_known(our_word):

@@ -31,21 +31,21 @@ class ServerTls:
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.minimum_version = ssl.TLSVersion.TLSv1_2
         self.context.verify_mode = ssl.CERT_REQUIRED
-        self._load()
+        self._load_certificates()
 
     def renew(self) -> None:
         """Reloads changed files for new connections; a failure sets ``problem``. Earlier CAs stay trusted."""
         try:
             file_stats = self._stat_files()
             if file_stats != self._file_stats:
-                self._load()
+                self._load_certificates()
                 self._file_stats = file_stats
         except OSError as error:  # SSLError is one
             self.problem = f"{error.filename or self._files.cert}: {error.strerror or error}"
         else:
             self.problem = ""
 
-    def _load(self) -> None:
+    def _load_certificates(self) -> None:
         self.context.load_verify_locations(cafile=self._files.ca)
         # A password would be asked for on the terminal.
         self.context.load_cert_chain(self._files.cert, self._files.key, password=lambda: b"")

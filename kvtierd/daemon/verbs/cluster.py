@@ -9,13 +9,13 @@ from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.events import ClusterEvents
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
-from kvtierd.cluster.peers.facts import differences
+from kvtierd.cluster.peers.facts import describe_mismatches
 from kvtierd.cluster.peers.heartbeat import SMALL_CLUSTER
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError
 from kvtierd.node.state import Node
-from kvtierd.plan.memcache_limits import why_meta_restart_empties
+from kvtierd.plan.memcache.limits import why_meta_restart_empties
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.switchover import Switchover, SwitchoverSteps
 from kvtierd.pool.joining import JoinWait
@@ -46,7 +46,7 @@ class ClusterVerbs:
         node = self._node
         cluster = self._node.membership.cluster
         reply = pb.PeersReply(cluster=cluster.name, mode=cluster.mode, paused=self._node.paused is not None)
-        if not self._node.membership.clustered:
+        if not self._node.membership.is_clustered:
             if cluster.mode != "standalone":
                 reply.problems.append("this node does not take part in its cluster yet")
             return reply
@@ -69,10 +69,14 @@ class ClusterVerbs:
             reply.problems.append(f"other nodes cannot reach this one: {network.problem}")
         if not reply.master:
             reply.problems.append(": ".join(filter(None, ("no master is known", leadership.why))))
-        reply.problems.extend(filter(None, (node.membership.silent_master, node.membership.outdated)))
+        reply.problems.extend(
+            filter(None, (node.membership.silent_master_problem, node.membership.pending_change_note))
+        )
         local_facts = network.facts()
         for peer in network.settings.peers:
-            reply.peers.append(self._peer(peer.name, peer.address, voter=peer.voter, witness=peer.witness))
+            reply.peers.append(
+                self._peer_message(peer.name, peer.address, voter=peer.voter, witness=peer.witness)
+            )
             shown = reply.peers[-1]
             if shown.this_node:
                 continue
@@ -85,7 +89,7 @@ class ClusterVerbs:
             # The network has a link for every peer of its settings except this node.
             link = network.links[peer.name]
             if link.facts is not None:
-                shown.differences.extend(differences(local_facts, link.facts))
+                shown.differences.extend(describe_mismatches(local_facts, link.facts))
             reply.problems.extend(f"{peer.name}: {text}" for text in shown.differences)
             if shown.problem:
                 reply.problems.append(f"{peer.name}: {shown.problem}")
@@ -93,7 +97,7 @@ class ClusterVerbs:
             reply.problems.append("this node has no plan, so it cannot become the master")
         return reply
 
-    def _peer(self, name: str, address: str, *, voter: bool, witness: bool) -> pb.Peer:
+    def _peer_message(self, name: str, address: str, *, voter: bool, witness: bool) -> pb.Peer:
         """Returns a node's entry with its last reported facts and, for another node, the state of the link."""
         network = self._node.membership.network
         shown = pb.Peer(
@@ -124,7 +128,7 @@ class ClusterVerbs:
 
     def events(self) -> ClusterEvents:
         """Returns the latest events of all nodes. Raises ``ClusterError`` if this node is in no cluster."""
-        membership = self._taking_part()
+        membership = self._require_membership()
         return ClusterEvents(membership.network, self._node.events)
 
     # -- switchover, promote
@@ -148,12 +152,12 @@ class ClusterVerbs:
             ClusterError: this is not the master, or the other is not fit for it; nothing has changed then.
                 After the handover: ``cluster.no-successor``, ``cluster.other-master`` or ``cluster.not-serving``.
         """
-        membership = self._taking_part()
+        membership = self._require_membership()
         await self._check_target(to)
         began = monotonic_seconds()
         node = self._node
         # The other half of the time is for the switchover itself.
-        if await JoinWait(node, self._pool).before_switchover(wait_seconds / 2):
+        if await JoinWait(node, self._pool).wait_before_switchover(wait_seconds / 2):
             await self._check_target(to)  # much may have changed meanwhile
         old_epoch = membership.leadership.epoch
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
@@ -165,7 +169,7 @@ class ClusterVerbs:
         ends_at = max(began + wait_seconds, monotonic_seconds() + MIN_WAIT_SECONDS)
         view = await self._wait_until_served(old_epoch, ends_at, max(stall_seconds, MIN_WAIT_SECONDS))
         seconds = monotonic_seconds() - began
-        note = await self._note_on_lost_blocks(view.master) if view is not None else ""
+        note = await self._fetch_lost_blocks_note(view.master) if view is not None else ""
         if view is None or view.master != to or not view.served_life:
             error = _switchover_error(to, view, note)
             node.events.add("warning", "cluster.switchover", error.message_with_reason())
@@ -198,7 +202,7 @@ class ClusterVerbs:
                 return view
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _note_on_lost_blocks(self, master: str) -> str:
+    async def _fetch_lost_blocks_note(self, master: str) -> str:
         """Returns a note if the pool has lost its blocks under the new master or that is unknown, else "".
 
         Asks the master for its events, which tell of a purge in every release.
@@ -210,7 +214,7 @@ class ClusterVerbs:
             events = self._node.events.last()
         else:
             try:
-                events = await network.link(master).events(0, 0, EVENTS_SECONDS)
+                events = await network.link(master).fetch_events(0, 0, EVENTS_SECONDS)
             except ClusterError as error:
                 return f"whether the cached blocks were kept is not known: {error.message}"
         for event in reversed(events):
@@ -222,7 +226,7 @@ class ClusterVerbs:
 
     async def _check_target(self, to: str) -> None:
         """Raises ``ClusterError`` unless this is the master, and the target is fit and answers a heartbeat."""
-        membership = self._taking_part()
+        membership = self._require_membership()
         peers = {p.name: p for p in membership.network.settings.peers}
         if not membership.is_master:
             raise ClusterError(
@@ -249,7 +253,7 @@ class ClusterVerbs:
             )
         facts = membership.network.links[to].facts
         mismatches = (
-            differences(membership.network.facts(), facts, in_version=False)
+            describe_mismatches(membership.network.facts(), facts, in_version=False)
             if facts is not None
             else ("it says nothing of itself",)
         )
@@ -262,7 +266,7 @@ class ClusterVerbs:
     @shielded
     async def promote(self, *, force: bool) -> pb.PeersReply:
         """Makes this node the master on an operator's word. Raises ``ClusterError`` without ``force``."""
-        membership = self._taking_part()
+        membership = self._require_membership()
         if not force:
             raise ClusterError("promote needs --force", code="cluster.needs-force")
         await membership.coordinator.promote()
@@ -281,7 +285,7 @@ class ClusterVerbs:
             StateError: the pause file cannot be written.
         """
         self._node.set_paused(reason if on else None)
-        self._mastership.update_fitness()
+        self._mastership.update_eligibility()
         if on:
             because = f": {reason}" if reason else ""
             self._node.events.add("info", "node.paused", f"paused by an operator{because}")
@@ -289,9 +293,9 @@ class ClusterVerbs:
             self._node.events.add("info", "node.resumed", "resumed by an operator")
         return self.peers()
 
-    def _taking_part(self) -> Membership:
+    def _require_membership(self) -> Membership:
         """Returns the node's membership. Raises ``ClusterError`` if the node takes part in no cluster."""
-        if not self._node.membership.clustered:
+        if not self._node.membership.is_clustered:
             standalone = self._node.settings.cluster.mode == "standalone"
             raise ClusterError(
                 "there is no cluster: mode is standalone"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from kvtierd import __version__
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.tasks import Job
-from kvtierd.cluster.peers.events import one_line
+from kvtierd.cluster.peers.events import sanitize_line
 from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MESSAGE_BYTES, MAX_PROBLEMS
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.control.handlers import verb
@@ -15,9 +15,9 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.engine_differences import engine_differences
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.observe.snapshot import TIERS, TierWindow, sum_engines
-from kvtierd.plan.pool import pool_holders
+from kvtierd.plan.pool.memory import pool_holders
 from kvtierd.plan.units import pool_id
-from kvtierd.rollout.history import ChangeHistory
+from kvtierd.rollout.records import RolloutRecord
 from kvtierd.rollout.revision import Contents
 from kvtierd.traffic.figures import model_rows
 from kvtierd.units.views import UnitView
@@ -36,9 +36,9 @@ class ClusterStatusVerbs:
     """
 
     def __init__(
-        self, status: StatusCollector, peers: Callable[[], pb.PeersReply], history: ChangeHistory
+        self, status: StatusCollector, peers: Callable[[], pb.PeersReply], record: RolloutRecord
     ) -> None:
-        self._history = history
+        self._record = record
         self._status = status
         self._node = status.node
         self._peers = peers
@@ -50,16 +50,16 @@ class ClusterStatusVerbs:
     @verb("ClusterStatus")
     async def cluster_status(self) -> pb.ClusterStatusReply:
         """Asks all nodes for their summaries now, and returns the cluster's status."""
-        self.job.start(self._ask)
+        self.job.start(self._refresh_status)
         await self.job.wait()
         return self._reply
 
-    def recent(self) -> pb.ClusterStatusReply | None:
+    def poll_status(self) -> pb.ClusterStatusReply | None:
         """Returns the last status of the cluster, or ``None`` if it is outdated. Starts a refresh when due."""
         age_seconds = monotonic_seconds() - self._answered_seconds
         due_seconds = self._node.membership.network.heartbeat.round_seconds / 2
         if age_seconds >= due_seconds:
-            self.job.start(self._ask)
+            self.job.start(self._refresh_status)
         # The old answers remain valid while they are renewed, which takes up to ``ASK_SECONDS``; twice that
         # leaves a margin.
         return self._reply if age_seconds < due_seconds + 2 * ASK_SECONDS else None
@@ -68,7 +68,7 @@ class ClusterStatusVerbs:
         """Returns the nodes and their roles, which are known without asking."""
         return self._peers().peers
 
-    async def _ask(self) -> None:
+    async def _refresh_status(self) -> None:
         """Asks all peers for their summaries, and stores the cluster's status with this node's summary added."""
         membership = self._node.membership
         summaries = await membership.network.heartbeat.ask_summaries(ASK_SECONDS)
@@ -89,9 +89,11 @@ class ClusterStatusVerbs:
         engines = {unit.id for unit in state.plan.units if unit.kind == "engine"} if state.plan else set()
         running = {view.id for view in state.views if view.started}
         running -= {
-            e.unit for e in self._status.observer.current().engines if e.l3_detached or e.registered is False
+            e.unit
+            for e in self._status.observer.build_snapshot().engines
+            if e.l3_detached or e.registered is False
         }
-        providers = self._providers()
+        providers = self._provider_bytes()
         summary = NodeSummary(
             engines_ready=len(engines & ready),
             engines_planned=len(engines),
@@ -113,7 +115,7 @@ class ClusterStatusVerbs:
     def _running_engines(self) -> list[NodeSummary.RunningEngine]:
         """Returns what each engine with a process was started with, which may differ from the settings now."""
         node = self._node
-        loaded = {keys.unit: keys.loaded_v2 for keys in self._status.keys.own}
+        loaded = {keys.unit: keys.loaded_v2 for keys in self._status.keys.local_keys}
         engines = []
         for planned in node.plan.units if node.plan else ():
             view = node.view(planned.id)
@@ -124,23 +126,25 @@ class ClusterStatusVerbs:
                 setup = planned.setup  # an earlier release has started it, from the same settings
             if setup is None:
                 continue
-            contents = self._contents(view)
+            contents = self._contents_of_run(view)
             engine = NodeSummary.RunningEngine(
                 unit=planned.id,
-                model=_line(setup.model),
+                model=_to_short_line(setup.model),
                 role=setup.role,
-                weights=_line(setup.weights),
+                weights=_to_short_line(setup.weights),
                 weights_digest=loaded.get(planned.id) or contents.weights,
-                image=_line(setup.image),
-                image_digest=_line(contents.image.removeprefix("sha256:")),  # podman writes no prefix
-                options={_line(name): digest for name, digest in setup.options.items()},
+                image=_to_short_line(setup.image),
+                image_digest=_to_short_line(
+                    contents.image.removeprefix("sha256:")
+                ),  # podman writes no prefix
+                options={_to_short_line(name): digest for name, digest in setup.options.items()},
             )
             engines.append(engine)
         return engines
 
-    def _contents(self, view: UnitView) -> Contents:
+    def _contents_of_run(self, view: UnitView) -> Contents:
         """Returns what the weights' paths and the image's tag of this run stood for; empty if that is not known."""
-        engine = self._history.engines.get(view.id)
+        engine = self._record.engines.get(view.id)
         if engine is None:
             return Contents()
         revision = engine.good if engine.good_instance == view.instance else engine.starting
@@ -148,7 +152,7 @@ class ClusterStatusVerbs:
             return Contents()
         return revision.contents
 
-    def _providers(self) -> dict[str, int]:
+    def _provider_bytes(self) -> dict[str, int]:
         """Returns the bytes that each planned provider brings to the pool, by unit."""
         if (plan := self._node.plan) is None:
             return {}
@@ -157,17 +161,17 @@ class ClusterStatusVerbs:
         return {unit.id: sizes[unit.id] for unit in plan.units if unit.id in sizes}
 
 
-def _line(text: str) -> str:
+def _to_short_line(text: str) -> str:
     """Returns the text as one line of at most ``MAX_LINE_CHARS`` characters."""
-    return one_line(text)[:MAX_LINE_CHARS]
+    return sanitize_line(text)[:MAX_LINE_CHARS]
 
 
-def _bounded_lines(texts: Sequence[str], what: str) -> list[str]:
+def _bounded_lines(texts: Sequence[str], plural_noun: str) -> list[str]:
     """Returns the texts as at most ``MAX_PROBLEMS`` short lines. If some are left out, the last counts them."""
-    lines = [_line(text) for text in texts]
+    lines = [_to_short_line(text) for text in texts]
     if len(lines) > MAX_PROBLEMS:
         more = len(lines) - MAX_PROBLEMS + 1  # the line that counts them takes a place too
-        lines[-more:] = [f"{more} more {what}; kvtierctl status there lists them"]
+        lines[-more:] = [f"{more} more {plural_noun}; kvtierctl status there lists them"]
     return lines
 
 
@@ -208,7 +212,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
             answers[peer.name] = summary
             # The pool's size comes from the master, or from a node outside a cluster, which has no role.
             if peer.name == peers.master or not peer.role:
-                _add_pool(reply, summary)
+                _set_pool_size(reply, summary)
         elif peer.name in summaries:
             node.state = "too-old"
             node.problems.append(
@@ -226,7 +230,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
     return reply
 
 
-def _add_pool(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
+def _set_pool_size(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
     """Copies the pool's capacity and used bytes from the master's summary into the reply, if they are known."""
     for tier in master.tiers:
         if tier.name == "L3" and tier.HasField("capacity_bytes"):

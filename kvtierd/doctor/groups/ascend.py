@@ -18,12 +18,12 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.host.ascend import DEFAULT_HOME, INSTALL_INFO, find_ascend, parse_info
+from kvtierd.host.npu.ascend import DEFAULT_HOME, INSTALL_INFO, find_ascend, parse_info
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.environment import normalize_cann_home
-from kvtierd.plan.fabric_memory import ABOVE_LIMIT
 from kvtierd.plan.hardware import series_defaults
-from kvtierd.plan.minimums import find_unmet_minimums
+from kvtierd.plan.memcache.minimums import find_unmet_minimums
+from kvtierd.plan.pool.fabric_memory import ABOVE_LIMIT
 from kvtierd.plan.series import detect_series
 
 GROUP = Group("ascend")
@@ -42,7 +42,7 @@ _VERSION_RANGE: Final = re.compile(r"\[\s*([^,\]\s]+)\s*,\s*([^,\]\s]+)\s*\]")  
 _SERIES_WITH_SAME_CHIPS: Final = frozenset({"300I-A2", "800I-A2"})
 
 
-def no_npus(context: CheckContext) -> str:
+def why_no_npus(context: CheckContext) -> str:
     """Returns why the Ascend checks do not apply to this host; "" if they do."""
     configured_series = _configured_series(context)
     if configured_series == "emulated":
@@ -59,9 +59,9 @@ def no_npus(context: CheckContext) -> str:
     ' these is missing, a rank exits with "the current version of ascend driver does not support mf!".',
     fix="install the driver again; in a container mount /etc/ascend_install.info and /usr/local/Ascend/driver",
     blocks=("pool", "engine"),
-    unless=no_npus,
+    unless=why_no_npus,
 )
-def driver(context: CheckContext) -> Outcome:
+def check_driver_location(context: CheckContext) -> Outcome:
     """The driver is where MemCache looks for it."""
     ascend = find_ascend(context.view)
     driver_problems = [problem for problem in ascend.problems if "CANN" not in problem]
@@ -79,9 +79,9 @@ def driver(context: CheckContext) -> Outcome:
     why="After an unfinished installation, or one in the wrong mode (virtual NPU), the driver loads but parts of it"
     " are missing.",
     fix="install the driver again: Ascend-hdk-*-npu-driver_*.run --full --install-for-all, then reboot",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-def install(context: CheckContext) -> Outcome:
+def check_driver_installation(context: CheckContext) -> Outcome:
     """/etc/ascend_install.info records a complete installation at an existing path."""
     values = _read_info(context, INSTALL_INFO)
     home = values.get("Driver_Install_Path_Param", "")
@@ -117,9 +117,9 @@ def install(context: CheckContext) -> Outcome:
     why="Driver and firmware are upgraded separately. With firmware outside the driver's range, cards report health"
     " Alarm or reset under load.",
     fix="install the firmware of the driver's own release (Ascend-hdk-*-npu-firmware_*.run --upgrade), then reboot",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-def firmware(context: CheckContext) -> Outcome:
+def check_firmware(context: CheckContext) -> Outcome:
     """The firmware is within the driver's ``compatible_version_fw``."""
     home = find_ascend(context.view).install.driver_home
     if home is None:
@@ -145,9 +145,9 @@ def firmware(context: CheckContext) -> Outcome:
     why="Below upstream's minimums, or with more memory than an A3's driver can take, the pool may fail to start. Where"
     " engines hold the pool, that shows only after they have loaded their weights.",
     fix="kvtierctl trial shows whether the pool works here",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def minimums(context: CheckContext) -> Outcome:
+async def check_memcache_minimums(context: CheckContext) -> Outcome:
     """Driver, firmware, kernel and page size suit the pool's protocol, and the pool fits into an A3's fabric memory."""
     inventory = await context.inventory()
     plan = await context.plan()
@@ -173,9 +173,9 @@ async def minimums(context: CheckContext) -> Outcome:
     why="MemCache loads libascendcl from ASCEND_HOME_PATH; without it a rank fails with -1. CANN up to 8.3 is in"
     " ascend-toolkit/latest, 8.5 and later in cann or cann-VERSION, with a subdirectory per architecture.",
     fix=INSTALL_CANN,
-    unless=no_npus,
+    unless=why_no_npus,
 )
-def cann(context: CheckContext) -> Outcome:
+def check_cann(context: CheckContext) -> Outcome:
     """CANN for this architecture is installed, unless all units run in containers or have a ``cann_home``."""
     ascend = find_ascend(context.view)
     cann_problems = "; ".join(problem for problem in ascend.problems if "CANN" in problem)
@@ -203,9 +203,9 @@ def cann(context: CheckContext) -> Outcome:
     why="CANN lists the driver releases it was tested with. With an older one operators are missing at run time, in the"
     " middle of a request.",
     fix="install the driver that CANN's release notes name, or the CANN of the driver's release",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-def cann_driver(context: CheckContext) -> Outcome:
+def check_cann_matches_driver(context: CheckContext) -> Outcome:
     """The toolkit's ``compatible_version`` lists the installed driver."""
     installation = find_ascend(context.view).install
     if installation.cann_home is None or not installation.driver_inner_version:
@@ -228,9 +228,9 @@ def cann_driver(context: CheckContext) -> Outcome:
     ' ASCEND_HOME_PATH is not set"; with the path of a removed CANN it fails to load a library.',
     fix=INSTALL_CANN,
     blocks=("pool",),
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def home_path(context: CheckContext) -> Outcome:
+async def check_ascend_home_path(context: CheckContext) -> Outcome:
     """It is set and exists for each pool holder and engine on the host."""
     plan = await context.plan()
     if plan is None:
@@ -267,9 +267,9 @@ async def home_path(context: CheckContext) -> Outcome:
     why="The series determines protocol, alignment and hugepages. Units planned for another series fail in the driver"
     " or use a slower transport.",
     fix='set [node] series to the detected series, or to "auto"',
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def series(context: CheckContext) -> Outcome:
+async def check_series(context: CheckContext) -> Outcome:
     """``[node] series`` matches the chips (300I A2 and 800I A2 have the same)."""
     inventory = await context.inventory()
     if not inventory.npus:
@@ -296,9 +296,9 @@ async def series(context: CheckContext) -> Outcome:
     " are refused by the driver, or go through host memory and are slower than recomputing.",
     fix='set [pool] protocol = "auto"',
     blocks=("pool", "engine"),
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def protocol(context: CheckContext) -> Outcome:
+async def check_protocol(context: CheckContext) -> Outcome:
     """The hardware supports ``[pool] protocol``."""
     settings = context.settings
     if settings is None:

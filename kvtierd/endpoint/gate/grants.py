@@ -57,7 +57,7 @@ class PendingGrant:
         return self.frame.opcode in framing.WRITE_OPCODES
 
 
-class Grants:
+class GrantQueue:
     """The grants that wait for providers to remove old keys. ``providers`` is by rank, and belongs to the gate."""
 
     def __init__(
@@ -72,7 +72,7 @@ class Grants:
 
     @property
     def claim_count(self) -> int:
-        return sum([provider.owner.claim_count for provider in self._providers.values()])
+        return sum([provider.ledger.claim_count for provider in self._providers.values()])
 
     def add(self, grant: PendingGrant, memory: MemoryGrant, asked_at: float, now: float) -> None:
         """Claims the memory for its new keys, and releases the grant as soon as that is safe."""
@@ -83,21 +83,21 @@ class Grants:
             if medium == SSD:
                 continue
             if rank not in owners:
-                owners[rank] = self._find_owner(grant, rank, asked_at)
+                owners[rank] = self._find_provider_or_refuse(grant, rank, asked_at)
             provider = owners[rank]
             # A layer-wise save of a key that exists gets that key's place. It writes the bytes that are there already.
             if provider is None or (entry[STATE_AT] == READABLE and grant.is_save):
                 continue
-            if room > 0 or provider.owner.is_writing(address, entry):
-                provider.owner.claim(address, size_bytes, entry, memory.operation)
+            if room > 0 or provider.ledger.is_writing(address, entry):
+                provider.ledger.claim(address, size_bytes, entry, memory.operation)
                 room -= 1
             else:
-                provider.owner.vacate(address, size_bytes)
+                provider.ledger.vacate(address, size_bytes)
                 self._counters.unguarded_keys += 1
         grant.owners = [provider for provider in owners.values() if provider is not None]
         self.hold(grant, grant.owners, now)
 
-    def _find_owner(self, grant: PendingGrant, rank: int, asked_at: float) -> Provider | None:
+    def _find_provider_or_refuse(self, grant: PendingGrant, rank: int, asked_at: float) -> Provider | None:
         """Returns the rank's provider, or ``None`` after noting in the grant that this memory cannot be written."""
         provider = self._providers.get(rank)
         # The MetaService has forgotten a grant that was asked for before it mounted the memory anew.
@@ -116,7 +116,7 @@ class Grants:
         """
         grant.since = now
         for provider in providers:
-            due = provider.owner.paid + len(provider.owner.debts)
+            due = provider.ledger.paid_debts + len(provider.ledger.debts)
             if _must_wait(grant, provider, due):
                 grant.awaited_owners += 1
                 self._waiting.setdefault(provider, []).append((grant, due))
@@ -126,7 +126,7 @@ class Grants:
         else:
             self._release(grant)
 
-    def review(self, provider: Provider) -> None:
+    def release_ready(self, provider: Provider) -> None:
         """Ends the waits that the provider has satisfied, and releases the grants that wait for nobody else."""
         still_waiting = []
         for waiting in self._waiting.pop(provider, ()):
@@ -138,7 +138,7 @@ class Grants:
         if still_waiting:
             self._waiting[provider] = still_waiting
 
-    def provider_lost(self, provider: Provider) -> None:
+    def on_provider_lost(self, provider: Provider) -> None:
         """Ends all waits for the provider, and releases the grants that wait for nobody else."""
         for grant, _ in self._waiting.pop(provider, ()):
             self._end_wait(grant)
@@ -151,7 +151,7 @@ class Grants:
                 if now >= provider.outdated_since + RECORD_WAIT_SECONDS:
                     self._refuse_saves(provider)
             elif (
-                provider.owner.debts
+                provider.ledger.debts
                 and now >= min(oldest.since, provider.silent_since) + REMOVAL_WAIT_SECONDS
             ):
                 provider.mark_outdated(now)
@@ -179,9 +179,9 @@ class Grants:
             if self._providers.get(provider.rank) is not provider:
                 grant.refused_ranks.add(provider.rank)
             elif grant.memory is not None and provider.rank not in grant.refused_ranks:
-                provider.owner.record_release(grant.memory.operation)
+                provider.ledger.record_release(grant.memory.operation)
         if not grant.refused_ranks:
-            self._outbox.to_client(grant.link, grant.frame.raw)
+            self._outbox.queue_for_client(grant.link, grant.frame.raw)
         elif grant.is_save:
             self._refuse_keys(grant)
         else:
@@ -195,16 +195,16 @@ class Grants:
         self._counters.refused_saves += 1
         opcode, sequence, raw = grant.frame
         if grant.memory is None:
-            self._outbox.to_client(grant.link, framing.error_answer(opcode, sequence, grant.key_count))
+            self._outbox.queue_for_client(grant.link, framing.error_answer(opcode, sequence, grant.key_count))
             return
         # Or the keys would count as being written until they are evicted, and could not be saved again.
         abandoned = key_lists.unwritten_part(grant.memory, grant.refused_ranks)
         if abandoned.entries:
-            self._outbox.to_server(
+            self._outbox.queue_for_server(
                 grant.link, key_lists.failed_write_request(self._outbox.next_sequence(), abandoned)
             )
-        self._outbox.to_client(
-            grant.link, key_lists.without_ranks(opcode, sequence, raw, grant.refused_ranks)
+        self._outbox.queue_for_client(
+            grant.link, key_lists.answer_without_ranks(opcode, sequence, raw, grant.refused_ranks)
         )
 
 
@@ -215,9 +215,9 @@ def _must_wait(grant: PendingGrant, provider: Provider, due: int) -> bool:
     """
     if provider.is_paused:
         return True
-    if provider.owner.paid >= due:
+    if provider.ledger.paid_debts >= due:
         return False
     if not provider.is_known_outdated:
         return True
     # A provider copies a block to its SSD while it adds the entry, and would store the next writer's bytes.
-    return grant.memory is not None and provider.owner.is_adding_within(grant.memory.entries)
+    return grant.memory is not None and provider.ledger.is_adding_within(grant.memory.entries)

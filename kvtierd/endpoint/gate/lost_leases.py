@@ -53,7 +53,7 @@ class LostLeases:
         """Records that the endpoint before this one has left no copy open."""
         self._predecessors_copy_until = -math.inf
 
-    def review(self, *, copying_since: float, seen_at: float, now: float) -> None:
+    def clear_if_copies_ended(self, *, copying_since: float, seen_at: float, now: float) -> None:
         """Clears ``may_be_in_use`` if all copies from before the loss have ended, or their leases have expired.
 
         At ``seen_at``, the oldest open copy of all links dated from ``copying_since``.

@@ -33,7 +33,7 @@ class RangeTable:
         del addresses[bisect.bisect_left(addresses, address)]
         return self.entries.pop(address)
 
-    def overlapping(self, address: int, size_bytes: int) -> list[int]:
+    def find_overlapping(self, address: int, size_bytes: int) -> list[int]:
         """Returns the addresses of the entries that share a byte with this range, highest first."""
         end = address + size_bytes
         earliest = address - self._largest_bytes

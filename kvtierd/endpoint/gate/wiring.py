@@ -60,7 +60,7 @@ class LocalGate:
 
     def close(self, link: Deliver) -> None:
         """Tells the gate that the link has closed, and schedules the delivery of the frames that result."""
-        self.core.link_closed(link, time.monotonic())
+        self.core.on_link_closed(link, time.monotonic())
         self._flush_soon()
 
     def tick(self, now: float) -> None:
@@ -126,12 +126,12 @@ class _GateSocket(asyncio.Protocol):
                 return
             frame = bytes(self._received[_ENVELOPE.size : end])
             del self._received[:end]
-            self._receive(number, Side(side), frame)
+            self._handle_frame(number, Side(side), frame)
 
-    def _receive(self, number: int, side: Side, frame: bytes) -> None:
+    def _handle_frame(self, number: int, side: Side, frame: bytes) -> None:
         raise NotImplementedError
 
-    def _write(self, number: int, side: Side, frame: bytes) -> None:
+    def _queue_frame(self, number: int, side: Side, frame: bytes) -> None:
         """Queues the frame in its envelope, to be written in the next turn of the event loop."""
         if not self._unsent:
             asyncio.get_running_loop().call_soon(self._flush)  # one system call for the frames of many links
@@ -164,25 +164,25 @@ class RemoteGate(_GateSocket):
         if link not in self._numbers:
             number = self._numbers[link] = next(self._next_numbers)
             self._links[number] = link
-        self._write(self._numbers[link], sender, frame)
+        self._queue_frame(self._numbers[link], sender, frame)
 
     def close(self, link: Deliver) -> None:
         """Forgets a known link, and tells the endpoint's gate that the link has closed."""
         number = self._numbers.pop(link, None)
         if number is not None:
             del self._links[number]
-            self._write(number, Side.CLIENT, b"")
+            self._queue_frame(number, Side.CLIENT, b"")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_lost()
 
-    def _receive(self, number: int, side: Side, frame: bytes) -> None:
+    def _handle_frame(self, number: int, side: Side, frame: bytes) -> None:
         """Delivers the gate's frame to the numbered link, unless that has closed."""
         if link := self._links.get(number):  # it may have closed while the frame was on its way
             link(side, frame)
 
 
-class RelayLinks(_GateSocket):
+class RemoteGateServer(_GateSocket):
     """The endpoint's end of the gate's socket, which connects a relay process's links with the gate."""
 
     def __init__(self, gate: LocalGate) -> None:
@@ -195,10 +195,10 @@ class RelayLinks(_GateSocket):
             _, link = self._links.popitem()
             self._gate.close(link)
 
-    def _receive(self, number: int, side: Side, frame: bytes) -> None:
+    def _handle_frame(self, number: int, side: Side, frame: bytes) -> None:
         """Hands the numbered link's frame to the gate. An empty frame closes the link."""
         if number not in self._links:
-            self._links[number] = functools.partial(self._write, number)
+            self._links[number] = functools.partial(self._queue_frame, number)
         if frame:
             self._gate.send(self._links[number], side, frame)
         else:

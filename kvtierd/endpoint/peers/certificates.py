@@ -31,7 +31,7 @@ _BY_VERIFY_CODE = {
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "PACKET_LENGTH_TOO_LONG")
 
 
-def refusal_of(error: BaseException) -> str:
+def classify_handshake_error(error: BaseException) -> str:
     """Returns the short reason that the status shows for a failed handshake, such as "expired" or "slow"."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return _BY_VERIFY_CODE.get(error.verify_code, "bad-certificate")
@@ -53,7 +53,7 @@ def refusal_of(error: BaseException) -> str:
     return "hung-up"
 
 
-class Certificates:
+class HopTlsContexts:
     """This node's TLS contexts for hops, which are reloaded when their files change.
 
     ``problem`` says why the files could not be read the last time, and is empty when they could; what was read before
@@ -69,24 +69,24 @@ class Certificates:
         self.loaded_unix_seconds: float | None = None
         self.problem = ""
 
-    def server(self) -> ssl.SSLContext:
+    def server_context(self) -> ssl.SSLContext:
         """Returns the TLS context for incoming links, after reloading changed files.
 
         Raises ``EndpointError`` (``endpoint.tls``) when no files could ever be read.
         """
-        self._reload()
-        return self._usable(self._server)
+        self._reload_if_changed()
+        return self._require_context(self._server)
 
-    def client(self) -> ssl.SSLContext:
+    def client_context(self) -> ssl.SSLContext:
         """Returns the TLS context for outgoing links. Reloads and raises as ``server_context`` does."""
-        self._reload()
-        return self._usable(self._client)
+        self._reload_if_changed()
+        return self._require_context(self._client)
 
     def as_dict(self) -> dict[str, Any]:
         """Returns the "tls" object of the endpoint's status."""
         return {"loaded_unix_seconds": self.loaded_unix_seconds, "problem": self.problem}
 
-    def _usable(self, context: ssl.SSLContext | None) -> ssl.SSLContext:
+    def _require_context(self, context: ssl.SSLContext | None) -> ssl.SSLContext:
         """Returns the context. Raises ``EndpointError`` if it is ``None``."""
         if context is None:
             raise EndpointError(
@@ -96,7 +96,7 @@ class Certificates:
             )
         return context
 
-    def _reload(self) -> None:
+    def _reload_if_changed(self) -> None:
         """Rebuilds both contexts if a file has changed, checking once a second at most.
 
         A failure is logged and kept in ``problem``, and the old contexts stay.
@@ -115,10 +115,10 @@ class Certificates:
             if signature == self._signature:
                 self.problem = ""
                 return
-            server = self._make(ssl.PROTOCOL_TLS_SERVER)
-            client = self._make(ssl.PROTOCOL_TLS_CLIENT)
+            server = self._make_context(ssl.PROTOCOL_TLS_SERVER)
+            client = self._make_context(ssl.PROTOCOL_TLS_CLIENT)
         except (OSError, ValueError) as error:  # SSLError is an OSError
-            problem = f"{getattr(error, 'filename', None) or 'certificate files'}: {_text(error)}"
+            problem = f"{getattr(error, 'filename', None) or 'certificate files'}: {_describe_error(error)}"
             if problem != self.problem:
                 _log.warning("TLS between nodes: %s", problem)
             self.problem = problem
@@ -131,10 +131,10 @@ class Certificates:
         self.problem = ""
         _log.info("certificate %s read", self._files.cert)
 
-    def _make(self, protocol: int) -> ssl.SSLContext:
+    def _make_context(self, protocol: int) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # ``Dialer._reach`` and ``PeerListener._identify`` check the name instead.
+        # ``Dialer._connect_to_peer`` and ``PeerListener._authenticate_peer`` check the name instead.
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cafile=self._files.ca)
@@ -146,6 +146,6 @@ class Certificates:
         return context
 
 
-def _text(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     reason = getattr(error, "strerror", None) or getattr(error, "reason", None)
     return str(reason or error)

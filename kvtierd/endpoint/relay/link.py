@@ -42,7 +42,7 @@ from kvtierd.endpoint.relay.actions import (
     SendClient,
     SendServer,
 )
-from kvtierd.endpoint.relay.in_flight import miss
+from kvtierd.endpoint.relay.in_flight import make_miss
 from kvtierd.endpoint.relay.link_context import LinkContext
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import OPCODE_AT, Frame, Opcode
@@ -77,7 +77,7 @@ class Link(LinkContext):
         self._carried_answers: list[bytes] = []
         self._unverified_answers: list[Frame] = []  # to loads; they wait while the ranks are stale
         self._cut_due = False  # as soon as the client's layer-wise copy or its failed replay has ended
-        self._stays_until = -math.inf
+        self._cut_deferred_until = -math.inf
         self._replication_replies: list[bytes] | None = None  # a list while they are delayed
         self._created_at = now
         self._diverted_opcodes: Container[int] = ()
@@ -85,11 +85,11 @@ class Link(LinkContext):
         self._must_parse = False
         # If the last request before a FIN was lost, no gap shows it, and its number must be guessed once.
         # That needs an earlier link, and numbers that come from a single process.
-        self._guess_due = client.identity.is_process and bool(client.numbers.next_ones())
-        routing.note_planned_pause(self, now)
+        self._guess_due = client.identity.is_process and bool(client.sequence_tracker.guess_lost_numbers())
+        routing.update_planned_pause(self, now)
 
     @classmethod
-    def plain(cls, client: ClientProcess, now: float, times: LinkTimes, reason: str) -> Link:
+    def create_plain(cls, client: ClientProcess, now: float, times: LinkTimes, reason: str) -> Link:
         """Returns a link that passes bytes unchanged from the start, for a handshake that is not understood."""
         link = cls(client, Mode.SERVE, now, times)
         link.state = LinkState.PLAIN
@@ -116,7 +116,9 @@ class Link(LinkContext):
             return times.fast_tick
         if self.state is LinkState.PLAIN:
             return math.inf
-        awaits_timeout = self.pending or self.state is LinkState.LEFT or self._cut_due or self._guess_due
+        awaits_timeout = (
+            self.has_pending_work or self.state is LinkState.LEFT or self._cut_due or self._guess_due
+        )
         seconds = times.tick if awaits_timeout or self.mode in (Mode.QUIESCE, Mode.HOLD) else math.inf
         if self._settles_at is not None:
             seconds = min(seconds, self._settles_at - now)
@@ -126,16 +128,16 @@ class Link(LinkContext):
         return seconds
 
     @property
-    def replication_delayed(self) -> bool:
+    def has_delayed_reply(self) -> bool:
         """Whether the server waits for a reply that ``delay_replication`` withholds."""
         return bool(self._replication_replies)
 
     @property
-    def congested(self) -> bool:
+    def is_congested(self) -> bool:
         """Whether too many requests are pending, so that reading from the client must pause."""
-        return not self._transparent() and self.requests.over_limit
+        return not self._is_transparent() and self.requests.is_over_limit
 
-    def _transparent(self) -> bool:
+    def _is_transparent(self) -> bool:
         """Returns whether every frame passes unchanged, whatever the frame and the open batch contain."""
         if self.state is not _RELAY or self.mode is not _SERVE or self._replication_replies is not None:
             return False
@@ -146,11 +148,11 @@ class Link(LinkContext):
     # -- events ----------------------------------------------------------------------------------
 
     def pass_to_server(self, data: bytes, now: float, send: Callable[[bytes], None]) -> bool:
-        """Sends and records a single frame of the client at once, as the hot path of ``client_data``.
+        """Sends and records a single frame of the client at once, as the hot path of ``on_client_data``.
 
-        Returns whether it took the data. If not, the caller must give it to ``client_data``.
+        Returns whether it took the data. If not, the caller must give it to ``on_client_data``.
         """
-        frame = self._client_decoder.feed_single(data) if self._transparent() else None
+        frame = self._client_decoder.feed_single(data) if self._is_transparent() else None
         if frame is None:
             return False
         if frame:  # empty while the decoder waits for the rest
@@ -161,24 +163,24 @@ class Link(LinkContext):
         return True
 
     def pass_to_client(self, data: bytes, now: float, send: Callable[[bytes], None]) -> bool:
-        """Sends or diverts a single frame of the server at once, as the hot path of ``server_data``.
+        """Sends or diverts a single frame of the server at once, as the hot path of ``on_server_data``.
 
-        Returns whether it took the data. If not, the caller must give the data to ``server_data``.
+        Returns whether it took the data. If not, the caller must give the data to ``on_server_data``.
         """
-        frame = self._server_decoder.feed_single(data) if self._transparent() else None
+        frame = self._server_decoder.feed_single(data) if self._is_transparent() else None
         if frame is None:
             return False
         if frame and frame[OPCODE_AT] in self._diverted_opcodes:
             self._divert(frame)
         elif frame:  # empty while the decoder waits for the rest
             may_end_save = frame[OPCODE_AT] == _BATCH_UPDATE
-            send(self.client.harmless(frame) if may_end_save else frame)
+            send(self.client.mask_failed_save(frame) if may_end_save else frame)
             self.accounting.record(SERVER_TO_CLIENT, frame, now)
             self.byte_counters.bytes_to_client += len(frame)
         self.server_spoke_at = now
         return True
 
-    def client_data(self, data: bytes, now: float) -> list[Action]:
+    def on_client_data(self, data: bytes, now: float) -> list[Action]:
         """Handles bytes from the client, in any state and mode."""
         self.byte_counters.bytes_from_client += len(data)
         if self.state is LinkState.PLAIN:
@@ -186,9 +188,9 @@ class Link(LinkContext):
         if self.state is LinkState.CLOSED:
             return []
         self.client_spoke_at = now
-        return self._decode(self._client_decoder, data, self._handle_client_frame, now)
+        return self._decode_and_handle(self._client_decoder, data, self._handle_client_frame, now)
 
-    def server_data(self, data: bytes, now: float) -> list[Action]:
+    def on_server_data(self, data: bytes, now: float) -> list[Action]:
         """Handles bytes from the server, in any state and mode. They end a silence."""
         if not self.has_server:
             return []
@@ -197,9 +199,9 @@ class Link(LinkContext):
         if self.state is LinkState.PLAIN:
             self.byte_counters.bytes_to_client += len(data)
             return [SendClient(data)]
-        return self._decode(self._server_decoder, data, self._divert_or_handle, now)
+        return self._decode_and_handle(self._server_decoder, data, self._divert_or_handle, now)
 
-    def server_frame(self, raw: bytes, now: float) -> list[Action]:
+    def on_diverted_frame(self, raw: bytes, now: float) -> list[Action]:
         """Handles a frame that was diverted, or was made up in the server's name."""
         if not self.has_server:
             return []
@@ -208,7 +210,7 @@ class Link(LinkContext):
         _, opcode, _, sequence, _ = framing.HEADER.unpack_from(raw)
         return self._handle_server_frame(Frame(opcode, sequence, raw), now)
 
-    def client_lost(self) -> list[Action]:
+    def on_client_lost(self) -> list[Action]:
         """Closes the link, forgets the client's requests, and returns the actions that close both sides.
 
         The MetaService's pending requests to the client are answered with errors. Otherwise it waits 60 s for
@@ -217,18 +219,18 @@ class Link(LinkContext):
         if self.state is LinkState.CLOSED:
             return []
         was_plain = self.state is LinkState.PLAIN
-        self.enter(LinkState.CLOSED, self.state_since)
-        self.client.detach(self)
+        self.enter_state(LinkState.CLOSED, self.state_since)
+        self.client.detach_link(self)
         actions = self.resume_replication()
         if self.has_server:
             unanswered = frozenset(self.accounting.activity.server_requests)
-            retire = RetireServer(self._server_decoder.rest, unanswered, self.requests.awaited)
+            retire = RetireServer(self._server_decoder.rest, unanswered, self.requests.awaited_requests)
             actions.append(DropServer() if was_plain else retire)
-        self.requests.forget()
+        self.requests.clear()
         self.has_server = False
         return [*actions, CloseClient()]
 
-    def server_lost(self, now: float) -> list[Action]:
+    def on_server_lost(self, now: float) -> list[Action]:
         """Drops the server and answers the pending requests with misses; a relaying link becomes an ORPHAN.
 
         A plain link closes. Requests that are held for a switchover or a FIN, and loads that may still succeed, wait
@@ -236,21 +238,21 @@ class Link(LinkContext):
         """
         if not self.has_server:
             return []
-        if self.client.provider and not self.registered:
+        if self.client.provider and not self.is_registered:
             # MemCache's client ignores a link that breaks while it still handles the last break, and never dials again.
-            self._stays_until = now + self.times.failed_replay
+            self._cut_deferred_until = now + self.times.failed_replay
         self.has_server = False
         self.silent = False
         if self.state is LinkState.PLAIN:
-            self.enter(LinkState.CLOSED, now)
+            self.enter_state(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
         if self.state is LinkState.HOLDING:
             return [DropServer()]  # a caller that is woken now would begin its next call as the FIN arrives
         if self.state is LinkState.RELAY:
-            self.enter(LinkState.ORPHAN, now)
+            self.enter_state(LinkState.ORPHAN, now)
         # In a switchover, held requests wait for the next server. They are set aside while the rest get misses.
-        still_held = self.requests.release() if self.mode is Mode.HOLD else []
-        answers = self.send_answers(self.requests.take_answers())
+        still_held = self.requests.take_held() if self.mode is Mode.HOLD else []
+        answers = self.send_answers(self.requests.take_as_misses())
         for request in still_held:
             self.requests.hold(*request)
         answers += routing.review_held_loads(self, now)
@@ -266,14 +268,14 @@ class Link(LinkContext):
         """
         self.shutdown_at = now if shutdown else None
         if self.state is LinkState.PLAIN:
-            self.enter(LinkState.CLOSED, now)
+            self.enter_state(LinkState.CLOSED, now)
             return [DropServer(), CloseClient()]
         keeps_connection = self.client.left and not shutdown
-        is_busy = now < max(self.layerwise_until, self._stays_until)
+        is_busy = now < max(self.layerwise_until, self._cut_deferred_until)
         if self.state is LinkState.ORPHAN and not shutdown and is_busy:
             self._cut_due = True
         elif self.state in (LinkState.RELAY, LinkState.ORPHAN) and not keeps_connection:
-            self.enter(LinkState.LEAVING, now)
+            self.enter_state(LinkState.LEAVING, now)
         return []
 
     def set_mode(self, mode: Mode, now: float) -> list[Action]:
@@ -285,13 +287,13 @@ class Link(LinkContext):
             return []  # the next link applies the mode
         self.mode = mode
         self.mode_since = now
-        routing.note_planned_pause(self, now)
+        routing.update_planned_pause(self, now)
         if self.state is LinkState.PLAIN and mode in (Mode.RECOVER, Mode.HOLD):
             return self.cut(now)  # what is not understood cannot be filtered
         if mode in (Mode.QUIESCE, Mode.HOLD) or self.state is not LinkState.RELAY:
             return []
         actions = routing.review_held_loads(self, now)
-        for frame, key_count, _ in self.requests.release():
+        for frame, key_count, _ in self.requests.take_held():
             actions += routing.handle_data_request(self, frame, key_count, now)
         return actions
 
@@ -308,30 +310,30 @@ class Link(LinkContext):
             return []
         return [SendServer(reply) for reply in replies]
 
-    def deliver(self, answer: bytes) -> list[Action]:
+    def deliver_carried(self, answer: bytes) -> list[Action]:
         """Returns the action that sends a carried answer, or queues the answer until the client has settled."""
         if self._settles_at is not None:
             self._carried_answers.append(answer)
             if answer:
                 self._guess_due = False  # the caller's next request will show what else was lost
             return []
-        return [self.to_client(answer)] if self.open else []
+        return [self.send_to_client(answer)] if self.is_open else []
 
     def tick(self, now: float) -> list[Action]:
         """Applies the timeouts of requests, of a silent server and of a cut, and returns the resulting actions."""
         actions: list[Action] = []
         if self._settles_at is not None and now >= self._settles_at:
-            actions += self._settle()
+            actions += self._flush_carried_answers()
         if self._settles_at is None:
             # At every tick, since a load may cross the last link's FIN late.
-            actions += self._adopt_requests(now)
+            actions += self._adopt_carried_requests(now)
         actions += self._wake_lost_callers(now)
         actions += self._review_loads_in_flight(now)
         actions += routing.review_held_loads(self, now)
         seconds_in_state = now - self.state_since
         match self.state:
             case LinkState.RELAY:
-                actions += self._notice_silence(now)
+                actions += self._handle_server_silence(now)
                 actions += routing.expire_held(self, now)
             case LinkState.ORPHAN:
                 actions += routing.expire_held(self, now)
@@ -344,7 +346,7 @@ class Link(LinkContext):
                 if not self.awaits_load and not awaits_change:
                     actions += reconnect.leave(self, now)
             case LinkState.LEFT if seconds_in_state >= self.times.linger:
-                self.enter(LinkState.CLOSED, now)
+                self.enter_state(LinkState.CLOSED, now)
                 actions.append(CloseClient(abort=True))
             case _:
                 pass
@@ -352,7 +354,7 @@ class Link(LinkContext):
 
     # -- frames ----------------------------------------------------------------------------------
 
-    def _decode(
+    def _decode_and_handle(
         self,
         decoder: framing.FrameDecoder,
         data: bytes,
@@ -367,12 +369,12 @@ class Link(LinkContext):
             if actions and decoder.pending_bytes:
                 decoder.feed(b"")  # raises if what follows the good frames is refused
         except framing.FramingError as error:
-            actions += self._go_plain(str(error), now)
+            actions += self._switch_to_plain(str(error), now)
         return actions
 
     def _handle_client_frame(self, frame: Frame, now: float) -> list[Action]:
         """Handles a request of the client, or its answer to a request of the server."""
-        if self._transparent():
+        if self._is_transparent():
             self.accounting.record(CLIENT_TO_SERVER, frame.raw, now)
             return [SendServer(frame.raw)]
         is_answer = (frame.sequence, frame.opcode) in self.accounting.activity.server_requests
@@ -387,12 +389,12 @@ class Link(LinkContext):
             if self.carries_loads and routing.is_protected_load(self, frame, now):
                 reconnect.carry_requests(self, [(frame, key_count, now)], now)
             else:
-                self.client.carry(miss(frame, key_count), now)
+                self.client.carry_answer(make_miss(frame, key_count), now)
             return []
         # A request that finishes a copy passes in every mode, as does all that is not about data.
-        if frame.opcode in framing.DATA_OPCODES and not framing.finished_keys(frame.opcode, frame.raw):
+        if frame.opcode in framing.DATA_OPCODES and not framing.count_finished_keys(frame.opcode, frame.raw):
             return routing.handle_data_request(self, frame, key_count, now)
-        return routing.forward(self, frame, key_count, now)
+        return routing.forward_request(self, frame, key_count, now)
 
     def _divert_or_handle(self, frame: Frame, now: float) -> list[Action]:
         if frame.opcode not in self._diverted_opcodes:
@@ -413,18 +415,18 @@ class Link(LinkContext):
             self._unverified_answers.append(frame)
             return []
         self.accounting.record(SERVER_TO_CLIENT, frame.raw, now)
-        return [self.to_client(self.client.harmless(frame.raw))] if self.open else []
+        return [self.send_to_client(self.client.mask_failed_save(frame.raw))] if self.is_open else []
 
-    def _go_plain(self, reason: str, now: float) -> list[Action]:
+    def _switch_to_plain(self, reason: str, now: float) -> list[Action]:
         """Stops parsing and passes on what is buffered. Closes the link if bytes may not pass unfiltered now."""
         self.plain_reason = reason
         if self._must_parse or self.state is not LinkState.RELAY or self.mode in (Mode.RECOVER, Mode.HOLD):
-            return self.client_lost()
-        self.enter(LinkState.PLAIN, now)
+            return self.on_client_lost()
+        self.enter_state(LinkState.PLAIN, now)
         self.in_flight.clear()
         self.requests.loads.clear()
         actions = self.resume_replication()
-        held = self.requests.release_loads() + self.requests.release()
+        held = self.requests.take_held_loads() + self.requests.take_held()
         actions += [SendServer(frame.raw) for frame, _, _ in held]
         if self._client_decoder.rest:
             actions.append(SendServer(self._client_decoder.rest))
@@ -434,18 +436,18 @@ class Link(LinkContext):
 
     # -- answers that are late -------------------------------------------------------------------
 
-    def _notice_silence(self, now: float) -> list[Action]:
+    def _handle_server_silence(self, now: float) -> list[Action]:
         """Gives up the data requests after a short silence of the server, and the server after a long one."""
         silent_seconds = now - max(self.server_spoke_at, self.accounting.activity.busy_since)
         owes_answers = self.in_flight or self.silent
         if not owes_answers or silent_seconds <= self.times.silence:
             return []
         if silent_seconds > self.times.registration_silence and not self.awaits_load:
-            return self.server_lost(now)
-        if not self.requests.urgent:
+            return self.on_server_lost(now)
+        if not self.requests.has_urgent_request:
             return []
         self.silent = True
-        return self.send_answers(self.requests.give_up_calls(keep_loads=self.loads_wait))
+        return self.send_answers(self.requests.abandon_data_requests(keep_loads=self.loads_wait))
 
     def _review_loads_in_flight(self, now: float) -> list[Action]:
         """Passes on the answers that have waited for the ranks, and gives up the loads that are overdue."""
@@ -457,42 +459,44 @@ class Link(LinkContext):
             self.server_spoke_at = now
             while self._unverified_answers:
                 actions += self._handle_server_frame(self._unverified_answers.pop(0), now)
-        misses = self.requests.give_up_loads(sent_before=now - self.times.load_wait)
+        misses = self.requests.abandon_loads(sent_before=now - self.times.load_wait)
         self.client.counters.overdue_loads += len(misses)
         return actions + self.send_answers(misses)
 
     # -- continuing the client's previous link -----------------------------------------------------
 
-    def _settle(self) -> list[Action]:
+    def _flush_carried_answers(self) -> list[Action]:
         """Sends the carried answers, once, just after the handshake."""
         self._settles_at = None
         actions: list[Action] = []
-        if self._carried_answers and self.open:
-            actions.append(self.to_client(b"".join(self._carried_answers)))
+        if self._carried_answers and self.is_open:
+            actions.append(self.send_to_client(b"".join(self._carried_answers)))
         self._carried_answers.clear()
         return actions
 
-    def _adopt_requests(self, now: float) -> list[Action]:
+    def _adopt_carried_requests(self, now: float) -> list[Action]:
         """Takes over the requests that the client's previous link held; their time runs on."""
         if not self.client.carried_requests or self.state not in (LinkState.RELAY, LinkState.ORPHAN):
             return []
         carried = self.client.carried_requests
         self.client.carried_requests = []
-        for request in carried + self.requests.release():
-            routing.hold(self, *request)
+        for request in carried + self.requests.take_held():
+            routing.hold_request(self, *request)
         return self.set_mode(self.mode, now)  # lets them go on, unless the mode still holds them
 
     def _wake_lost_callers(self, now: float) -> list[Action]:
         """Wakes callers whose requests never got out, see ``SequenceTracker``."""
         client = self.client
-        if not client.identity.is_process or not self.open or self.state is LinkState.PLAIN:
+        if not client.identity.is_process or not self.is_open or self.state is LinkState.PLAIN:
             return []
-        numbers = client.numbers.take_missing(now - self.times.missing)
+        numbers = client.sequence_tracker.take_missing(now - self.times.missing)
         if self._guess_due and now - self._created_at > self.times.guess_after:
             self._guess_due = False
             # A request on this link would have shown the lost numbers as a gap.
             if self.client_spoke_at <= self._created_at:
-                numbers += client.numbers.next_ones()  # perhaps quiet because its only thread is stuck
+                numbers += (
+                    client.sequence_tracker.guess_lost_numbers()
+                )  # perhaps quiet because its only thread is stuck
         if not numbers:
             return []
-        return [self.to_client(b"".join(framing.wake_up(number) for number in numbers))]
+        return [self.send_to_client(b"".join(framing.wake_up_answer(number) for number in numbers))]

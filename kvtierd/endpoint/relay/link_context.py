@@ -27,7 +27,9 @@ class LinkContext:
         self, client: ClientProcess, mode: Mode, now: float, times: LinkTimes, *, connected: bool
     ) -> None:
         self.client = client
-        self.process = client.with_rank(client.rank)  # differs if processes share the client's address
+        self.process = client.process_with_rank(
+            client.rank
+        )  # differs if processes share the client's address
         self.times = times
         self.state = LinkState.RELAY if connected else LinkState.ORPHAN
         self.state_since = now
@@ -45,20 +47,20 @@ class LinkContext:
         self.shutdown_at: float | None = None
 
     @property
-    def pending(self) -> bool:
+    def has_pending_work(self) -> bool:
         """Whether a request is open or carried, a sequence number is missing, or the server is silent."""
-        has_gaps = self.client.identity.is_process and self.client.numbers.gaps
+        has_gaps = self.client.identity.is_process and self.client.sequence_tracker.has_gaps
         return bool(self.requests or self.client.carried_requests) or self.silent or has_gaps
 
     @property
     def copying_until(self) -> float:
         """When the link's open saves and loads end at the latest; in the past if there are none."""
-        return self.accounting.activity.copies.until()
+        return self.accounting.activity.copies.last_lease_ends_at()
 
     @property
     def layerwise_until(self) -> float:
         """When the link's open layer-wise saves and loads end at the latest; in the past if there are none."""
-        return self.accounting.activity.copies.until(only_layerwise=True)
+        return self.accounting.activity.copies.last_lease_ends_at(only_layerwise=True)
 
     @property
     def activity(self) -> LinkActivity:
@@ -70,7 +72,7 @@ class LinkContext:
         return now - self.requests.oldest_load_at > self.times.silence
 
     @property
-    def registered(self) -> bool:
+    def is_registered(self) -> bool:
         """Whether the present server has answered the client's last REGISTER, and so has all the client's blobs."""
         last_request = self.accounting.activity.last_register
         return self.has_server and last_request is not None and last_request not in self.in_flight
@@ -91,7 +93,7 @@ class LinkContext:
         return self.requests.in_flight
 
     @property
-    def open(self) -> bool:
+    def is_open(self) -> bool:
         """Whether the client may still be sent something."""
         return self.state not in (LinkState.LEFT, LinkState.CLOSED)
 
@@ -109,7 +111,7 @@ class LinkContext:
 
     @property
     def _is_layerwise(self) -> bool:
-        return self.client.traffic.layerwise or self.client.traffic.queries
+        return self.client.traffic.layerwise or self.client.traffic.has_queried
 
     @property
     def relays_data(self) -> bool:
@@ -140,19 +142,19 @@ class LinkContext:
         self.client.counters.synthetic_answers += len(answers)
         if not answers:
             return []
-        data = b"".join(map(self.client.harmless, answers))
-        return [self.to_client(data)]
+        data = b"".join(map(self.client.mask_failed_save, answers))
+        return [self.send_to_client(data)]
 
     def send_answer(self, answer: bytes) -> Action:
         """Counts a synthetic answer, masks a failed layer-wise save, and returns the action that sends the answer."""
         self.client.counters.synthetic_answers += 1
-        return self.to_client(self.client.harmless(answer))
+        return self.send_to_client(self.client.mask_failed_save(answer))
 
-    def to_client(self, data: bytes) -> SendClient:
+    def send_to_client(self, data: bytes) -> SendClient:
         """Counts the bytes, and returns the action that sends them to the client."""
         self.byte_counters.bytes_to_client += len(data)
         return SendClient(data)
 
-    def enter(self, state: LinkState, now: float) -> None:
+    def enter_state(self, state: LinkState, now: float) -> None:
         self.state = state
         self.state_since = now

@@ -46,12 +46,12 @@ class OpenCopies:
         if copy.keys_left <= 0:
             del self._copies[operation]
 
-    def since(self, now: float) -> float:
+    def oldest_granted_at(self, now: float) -> float:
         """Returns when the oldest copy with an unexpired lease was granted; infinite if there is none."""
         times = [copy.granted_at for copy in self._copies.values()]
         return min((at for at in times if now < at + LEASE_SECONDS), default=math.inf)
 
-    def until(self, *, only_layerwise: bool = False) -> float:
+    def last_lease_ends_at(self, *, only_layerwise: bool = False) -> float:
         """Returns when the last copy ends at the latest; in the past if there is none."""
         times = [copy.granted_at for copy in self._copies.values() if copy.is_layerwise or not only_layerwise]
         return max(times, default=-math.inf) + LEASE_SECONDS

@@ -7,7 +7,7 @@ that never gets out, and then waits 60 s (seen in 3 of 4 runs with four busy thr
 1. LEAVING waits until the client is quiet.
 2. If it never is, HOLDING holds its requests until all of its threads wait. A thread that waits begins no call.
 3. The FIN is sent. The answers are carried, since they would wake the threads at the very moment of the FIN.
-4. LEFT reads the requests that crossed the FIN, and carries their answers too (``ClientProcess.carry``).
+4. LEFT reads the requests that crossed the FIN, and carries their answers too (``ClientProcess.carry_answer``).
 5. The next link wakes the callers whose numbers have never arrived (``SequenceTracker``).
 
 **The client is layer-wise.** A cut takes two more precautions:
@@ -49,7 +49,7 @@ def leave_if_quiet(link: LinkContext, now: float) -> list[Action]:
     if is_idle and now - quiet_since >= link.times.quiet_gap:
         actions += leave(link, now)
     elif now - link.state_since >= link.times.force_after:
-        link.enter(LinkState.HOLDING, now)
+        link.enter_state(LinkState.HOLDING, now)
     return actions
 
 
@@ -73,25 +73,25 @@ def leave(link: LinkContext, now: float) -> list[Action]:
 
     Pending requests get their misses just before the FIN, or are carried to the client's next link.
     """
-    link.client.detach(link)
+    link.client.detach_link(link)
     if link.carries_loads:
-        carry_requests(link, link.requests.release_loads(), now)
+        carry_requests(link, link.requests.take_held_loads(), now)
     else:
-        for load in link.requests.release_loads():
+        for load in link.requests.take_held_loads():
             link.requests.hold(*load)  # to be answered with the others
     if not link.carries_answers:
-        actions = link.send_answers(link.requests.take_answers())
+        actions = link.send_answers(link.requests.take_as_misses())
     else:
         actions = []
         if link.mode is Mode.HOLD:
-            carry_requests(link, link.requests.release(), now)
-        for answer in link.requests.take_answers():
-            link.client.carry(answer, now)
+            carry_requests(link, link.requests.take_held(), now)
+        for answer in link.requests.take_as_misses():
+            link.client.carry_answer(answer, now)
     actions.append(FinishClient())
     if link.has_server:
         actions.append(DropServer())
         link.has_server = False
-    link.enter(LinkState.LEFT, now)
+    link.enter_state(LinkState.LEFT, now)
     return actions
 
 

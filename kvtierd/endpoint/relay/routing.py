@@ -18,7 +18,7 @@ from kvtierd.endpoint.relay.actions import (
     Mode,
     SendServer,
 )
-from kvtierd.endpoint.relay.in_flight import URGENT_OPCODES, miss
+from kvtierd.endpoint.relay.in_flight import URGENT_OPCODES, make_miss
 from kvtierd.endpoint.relay.link_context import LinkContext
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame, Opcode
@@ -33,18 +33,18 @@ def handle_data_request(link: LinkContext, frame: Frame, key_count: int, now: fl
         orphan_looks_up = frame.opcode == _BATCH_QUERY and not link.has_server
         if orphan_looks_up or link.shutdown_at is not None:
             # This is the call that ``reconnect._expects_call`` waited for: the FIN is safe while it is held.
-            link.enter(LinkState.HOLDING, now)
+            link.enter_state(LinkState.HOLDING, now)
     mode_holds = link.mode is Mode.HOLD or (link.mode is Mode.QUIESCE and link.has_server)
     if mode_holds or link.state is LinkState.HOLDING:
-        return hold(link, frame, key_count, now)
+        return hold_request(link, frame, key_count, now)
     is_paused_save = link.saves_paused and frame.opcode in framing.WRITE_OPCODES
     if is_paused_save or (link.mode is Mode.DRAIN and _begins_work(link, frame, now)):
-        return [link.send_answer(miss(frame, key_count))]
+        return [link.send_answer(make_miss(frame, key_count))]
     if link.relays_data:
-        return forward(link, frame, key_count, now)
-    if is_protected_load(link, frame, now) and _server_may_answer(link, now):
-        return hold(link, frame, key_count, now)
-    return [link.send_answer(miss(frame, key_count))]
+        return forward_request(link, frame, key_count, now)
+    if is_protected_load(link, frame, now) and _can_load_succeed(link, now):
+        return hold_request(link, frame, key_count, now)
+    return [link.send_answer(make_miss(frame, key_count))]
 
 
 def _begins_work(link: LinkContext, frame: Frame, now: float) -> bool:
@@ -65,7 +65,7 @@ def _begins_work(link: LinkContext, frame: Frame, now: float) -> bool:
     return is_write and framing.begins_layerwise_copy(frame.opcode, frame.raw)
 
 
-def hold(link: LinkContext, frame: Frame, key_count: int, now: float) -> list[Action]:
+def hold_request(link: LinkContext, frame: Frame, key_count: int, now: float) -> list[Action]:
     """Adds the request to the link's held loads or other held requests, and returns no actions."""
     if is_protected_load(link, frame, now):
         link.requests.hold_load(frame, key_count, now)
@@ -74,7 +74,7 @@ def hold(link: LinkContext, frame: Frame, key_count: int, now: float) -> list[Ac
     return []
 
 
-def forward(link: LinkContext, frame: Frame, key_count: int, now: float) -> list[Action]:
+def forward_request(link: LinkContext, frame: Frame, key_count: int, now: float) -> list[Action]:
     """Returns the actions that send the request, or that answer with a miss if the server is lost or silent.
 
     Waiting loads and the ends of copies go to a silent server all the same. Without a server, HOLDING holds the
@@ -82,12 +82,12 @@ def forward(link: LinkContext, frame: Frame, key_count: int, now: float) -> list
     """
     if not link.has_server:
         if link.state is LinkState.HOLDING:
-            return hold(link, frame, key_count, now)
-        return [link.send_answer(miss(frame, key_count))]
-    if link.silent and frame.opcode in URGENT_OPCODES and not _waits_out_silence(link, frame):
-        answer = link.send_answer(miss(frame, key_count))
-        finishes = frame.opcode == _BATCH_UPDATE or framing.finished_keys(frame.opcode, frame.raw)
-        if finishes and link.requests.give_up(frame.sequence, frame.opcode):
+            return hold_request(link, frame, key_count, now)
+        return [link.send_answer(make_miss(frame, key_count))]
+    if link.silent and frame.opcode in URGENT_OPCODES and not _is_waiting_load(link, frame):
+        answer = link.send_answer(make_miss(frame, key_count))
+        finishes = frame.opcode == _BATCH_UPDATE or framing.count_finished_keys(frame.opcode, frame.raw)
+        if finishes and link.requests.mark_abandoned(frame.sequence, frame.opcode):
             return [SendServer(frame.raw), answer]  # it ends what the server has begun
         return [answer]
     link.accounting.record(FORWARDED, frame.raw, now)
@@ -105,10 +105,12 @@ def expire_held(link: LinkContext, now: float, early_seconds: float = 0.0) -> li
     # The misses wake callers, and a client that is reconnecting fails their next calls at once. So the
     # client counts as speaking for a little longer, which delays the FIN until its next call is held.
     link.client_spoke_at = now + link.times.next_call
-    return [link.send_answer(miss(frame, key_count)) for frame, key_count, _ in link.requests.release()]
+    return [
+        link.send_answer(make_miss(frame, key_count)) for frame, key_count, _ in link.requests.take_held()
+    ]
 
 
-def _waits_out_silence(link: LinkContext, frame: Frame) -> bool:
+def _is_waiting_load(link: LinkContext, frame: Frame) -> bool:
     """Returns whether the request is part of a load, of a client whose loads wait for a silent server."""
     has_rank = bool(link.client.has_rank)
     return link.loads_wait and framing.is_part_of_load(frame.opcode, frame.raw, has_rank=has_rank)
@@ -119,10 +121,10 @@ def is_protected_load(link: LinkContext, frame: Frame, now: float) -> bool:
     if frame.opcode == _BATCH_QUERY and now < link.client.planned_pause_until:
         return False  # the drain has ended between two loads, so this is a lookup; see ``_begins_work``
     # The end of a copy means something only to the server that has granted it.
-    return _waits_out_silence(link, frame) and not framing.finishes_read(frame.opcode, frame.raw)
+    return _is_waiting_load(link, frame) and not framing.finishes_read(frame.opcode, frame.raw)
 
 
-def _server_may_answer(link: LinkContext, now: float) -> bool:
+def _can_load_succeed(link: LinkContext, now: float) -> bool:
     """Returns whether this server or its planned successor may still answer a load.
 
     Not after a crash, under a master that was deposed, or since a load has waited in vain.
@@ -135,7 +137,7 @@ def _server_may_answer(link: LinkContext, now: float) -> bool:
     return link.carries_loads and now < link.client.planned_pause_until
 
 
-def note_planned_pause(link: LinkContext, now: float) -> None:
+def update_planned_pause(link: LinkContext, now: float) -> None:
     """Extends the client's ``planned_pause_until`` in QUIESCE and HOLD, and clears it once a server serves.
 
     The pause outlasts its mode and this link, since a slow switchover ends like a recovery.
@@ -151,16 +153,16 @@ def review_held_loads(link: LinkContext, now: float) -> list[Action]:
     if link.state not in (LinkState.RELAY, LinkState.ORPHAN):
         return []  # ``reconnect.leave`` passes them to the next link
     actions: list[Action] = []
-    for frame, key_count, since in link.requests.release_loads():
+    for frame, key_count, since in link.requests.take_held_loads():
         overdue = now >= since + link.times.load_wait
         if link.relays_data:
-            actions += forward(link, frame, key_count, now)
-        elif _server_may_answer(link, now) and not overdue:
+            actions += forward_request(link, frame, key_count, now)
+        elif _can_load_succeed(link, now) and not overdue:
             link.requests.hold_load(frame, key_count, since)
         else:
             pause_is_overdue = since < link.client.planned_pause_until <= now
             if overdue or pause_is_overdue:
                 link.client.counters.overdue_loads += 1
                 link.gave_up_at = now
-            actions.append(link.send_answer(miss(frame, key_count)))
+            actions.append(link.send_answer(make_miss(frame, key_count)))
     return actions

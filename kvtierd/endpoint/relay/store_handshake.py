@@ -33,8 +33,8 @@ class StoreHandshake:
             return b""
         if not framing.HANDSHAKE_ACCEPTED.startswith(self._buffer[: framing.SERVER_HANDSHAKE_BYTES]):
             self.answered = True  # a refusal, or a protocol not known here: nothing to put in order
-            return self.finish()
-        start = self._answer_at()
+            return self.take_rest()
+        start = self._find_reply_offset()
         if start is None:
             return b""
         end = start + framing.SERVER_HANDSHAKE_BYTES
@@ -43,13 +43,13 @@ class StoreHandshake:
         self.answered = True
         return answer
 
-    def finish(self) -> bytes:
+    def take_rest(self) -> bytes:
         """Removes and returns the bytes that were kept back."""
         rest = self._buffer
         self._buffer = b""
         return rest
 
-    def _answer_at(self) -> int | None:
+    def _find_reply_offset(self) -> int | None:
         """Returns where the two-byte reply begins in the buffer, or ``None`` if more bytes are needed."""
         size = len(self._buffer)
         if size == framing.SERVER_HANDSHAKE_BYTES:

@@ -81,19 +81,19 @@ class MatchedPairs:
     ) -> None:
         # The treated requests are those that may have saved time (hits, or all with L3 on); the controls are misses, or
         # requests with L3 off. A pair is (treated, control), and is in the band of its treated request.
-        def band(sample: Prefills) -> int:
+        def band_of(sample: Prefills) -> int:
             """Returns the sample's length, rounded down to a power of two."""
             return 1 << int(math.log2(max(1.0, length(sample))))
 
         self._requests: collections.Counter[int] = collections.Counter()
         for sample in treated:
-            self._requests[band(sample)] += sample.requests
+            self._requests[band_of(sample)] += sample.requests
         self._pairs: dict[int, list[tuple[Prefills, Prefills]]] = {}
-        for pair in _pairs(treated, controls):
-            self._pairs.setdefault(band(pair[0]), []).append(pair)
+        for pair in _match_pairs(treated, controls):
+            self._pairs.setdefault(band_of(pair[0]), []).append(pair)
         self.bands = sorted(b for b, pairs in self._pairs.items() if len(pairs) >= MIN_BAND_PAIRS)
 
-    def saving(self, from_tokens: float = 0, below_tokens: float = math.inf) -> Saving | None:
+    def estimate_saving(self, from_tokens: float = 0, below_tokens: float = math.inf) -> Saving | None:
         """Returns the mean saving of a treated request in this range of bands; ``None`` without enough pairs."""
         wanted = {b: count for b, count in self._requests.items() if from_tokens <= b < below_tokens}
         paired_bands = {b: count for b, count in wanted.items() if b in self.bands}
@@ -123,7 +123,9 @@ class MatchedPairs:
         return Saving(seconds, math.sqrt(variance) + abs(scaling), baseline, count)
 
 
-def _pairs(treated: Sequence[Prefills], controls: Sequence[Prefills]) -> Iterator[tuple[Prefills, Prefills]]:
+def _match_pairs(
+    treated: Sequence[Prefills], controls: Sequence[Prefills]
+) -> Iterator[tuple[Prefills, Prefills]]:
     """Yields (treated, control) pairs of similar size and load that are close in time.
 
     Each request that did not queue is paired with the latest unpaired request of the other group in the same class.

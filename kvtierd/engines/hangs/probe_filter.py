@@ -12,7 +12,9 @@ from typing import Final
 from kvtierd.plan.engine import EngineObservation
 
 MAX_PROBE_TOKENS: Final = 64
-_TOKENS: Final = tuple(f"{tier}_{kind}_tokens" for tier in ("l1", "l2", "l3") for kind in ("query", "hit"))
+_TOKEN_FIELDS: Final = tuple(
+    f"{tier}_{kind}_tokens" for tier in ("l1", "l2", "l3") for kind in ("query", "hit")
+)
 
 
 class ProbeFilter:
@@ -36,7 +38,9 @@ class ProbeFilter:
             return self._filtered
         last = self._last
         self._last = observation
-        increase = {name: (getattr(observation, name) or 0) - (getattr(last, name) or 0) for name in _TOKENS}
+        increase = {
+            name: (getattr(observation, name) or 0) - (getattr(last, name) or 0) for name in _TOKEN_FIELDS
+        }
         if self._tokens_due and increase["l1_query_tokens"]:
             self._tokens_due -= 1
             if 0 < increase["l1_query_tokens"] <= MAX_PROBE_TOKENS:
@@ -57,12 +61,12 @@ class ProbeFilter:
                 b: max(0, n - self._buckets[b]) for b, n in observation.ttft_buckets.items()
             }
         if observation.responses and self._buckets:
-            update["responses"] = _without_successes(observation.responses, max(self._buckets.values()))
+            update["responses"] = _without_probe_responses(observation.responses, max(self._buckets.values()))
         self._filtered = observation.model_copy(update=update)
         return self._filtered
 
 
-def _without_successes(responses: dict[str, int], probes: int) -> dict[str, int]:
+def _without_probe_responses(responses: dict[str, int], probes: int) -> dict[str, int]:
     """Returns the counts by HTTP status, with ``probes`` subtracted from the successes."""
     return {
         status: max(0, count - probes) if status in {"200", "2xx"} else count

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 from kvtierd.base.wording import unit_name
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import HANDOVER_FAILING, Proposal, RestartUnit
 from kvtierd.policy.rules.readings import unit_group
 from kvtierd.settings.policy import PolicySettings
 
 
-def handover_failing(
+def evaluate_handover_failing(
     snapshot: Snapshot, _policy: PolicySettings, history: ActionHistory
 ) -> Iterator[Finding]:
     """Yields a finding for each engine, proposing one restart if all handovers to the engine fail.

@@ -24,23 +24,23 @@ from kvtierd.settings.policy import PolicySettings
 _FUTURE_SECONDS = 1.0  # a sample from further in the future was timed by another clock
 
 
-def known(value: float | None) -> float | None:
+def valid_reading(value: float | None) -> float | None:
     """Returns the value if it is finite and not negative, else ``None``."""
     if value is None or not math.isfinite(value) or value < 0:
         return None
     return value
 
 
-def share(part: float | None, whole: float | None) -> float | None:
+def fraction_of(part: float | None, whole: float | None) -> float | None:
     """Returns ``part / whole``, capped at 1; ``None`` if either is unknown or the whole is zero."""
-    part = known(part)
-    whole = known(whole)
+    part = valid_reading(part)
+    whole = valid_reading(whole)
     if part is None or not whole:
         return None
     return min(part / whole, 1.0)
 
 
-def age_problem(what: str, at_seconds: float | None, snapshot: Snapshot, policy: PolicySettings) -> str:
+def why_stale(what: str, at_seconds: float | None, snapshot: Snapshot, policy: PolicySettings) -> str:
     """Returns why a sample cannot be acted on, being missing, too old or from the future; "" if it is fresh."""
     if at_seconds is None or not math.isfinite(at_seconds):
         return f"{what} has not been seen yet"
@@ -52,7 +52,7 @@ def age_problem(what: str, at_seconds: float | None, snapshot: Snapshot, policy:
     return ""
 
 
-def pool_of(snapshot: Snapshot, policy: PolicySettings) -> PoolSnapshot | str:
+def pool_or_reason(snapshot: Snapshot, policy: PolicySettings) -> PoolSnapshot | str:
     """Returns the pool's snapshot if this node is the master and the snapshot is fresh; else the reason why not."""
     pool = snapshot.pool
     if not snapshot.is_master:
@@ -60,34 +60,34 @@ def pool_of(snapshot: Snapshot, policy: PolicySettings) -> PoolSnapshot | str:
     if pool is None:
         return "the MetaService has not answered yet"
     # An unknown value counts as hung too.
-    if known(pool.hung_seconds) != 0:
+    if valid_reading(pool.hung_seconds) != 0:
         return "the MetaService does not answer"
-    return age_problem("the pool", pool.at_seconds, snapshot, policy) or pool
+    return why_stale("the pool", pool.at_seconds, snapshot, policy) or pool
 
 
-def window_of(pool: PoolSnapshot, seconds: int) -> PoolWindow | str:
+def window_or_reason(pool: PoolSnapshot, seconds: int) -> PoolWindow | str:
     """Returns the pool's figures over a window, or why there are none."""
     window = pool.windows.get(seconds)
     return window if window is not None else f"it has not been watched for {format_duration(seconds)} yet"
 
 
-def watched_pool(
+def pool_and_window(
     snapshot: Snapshot, policy: PolicySettings, seconds: int
 ) -> tuple[PoolSnapshot, PoolWindow] | str:
     """Returns the pool's fresh snapshot and its figures over a window, or why either is not known."""
-    pool = pool_of(snapshot, policy)
+    pool = pool_or_reason(snapshot, policy)
     if isinstance(pool, str):
         return pool
-    window = window_of(pool, seconds)
+    window = window_or_reason(pool, seconds)
     return window if isinstance(window, str) else (pool, window)
 
 
 def hit_rate(window: PoolWindow | None) -> float | None:
     """Returns the keys found divided by the keys looked up; ``None`` if unknown or without lookups."""
-    return None if window is None else share(window.hit_keys, window.query_keys)
+    return None if window is None else fraction_of(window.hit_keys, window.query_keys)
 
 
-def engine_problem(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
+def why_metrics_unusable(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
     """Returns why an engine's metrics cannot be used now; "" if they can."""
     if engine.instance is None:
         return "it does not run"
@@ -95,27 +95,27 @@ def engine_problem(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySet
         return "it is not ready"
     if engine.problem:
         return f"its metrics cannot be read: {engine.problem}"
-    return age_problem("it", engine.at_seconds, snapshot, policy)
+    return why_stale("it", engine.at_seconds, snapshot, policy)
 
 
-def tier_of(engine: EngineSnapshot, seconds: int, tier: Tier) -> TierWindow | None:
+def tier_window(engine: EngineSnapshot, seconds: int, tier: Tier) -> TierWindow | None:
     """Returns the engine's figures for one tier over a window; ``None`` if there are none."""
     return engine.windows.get(seconds, {}).get(tier)
 
 
-def tokens(window: TierWindow | None) -> tuple[float | None, float | None]:
+def token_counts(window: TierWindow | None) -> tuple[float | None, float | None]:
     """Returns the numbers of queried and of hit tokens, each ``None`` if unknown."""
     if window is None:
         return None, None
-    return known(window.query_tokens), known(window.hit_tokens)
+    return valid_reading(window.query_tokens), valid_reading(window.hit_tokens)
 
 
-def hosts_of(snapshot: Snapshot, policy: PolicySettings) -> Iterator[HostSnapshot]:
+def fresh_hosts(snapshot: Snapshot, policy: PolicySettings) -> Iterator[HostSnapshot]:
     """Yields the hosts that have a fresh sample: this host first, then the peers by name."""
     hosts = [snapshot.host] if snapshot.host else []
     hosts += sorted(snapshot.peers, key=lambda peer: peer.node)
     for host in hosts:
-        if not age_problem(host.node, host.at_seconds, snapshot, policy):
+        if not why_stale(host.node, host.at_seconds, snapshot, policy):
             yield host
 
 

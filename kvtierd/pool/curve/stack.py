@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-_RUN: Final = 128  # slots that share a sum
+_SLOTS_PER_SUM: Final = 128  # slots that share a sum
 
 
 class LruStack:
@@ -23,7 +23,7 @@ class LruStack:
         """Puts a key that is not in the stack on top."""
         self.slots[key] = slot = len(self.sizes)
         self.sizes.append(size_bytes)
-        if slot % _RUN == 0:
+        if slot % _SLOTS_PER_SUM == 0:
             self._sums.append(0)
         self._sums[-1] += size_bytes
         self.total_bytes += size_bytes
@@ -36,8 +36,8 @@ class LruStack:
         slot = self.slots.pop(key, None)
         if slot is None:
             return None
-        run = slot // _RUN
-        depth_bytes = sum(self.sizes[slot : (run + 1) * _RUN]) + sum(self._sums[run + 1 :])
+        run = slot // _SLOTS_PER_SUM
+        depth_bytes = sum(self.sizes[slot : (run + 1) * _SLOTS_PER_SUM]) + sum(self._sums[run + 1 :])
         old_bytes = self.sizes[slot]
         self.sizes[slot] = 0
         self._sums[run] -= old_bytes

@@ -1,6 +1,6 @@
 """Points this node's direct clients (those without an endpoint) at the master.
 
-``plan.direct`` decides how each client follows the master and ``reconcile`` when. This module rewrites
+``plan.network.direct`` decides how each client follows the master and ``reconcile`` when. This module rewrites
 the configuration files and the master's alias in the hosts file.
 """
 
@@ -10,14 +10,14 @@ import asyncio
 from pathlib import Path
 
 from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import DIRECT
+from kvtierd.base.state_formats import DIRECT_CLIENTS_MASTER
 from kvtierd.base.tasks import write_in_thread
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.errors import HostError
 from kvtierd.host.containers import container_hosts_file
 from kvtierd.host.hosts_file import HOSTS_FILE, point_alias
 from kvtierd.memcache.health import PoolState
-from kvtierd.node.carry_out import save_plan, sync_files
+from kvtierd.node.host_setup import save_plan, sync_files
 from kvtierd.node.state import Node
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import DirectPlan
@@ -38,7 +38,11 @@ class DirectClients:
         self._node = node
         self._recovery = recovery
         self._hosts_file = hosts_file
-        self._file = StateFile(node.state / DIRECT.name, DIRECT, node.events.damaged)
+        self._file = StateFile(
+            node.state_dir / DIRECT_CLIENTS_MASTER.name,
+            DIRECT_CLIENTS_MASTER,
+            node.events.report_damaged_file,
+        )
         self._epoch, self._master = self._file.load(
             lambda saved: (int(saved["epoch"]), str(saved["master"])), (0, "")
         )
@@ -64,11 +68,11 @@ class DirectClients:
         return f"epoch {self._epoch}"
 
     @property
-    def missing(self) -> int:
+    def awaited_count(self) -> int:
         """How many direct clients are expected to reconnect by themselves and have not done so yet."""
         return len(self._recovery.awaited) if self.plan is not None else 0
 
-    def gate(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
+    def why_not_start(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
         """Returns why no direct client may start now, or ``None``.
 
         A client that starts too early would connect to the wrong MetaService, or take a survivor's rank.
@@ -82,7 +86,7 @@ class DirectClients:
             return f"waits for the MetaService of {target.master}"
         return None if is_open else "waits until the existing clients of the MetaService are back"
 
-    async def point(self, epoch: int, master: str) -> None:
+    async def point_at_master(self, epoch: int, master: str) -> None:
         """Points this node's clients at a master: rewrites their files, then the alias, and saves the new plan.
 
         Raises:
@@ -99,7 +103,7 @@ class DirectClients:
         await self._point_alias(plan.direct, plan.direct.addresses[master])
         if node.plan is not plan:
             return  # a reload replaced the plan: the next round retries
-        node.put_plan(pointed)
+        node.set_plan(pointed)
         await write_in_thread(save_plan, node.settings, pointed)
         self._file.write({"epoch": epoch, "master": master})
         # Set only after all writes: ``reconcile`` repeats this call for as long as ``target`` shows the old values.
@@ -118,13 +122,13 @@ class DirectClients:
             return
         await asyncio.to_thread(point_alias, direct.alias, address, path=self._hosts_file)
         for client in direct.clients:
-            if client.means == "alias" and (container := self._container(client.unit)) is not None:
+            if client.means == "alias" and (container := self._running_container(client.unit)) is not None:
                 file = await asyncio.to_thread(container_hosts_file, *container)
                 if file is None:
                     continue  # it does not run: docker copies the host's file when it starts
                 await asyncio.to_thread(point_alias, direct.alias, address, path=file, in_place=True)
 
-    def _container(self, unit_id: str) -> tuple[str, str] | None:
+    def _running_container(self, unit_id: str) -> tuple[str, str] | None:
         """Returns the container's name and docker program, or ``None`` unless the unit is running in a container."""
         plan = self._node.plan
         view = self._node.view(unit_id)

@@ -84,8 +84,8 @@ class ReconcileInput:
     meta: MetaSample = MetaSample()
     endpoint: EndpointSample | None = None
     clients: ClientsTarget | None = None
-    tier_state: str = "down"
-    tier_serving: bool = False
+    pool_state: str = "down"
+    pool_serving: bool = False
     armed_until_seconds: float = 0.0
     handing_over: bool = False
     permit_until_seconds: float = 0.0
@@ -193,12 +193,12 @@ def _master_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
         if is_later_epoch or (leadership.epoch == endpoint.epoch and endpoint.target != inputs.node):
             actions.append(PointEndpoint(leadership.epoch, inputs.node))
     if not inputs.handing_over:
-        actions += _redirect_clients(inputs, leadership.epoch, inputs.node)
-    actions.append(Publish(leadership.epoch, _tier_state(inputs), _served_instance_id(inputs)))
+        actions += _redirect_actions(inputs, leadership.epoch, inputs.node)
+    actions.append(Publish(leadership.epoch, _pool_state_to_publish(inputs), _served_instance_id(inputs)))
     return actions
 
 
-def _redirect_clients(inputs: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
+def _redirect_actions(inputs: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
     """Returns a ``PointClients`` action, unless direct clients point at this master or a later epoch already.
 
     No delay is needed: a client stays until its MetaService ends.
@@ -209,7 +209,7 @@ def _redirect_clients(inputs: ReconcileInput, epoch: int, master: str) -> list[R
     return [PointClients(epoch, master)]
 
 
-def _tier_state(inputs: ReconcileInput) -> str:
+def _pool_state_to_publish(inputs: ReconcileInput) -> str:
     """Returns the pool's state for the peers.
 
     A MetaService counts as up once it answers, so that clients can reconnect early.
@@ -226,9 +226,9 @@ def _tier_state(inputs: ReconcileInput) -> str:
         # The endpoint keeps the id of a MetaService that has died until it reaches the next one.
         is_reached = bool(endpoint.instance_id) and not inputs.meta.down_after_crash
         meta_answers = points_here and (is_reached or inputs.meta.ready)
-    if meta_answers and inputs.tier_state == "down" and not inputs.handing_over:
+    if meta_answers and inputs.pool_state == "down" and not inputs.handing_over:
         return "meta_up"
-    return inputs.tier_state
+    return inputs.pool_state
 
 
 def _served_instance_id(inputs: ReconcileInput) -> str:
@@ -236,9 +236,9 @@ def _served_instance_id(inputs: ReconcileInput) -> str:
     endpoint = inputs.endpoint
     if inputs.clients_connect_directly:
         # No endpoint reports an instance id, so the epoch stands in: any text tells the peers that the pool is open.
-        return f"epoch {inputs.leadership.epoch}" if inputs.tier_serving and inputs.meta.running else ""
+        return f"epoch {inputs.leadership.epoch}" if inputs.pool_serving and inputs.meta.running else ""
     opened = (
-        inputs.tier_serving
+        inputs.pool_serving
         and endpoint is not None
         and endpoint.epoch == inputs.leadership.epoch
         and endpoint.mode == "serve"
@@ -268,7 +268,7 @@ def _follower_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
             actions.append(SuspendMeta(_standby_reason(inputs)))
     if view is None or view.master == inputs.node:
         return actions
-    actions += _redirect_clients(inputs, view.epoch, view.master)
+    actions += _redirect_actions(inputs, view.epoch, view.master)
     if endpoint is None:
         return actions
     is_later_epoch = view.epoch > endpoint.epoch

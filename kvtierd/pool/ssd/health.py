@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -26,13 +26,13 @@ class DiskHealth:
     media_errors: int | None = None  # NVMe only, since the disk was made
 
 
-def complaints(health: DiskHealth) -> str:
+def describe_complaints(health: DiskHealth) -> str:
     """Returns everything that the disk reports as wrong in one line, or ""."""
     texts = list(health.warnings)
     if health.temperature_ok is False:
         texts.append("its temperature is outside its limits")
     if health.media_errors:
-        texts.append(f"it has had {counted(health.media_errors, 'media error')}")
+        texts.append(f"it has had {pluralize(health.media_errors, 'media error')}")
     return "; ".join(texts)
 
 

@@ -57,7 +57,7 @@ class _Phase(StrEnum):
     ENDED = "ended"
 
 
-class Client:
+class ShimConnection:
     """One connection to the control socket."""
 
     __slots__ = ("buffer", "follows", "link", "waits_for_end")
@@ -69,7 +69,7 @@ class Client:
         self.waits_for_end = False
 
 
-class Keeper:
+class Shim:
     """The shim's state and event loop. Times are monotonic seconds unless the name says unix."""
 
     def __init__(self, record: dict[str, Any], options: dict[str, Any]) -> None:
@@ -80,10 +80,10 @@ class Keeper:
         self.fifo: int = options["fifo"]
         unseen = [text for text in record.get("watch", ()) if text not in record.get("seen", ())]
         self.log = OutputLog(
-            options["log"], options["log_max_bytes"], options["log_keep"], unseen, self.secrets()
+            options["log"], options["log_max_bytes"], options["log_keep"], unseen, self.read_secrets()
         )
         self.listener = socket.socket(fileno=options["listener"])
-        self.clients: dict[int, Client] = {}
+        self.clients: dict[int, ShimConnection] = {}
         self.phase = _Phase.RUNNING
         self.next_kill_at = 0.0
         self.killing_since = 0.0
@@ -100,7 +100,7 @@ class Keeper:
         self.guard_until = 0.0
         self.selector = selectors.DefaultSelector()
 
-    def secrets(self) -> list[str]:
+    def read_secrets(self) -> list[str]:
         """Returns the secrets to mask, from the files named in the record. An unreadable file adds a note."""
         secrets = []
         for path in self.record.get("secret_files", ()):
@@ -125,7 +125,7 @@ class Keeper:
         self.listener.setblocking(False)
         self.selector.register(self.listener, selectors.EVENT_READ, self.accept)
         self.selector.register(self.fifo, selectors.EVENT_READ, self.read_output)
-        self.selector.register(wake_read, selectors.EVENT_READ, lambda: drain(wake_read))
+        self.selector.register(wake_read, selectors.EVENT_READ, lambda: drain_wakeup_pipe(wake_read))
         while True:
             self.advance(time.monotonic())
             if self.phase == _Phase.ENDED:
@@ -200,7 +200,7 @@ class Keeper:
 
     def kill_all(self, now: float) -> None:
         """Sends one round of SIGKILL. Processes can fork meanwhile, so rounds repeat until none is left."""
-        targets = self.unit_processes()
+        targets = self.scan_unit_processes()
         if self.note_leftovers and targets:
             self.note_leftovers = False
             names = ", ".join(f"{stat.comm} ({stat.pid})" for stat in targets[:8])
@@ -223,16 +223,16 @@ class Keeper:
                 pid, status = os.waitpid(-1, os.WNOHANG)
             except ChildProcessError:
                 if self.main_exit is None:  # cannot happen; would otherwise wait for ever
-                    self.main_ended(None, None)
+                    self.record_main_exit(None, None)
                 return True
             if pid == 0:
                 return False
             if pid == self.record["pid"]:
                 code = os.waitstatus_to_exitcode(status)
                 if code >= 0:
-                    self.main_ended(code=code, signum=None)
+                    self.record_main_exit(code=code, signum=None)
                 else:
-                    self.main_ended(code=None, signum=-code)
+                    self.record_main_exit(code=None, signum=-code)
 
     def poll_adopted_unit(self, now: float) -> bool:
         """Polls a unit that another shim started, records the main process's exit, and returns whether any process
@@ -243,7 +243,7 @@ class Keeper:
             self.next_scan_at = now + SCAN_SECONDS
             self.scan_adopted_unit()
         if self.main_exit is None and main is None:
-            self.main_ended(None, None)
+            self.record_main_exit(None, None)
         return bool(self.adopted_processes)
 
     def scan_adopted_unit(self) -> None:
@@ -259,14 +259,14 @@ class Keeper:
         alive |= {stat.pid: stat for stat in procfs.descendants(list(alive), table)}
         self.adopted_processes = alive
 
-    def unit_processes(self) -> list[procfs.Stat]:
+    def scan_unit_processes(self) -> list[procfs.Stat]:
         """Returns all live processes of the unit from /proc. For an adopted unit, updates ``adopted_processes``."""
         if self.is_parent:
             return procfs.descendants([os.getpid()], procfs.process_table())
         self.scan_adopted_unit()
         return list(self.adopted_processes.values())
 
-    def main_ended(self, code: int | None, signum: int | None) -> None:
+    def record_main_exit(self, code: int | None, signum: int | None) -> None:
         """Records the main process's exit and notifies the followers. ``advance`` handles the other processes."""
         self.main_exit = {
             "code": code,
@@ -333,7 +333,7 @@ class Keeper:
 
     def finish(self) -> None:
         """Records the exit, retrying until it is written, then releases the lock and answers waiting clients."""
-        self.read_rest()
+        self.drain_output()
         self.log.finish()
         self.record["exit"] = self.main_exit
         self.record["last_lines"] = self.log.recent_lines(40)
@@ -352,7 +352,7 @@ class Keeper:
             if client.waits_for_end:
                 self.send(client, {"ok": True, "status": self.status()})
 
-    def read_rest(self) -> None:
+    def drain_output(self) -> None:
         """Drains the remaining output after all writers have ended."""
         # The shim itself has the pipe open for writing, so no end of file comes. These turns read far more than the
         # pipe holds (``start.PIPE_BYTES``).
@@ -384,11 +384,11 @@ class Keeper:
             link.close()
             return
         link.setblocking(False)
-        client = Client(link)
+        client = ShimConnection(link)
         self.clients[link.fileno()] = client
         self.selector.register(link, selectors.EVENT_READ, lambda: self.receive(client))
 
-    def receive(self, client: Client) -> None:
+    def receive(self, client: ShimConnection) -> None:
         """Reads and serves a client's requests. Drops a client that has closed or sends too much.
 
         A malformed request gets an error as its answer.
@@ -401,16 +401,16 @@ class Keeper:
             data = b""
         client.buffer += data
         if not data or len(client.buffer) > MAX_REQUEST_BYTES:
-            self.drop(client)
+            self.drop_client(client)
             return
         *requests, client.buffer = client.buffer.split(b"\n")
         for request in requests:
             try:
-                self.serve(client, json.loads(request))
+                self.handle_request(client, json.loads(request))
             except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as error:
                 self.send(client, {"ok": False, "error": f"bad request: {error!r}"})
 
-    def serve(self, client: Client, request: dict[str, Any]) -> None:
+    def handle_request(self, client: ShimConnection, request: dict[str, Any]) -> None:
         """Carries out and answers one request. A ``stop`` is answered only once the unit has ended or is stuck."""
         verb = request["do"]
         if verb == "status":
@@ -451,7 +451,7 @@ class Keeper:
             elif self.main_exit is not None:
                 self.next_kill_at = 0.0  # no grace for what is left
             return
-        for stat in self.unit_processes():
+        for stat in self.scan_unit_processes():
             procfs.send_signal(stat, signum)
 
     def answer_stuck(self) -> None:
@@ -468,7 +468,7 @@ class Keeper:
             if client.follows:
                 self.send(client, message)
 
-    def send(self, client: Client, message: dict[str, Any]) -> None:
+    def send(self, client: ShimConnection, message: dict[str, Any]) -> None:
         """Sends one JSON line. Messages are small, so a client that does not read is dropped, not waited for."""
         data = json.dumps(message).encode() + b"\n"
         try:
@@ -476,9 +476,9 @@ class Keeper:
         except OSError:
             sent = 0
         if sent < len(data):
-            self.drop(client)
+            self.drop_client(client)
 
-    def drop(self, client: Client) -> None:
+    def drop_client(self, client: ShimConnection) -> None:
         """Unregisters and closes the connection. A second call does nothing, since a closed socket's number is -1."""
         registered = self.clients.pop(client.link.fileno(), None)
         if registered is not None:
@@ -486,7 +486,7 @@ class Keeper:
             client.link.close()
 
 
-def drain(fd: int) -> None:
+def drain_wakeup_pipe(fd: int) -> None:
     """Empties the pipe that signals wake the loop through."""
     try:
         while os.read(fd, 4096):
@@ -511,5 +511,5 @@ def main() -> NoReturn:
     record = shim_record.read_record(".")
     if record is None:
         raise SystemExit("the record of the unit is gone")
-    Keeper(record, options).run()
+    Shim(record, options).run()
     os._exit(0)  # nothing is buffered, and Python's clean-up would compete with a switchover

@@ -44,10 +44,10 @@ def write_record(directory: str, record: dict[str, Any]) -> None:
 
 def read_record(directory: str) -> dict[str, Any] | None:
     """Returns the record, or ``None`` if it is missing or invalid."""
-    return StateFile(f"{directory}/{RECORD}", SHIM_RECORD).load(_validated, None)
+    return StateFile(f"{directory}/{RECORD}", SHIM_RECORD).load(_validate_record, None)
 
 
-def _validated(record: dict[str, Any]) -> dict[str, Any]:
+def _validate_record(record: dict[str, Any]) -> dict[str, Any]:
     """Returns the record. Raises ``KeyError`` if a required field is missing."""
     for name in ("unit_id", "instance", "pid", "start_ticks", "boot_id", "exit"):
         if name not in record:

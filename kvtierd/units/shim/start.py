@@ -43,7 +43,9 @@ if TYPE_CHECKING:
 
     Answer = dict[str, Any]
 
-BOOT_KEEPER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.keeper import main; main()"
+BOOT_MAIN_LOOP = (
+    "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.keeper import main; main()"
+)
 NO_SUBREAPER = (
     "this kernel or emulator has no subreapers: a process that leaves the unit's session may outlive it"
 )
@@ -128,7 +130,7 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
         with os.fdopen(read_end, "rb") as pipe:
             text = pipe.read()  # ends when the shim has answered or died
         if not text:
-            raise shim_died(request["directory"])
+            raise shim_died_error(request["directory"])
         answer: Answer = json.loads(text)
         return answer
     try:
@@ -145,7 +147,7 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
         os._exit(1)
 
 
-def shim_died(directory: str) -> StartRefused:
+def shim_died_error(directory: str) -> StartRefused:
     """Returns the error for a shim that gave no answer, with the last line of the shim's stderr."""
     path = f"{directory}/{shim_record.ERRORS}"
     why = "it was killed, or could not write its error output"
@@ -160,7 +162,7 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
     os.chdir(
         request["directory"]
     )  # the files below have relative names, which keeps the socket's address short
-    use_own_streams()
+    detach_streams()
     reset_signals_and_limits()
     if not request["adopt"]:
         # Before the unit starts, so that even its first orphan becomes a child of this process.
@@ -168,9 +170,9 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
         if not is_subreaper:
             request["note"] = "; ".join(filter(None, (request["note"], NO_SUBREAPER)))
     try:
-        listener = listen()
+        listener = open_control_socket()
         fifo = open_fifo(keep_existing=request["adopt"])
-        record = adopted_record() if request["adopt"] else start_unit(request, fifo)
+        record = adopt_unit() if request["adopt"] else start_unit(request, fifo)
         answer: Answer = {"ok": True, "record": record}
     except StartRefused as refused:
         answer = refused.answer
@@ -188,13 +190,13 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
     options |= {name: request[name] for name in ("log", "log_max_bytes", "log_keep")}
     for fd in (lock, listener, fifo):
         os.set_inheritable(fd, True)
-    argv = [sys.executable, "-I", "-S", "-c", BOOT_KEEPER]
-    # ``BOOT_KEEPER`` and ``keeper.main`` read these by position.
+    argv = [sys.executable, "-I", "-S", "-c", BOOT_MAIN_LOOP]
+    # ``BOOT_MAIN_LOOP`` and ``keeper.main`` read these by position.
     argv += [request["root"], record["unit_id"], json.dumps(options)]
     os.execv(sys.executable, argv)  # noqa: S606
 
 
-def use_own_streams() -> None:
+def detach_streams() -> None:
     """Closes the caller's standard streams and redirects errors to ``shim.err``."""
     null = os.open(os.devnull, os.O_RDWR)
     errors = os.open(
@@ -223,12 +225,12 @@ def reset_signals_and_limits() -> None:
             file.write("0")
 
 
-def listen() -> int:
+def open_control_socket() -> int:
     """Returns the descriptor of a new listening socket that only this user can reach.
 
     Clients may connect from now on; the main loop will answer.
     """
-    remove(shim_record.SOCKET)
+    remove_if_exists(shim_record.SOCKET)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     listener.bind(shim_record.SOCKET)
     os.chmod(shim_record.SOCKET, 0o600)  # noqa: PTH101
@@ -243,7 +245,7 @@ def open_fifo(*, keep_existing: bool) -> int:
     SIGPIPE, and the next shim can go on reading.
     """
     if not keep_existing:
-        remove(shim_record.FIFO)
+        remove_if_exists(shim_record.FIFO)
     with contextlib.suppress(FileExistsError):
         os.mkfifo(shim_record.FIFO, 0o600)
     fd = os.open(shim_record.FIFO, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -252,13 +254,13 @@ def open_fifo(*, keep_existing: bool) -> int:
     return fd
 
 
-def adopted_record() -> Answer:
+def adopt_unit() -> Answer:
     """Rewrites and returns the record of a unit whose shim was killed, with this process as the shim."""
     record = shim_record.read_record(".")
     if record is None:
         raise StartRefused("unit.ended", "its record is gone")
     record["note"] = "its shim was killed; a new one watches it, but will not learn its exit status"
-    record |= shim_identity()
+    record |= shim_process_fields()
     shim_record.write_record(".", record)
     return record
 
@@ -273,27 +275,27 @@ def start_unit(request: dict[str, Any], fifo: int) -> Answer:
     log_inode, log_offset = log.position()
     log.finish()
     refuse_without_lease(request["guard_file"])
-    read_secrets(request["secret_files"])  # what the shim cannot hide must not be written
+    check_secrets_readable(request["secret_files"])  # what the shim cannot hide must not be written
     names = (
         *("unit_id", "instance", "spec_digest", "watch", "secret_files", "guard_file"),
         *("stop_signal", "stop_timeout_seconds"),
     )
-    record = {name: request[name] for name in names} | shim_identity()
+    record = {name: request[name] for name in names} | shim_process_fields()
     record |= {"boot_id": procfs.boot_id(), "pid": 0, "start_ticks": 0}
     record |= {"log_inode": log_inode, "log_offset": log_offset, "started_unix_seconds": time.time()}
     record |= {"seen": [], "note": request["note"], "exit": None, "last_lines": []}
     shim_record.write_record(".", record)  # a disk that takes no record is found out before the start
     process = None
     try:
-        process = start_main(request, fifo)
+        process = start_main_process(request, fifo)
         _STARTED.append(process)
         record["pid"] = process.pid
-        record["start_ticks"] = start_ticks(process.pid)
+        record["start_ticks"] = read_start_ticks(process.pid)
         shim_record.write_record(".", record)
     except BaseException:
         if process is not None:
             process.kill()
-        remove(shim_record.RECORD)
+        remove_if_exists(shim_record.RECORD)
         raise
     return record
 
@@ -309,7 +311,7 @@ def refuse_without_lease(guard_file: str) -> None:
         raise StartRefused("unit.start", "there is no lease: not started (it has ended)")
 
 
-def read_secrets(paths: list[str]) -> None:
+def check_secrets_readable(paths: list[str]) -> None:
     """Raises ``StartRefused`` if one of the unit's secrets cannot be read."""
     for path in paths:
         try:
@@ -323,7 +325,7 @@ def read_secrets(paths: list[str]) -> None:
             ) from error
 
 
-def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
+def start_main_process(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
     """Starts the unit's command in a new session, with exactly the given environment and output to the pipe."""
     # ``ShimBackend.start`` has refused an empty command.
     argv = request["argv"]
@@ -389,15 +391,15 @@ def user_arguments(user: str | None) -> dict[str, Any]:
         account = find_account(user)
     except HostError as error:
         raise StartRefused("unit.exec", error.message, error.hint) from None
-    return {} if account.owner[0] == os.geteuid() else account.process
+    return {} if account.owner[0] == os.geteuid() else account.popen_arguments
 
 
-def shim_identity() -> dict[str, int]:
+def shim_process_fields() -> dict[str, int]:
     """Returns the record's fields for the pid and start time of this process; both survive an exec."""
-    return {"shim_pid": os.getpid(), "shim_start_ticks": start_ticks(os.getpid())}
+    return {"shim_pid": os.getpid(), "shim_start_ticks": read_start_ticks(os.getpid())}
 
 
-def start_ticks(pid: int) -> int:
+def read_start_ticks(pid: int) -> int:
     """Returns the start time of this process or an unreaped child. Raises ``OSError`` for a missing process."""
     stat = procfs.read_stat(pid)
     if stat is None:
@@ -405,7 +407,7 @@ def start_ticks(pid: int) -> int:
     return stat.start_ticks
 
 
-def remove(name: str) -> None:
+def remove_if_exists(name: str) -> None:
     """Removes a file of the unit's directory if it is there."""
     with contextlib.suppress(FileNotFoundError):
         os.unlink(name)  # noqa: PTH108

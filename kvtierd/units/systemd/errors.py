@@ -12,7 +12,7 @@ from kvtierd.units.systemd.bus import SystemdRefusedError
 _FATAL_REFUSALS = frozenset({"InvalidArgs", "PropertyReadOnly", "BadUnitSetting"})
 
 
-def foreign(service: str, properties: Mapping[str, Any]) -> UnitError:
+def foreign_unit_error(service: str, properties: Mapping[str, Any]) -> UnitError:
     """Returns the error for a service name that a unit of another owner has taken."""
     where = properties.get("FragmentPath") or "no file"
     return UnitError(
@@ -23,7 +23,7 @@ def foreign(service: str, properties: Mapping[str, Any]) -> UnitError:
     )
 
 
-def refused(unit_id: str, error: SystemdRefusedError) -> UnitError:
+def start_refused_error(unit_id: str, error: SystemdRefusedError) -> UnitError:
     """Returns the error for a start request that systemd rejected."""
     code = "unit.start"
     if error.name in _FATAL_REFUSALS:
@@ -33,7 +33,9 @@ def refused(unit_id: str, error: SystemdRefusedError) -> UnitError:
     return UnitError(f"systemd refuses to start {unit_id}", why=error.text or error.name, code=code)
 
 
-def not_started(spec: UnitSpec, program: str, result: str, problem: tuple[str, bool] | None) -> UnitError:
+def start_failed_error(
+    spec: UnitSpec, program: str, result: str, problem: tuple[str, bool] | None
+) -> UnitError:
     """Returns the error for a failed start, from what ``setup_problem`` found or else from the job's result."""
     why, permanent = problem or (f"systemd's job ended as {result!r}", False)
     who = f" as {spec.user}" if spec.user else ""
@@ -47,7 +49,7 @@ def not_started(spec: UnitSpec, program: str, result: str, problem: tuple[str, b
     )
 
 
-def journal_would_show_secrets(spec: UnitSpec) -> UnitError:
+def unmasked_secrets_error(spec: UnitSpec) -> UnitError:
     """Returns the error for a unit with secrets, which cannot be masked: a service writes directly to the journal."""
     return UnitError(
         f"{spec.id} has a secret that it may print, and its output would go to the journal unmasked",
@@ -57,7 +59,7 @@ def journal_would_show_secrets(spec: UnitSpec) -> UnitError:
     )
 
 
-def stuck(unit_id: str, left: Sequence[tuple[int, str]]) -> UnitError:
+def stuck_unit_error(unit_id: str, left: Sequence[tuple[int, str]]) -> UnitError:
     """Returns the error for processes that survive SIGKILL, given as pids and commands."""
     names = ", ".join(f"{pid} ({command[:60]})" for pid, command in left) or "its control group is not empty"
     return UnitError(

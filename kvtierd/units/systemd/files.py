@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvtierd.units.systemd.properties import SLICE, SUFFIX, read_marker
+from kvtierd.units.systemd.properties import SLICE, SUFFIX, parse_marker
 
 TRANSIENT = Path("/run/systemd/transient")
 # Where a control group is: unified (v2), hybrid, or legacy (v1) hierarchy.
@@ -25,9 +25,9 @@ def pids_under_systemd(
     """
     pids_by_unit: dict[str, frozenset[int]] = {}
     for file in transient.glob(f"kvtier-*{SUFFIX}"):
-        if _owner_of(file) != str(owner.absolute()):
+        if _read_unit_owner(file) != str(owner.absolute()):
             continue
-        pids = frozenset(pid for base in cgroups for pid in _pids_in(base / SLICE / file.name))
+        pids = frozenset(pid for base in cgroups for pid in _read_cgroup_pids(base / SLICE / file.name))
         if pids:
             pids_by_unit[file.name.removesuffix(SUFFIX)] = pids
     return pids_by_unit
@@ -41,18 +41,18 @@ def is_in_service(pid: int, unit_id: str = "") -> bool:
     return False
 
 
-def _owner_of(file: Path) -> str | None:
+def _read_unit_owner(file: Path) -> str | None:
     """Returns the daemon's runtime directory from the marker in a unit file; ``None`` without a marker."""
     with contextlib.suppress(OSError):
         for line in file.read_text(errors="replace").splitlines():
             if line.startswith("Description="):
                 # Written by systemd, which doubles its own sign for specifiers.
-                marker = read_marker(line.removeprefix("Description=").replace("%%", "%"))
+                marker = parse_marker(line.removeprefix("Description=").replace("%%", "%"))
                 return marker.owner if marker is not None else None
     return None
 
 
-def _pids_in(group: Path) -> list[int]:
+def _read_cgroup_pids(group: Path) -> list[int]:
     pids: list[int] = []
     for file in group.rglob("cgroup.procs") if group.is_dir() else ():
         with contextlib.suppress(OSError):

@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 import structlog
 
-from kvtierd.base.tasks import spawn, suppressed, surviving_endless
+from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors_endless
 from kvtierd.errors import UnitError
 from kvtierd.units.backend import UnitProcess
-from kvtierd.units.client_text import Continuation
+from kvtierd.units.output.client_text import Continuation
 
 READ_LIMIT_SECONDS = 10.0
 SYNC_LIMIT_SECONDS = 3.0
@@ -57,12 +57,12 @@ class JournalEntry(NamedTuple):
 
         journald numbers all entries (``i=`` in the cursor, of the series ``s=``).
         """
-        series, number = _place(self.cursor)
-        other_series, other_number = _place(other.cursor)
+        series, number = _parse_cursor(self.cursor)
+        other_series, other_number = _parse_cursor(other.cursor)
         return series != other_series or number > other_number
 
 
-def _place(cursor: str) -> tuple[str, int]:
+def _parse_cursor(cursor: str) -> tuple[str, int]:
     """Returns the cursor's series and sequence number; ``("", 0)`` for an invalid cursor."""
     fields = dict(part.partition("=")[::2] for part in cursor.split(";"))
     try:
@@ -112,7 +112,7 @@ class ContinuationMarker:
         return entry._replace(text=Continuation(entry.text)) if continues else entry
 
 
-def _arguments(*more: str) -> list[str]:
+def _journalctl_argv(*more: str) -> list[str]:
     return [
         "journalctl",
         "--quiet",
@@ -127,18 +127,18 @@ def _arguments(*more: str) -> list[str]:
     ]
 
 
-def of_run(instance: str) -> list[str]:
+def run_matches(instance: str) -> list[str]:
     """Returns the journalctl matches for the output of one run."""
     return [f"_SYSTEMD_INVOCATION_ID={instance}", "_TRANSPORT=stdout"]
 
 
-def of_service(service: str) -> list[str]:
+def service_matches(service: str) -> list[str]:
     """Returns the journalctl matches for the output of all runs of a unit."""
     return [f"_SYSTEMD_UNIT={service}", "_TRANSPORT=stdout"]
 
 
 @contextlib.asynccontextmanager
-async def _running(arguments: Sequence[str]) -> AsyncIterator[asyncio.subprocess.Process]:
+async def _run_journalctl(arguments: Sequence[str]) -> AsyncIterator[asyncio.subprocess.Process]:
     """Yields a child process for this command line, and kills the child at the block's end if it still runs."""
     try:
         process = await asyncio.create_subprocess_exec(
@@ -172,7 +172,7 @@ async def _running(arguments: Sequence[str]) -> AsyncIterator[asyncio.subprocess
                     await process.wait()
 
 
-async def _entries(stream: asyncio.StreamReader) -> AsyncIterator[JournalEntry]:
+async def _parse_stream(stream: asyncio.StreamReader) -> AsyncIterator[JournalEntry]:
     """Yields the entries until the stream ends, and skips entries that are invalid or too long."""
     while True:
         try:
@@ -191,9 +191,9 @@ async def read(arguments: Sequence[str], limit_seconds: float = READ_LIMIT_SECON
     """Runs journalctl and returns the entries. Raises ``UnitError`` (``unit.journal``) if that takes too long."""
     entries: list[JournalEntry] = []
     try:
-        async with asyncio.timeout(limit_seconds), _running(_arguments(*arguments)) as process:
+        async with asyncio.timeout(limit_seconds), _run_journalctl(_journalctl_argv(*arguments)) as process:
             assert process.stdout is not None
-            async for entry in _entries(process.stdout):
+            async for entry in _parse_stream(process.stdout):
                 entries.append(entry)  # noqa: PERF401 - keeps what was read when the time is up
     except TimeoutError:
         raise UnitError(
@@ -206,10 +206,12 @@ async def read(arguments: Sequence[str], limit_seconds: float = READ_LIMIT_SECON
 
 async def last_lines(instance: str, count: int) -> list[JournalEntry]:
     """Returns the last entries of one run, oldest first."""
-    return await _read_last(of_run(instance), count, ContinuationMarker()) if count > 0 else []
+    return await _read_last_entries(run_matches(instance), count, ContinuationMarker()) if count > 0 else []
 
 
-async def _read_last(matches: Sequence[str], count: int, marker: ContinuationMarker) -> list[JournalEntry]:
+async def _read_last_entries(
+    matches: Sequence[str], count: int, marker: ContinuationMarker
+) -> list[JournalEntry]:
     entries = await read([f"--lines={count + CONTEXT_LINES}", *matches])
     return [marker.mark(entry) for entry in entries][-count:]
 
@@ -222,16 +224,16 @@ async def final_lines(process: UnitProcess, service: str, count: int) -> list[st
     """
     if count <= 0:
         return []
-    run = of_run(process.instance)
+    run = run_matches(process.instance)
     main = [f"_PID={process.pid}", f"SYSLOG_IDENTIFIER={process.unit_id}", "_TRANSPORT=stdout"]
     # For journalctl, "+" between two groups of matches means "or".
-    newest = await read(["--lines=1", *run, "+", *main, "+", *of_service(service)])
-    if newest and newest[0].stream and _written_since(newest[0], process):
+    newest = await read(["--lines=1", *run, "+", *main, "+", *service_matches(service)])
+    if newest and newest[0].stream and _belongs_to_run(newest[0], process):
         run += ["+", f"_STREAM_ID={newest[0].stream}"]
-    return [entry.text for entry in await _read_last(run, count, ContinuationMarker())]
+    return [entry.text for entry in await _read_last_entries(run, count, ContinuationMarker())]
 
 
-def _written_since(entry: JournalEntry, process: UnitProcess) -> bool:
+def _belongs_to_run(entry: JournalEntry, process: UnitProcess) -> bool:
     """Returns whether the entry has the run's id or, lacking an id, was written since the run started.
 
     ``t=`` in the cursor is the entry's Unix time in microseconds.
@@ -255,14 +257,14 @@ async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
     # Taken before the read, so that lines written during it are not missed.
     since = f"--since=@{time.time() - OVERLAP_SECONDS:.0f}"
     marker = ContinuationMarker()
-    before = await _read_last(matches, max(1, lines), marker)
+    before = await _read_last_entries(matches, max(1, lines), marker)
     for entry in before[-lines:] if lines > 0 else ():
         yield entry.text
     # Not by one call with --lines: that one may miss what comes when there was nothing before (systemd 252).
     start = f"--after-cursor={before[-1].cursor}" if before else since
-    async with _running(_arguments("--follow", "--no-tail", start, *matches)) as process:
+    async with _run_journalctl(_journalctl_argv("--follow", "--no-tail", start, *matches)) as process:
         assert process.stdout is not None
-        async for entry in _entries(process.stdout):
+        async for entry in _parse_stream(process.stdout):
             if not before or entry.is_after(before[-1]):
                 yield marker.mark(entry).text
     raise UnitError(
@@ -272,8 +274,8 @@ async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
 
 async def synchronize() -> None:
     """Waits briefly for journald to store pending output. A timeout is not an error."""
-    with suppressed("journalctl --sync", UnitError, TimeoutError):
-        async with asyncio.timeout(SYNC_LIMIT_SECONDS), _running(["journalctl", "--sync"]) as process:
+    with suppress_and_log("journalctl --sync", UnitError, TimeoutError):
+        async with asyncio.timeout(SYNC_LIMIT_SECONDS), _run_journalctl(["journalctl", "--sync"]) as process:
             await process.wait()
 
 
@@ -284,7 +286,7 @@ class TextSearch:
         self._found: dict[tuple[str, str], bool] = {}
         self._cursors: dict[tuple[str, str], str] = {}
 
-    async def has(self, instance: str, text: str) -> bool:
+    async def search(self, instance: str, text: str) -> bool:
         """Searches the run's unread lines, and returns whether any line so far contained the text."""
         key = (instance, text)
         if self._found.get(key):
@@ -292,11 +294,11 @@ class TextSearch:
         after = self._cursors.get(key)
         if after is None:
             self._forget_oldest()
-        arguments = _arguments(*([f"--after-cursor={after}"] if after else []), *of_run(instance))
+        arguments = _journalctl_argv(*([f"--after-cursor={after}"] if after else []), *run_matches(instance))
         with contextlib.suppress(TimeoutError):  # goes on from there the next time
-            async with asyncio.timeout(READ_LIMIT_SECONDS), _running(arguments) as process:
+            async with asyncio.timeout(READ_LIMIT_SECONDS), _run_journalctl(arguments) as process:
                 assert process.stdout is not None
-                async for entry in _entries(process.stdout):
+                async for entry in _parse_stream(process.stdout):
                     self._cursors[key] = entry.cursor
                     if text in entry.text:
                         self._found[key] = True
@@ -310,7 +312,7 @@ class TextSearch:
             del self._cursors[next(iter(self._cursors))]
 
 
-class _Lines:
+class _RunLines:
     """The newest lines of one run.
 
     ``complete``: none is missing between the oldest and the newest. ``cut``: there are older ones.
@@ -333,7 +335,7 @@ class _Lines:
             self.chars -= len(oldest.text)
             self.cut = True
 
-    def put_before(self, older: Sequence[JournalEntry]) -> None:
+    def prepend(self, older: Sequence[JournalEntry]) -> None:
         """Puts entries read from the journal before the entries received since, and marks the lines complete."""
         newer = list(self.entries)
         self.entries.clear()
@@ -344,7 +346,7 @@ class _Lines:
             self.add(entry)
 
 
-class LastLines:
+class LastLinesCache:
     """Caches the last lines of all units. One journalctl follows the slice, so an idle daemon spawns no processes.
 
     Args:
@@ -353,7 +355,7 @@ class LastLines:
 
     def __init__(self, slice_name: str) -> None:
         self._slice = slice_name
-        self._runs: dict[str, _Lines] = {}
+        self._runs: dict[str, _RunLines] = {}
         self._following: asyncio.Task[None] | None = None
 
     async def tail(self, instance: str, count: int) -> list[str]:
@@ -363,9 +365,9 @@ class LastLines:
         if self._following is None:
             self._following = spawn("journal of all units", self._follow())
         # Registered before the read: ``_follow`` keeps the lines that arrive meanwhile only for known runs.
-        run = self._run(instance)
+        run = self._get_or_add_run(instance)
         if not run.complete:
-            run.put_before(await last_lines(instance, KEPT_LINES))
+            run.prepend(await last_lines(instance, KEPT_LINES))
         if count > len(run.entries) and run.cut:
             return [entry.text for entry in await last_lines(instance, count)]
         return [entry.text for entry in run.entries][-count:]
@@ -381,13 +383,13 @@ class LastLines:
             await asyncio.gather(self._following, return_exceptions=True)
             self._following = None
 
-    def _run(self, instance: str) -> _Lines:
+    def _get_or_add_run(self, instance: str) -> _RunLines:
         """Returns the run's cached lines. A new run gets an empty cache, and may evict the oldest run."""
         run = self._runs.get(instance)
         if run is None:
             while len(self._runs) >= KEPT_RUNS:
                 del self._runs[next(iter(self._runs))]
-            run = self._runs[instance] = _Lines()
+            run = self._runs[instance] = _RunLines()
         return run
 
     async def _follow(self) -> None:
@@ -398,11 +400,13 @@ class LastLines:
             # From a little earlier: between its start and its first read nothing may be missed.
             since = f"--since=@{time.time() - OVERLAP_SECONDS:.0f}"
             marker = ContinuationMarker()
-            with surviving_endless("following the journal"):
+            with survive_errors_endless("following the journal"):
                 try:
-                    async with _running(_arguments("--follow", "--no-tail", since, *match)) as process:
+                    async with _run_journalctl(
+                        _journalctl_argv("--follow", "--no-tail", since, *match)
+                    ) as process:
                         assert process.stdout is not None
-                        async for entry in _entries(process.stdout):
+                        async for entry in _parse_stream(process.stdout):
                             backoff = BACKOFF_SECONDS
                             marked = marker.mark(entry)
                             if entry.instance in self._runs:

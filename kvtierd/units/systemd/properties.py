@@ -41,7 +41,7 @@ _OPTIONAL = frozenset({
 })  # fmt: skip
 _UNKNOWN = re.compile(r"Cannot set property (\w+), or unknown property")
 _UNIT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
-# Must match ``Marker.text``, also that of earlier releases, whose units keep running after an upgrade.
+# Must match ``ServiceMarker.text``, also that of earlier releases, whose units keep running after an upgrade.
 _MARKER = re.compile(r"kvtierd unit of (?P<owner>.+) \(spec (?P<digest>\S*), start (?P<token>[0-9a-f]+)\)")
 # What systemd adds to the environment of a service by itself, up to version 257.
 _ADDED_VARIABLES = frozenset({
@@ -65,7 +65,7 @@ _SETUP_STATUSES = range(200, 246)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Marker:
+class ServiceMarker:
     """Identifies a service as ours; stored in its description.
 
     ``owner`` is the daemon's runtime directory: two daemons on one host do not touch each other's units.
@@ -81,10 +81,10 @@ class Marker:
         return f"kvtierd unit of {self.owner} (spec {self.digest}, start {self.token})"
 
 
-def read_marker(description: str) -> Marker | None:
+def parse_marker(description: str) -> ServiceMarker | None:
     """Returns the marker in a unit's description; ``None`` if the unit is not kvtierd's."""
     match = _MARKER.fullmatch(description)
-    return Marker(**match.groupdict()) if match else None
+    return ServiceMarker(**match.groupdict()) if match else None
 
 
 def service_name(unit_id: str) -> str:
@@ -107,7 +107,7 @@ def object_path(service: str) -> str:
 
 def transient_properties(
     spec: UnitSpec,
-    marker: Marker,
+    marker: ServiceMarker,
     program: str,
     *,
     stop_signal: int,
@@ -126,7 +126,7 @@ def transient_properties(
     """
     from dbus_fast.signature import Variant
 
-    unset = sorted((_ADDED_VARIABLES | set(manager_variables)) - spec.env.keys() - _kept_for_the_guard(spec))
+    unset = sorted((_ADDED_VARIABLES | set(manager_variables)) - spec.env.keys() - _guard_variables(spec))
     argv = spec.argv
     executable = program
     if spec.guard_file is not None:
@@ -169,7 +169,7 @@ def transient_properties(
         ("LimitMEMLOCKSoft", Variant("t", UNLIMITED)),
         ("TasksMax", Variant("t", UNLIMITED)),
         ("OOMScoreAdjust", Variant("i", 0)),
-        *((name, Variant("as", units)) for name, units in _stop_order(spec).items() if units),
+        *((name, Variant("as", units)) for name, units in _stop_order_dependencies(spec).items() if units),
     ]
     if spec.guard_file is None:
         properties.append(("NotifyAccess", Variant("s", "none")))
@@ -189,11 +189,13 @@ def transient_properties(
     if spec.user is not None:
         properties.append(("User", Variant("s", spec.user)))
         if spec.disks:
-            properties += _disk_access(spec, spec.user)
+            properties += _disk_access_properties(spec, spec.user)
     return properties
 
 
-def without_unknown(properties: list[tuple[str, Variant]], refusal: str) -> list[tuple[str, Variant]] | None:
+def without_refused_property(
+    properties: list[tuple[str, Variant]], refusal: str
+) -> list[tuple[str, Variant]] | None:
     """Returns the properties without the optional property that systemd refused; ``None`` for any other refusal."""
     unknown = _UNKNOWN.search(refusal)
     if unknown is None or unknown[1] not in _OPTIONAL.intersection(name for name, _ in properties):
@@ -201,7 +203,7 @@ def without_unknown(properties: list[tuple[str, Variant]], refusal: str) -> list
     return [(name, value) for name, value in properties if name != unknown[1]]
 
 
-def _disk_access(spec: UnitSpec, user: str) -> list[tuple[str, Variant]]:
+def _disk_access_properties(spec: UnitSpec, user: str) -> list[tuple[str, Variant]]:
     """Returns the properties that put the user in each disk's access control list while the unit runs.
 
     The group ``disk`` would open all disks, and udev may undo a chown. A bind mount would give the unit a mount namespace,
@@ -212,12 +214,12 @@ def _disk_access(spec: UnitSpec, user: str) -> list[tuple[str, Variant]]:
     script = [os.path.realpath(sys.executable), "-I", str(Path(__file__).with_name("disk_access.py"))]
     return [
         ("PermissionsStartOnly", Variant("b", True)),  # these commands run as root
-        ("ExecStartPre", _commands([[*script, "grant", user, *spec.disks]])),
-        ("ExecStopPost", _commands([[*script, "revoke", user, *spec.disks]])),
+        ("ExecStartPre", _build_exec_value([[*script, "grant", user, *spec.disks]])),
+        ("ExecStopPost", _build_exec_value([[*script, "revoke", user, *spec.disks]])),
     ]
 
 
-def _commands(commands: list[list[str]]) -> Variant:
+def _build_exec_value(commands: list[list[str]]) -> Variant:
     """Returns an ``Exec*`` value that runs each command without the unit's environment and library path.
 
     That path may name directories of the unit's user.
@@ -229,7 +231,7 @@ def _commands(commands: list[list[str]]) -> Variant:
     return Variant("a(sasb)", [[loader, [*clean, *argv], False] for argv in commands])
 
 
-def _stop_order(spec: UnitSpec) -> dict[str, list[str]]:
+def _stop_order_dependencies(spec: UnitSpec) -> dict[str, list[str]]:
     """Returns the dependencies, by property name, that stop engines and gateways before the pool.
 
     At a shutdown, systemd stops a unit before the units that it is ``After``.
@@ -240,7 +242,7 @@ def _stop_order(spec: UnitSpec) -> dict[str, list[str]]:
     return {"Before": [DRAINED_SLICE, SUPERVISED_SLICE], "After": docker}
 
 
-def _kept_for_the_guard(spec: UnitSpec) -> frozenset[str]:
+def _guard_variables(spec: UnitSpec) -> frozenset[str]:
     """Returns the environment variables that the lease guard needs; empty for a unit without a guard."""
     return frozenset(GUARD_VARIABLES) if spec.guard_file is not None else frozenset()
 
@@ -255,11 +257,11 @@ def cpu_mask(cpus: str) -> bytes:
     return bytes(mask)
 
 
-def marker_of(properties: Mapping[str, Any], owner: str) -> Marker | None:
+def find_own_marker(properties: Mapping[str, Any], owner: str) -> ServiceMarker | None:
     """Returns the marker of a loaded unit of this daemon, even if systemd now rejects its settings; else ``None``."""
     if not is_loaded(properties) or properties.get("Slice", SLICE) != SLICE:
         return None
-    marker = read_marker(str(properties.get("Description", "")))
+    marker = parse_marker(str(properties.get("Description", "")))
     return marker if marker is not None and marker.owner == owner else None
 
 
@@ -287,12 +289,12 @@ def has_ended(properties: Mapping[str, Any]) -> bool:
 def process_of(
     unit_id: str,
     properties: Mapping[str, Any],
-    marker: Marker,
+    marker: ServiceMarker,
     exit_: ProcessExit | None = None,
     note: str = "",
 ) -> UnitProcess:
     """Converts service properties to a ``UnitProcess``; pass ``exit_`` if it has ended."""
-    if exit_ is None and not note and _memory_limit_ignored(properties):
+    if exit_ is None and not note and _is_memory_limit_ignored(properties):
         note = "memory_max is not enforced: systemd has no memory controller on this host"
     return UnitProcess(
         unit_id=unit_id,
@@ -305,7 +307,7 @@ def process_of(
     )
 
 
-def _memory_limit_ignored(properties: Mapping[str, Any]) -> bool:
+def _is_memory_limit_ignored(properties: Mapping[str, Any]) -> bool:
     """Returns whether MemoryMax is set but no usage is reported, as on a host without a memory controller."""
     limit = properties.get("MemoryMax", UNLIMITED)
     used = properties.get("MemoryCurrent")
@@ -342,7 +344,7 @@ def setup_problem(properties: Mapping[str, Any]) -> tuple[str, bool] | None:
     return f"systemd could not set it up (status {status})", False
 
 
-def program_of(spec: UnitSpec) -> str:
+def resolve_program(spec: UnitSpec) -> str:
     """Returns the absolute path of ``argv[0]``, found as a shell would: in the unit's own PATH.
 
     Raises:

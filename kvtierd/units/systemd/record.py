@@ -44,13 +44,13 @@ class UnitRecords:
 
     def read(self, unit_id: str) -> dict[str, Any] | None:
         """Returns the unit's record; ``None`` if it is missing or invalid."""
-        return self._file(unit_id).load(_validated, None)
+        return self._state_file(unit_id).load(_validate_record, None)
 
-    def is_requested(self, unit_id: str, instance: str) -> bool:
+    def is_stop_requested(self, unit_id: str, instance: str) -> bool:
         record = self.read(unit_id)
         return record is not None and record["instance"] == instance and bool(record.get("requested"))
 
-    def ended(self, unit_id: str, instance: str | None = None) -> UnitProcess | None:
+    def read_ended_run(self, unit_id: str, instance: str | None = None) -> UnitProcess | None:
         """Returns the run whose exit is recorded; ``None`` if there is none, or ``instance`` names another run."""
         record = self.read(unit_id)
         if record is None or (instance is not None and record["instance"] != instance):
@@ -60,23 +60,23 @@ class UnitRecords:
             return from_stored(UnitProcess, fields | {"exit": from_stored(ProcessExit, fields["exit"])})
         return None
 
-    def write_request(self, unit_id: str, instance: str) -> None:
+    def record_stop_request(self, unit_id: str, instance: str) -> None:
         """Records that a stop of this run was requested, unless its exit is recorded. Raises ``StateError``."""
-        if self.ended(unit_id, instance) is None:
-            self._file(unit_id).write({"instance": instance, "requested": True})
+        if self.read_ended_run(unit_id, instance) is None:
+            self._state_file(unit_id).write({"instance": instance, "requested": True})
 
-    def write_end(self, process: UnitProcess) -> None:
+    def record_exit(self, process: UnitProcess) -> None:
         """Records the exit of this run. Raises ``StateError``."""
         assert process.exit is not None
         record = {"instance": process.instance, "requested": process.exit.requested}
-        self._file(process.unit_id).write(record | {"process": dataclasses.asdict(process)})
+        self._state_file(process.unit_id).write(record | {"process": dataclasses.asdict(process)})
 
     def remove(self, unit_id: str) -> None:
         with contextlib.suppress(OSError):
             (self._directory / f"{unit_id}.json").unlink(missing_ok=True)
 
     @contextlib.asynccontextmanager
-    async def exclusive(self, unit_id: str, limit_seconds: float) -> AsyncIterator[None]:
+    async def lock_unit(self, unit_id: str, limit_seconds: float) -> AsyncIterator[None]:
         """Locks the unit against changes by other daemons.
 
         Raises:
@@ -102,11 +102,11 @@ class UnitRecords:
         finally:
             os.close(lock)
 
-    def _file(self, unit_id: str) -> StateFile:
+    def _state_file(self, unit_id: str) -> StateFile:
         return StateFile(self._directory / f"{unit_id}.json", SYSTEMD_RECORD)
 
 
-def _validated(record: dict[str, Any]) -> dict[str, Any]:
+def _validate_record(record: dict[str, Any]) -> dict[str, Any]:
     """Returns the record. Raises ``KeyError`` or ``TypeError`` unless ``instance`` is a string."""
     if not isinstance(record["instance"], str):
         raise TypeError("instance is no text")

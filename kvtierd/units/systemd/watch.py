@@ -11,12 +11,12 @@ import time
 from pathlib import Path
 from typing import Any
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import UnitError
 from kvtierd.units.systemd.bus import MANAGER, SystemdBus, SystemdRefusedError
-from kvtierd.units.systemd.errors import stuck
+from kvtierd.units.systemd.errors import stuck_unit_error
 from kvtierd.units.systemd.files import TRANSIENT
-from kvtierd.units.systemd.properties import SUFFIX, has_ended, marker_of, object_path, service_name
+from kvtierd.units.systemd.properties import SUFFIX, find_own_marker, has_ended, object_path, service_name
 
 # More than the ``TimeoutStartUSec`` that ``properties.py`` sets, so that systemd gives up first.
 START_LIMIT_SECONDS = 25.0
@@ -44,7 +44,7 @@ class ServiceWatch:
         self.bus = SystemdBus(self._on_signal, self._on_gap)
         self.changed = asyncio.Event()
         self._owner = owner
-        self._seen: dict[str, Properties] = {}  # as last read, updated by signals
+        self._cached_properties: dict[str, Properties] = {}  # as last read, updated by signals
         self._stale: set[str] = set()
         self._units_of_paths: dict[str, str] = {}
         # By job path, oldest first. Kept because a result can arrive before ``wait_job`` is called.
@@ -56,20 +56,20 @@ class ServiceWatch:
 
     def last_seen(self, unit_id: str) -> Properties | None:
         """Returns the cached properties, possibly stale; ``None`` if never read."""
-        return self._seen.get(unit_id)
+        return self._cached_properties.get(unit_id)
 
     def is_fresh(self, unit_id: str) -> bool:
         """Returns whether ``last_seen`` is current: the bus is connected and no signal has arrived since the read."""
-        return unit_id in self._seen and unit_id not in self._stale and self.bus.connected
+        return unit_id in self._cached_properties and unit_id not in self._stale and self.bus.connected
 
     def forget(self, unit_id: str) -> None:
         """Drops the cached properties of this unit."""
-        self._seen.pop(unit_id, None)
+        self._cached_properties.pop(unit_id, None)
 
     async def list_units(self) -> builtins.list[str]:
         """Returns the ids of all ``kvtier-*`` services, including other daemons' services."""
         try:
-            (units,) = await self.bus.manager("ListUnitsByPatterns", "asas", [], [f"kvtier-*{SUFFIX}"])
+            (units,) = await self.bus.call_manager("ListUnitsByPatterns", "asas", [], [f"kvtier-*{SUFFIX}"])
         except SystemdRefusedError as error:
             raise UnitError("systemd does not list its units", why=error.text, code="unit.denied") from error
         return [str(unit[0]).removesuffix(SUFFIX) for unit in units]
@@ -87,7 +87,7 @@ class ServiceWatch:
         self._stale.discard(unit_id)
         try:
             if not load:
-                await self.bus.manager("GetUnit", "s", service_name(unit_id))
+                await self.bus.call_manager("GetUnit", "s", service_name(unit_id))
             properties = await self.bus.properties(path)
         except SystemdRefusedError as error:
             if error.name not in {"NoSuchUnit", "UnknownObject"}:
@@ -98,10 +98,10 @@ class ServiceWatch:
         except BaseException:
             self._stale.add(unit_id)
             raise
-        self._seen[unit_id] = properties
+        self._cached_properties[unit_id] = properties
         return properties
 
-    async def is_over(self, unit_id: str, properties: Properties) -> bool:
+    async def confirm_ended(self, unit_id: str, properties: Properties) -> bool:
         """Returns whether the run has ended, and notifies systemd if systemd still waits for an empty cgroup.
 
         With the older control groups (v1) in a container the kernel does not tell systemd that a group is empty, and it
@@ -110,15 +110,15 @@ class ServiceWatch:
         if has_ended(properties):
             return True
         waits = properties.get("ActiveState") == "deactivating" and not properties.get("MainPID")
-        if not waits or await self.processes(unit_id):
+        if not waits or await self.list_processes(unit_id):
             return False
         notify_empty_cgroup(str(properties.get("ControlGroup", "")))
         return True
 
-    async def processes(self, unit_id: str) -> builtins.list[tuple[int, str]]:
+    async def list_processes(self, unit_id: str) -> builtins.list[tuple[int, str]]:
         """Returns the pid and command of each process in the unit's cgroup; empty if the unit is gone."""
         try:
-            (processes,) = await self.bus.manager("GetUnitProcesses", "s", service_name(unit_id))
+            (processes,) = await self.bus.call_manager("GetUnitProcesses", "s", service_name(unit_id))
         except SystemdRefusedError:  # gone
             return []
         return [(int(pid), str(command)) for _group, pid, command in processes if pid]
@@ -126,7 +126,7 @@ class ServiceWatch:
     async def signal(self, unit_id: str, who: str, signum: int) -> None:
         """Signals ``main`` or ``all`` processes; nothing happens when there are none."""
         try:
-            await self.bus.manager("KillUnit", "ssi", service_name(unit_id), who, int(signum))
+            await self.bus.call_manager("KillUnit", "ssi", service_name(unit_id), who, int(signum))
         except SystemdRefusedError as error:
             if error.name == "AccessDenied":
                 raise UnitError(
@@ -136,15 +136,15 @@ class ServiceWatch:
 
     async def kill_left_behind(self, unit_id: str) -> int:
         """Kills the processes that outlived the main process and returns their count."""
-        left = await self.processes(unit_id)
+        left = await self.list_processes(unit_id)
         count = len(left)
         deadline = time.monotonic() + KILL_LIMIT_SECONDS
         while left:
             await self.signal(unit_id, "all", signals.SIGKILL)
             await asyncio.sleep(0.02)
-            left = await self.processes(unit_id)
+            left = await self.list_processes(unit_id)
             if left and time.monotonic() > deadline:
-                raise stuck(unit_id, left)
+                raise stuck_unit_error(unit_id, left)
         return count
 
     # --- starting and unloading ---
@@ -179,7 +179,9 @@ class ServiceWatch:
         deadline = time.monotonic() + UNLOAD_LIMIT_SECONDS
         while True:
             properties = await self.read(unit_id)
-            if marker_of(properties, self._owner) is None or not await self.is_over(unit_id, properties):
+            if find_own_marker(properties, self._owner) is None or not await self.confirm_ended(
+                unit_id, properties
+            ):
                 return
             if properties.get("ActiveState") != "inactive" or _has_job(properties):
                 inactive_since = None
@@ -190,11 +192,11 @@ class ServiceWatch:
             elif time.monotonic() - inactive_since >= PINNED_SECONDS:
                 await self.remove_definition(unit_id)
                 return
-            with suppressed(f"unloading {service}", SystemdRefusedError):
+            with suppress_and_log(f"unloading {service}", SystemdRefusedError):
                 if properties.get("ActiveState") == "failed":
-                    await self.bus.manager("ResetFailedUnit", "s", service)
+                    await self.bus.call_manager("ResetFailedUnit", "s", service)
                 elif properties.get("SubState") == "exited":
-                    await self.bus.manager("StopUnit", "ss", service, "replace")
+                    await self.bus.call_manager("StopUnit", "ss", service, "replace")
             if time.monotonic() > deadline:
                 raise UnitError(f"systemd does not unload {service}", code="unit.start")
             await asyncio.sleep(0.005 if has_ended(properties) else 0.1)
@@ -207,7 +209,7 @@ class ServiceWatch:
         file = TRANSIENT / service_name(unit_id)
         try:
             file.unlink(missing_ok=True)
-            await self.bus.manager("Reload")
+            await self.bus.call_manager("Reload")
         except (OSError, SystemdRefusedError) as error:
             raise UnitError(
                 f"systemd keeps {file.name} loaded because another unit names it, and it cannot be removed",
@@ -242,18 +244,18 @@ class ServiceWatch:
             if unit_id is None:
                 return
             _interface, changed_properties, *_ = body
-            self._seen.setdefault(unit_id, {}).update(changed_properties)
+            self._cached_properties.setdefault(unit_id, {}).update(changed_properties)
         elif member == "JobRemoved":
             _job_id, job, service, result = body
             unit_id = str(service).removesuffix(SUFFIX)
-            if unit_id not in self._seen:
+            if unit_id not in self._cached_properties:
                 return
             self._job_results[str(job)] = str(result)
             while len(self._job_results) > KEPT_JOB_RESULTS:
                 del self._job_results[next(iter(self._job_results))]
         elif member in {"UnitNew", "UnitRemoved"}:
             unit_id = str(body[0]).removesuffix(SUFFIX)
-            if unit_id not in self._seen:
+            if unit_id not in self._cached_properties:
                 return
         else:
             return
@@ -263,7 +265,7 @@ class ServiceWatch:
 
     def _on_gap(self) -> None:
         """Marks all units stale and wakes the waiters, since signals may have been missed."""
-        self._stale |= self._seen.keys()
+        self._stale |= self._cached_properties.keys()
         self._signalled.set()
         self.changed.set()
 

@@ -16,13 +16,13 @@ from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from kvtierd.settings.sources import DROP_IN_DIRECTORY
-from kvtierd.workload.compare.modes import DROP_IN, Args, CacheMode, drop_in, modes_for
-from kvtierd.workload.load.results import RESULT
+from kvtierd.workload.compare.modes import DROP_IN, Args, CacheMode, modes_for, render_drop_in
+from kvtierd.workload.load.results import RESULT_FILE
 from kvtierd.workload.load.runner import Say
 from kvtierd.workload.load.start import RunRequest, run_load
-from kvtierd.workload.load.target import engine_target, engine_unit
-from kvtierd.workload.signals import stop_signals_ignored
-from kvtierd.workload.verify.subject import miss_memory_seconds
+from kvtierd.workload.load.target import engine_target, fetch_engine_unit
+from kvtierd.workload.signals import ignore_stop_signals
+from kvtierd.workload.verify.engine_under_test import miss_memory_seconds
 
 PASSES: Final = ("cold", "warm")
 
@@ -64,9 +64,9 @@ def compare(
     Raises:
         KvtierError: a mode could not be set or measured.
     """
-    unit = engine_unit(client, comparison.engine)
+    unit = fetch_engine_unit(client, comparison.engine)
     modes = modes_for(unit.get("plugin") or "")
-    written = _written_args(comparison, unit)
+    written = _configured_args(comparison, unit)
     if not load_settings(comparison.settings).has_pool:
         raise WorkloadError(
             f"there is no pool to compare with: {comparison.settings} has no [pool]",
@@ -80,7 +80,9 @@ def compare(
             hint="remove it and run kvtierctl apply; then again",
             code="compare.left-over",
         )
-    taken = [m.name for m in modes for p in PASSES if (_directory(comparison, m, p) / RESULT).exists()]
+    taken = [
+        m.name for m in modes for p in PASSES if (_pass_directory(comparison, m, p) / RESULT_FILE).exists()
+    ]
     if taken:
         raise WorkloadError(
             f"{comparison.request.output} already holds a comparison",
@@ -97,18 +99,18 @@ def compare(
                 changed = False
                 say(f"{mode.label}: emptying the pool")
                 client.purge()
-            finished = _measure(comparison, client, mode, outcome, api_key, say)
+            finished = _measure_mode(comparison, client, mode, outcome, api_key, say)
             if not finished:
                 break
     finally:
-        with stop_signals_ignored():
+        with ignore_stop_signals():
             say("restoring the settings")
-            _restore(comparison, client, unit["id"], drop_in_path, changed=changed)
+            _restore_settings(comparison, client, unit["id"], drop_in_path, changed=changed)
             say("")
     return outcome
 
 
-def _measure(
+def _measure_mode(
     comparison: Comparison,
     client: ControlClient,
     mode: CacheMode,
@@ -123,7 +125,7 @@ def _measure(
     target = engine_target(client, comparison.engine)
     salt = secrets.token_hex(4)
     outcome.runs[mode.label] = []
-    unit = engine_unit(client, comparison.engine)
+    unit = fetch_engine_unit(client, comparison.engine)
     driver = load_plugins().drivers.get(unit["plugin"]) if unit["uses_pool"] else None
     for pass_name in PASSES:
         follows_cold_pass = pass_name != PASSES[0]
@@ -133,15 +135,15 @@ def _measure(
             time.sleep(seconds)
         request = dataclasses.replace(
             comparison.request,
-            output=_directory(comparison, mode, pass_name),
+            output=_pass_directory(comparison, mode, pass_name),
             salt=salt,
             label=mode.label if pass_name == PASSES[-1] else f"{mode.label}, {pass_name}",
         )
 
-        def progress(text: str, pass_name: str = pass_name) -> None:
+        def report_progress(text: str, pass_name: str = pass_name) -> None:
             say(f"{mode.label}, {pass_name}: {text}" if text else "")
 
-        result, problem = run_load(request, target, api_key=api_key, say=progress)
+        result, problem = run_load(request, target, api_key=api_key, say=report_progress)
         outcome.runs[mode.label].append(request.output)
         if problem is not None:
             raise problem
@@ -151,11 +153,11 @@ def _measure(
     return True
 
 
-def _directory(comparison: Comparison, mode: CacheMode, pass_name: str) -> Path:
+def _pass_directory(comparison: Comparison, mode: CacheMode, pass_name: str) -> Path:
     return comparison.request.output / f"{mode.name}-{pass_name}"
 
 
-def _written_args(comparison: Comparison, unit: dict[str, Any]) -> Args:
+def _configured_args(comparison: Comparison, unit: dict[str, Any]) -> Args:
     """Returns the engine's args from the settings file. Raises ``WorkloadError`` if the engine is not there."""
     for engine in load_settings(comparison.settings).engine:
         if engine.name == _engine_name(unit["id"]):
@@ -177,7 +179,7 @@ def _set_mode(
     unit_id: str,
     drop_in_path: Path,
     mode: CacheMode,
-    written: Args,
+    configured_args: Args,
     say: Say,
 ) -> None:
     """Writes the mode's drop-in, or removes the drop-in for a mode without overrides, and restarts the engine.
@@ -186,12 +188,12 @@ def _set_mode(
     """
     say(f"{mode.label}: restarting the engine")
     if mode.args:
-        text = drop_in(_engine_name(unit_id), mode.args, written)
+        text = render_drop_in(_engine_name(unit_id), mode.args, configured_args)
         write_atomic(drop_in_path, text.encode())
     else:
         drop_in_path.unlink(missing_ok=True)
-    _apply(comparison, client, unit_id)
-    planned = engine_unit(client, comparison.engine)
+    _reload_and_restart(comparison, client, unit_id)
+    planned = fetch_engine_unit(client, comparison.engine)
     if mode.args and planned["uses_pool"]:
         raise WorkloadError(
             f"the engine still uses the pool in the mode {mode.label!r}",
@@ -200,7 +202,7 @@ def _set_mode(
         )
 
 
-def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
+def _reload_and_restart(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
     """Reloads the settings, restarts the engine even without a change, and raises unless the engine gets ready."""
     # A restart by the reload would drain engines one by one and not report when it is done.
     client.reload(restart_changed=False)
@@ -218,7 +220,7 @@ def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
         )
 
 
-def _restore(
+def _restore_settings(
     comparison: Comparison, client: ControlClient, unit_id: str, drop_in_path: Path, *, changed: bool
 ) -> None:
     """Removes the drop-in and, if ``changed``, restarts the engine with the operator's settings."""
@@ -228,7 +230,7 @@ def _restore(
     if not changed:
         return
     try:
-        _apply(comparison, client, unit_id)
+        _reload_and_restart(comparison, client, unit_id)
     except KvtierError as error:
         raise WorkloadError(
             "the settings were restored, but the engine could not be restarted with them",

@@ -17,7 +17,7 @@ def message_text(message: dict[str, Any], skips: Skips, where: str) -> str:
     texts = [content_text(content, skips, where)]
     for call in _as_list(message.get("tool_calls") or message.get("function_call")):
         function = call.get("function", call) if isinstance(call, dict) else call
-        texts.append(_call_text(function, skips, where))
+        texts.append(_format_tool_call(function, skips, where))
     if message.get("reasoning_content") or message.get("reasoning"):
         skips.add("the reasoning of an answer was left out", where)
     return "\n".join(filter(None, texts))
@@ -55,12 +55,12 @@ def _part_text(part: Any, skips: Skips, where: str) -> str:
         if isinstance(text := part.get("text"), str):
             return text
         if part.get("type") == "tool_use":
-            return _call_text(part, skips, where)
+            return _format_tool_call(part, skips, where)
     skips.add("a part of a message that is not text was left out", where)
     return ""
 
 
-def _call_text(call: Any, skips: Skips, where: str) -> str:
+def _format_tool_call(call: Any, skips: Skips, where: str) -> str:
     """Returns a tool call as ``name(arguments)``, or as JSON if the call has no name."""
     if not isinstance(call, dict) or not isinstance(call.get("name"), str):
         return _as_text(call, skips, where)

@@ -17,7 +17,7 @@ class EventParser:
     """
 
     def __init__(self) -> None:
-        self._rest = b""
+        self._partial_line = b""
         self._data: list[bytes] = []
         self._skip_lf = False
 
@@ -27,7 +27,7 @@ class EventParser:
         Raises:
             ValueError: one event is longer than 8 MiB.
         """
-        between_events = not self._rest and not self._data
+        between_events = not self._partial_line and not self._data
         if between_events and data.startswith(b"data: ") and data.endswith(b"\n\n"):
             payload = data[len(b"data: ") : -2]
             if b"\n" not in payload and b"\r" not in payload:
@@ -36,7 +36,7 @@ class EventParser:
 
     def end(self) -> list[bytes]:
         """Returns the data of an unterminated last event, if any. Some servers omit the closing blank line."""
-        return self._feed_lines(b"\n\n") if self._rest or self._data else []
+        return self._feed_lines(b"\n\n") if self._partial_line or self._data else []
 
     def _feed_lines(self, data: bytes) -> list[bytes]:
         """Parses the bytes line by line, buffers an incomplete event, and returns the data of complete events."""
@@ -47,8 +47,8 @@ class EventParser:
             # A CR at the end may be the first half of a CRLF.
             self._skip_lf = data.endswith(b"\r")
             data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-        *lines, self._rest = (self._rest + data).split(b"\n")
-        if len(self._rest) + sum(map(len, self._data)) > MAX_EVENT_BYTES:
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        if len(self._partial_line) + sum(map(len, self._data)) > MAX_EVENT_BYTES:
             raise ValueError(f"one event is longer than {MAX_EVENT_BYTES} bytes")
         events = []
         for line in lines:
@@ -71,7 +71,7 @@ class Chunk(NamedTuple):
     error: str = ""
 
 
-def read_chunk(data: bytes) -> Chunk:
+def parse_chunk(data: bytes) -> Chunk:
     """Parses one event of a chat or completion stream. An event with only a role, or only usage, has no text.
 
     Raises:

@@ -102,7 +102,7 @@ def summarize(
     prompt = sum(prompt_counts) if succeeded and len(prompt_counts) == len(succeeded) else None
     cached = [r.cached_tokens for r in succeeded if r.cached_tokens is not None]
 
-    def rate(count: float) -> float:
+    def per_second(count: float) -> float:
         return count / seconds if seconds > 0 else 0.0
 
     return {
@@ -114,10 +114,10 @@ def summarize(
         "output_tokens": output,
         "output_tokens_from": "events" if any(r.tokens_from == "events" for r in succeeded) else "usage",
         "cached_tokens": sum(cached) if succeeded and len(cached) == len(succeeded) else None,
-        "requests_per_second": rate(len(succeeded)),
-        "output_tokens_per_second": rate(output),
-        "total_tokens_per_second": None if prompt is None else rate(prompt + output),
-        "mean_concurrency": rate(math.fsum(r.e2e_seconds or 0.0 for r in succeeded)),
+        "requests_per_second": per_second(len(succeeded)),
+        "output_tokens_per_second": per_second(output),
+        "total_tokens_per_second": None if prompt is None else per_second(prompt + output),
+        "mean_concurrency": per_second(math.fsum(r.e2e_seconds or 0.0 for r in succeeded)),
         "ttft_seconds": distribution(r.ttft_seconds for r in succeeded),
         "tpot_seconds": distribution(r.tpot_seconds for r in succeeded),
         "inter_token_seconds": distribution(gaps_seconds),

@@ -32,7 +32,7 @@ class TurnOptions:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Session:
+class LoadSession:
     """Requests that follow each other: each question waits for the answer to the one before.
 
     ``questions`` is called when the session starts, so that the texts of a long trace need not all be in memory.
@@ -50,7 +50,7 @@ class Session:
         return self.options[index] if self.options else TurnOptions()
 
 
-def from_conversation(conversation: Conversation, salt: str) -> Session:
+def session_from_conversation(conversation: Conversation, salt: str) -> LoadSession:
     """Returns a session of the conversation's system text and questions, with ``salt`` before the first text.
 
     The dataset's answers are not sent; the server's answers take their place.
@@ -66,7 +66,7 @@ def from_conversation(conversation: Conversation, salt: str) -> Session:
         system = salt + system
     elif questions:
         questions = (salt + questions[0], *questions[1:])
-    return Session(
+    return LoadSession(
         conversation.id,
         system,
         lambda: questions,
@@ -77,10 +77,10 @@ def from_conversation(conversation: Conversation, salt: str) -> Session:
     )
 
 
-def join_turns(sessions: Iterable[Session]) -> list[Session]:
+def join_turns(sessions: Iterable[LoadSession]) -> list[LoadSession]:
     """Returns the sessions, with each untimed single request appended to the last session of its ``session_id``."""
-    chains: list[list[Session]] = []
-    latest: dict[tuple[str, str], list[Session]] = {}
+    chains: list[list[LoadSession]] = []
+    latest: dict[tuple[str, str], list[LoadSession]] = {}
     for session in sessions:
         key = (session.group, session.system)
         if not session.group or len(session.options) != 1:
@@ -90,10 +90,10 @@ def join_turns(sessions: Iterable[Session]) -> list[Session]:
         else:
             latest[key] = [session]
             chains.append(latest[key])
-    return [_joined(chain) if len(chain) > 1 else chain[0] for chain in chains]
+    return [_merge_sessions(chain) if len(chain) > 1 else chain[0] for chain in chains]
 
 
-def _joined(turns: list[Session]) -> Session:
+def _merge_sessions(turns: list[LoadSession]) -> LoadSession:
     """Returns one session whose turns are these single-request sessions, each sent as a whole prompt."""
     return dataclasses.replace(
         turns[0],
@@ -104,12 +104,12 @@ def _joined(turns: list[Session]) -> Session:
     )
 
 
-def from_trace(
+def sessions_from_trace(
     requests: Iterable[TraceRequest], salt: str, *, block_tokens: int, chars_per_token: float | None
-) -> Iterator[Session]:
+) -> Iterator[LoadSession]:
     """Yields one session per request. Equal hash ids give equal text, so the trace's shared prefixes stay shared."""
     for number, request in enumerate(requests, 1):
-        yield Session(
+        yield LoadSession(
             f"trace-{number}",
             "",
             functools.partial(_trace_questions, request, number, salt, block_tokens, chars_per_token),
@@ -126,20 +126,20 @@ def _trace_questions(
     """Returns a 1-tuple with the request's prompt: the salt, each hash id's text, and filler for any rest."""
     left = request.input_tokens
     parts = [salt] if salt else []
-    for identity in request.hash_ids:
+    for hash_id in request.hash_ids:
         if left <= 0:
             break
-        parts.append(block_text(identity, min(left, block_tokens), block_tokens, chars_per_token))
+        parts.append(block_text(hash_id, min(left, block_tokens), block_tokens, chars_per_token))
         left -= block_tokens
     if left > 0:  # the ids cover only part of the prompt: the rest is unique
         unique = number if request.timestamp_seconds is None else request.timestamp_seconds
-        parts.append(filler(f"rest-{request.hash_ids}-{unique}", left, chars_per_token))
+        parts.append(filler_text(f"rest-{request.hash_ids}-{unique}", left, chars_per_token))
     return ("".join(parts),)
 
 
-def block_text(identity: int, tokens: int, block_tokens: int, chars_per_token: float | None) -> str:
+def block_text(hash_id: int, tokens: int, block_tokens: int, chars_per_token: float | None) -> str:
     """Returns the first ``tokens`` tokens of the filler text that stands for a trace's hash id."""
-    whole = _block(identity, block_tokens, chars_per_token)
+    whole = _whole_block_text(hash_id, block_tokens, chars_per_token)
     if tokens >= block_tokens:
         return whole
     if chars_per_token is not None:
@@ -148,11 +148,11 @@ def block_text(identity: int, tokens: int, block_tokens: int, chars_per_token: f
 
 
 @functools.lru_cache(maxsize=4096)
-def _block(identity: int, tokens: int, chars_per_token: float | None) -> str:
-    return filler(f"block-{identity}", tokens, chars_per_token)
+def _whole_block_text(hash_id: int, tokens: int, chars_per_token: float | None) -> str:
+    return filler_text(f"block-{hash_id}", tokens, chars_per_token)
 
 
-def filler(seed: str, tokens: int, chars_per_token: float | None = None) -> str:
+def filler_text(seed: str, tokens: int, chars_per_token: float | None = None) -> str:
     """Returns about ``tokens`` tokens of words chosen by ``seed``: one word, or ``chars_per_token`` characters, each."""
     rng = random.Random(seed)
     if chars_per_token is None:
@@ -163,7 +163,7 @@ def filler(seed: str, tokens: int, chars_per_token: float | None = None) -> str:
 
 def warm_up_text(seed: str, chars: int) -> str:
     """Returns ``chars`` characters of filler text that no dataset has."""
-    return filler(f"warm-up-{seed}", max(chars, 1), 1.0)
+    return filler_text(f"warm-up-{seed}", max(chars, 1), 1.0)
 
 
 def salt_text(salt: str) -> str:

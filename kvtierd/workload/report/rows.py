@@ -10,9 +10,9 @@ from kvtierd.base.wording import EMULATED_NOTICE
 Row = dict[str, Any]
 
 
-def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:
+def build_comparison_rows(results: Sequence[Mapping[str, Any]]) -> list[Row]:
     """Returns one row per run; the first is the baseline. ``no_speed_up_because`` explains an omitted speed-up."""
-    rows = [_row(result, number) for number, result in enumerate(results, 1)]
+    rows = [_build_row(result, number) for number, result in enumerate(results, 1)]
     if not rows:
         return rows
     base = rows[0]
@@ -42,7 +42,7 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
             return f"{name} is not complete ({run['ended']})"
     if {was_emulated(base), was_emulated(other)} == {True, False}:
         return "only one of the two runs was emulated"
-    if _sent(base) != _sent(other):
+    if _load_signature(base) != _load_signature(other):
         return "the two runs did not do the same work (requests, concurrency, length of answers or arrival differ)"
     tiers = other.get("tiers")
     if not tiers or tiers.get("hit_rate") is None:
@@ -74,22 +74,22 @@ def emulation_notice(rows: Sequence[Mapping[str, Any]]) -> str:
     return f"EMULATED, not measured on an NPU: {', '.join(labels)}"
 
 
-def _sent(run: Mapping[str, Any]) -> tuple[Any, ...]:
+def _load_signature(run: Mapping[str, Any]) -> tuple[Any, ...]:
     """Returns the session count and load settings that must be equal for two runs to be comparable."""
     settings = run["settings"]
     names = ("concurrency", "arrival", "rate", "max_tokens", "model")
     return (run["sessions"]["planned"], *(settings.get(n) for n in names))
 
 
-def _row(result: Mapping[str, Any], number: int) -> Row:
+def _build_row(result: Mapping[str, Any], number: int) -> Row:
     """Returns a run's row of the comparison, with the speed-up fields left empty."""
     summary = result["summary"]
     tiers = result.get("tiers") or {}
 
-    def figure(name: str, which: str) -> float | None:
+    def summary_statistic(name: str, statistic: str) -> float | None:
         """Returns one statistic, such as "p50", of the summary's named distribution; ``None`` if not measured."""
         values = summary.get(name)
-        return values[which] if values else None
+        return values[statistic] if values else None
 
     return {
         "label": result.get("label") or f"run {number}",
@@ -100,11 +100,11 @@ def _row(result: Mapping[str, Any], number: int) -> Row:
         "failed": summary["failed"],
         "hit_rate": tiers.get("hit_rate"),
         **{f"{t}_share": (tiers.get(t) or {}).get("share") for t in ("l1", "l2", "l3")},
-        "ttft_mean_seconds": figure("ttft_seconds", "mean"),
-        "ttft_p50_seconds": figure("ttft_seconds", "p50"),
-        "ttft_p99_seconds": figure("ttft_seconds", "p99"),
-        "tpot_mean_seconds": figure("tpot_seconds", "mean"),
-        "e2e_mean_seconds": figure("e2e_seconds", "mean"),
+        "ttft_mean_seconds": summary_statistic("ttft_seconds", "mean"),
+        "ttft_p50_seconds": summary_statistic("ttft_seconds", "p50"),
+        "ttft_p99_seconds": summary_statistic("ttft_seconds", "p99"),
+        "tpot_mean_seconds": summary_statistic("tpot_seconds", "mean"),
+        "e2e_mean_seconds": summary_statistic("e2e_seconds", "mean"),
         "requests_per_second": summary["requests_per_second"],
         "output_tokens_per_second": summary["output_tokens_per_second"],
         "ttft_reduction": None,

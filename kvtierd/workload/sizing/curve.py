@@ -13,7 +13,7 @@ stack when the request arrives, and it hits in every cache that is larger than i
 2. ``_reused_runs`` joins neighbouring references with the same last user into a run. The blocks of a run lie directly
    below each other in the stack. The number of runs grows with the requests and not with the blocks, which makes 30
    million references a matter of seconds.
-3. ``_depths`` computes the depth of each run's first block.
+3. ``_compute_run_depths`` computes the depth of each run's first block.
 
 Example. After the requests ``a b c`` and ``a d``, the stack is ``a d b c``. A third request ``a b c`` has two runs:
 ``a`` at depth 0, and ``b c`` from depth 2 on. A cache of three blocks gives it two hits.
@@ -53,7 +53,7 @@ _NO_USER: Final = -1
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Requests:
+class _RequestBatch:
     """The block references of consecutive requests.
 
     Attributes:
@@ -66,24 +66,24 @@ class _Requests:
     lengths: SmallInts
     countable: SmallInts
 
-    def only(self, is_chosen: Mask) -> _Requests:
+    def select_references(self, is_chosen: Mask) -> _RequestBatch:
         """Returns the same requests with only the chosen references, in the same order."""
         chosen_before = np.zeros(len(is_chosen) + 1, np.int32)
         np.cumsum(is_chosen, out=chosen_before[1:])
         offsets = _offsets(self.lengths)
         starts = offsets[:-1]
         ends = offsets[1:]
-        return _Requests(
+        return _RequestBatch(
             hashes=self.hashes[is_chosen],
             lengths=chosen_before[ends] - chosen_before[starts],
             countable=chosen_before[starts + self.countable] - chosen_before[starts],
         )
 
-    def sampled(self, threshold: int) -> _Requests:
+    def sample_by_hash(self, threshold: int) -> _RequestBatch:
         """Returns the same requests with only the blocks whose highest hash bits are below the threshold."""
         if threshold >= _KEEP_ALL:
             return self
-        return self.only(self.hashes < np.uint64(threshold << (64 - _SAMPLE_BITS)))
+        return self.select_references(self.hashes < np.uint64(threshold << (64 - _SAMPLE_BITS)))
 
 
 class BlockTrace:
@@ -132,8 +132,8 @@ class BlockTrace:
         self.references += len(ids)
         self.countable_references += int(countable.sum())
         self.prompt_tokens += prompt_tokens
-        batch = _Requests(hashes, lengths.astype(np.int32), countable.astype(np.int32))
-        self._store(batch.sampled(self._threshold))
+        batch = _RequestBatch(hashes, lengths.astype(np.int32), countable.astype(np.int32))
+        self._append_batch(batch.sample_by_hash(self._threshold))
         while not self._rate_is_fixed and self._stored_references > self._max_references:
             self._halve_rate()
 
@@ -148,8 +148,8 @@ class BlockTrace:
         start = 0
         for lengths, countable in batches:
             end = start + int(lengths.sum(dtype=np.int64))
-            batch = _Requests(self._hashes[start:end], lengths, countable)
-            self._store(batch.sampled(self._threshold))
+            batch = _RequestBatch(self._hashes[start:end], lengths, countable)
+            self._append_batch(batch.sample_by_hash(self._threshold))
             start = end
 
     def _forget_batches(self) -> None:
@@ -157,7 +157,7 @@ class BlockTrace:
         self._batch_countable = []
         self._stored_references = 0
 
-    def _store(self, batch: _Requests) -> None:
+    def _append_batch(self, batch: _RequestBatch) -> None:
         start = self._stored_references
         end = start + len(batch.hashes)
         if end > len(self._hashes):
@@ -169,10 +169,10 @@ class BlockTrace:
         self._batch_lengths.append(batch.lengths)
         self._batch_countable.append(batch.countable)
 
-    def _stored_requests(self) -> _Requests:
+    def _stored_requests(self) -> _RequestBatch:
         """Returns all stored batches as one batch. The hashes are not copied."""
         empty = np.zeros(0, np.int32)  # concatenate needs at least one array
-        return _Requests(
+        return _RequestBatch(
             hashes=self._hashes[: self._stored_references],
             lengths=np.concatenate([empty, *self._batch_lengths]),
             countable=np.concatenate([empty, *self._batch_countable]),
@@ -188,7 +188,7 @@ class BlockTrace:
             return [], self.rate
         share_to_keep = min(1.0, max_references / self._stored_references)
         threshold = max(1, int(self._threshold * share_to_keep))
-        sample = self._stored_requests().sampled(threshold)
+        sample = self._stored_requests().sample_by_hash(threshold)
         starts = _offsets(sample.lengths)[:-1]
         requests = []
         for start, length, countable in zip(starts, sample.lengths, sample.countable, strict=True):
@@ -197,7 +197,7 @@ class BlockTrace:
                 requests.append((blocks, int(countable)))
         return requests, threshold / _KEEP_ALL
 
-    def curve(self) -> HitCurve:
+    def consume_into_curve(self) -> HitCurve:
         """Computes and returns the hit curve. Empties the trace and frees its memory."""
         requests = self._stored_requests()
         self._hashes = np.empty(0, np.uint64)
@@ -207,7 +207,7 @@ class BlockTrace:
         lengths = requests.lengths
         countable = requests.countable
         del requests  # the hashes are the largest array, and the next step needs their memory
-        depths = _depths(last_users, lengths, countable, self.rate, self.countable_references)
+        depths = _compute_run_depths(last_users, lengths, countable, self.rate, self.countable_references)
         if error_blocks is not None:
             error_blocks += abs(depths.missing) / self.rate
         return HitCurve(
@@ -219,7 +219,7 @@ class BlockTrace:
             error=error_blocks,
         )
 
-    def _sampling_error(self, requests: _Requests) -> float:
+    def _sampling_error(self, requests: _RequestBatch) -> float:
         """Returns the largest 95 % sampling error over many cache sizes, in blocks.
 
         The sample is split into groups, each a smaller sample of its own. The error follows from how their curves differ.
@@ -231,9 +231,9 @@ class BlockTrace:
         group_numbers = (requests.hashes & np.uint64(GROUPS - 1)).astype(np.uint8)
         curves = []
         for number in range(GROUPS):
-            group = requests.only(group_numbers == number)
+            group = requests.select_references(group_numbers == number)
             last_users = _last_users(group)
-            depths = _depths(
+            depths = _compute_run_depths(
                 last_users, group.lengths, group.countable, group_rate, self.countable_references
             )
             curves.append(depths.hits(sizes).tolist())
@@ -252,11 +252,11 @@ class HitCurve:
     references: int
     prompt_tokens: int
     rate: float
-    depths: _Depths
+    depths: _RunDepths
     error: float | None = None
 
     @property
-    def distinct(self) -> int:
+    def distinct_blocks(self) -> int:
         return round(self.depths.distinct / self.rate)
 
     @property
@@ -274,7 +274,7 @@ class HitCurve:
         return self.depths.hits(sizes)
 
 
-class _Depths:
+class _RunDepths:
     """The runs of possible hits, by their depth in the LRU stack.
 
     Attributes:
@@ -311,7 +311,7 @@ def _offsets(lengths: SmallInts) -> Ints:
     return np.concatenate((np.zeros(1, np.int64), np.cumsum(lengths, dtype=np.int64)))
 
 
-def _mixed(values: Hashes) -> Hashes:
+def _splitmix64(values: Hashes) -> Hashes:
     """Applies the finalizer of SplitMix64: every bit of a result depends on every bit of the value."""
     values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
@@ -324,13 +324,13 @@ def _prefix_hashes(ids: Hashes, lengths: Ints) -> Hashes:
     starts = np.repeat(np.cumsum(lengths) - lengths, lengths)
     positions = (np.arange(1, len(ids) + 1) - starts).view(np.uint64)
     # A running sum of hashes of (block, position) needs no loop, however long a prompt is.
-    terms = _mixed(_mixed(ids) + positions * np.uint64(0x9E3779B97F4A7C15))
+    terms = _splitmix64(_splitmix64(ids) + positions * np.uint64(0x9E3779B97F4A7C15))
     sums = np.cumsum(terms)
     sums_of_earlier_requests = (sums - terms)[starts]  # all arithmetic wraps around at 2**64
-    return _mixed(sums - sums_of_earlier_requests)
+    return _splitmix64(sums - sums_of_earlier_requests)
 
 
-def _last_users(requests: _Requests) -> SmallInts:
+def _last_users(requests: _RequestBatch) -> SmallInts:
     """Returns, for each reference, the number of the last earlier request that used the block, or ``_NO_USER``."""
     hashes = requests.hashes
     count = len(hashes)
@@ -368,9 +368,9 @@ def _reused_runs(last_users: SmallInts, request_starts: Ints) -> tuple[Ints, Int
     return starts[is_reused], lengths[is_reused]
 
 
-def _depths(
+def _compute_run_depths(
     last_users: SmallInts, lengths: SmallInts, countable: SmallInts, rate: float, countable_references: int
-) -> _Depths:
+) -> _RunDepths:
     """Returns the LRU stack depths of a sample's runs. ``countable_references`` counts the whole trace."""
     distinct = int((last_users == _NO_USER).sum())
     offsets = _offsets(lengths)
@@ -393,7 +393,7 @@ def _depths(
     missing = 0.0
     if rate < 1:
         missing = countable_references * rate - int(countable.sum(dtype=np.int64))
-    return _Depths(first_depths[can_hit], possible_hits[can_hit], rate, missing, distinct)
+    return _RunDepths(first_depths[can_hit], possible_hits[can_hit], rate, missing, distinct)
 
 
 def _sum_of_larger_before(keys: Ints, weights: Ints) -> Ints:

@@ -20,7 +20,7 @@ class SizingSupport:
     conditions: tuple[str, ...] = ()
 
 
-def ask_support(
+def query_pool_support(
     model: ModelCache,
     plugin: str | None,
     version: str | None,
@@ -43,18 +43,18 @@ def ask_support(
     if driver is None or judge is None:
         return SizingSupport()
 
-    def ask(asked_version: str | None) -> PoolSupport:
+    def support_for_version(asked_version: str | None) -> PoolSupport:
         answer: PoolSupport = judge(
             model, asked_version, tensor_parallel=tensor_parallel, block_tokens=block_tokens
         )
         return answer
 
-    support = ask(version)
+    support = support_for_version(version)
     if support.obstacle:
         return SizingSupport(conditions=(f"the pool can give no hit: {support.obstacle}; {support.remedy}",))
     versions_by_block: dict[int, list[str]] = {}
     for other_version in () if version else _list_recorded_versions(driver):
-        other_block = ask(other_version).block_tokens
+        other_block = support_for_version(other_version).block_tokens
         if other_block and other_block != support.block_tokens:
             versions_by_block.setdefault(other_block, []).append(other_version)
     conditions = tuple(

@@ -19,7 +19,7 @@ ELEMENT_BYTES: Final = {
     "fp4": 0.5,
     "int4": 0.5,
 }
-_NAMES: Final = {
+_DTYPE_ALIASES: Final = {
     **{name: name for name in ELEMENT_BYTES},
     "bfloat16": "bf16",
     "float16": "fp16",
@@ -32,7 +32,13 @@ _NAMES: Final = {
     "nvfp4": "fp4",
 }
 # compressed-tensors, ModelOpt, and three of msModelSlim
-_FIELDS: Final = ("kv_cache_scheme", "kv_cache_quant_algo", "kv_cache_type", "kv_quant_type", "fa_quant_type")
+_QUANTISATION_FIELDS: Final = (
+    "kv_cache_scheme",
+    "kv_cache_quant_algo",
+    "kv_cache_type",
+    "kv_quant_type",
+    "fa_quant_type",
+)
 _LAYER: Final = re.compile(r"(?:model\.|language_model\.|thinker\.)*layers\.(\d{1,6})\.")
 
 
@@ -58,7 +64,7 @@ def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping
         WorkloadError: ``sizing.dtype``.
     """
     if given is not None and given.lower() != "auto":
-        return CacheDtype(_standard_name(given, "--dtype"))
+        return CacheDtype(_normalize_dtype(given, "--dtype"))
     # The first field that names a type wins: in config.json, then in ``files`` in their order.
     documents = {"the configuration": model.get("quantization_config", "compression_config"), **files}
     for source, document in documents.items():
@@ -69,7 +75,7 @@ def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping
             if isinstance(document.get("quantization"), dict)
             else document
         )
-        for field in _FIELDS:
+        for field in _QUANTISATION_FIELDS:
             value = settings.get(field)
             if isinstance(value, dict):
                 value = f"{'fp' if value.get('type') == 'float' else 'int'}{value.get('num_bits')}"
@@ -78,22 +84,22 @@ def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping
                     f"{source} says that the KV cache is quantised ({field}: {value}); --dtype overrides it"
                 )
                 return CacheDtype(
-                    _standard_name(value, f"{field} of {source}"), note, _layers_without_scale(settings)
+                    _normalize_dtype(value, f"{field} of {source}"), note, _layers_without_scale(settings)
                 )
     written = model.get("dtype", "torch_dtype")
-    name = None if written is None else _standard_name(written, "the model's dtype")
+    name = None if written is None else _normalize_dtype(written, "the model's dtype")
     if name is None or name == "fp32":
         note = f"the model's dtype is {name or 'not given'}: engines then use 16 bits by default; --dtype overrides it"
         return CacheDtype("bf16", note)
     return CacheDtype(name)
 
 
-def _standard_name(value: object, what: str) -> str:
+def _normalize_dtype(value: object, origin: str) -> str:
     """Returns the data type's name in ``ELEMENT_BYTES``. Raises ``WorkloadError``, naming ``origin``, if unknown."""
-    name = _NAMES.get(str(value).strip().lower().removeprefix("torch."))
+    name = _DTYPE_ALIASES.get(str(value).strip().lower().removeprefix("torch."))
     if name is None:
         raise WorkloadError(
-            f"{what} is {value!r:.60}, which is not a known KV cache data type",
+            f"{origin} is {value!r:.60}, which is not a known KV cache data type",
             hint=f"give --dtype with one of {', '.join(ELEMENT_BYTES)}",
             code="sizing.dtype",
         )

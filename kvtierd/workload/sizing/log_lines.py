@@ -8,10 +8,10 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from kvtierd.units.client_text import LOGGED_REQUEST, without_log_tags
+from kvtierd.units.output.client_text import LOGGED_REQUEST, without_log_tags
 
 MAX_LINE_CHARACTERS: Final = 64 * 1024
-JOURNAL_BYTES: Final = '"MESSAGE":['
+JOURNAL_BYTES_MARKER: Final = '"MESSAGE":['
 """``journalctl -o json`` writes a coloured line as an array of bytes, in which no marker can be found."""
 
 # Also as rsyslog and "cat -v" spell the escape character, and as it is left after pasting.
@@ -42,7 +42,7 @@ _OTHER_PREFIX: Final = re.compile(r"\[?([\w./@-]+(?: [\w./@-]+){0,2})(?:\]:?|:| 
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class LineWriter:
+class LineOrigin:
     """The process that wrote a log line.
 
     ``source`` is the container, pod or unit; ``parents`` are the pids that passed the line on.
@@ -71,7 +71,7 @@ def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
 
 def plain_lines(line: str) -> Iterator[str]:
     """Yields a line's text without JSON wrapping, colours, log tags and quoted requests, split at line breaks."""
-    prefix, text = _unwrapped(line)
+    prefix, text = _unwrap_json_record(line)
     for part in re.split(r"[\r\n]+", text):
         if part:
             plain = _COLOUR.sub("", without_log_tags(part[:MAX_LINE_CHARACTERS]))
@@ -82,7 +82,7 @@ def plain_lines(line: str) -> Iterator[str]:
             yield prefix + LOGGED_REQUEST.split(plain, maxsplit=1)[0]
 
 
-def _unwrapped(line: str) -> tuple[str, str]:
+def _unwrap_json_record(line: str) -> tuple[str, str]:
     """Returns a source prefix and the message of a JSON log record (Docker, journald); else ``("", line)``."""
     if not line.startswith("{"):
         return "", line
@@ -97,7 +97,7 @@ def _unwrapped(line: str) -> tuple[str, str]:
         return "", line
     names = ("CONTAINER_NAME", "container_name", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT", "SYSLOG_IDENTIFIER")
     name = next((record[key] for key in names if key in record), None)
-    # The prefix imitates the journal's text form, which ``writer_of`` reads with ``_JOURNAL``.
+    # The prefix imitates the journal's text form, which ``parse_line_origin`` reads with ``_JOURNAL``.
     return f"{record.get('_HOSTNAME', '')} {name}[{record.get('_PID', 0)}]: " if name else "", message
 
 
@@ -110,7 +110,7 @@ def _journal_source(line: str, journal: re.Match[str]) -> str:
     return f"{journal['host']} {name}" if journal["host"] else name
 
 
-def writer_of(line: str) -> LineWriter:
+def parse_line_origin(line: str) -> LineOrigin:
     head = line[:1024]
     processes = list(_PROCESS.finditer(head))
     rank = _SGLANG.search(head)
@@ -132,7 +132,7 @@ def writer_of(line: str) -> LineWriter:
     if rank and rank[1]:
         names.append(rank[1].strip())
     replica = _REPLICA.search(" ".join(names))
-    return LineWriter(
+    return LineOrigin(
         source=source,
         name=names[-1] if names else "",
         replica=replica[1] if replica else "",

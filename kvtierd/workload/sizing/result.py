@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.sizing.ask import number
 from kvtierd.workload.sizing.demand import PoolSize
+from kvtierd.workload.sizing.engine_sources import round_for_json
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.hit_rates import HitRates
 from kvtierd.workload.sizing.ssd import SsdCurve
@@ -93,13 +93,13 @@ class Estimate:
         # A measured figure has no fractions that mean anything.
         is_measured = best.source in {"log", "metrics"} and best.bytes_per_token is not None
 
-        def shown(figure: TokenFigure) -> dict[str, Any]:
+        def figure_as_dict(figure: TokenFigure) -> dict[str, Any]:
             per_token = figure.bytes_per_token
             gb = figure.gb_per_1k_tokens
             return {
                 "bytes_per_token": round(per_token)
                 if is_measured and per_token is not None
-                else number(per_token),
+                else round_for_json(per_token),
                 "gb_per_1k_tokens": None if gb is None else round(gb, 6),
                 "kv_tokens": figure.kv_tokens,
                 "kv_bytes": figure.kv_bytes,
@@ -107,9 +107,14 @@ class Estimate:
                 "details": figure.details,
             }
 
-        return shown(best) | {
-            "sources": [{**shown(f), "bytes_on_cards": number(f.bytes_on_cards)} for f in self.figures],
-            "engines": [{"name": name, **shown(engine)} for f in self.figures for name, engine in f.engines],
+        return figure_as_dict(best) | {
+            "sources": [
+                {**figure_as_dict(f), "bytes_on_cards": round_for_json(f.bytes_on_cards)}
+                for f in self.figures
+            ],
+            "engines": [
+                {"name": name, **figure_as_dict(engine)} for f in self.figures for name, engine in f.engines
+            ],
         }
 
 

@@ -15,7 +15,7 @@ from kvtierd.gateway import client
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.gateway import GatewayPlan
 from kvtierd.plan.model import HttpCall
-from kvtierd.workload.verify.proof import COUNTED_SECONDS, SCRAPE_SECONDS, ProofOptions, prompt_of
+from kvtierd.workload.verify.proof import COUNTER_LAG_SECONDS, SCRAPE_SECONDS, ProofOptions, random_prompt
 
 # Of the prompt. After a hand-over, a decode engine computes only a token or a partial block.
 MAX_COMPUTED_SHARE = 0.5
@@ -64,15 +64,17 @@ async def prove_handover(
     decoders = [worker for worker in decoders if worker.model == model]
     # With a bootstrap room, a decode engine never computes a prompt: it fails without the hand-over.
     counted_urls = [worker.url for worker in decoders if worker.handover != "bootstrap"]
-    computed_before, received_before = await _counters(counted_urls, driver)
+    computed_before, received_before = await _scrape_prompt_counters(counted_urls, driver)
     body = {
         "model": model,
-        "prompt": prompt_of(options.seed, options.length),
+        "prompt": random_prompt(options.seed, options.length),
         "max_tokens": options.max_tokens,
     }
     call = HttpCall(path="/v1/completions", body=body, bearer_file=key_file)
     try:
-        prompt_tokens = await client.ask(gateway.url, call, _prompt_tokens, options.deadline_seconds)
+        prompt_tokens = await client.call_gateway(
+            gateway.url, call, _parse_prompt_token_count, options.deadline_seconds
+        )
     except client.GatewayRefusedError as error:
         if error.status in {400, 413}:
             error.why = f"a prompt of {options.length:,} characters was refused"
@@ -82,9 +84,9 @@ async def prove_handover(
         raise
     if not counted_urls:
         return HandoverProof(model, prompt_tokens, None)
-    deadline = time.monotonic() + COUNTED_SECONDS
+    deadline = time.monotonic() + COUNTER_LAG_SECONDS
     while True:  # the counters may lag behind the answer
-        computed_now, received_now = await _counters(counted_urls, driver)
+        computed_now, received_now = await _scrape_prompt_counters(counted_urls, driver)
         computed_tokens = computed_now - computed_before
         received_tokens = received_now - received_before
         if computed_tokens + received_tokens >= MAX_COMPUTED_SHARE * prompt_tokens:
@@ -94,11 +96,11 @@ async def prove_handover(
         await asyncio.sleep(0.1)
 
 
-def _prompt_tokens(body: bytes) -> int:
+def _parse_prompt_token_count(body: bytes) -> int:
     return int(json.loads(body)["usage"]["prompt_tokens"])
 
 
-async def _counters(urls: Sequence[str], driver: EngineDriver) -> tuple[int, int]:
+async def _scrape_prompt_counters(urls: Sequence[str], driver: EngineDriver) -> tuple[int, int]:
     """Scrapes the engines, and returns their total prompt tokens computed and their total received."""
     pairs = []
     for url in urls:

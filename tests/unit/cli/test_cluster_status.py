@@ -117,7 +117,7 @@ def test_the_samples_do_not_depend_on_the_terminal(monkeypatch):
 def test_peers_on_a_follower_names_the_master_once(capsys):
     reply = healthy_peers()
     reply.role, reply.why = "follower", "n1 is the master: the settings name it"
-    cluster._show(reply, as_json=False)
+    cluster._print_peers(reply, as_json=False)
     assert "epoch 1; the settings name it" in capsys.readouterr().out
 
 

@@ -15,8 +15,8 @@ from kvtierd.cli.policy import policy_lines, replay_lines, why_lines
 from kvtierd.cli.status_text import render
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ActionError, DaemonUnreachableError
-from kvtierd.policy.recorded import snapshot_line
-from kvtierd.policy.simulate import replay
+from kvtierd.policy.recording import format_snapshot_line
+from kvtierd.policy.simulate import simulate_policy
 from kvtierd.settings.policy import PolicySettings
 from tests.support.scenes import NOW, at, engine, policy, snapshot
 
@@ -171,7 +171,7 @@ def test_texts_are_as_wide_as_the_terminal_and_whole_elsewhere(run, monkeypatch)
     _, out, _ = run(FakeClient(long), "why")
     assert max(map(len, out.splitlines())) > 150
     monkeypatch.setenv("COLUMNS", "80")
-    lines = cli.fitted(why_lines(long, all_rules=False))
+    lines = cli.wrap_to_terminal(why_lines(long, all_rules=False))
     assert max(map(len, lines)) <= 80
     assert [line[:7] for line in lines[1:3]] == ["  pool-", "      w"], "what follows is further in"
     assert " ".join(" ".join(lines).split()) == " ".join(out.split())
@@ -248,7 +248,7 @@ SETTINGS = ("--settings", "examples/emulation.toml")
 
 def test_what_was_recorded_can_be_simulated(run, tmp_path):
     file = tmp_path / "r.jsonl"
-    lines = [snapshot_line(at(NOW + 15 * i, FAILING)) for i in range(5)]
+    lines = [format_snapshot_line(at(NOW + 15 * i, FAILING)) for i in range(5)]
     code, out, _ = run(FakeClient(lines=lines), "policy", "record", file)
     assert (code, out) == (0, f"5 snapshots in {file}\n")
     assert file.read_text().splitlines() == lines
@@ -265,14 +265,17 @@ def test_what_was_recorded_can_be_simulated(run, tmp_path):
 
 
 def test_what_was_kept_back_is_told_with_why():
-    off = replay(
+    off = simulate_policy(
         [at(NOW + 5 * i, FAILING) for i in range(3)],
         policy(engine_actions_per_hour=0, failed_loads="restart"),
     )
     lines = replay_lines(off)
     assert lines[0] == "3 snapshots over 10s"
     assert any(re.match(r"kept back: failed-loads: .*\(3 snapshots\)", line) for line in lines), lines
-    assert replay_lines(replay([], policy())) == ["0 snapshots over 0.0s", "nothing would have been done"]
+    assert replay_lines(simulate_policy([], policy())) == [
+        "0 snapshots over 0.0s",
+        "nothing would have been done",
+    ]
 
 
 def test_a_recording_is_not_lost_to_a_daemon_that_is_not_there(run, tmp_path):

@@ -27,7 +27,7 @@ async def test_the_watch_of_etcd_goes_on(monkeypatch, error, listed):
     client.watch.side_effect = [error, error, asyncio.CancelledError()]
     coordinator = EtcdCoordinator(EtcdConfig("c", "a", ("a",), ()), boot="boot", client=client)
     with pytest.raises(asyncio.CancelledError):
-        await coordinator._watch()
+        await coordinator._watch_etcd_keys()
     assert [failure.name for failure in tasks.repeated_failures()] == listed
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvtierd.command_lines.compose import read_compose
 from kvtierd.command_lines.script import read_script
-from kvtierd.command_lines.words import unknowns
+from kvtierd.command_lines.unknown_parts import find_unknown_parts
 
 
 def served(script):
@@ -55,7 +55,7 @@ def test_the_words_are_those_of_bash(script):
     ],
 )
 def test_what_cannot_be_known_has_its_line(script, line, text):
-    found = [unknown for word in served(script).words for unknown in unknowns(word)]
+    found = [unknown for word in served(script).words for unknown in find_unknown_parts(word)]
     assert [(unknown.line, unknown.text) for unknown in found] == [(line, text)]
 
 

@@ -92,7 +92,7 @@ class FakeNode:
         for line in ("{}", "x" * 200_000):
             yield pb.Picture(line=line)
 
-    def resolve(self, unit):
+    def resolve_unit_id(self, unit):
         if unit == "broken":
             raise RuntimeError("a fault of ours")
         if unit != "meta":
@@ -106,14 +106,14 @@ class FakeBackend:
 
 
 class FakeClusterEvents:
-    async def next(self, last):
+    async def fetch_new(self, last):
         return [
             ("n1", Event(3, 1.0, "info", "k", "", "m3")),
             ("n2", Event(9, 2.0, "error", "k", "", "elsewhere")),
         ]
 
     async def follow(self, last):
-        for event in await self.next(last):
+        for event in await self.fetch_new(last):
             yield event
         raise ClusterError("there is no cluster", code="cluster.none")
 

@@ -16,13 +16,13 @@ from kvtierd.base import sockets
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.base.http import fetch_text, kept_connections
 from kvtierd.base.tasks import next_tick, seconds_to_tick, sleep_to_tick
-from kvtierd.doctor.registry import BLOCKING, built_in
+from kvtierd.doctor.registry import BLOCKING_MODULES, built_in_checks
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.pool.clients.find import ProcessCache
 from kvtierd.pool.endpoint_status import EndpointClient
 from kvtierd.units import procfs
-from kvtierd.units.choice import BOOTED
+from kvtierd.units.backend_choice import SYSTEMD_BOOTED_PATH
 from kvtierd.units.shim import file_watch
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.shim.log_reader import OutputFollower
@@ -35,7 +35,7 @@ def test_the_daemon_imports_nothing_large_that_it_does_not_use():
     code = "import sys, kvtierd.daemon, kvtierd.plugins; kvtierd.plugins.load_plugins(); print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert "structlog" in loaded
-    assert ("dbus_fast" in loaded) == BOOTED.exists()
+    assert ("dbus_fast" in loaded) == SYSTEMD_BOOTED_PATH.exists()
     assert not {"numpy", "typer", "cryptography", "kvtierd.doctor.groups.cluster"}.intersection(loaded)
 
 
@@ -58,7 +58,7 @@ asyncio.run(footprint.keep_heap_trimmed())
 
 
 def test_the_groups_that_the_daemon_loads_have_all_blocking_checks():
-    assert {c.id for c in built_in() if c.blocks} <= {c.id for c in built_in(BLOCKING)}
+    assert {c.id for c in built_in_checks() if c.blocks} <= {c.id for c in built_in_checks(BLOCKING_MODULES)}
 
 
 def test_jitter_does_not_skip_a_turn():

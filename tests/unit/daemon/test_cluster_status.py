@@ -8,7 +8,7 @@ import pytest
 from kvtierd.cluster.peers import heartbeat
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import HeartbeatReply, PeerLink
-from kvtierd.cluster.peers.wire import MAX_PROBLEMS, checked_summary
+from kvtierd.cluster.peers.wire import MAX_PROBLEMS, validate_summary
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.daemon.verbs import cluster_status
 from kvtierd.observe.snapshot import EngineSnapshot
@@ -46,7 +46,7 @@ def test_an_engine_that_has_left_the_pool_brings_no_memory(tmp_path):
 @pytest.mark.parametrize(("count", "last"), [(MAX_PROBLEMS, "two"), (100, "93 more problems")])
 def test_any_problems_make_a_summary_that_peers_accept(tmp_path, count, last):
     summary = verbs_of(make_node(tmp_path), ["two\nlines \x1b[31m\ud800" + "x" * 5000] * count).summary()
-    assert len(checked_summary(summary).problems) == MAX_PROBLEMS
+    assert len(validate_summary(summary).problems) == MAX_PROBLEMS
     assert summary.problems[-1].startswith(last)
 
 
@@ -55,11 +55,11 @@ async def test_the_page_asks_only_when_it_is_due_and_gets_nothing_outdated(tmp_p
     monkeypatch.setattr(cluster_status, "monotonic_seconds", clock)
     monkeypatch.setattr(cluster_status, "unix_seconds", lambda: 0.0)
     verbs = verbs_of(make_node(tmp_path))
-    assert verbs.recent() is None
+    assert verbs.poll_status() is None
     await verbs.job.wait()
-    assert (verbs.recent().nodes[0].name, verbs.job.busy) == ("a", False)
+    assert (verbs.poll_status().nodes[0].name, verbs.job.busy) == ("a", False)
     clock.return_value = 160.0
-    assert (verbs.recent(), verbs.job.busy) == (None, True)
+    assert (verbs.poll_status(), verbs.job.busy) == (None, True)
     await verbs.job.wait()
 
 
@@ -87,7 +87,7 @@ async def test_hundreds_of_silent_peers_neither_delay_the_answer_nor_hide_the_on
         problem="",
         hello=mock.AsyncMock(return_value=mock_of(HeartbeatReply, summary="its summary")),
     )
-    sender = heartbeat.Heartbeat(
+    sender = heartbeat.HeartbeatSender(
         "lab", links, mock_of(LeaderCache, newest=None), lambda: heartbeat.NodeFacts("a")
     )
     assert await sender.ask_summaries(0.2) == {"alive": "its summary"}

@@ -34,7 +34,7 @@ async def test_a_switchover_goes_in_order(tmp_path: Path) -> None:
     ]  # fmt: skip
     assert event_kinds(cluster.node) == ["cluster.switchover"]
     assert (reply.epoch, reply.note) == (5, "")
-    assert not cluster.handover.handing_over
+    assert not cluster.handover.is_handing_over
 
 
 @pytest.mark.parametrize(

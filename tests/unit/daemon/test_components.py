@@ -44,7 +44,7 @@ async def break_step(lab, name):
     table.fill([dataclasses.replace(each, step=fail) if each.name == name else each for each in working])
     lab.broken_steps.add(f"{name} step")
     for _ in range(tasks.REPEATED_FAILURES):
-        assert await lab.daemon.round() == (name != "supervisor"), "whether the watchdog gets its ping"
+        assert await lab.daemon.run_round() == (name != "supervisor"), "whether the watchdog gets its ping"
     assert await failing_tasks(lab) == [InOrder(f'"{name} step"', "ValueError: injected")]
     return lambda: table.fill(working)
 
@@ -141,10 +141,10 @@ async def test_a_safeguard_that_is_left_out_names_the_step_that_it_needs(table):
             Component(name="independent", step=independent),
         ]
     )
-    await table.round(mock_of(NodePlan))
+    await table.run_round(mock_of(NodePlan))
     assert (dependent.call_count, independent.call_count) == (0, 1)
     assert table.why_planned_stops_wait() == InOrder("first step")
-    await table.round(mock_of(NodePlan))
+    await table.run_round(mock_of(NodePlan))
     assert (dependent.call_count, table.why_planned_stops_wait()) == (1, None)
 
 

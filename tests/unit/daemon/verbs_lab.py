@@ -12,10 +12,10 @@ from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.errors import ClusterError
 from kvtierd.plan.units import META_ID
-from kvtierd.pool.failover.handover import Handover
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.switchover import SwitchoverSteps
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.failover.switchover_state import SwitchoverState
+from kvtierd.pool.state_machine import PoolView
 from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_kinds,
@@ -40,7 +40,7 @@ class FakeCluster:
         }
         self.quiet = True
         self.peer_events = mock.AsyncMock(return_value=[])
-        self.view = TierView()
+        self.view = PoolView()
         self.unprepared = False
         self.newest = ClusterView(4, "a" if master else "b", since_unix_seconds=1000.0)
         leadership = (
@@ -55,7 +55,7 @@ class FakeCluster:
                 PeerLink,
                 facts=f,
                 clock=mock_of(ClockOffset, seconds=0.25),
-                events=self.peer_events,
+                fetch_events=self.peer_events,
                 is_stopped=False,
             )
             for n, f in self.facts.items()
@@ -78,12 +78,12 @@ class FakeCluster:
                 contact=lambda name: PeerContact(name, True, 1.0, "" if name in self.answers else "no route"),
             )
         self.pool = None  # as the keeper has last seen it
-        self.handover, self.link = Handover(), make_pool(self.node, keeper=self)
+        self.handover, self.link = SwitchoverState(), make_pool(self.node, keeper=self)
         mastership = mock_of(
             Mastership,
-            handover=self.handover,
+            switchover_state=self.handover,
             kill_meta=self.kill_meta,
-            update_fitness=lambda: self.calls.append("judged"),
+            update_eligibility=lambda: self.calls.append("judged"),
         )
         self.verbs = ClusterVerbs(self.node, self.link, mastership, mock_of(SwitchoverSteps))
 
@@ -108,7 +108,7 @@ class FakeCluster:
 
     async def kill_meta(self, why: str) -> None:
         self.calls.append("end-meta")
-        assert self.handover.handing_over, "nothing may start it again"
+        assert self.handover.is_handing_over, "nothing may start it again"
         del self.node.supervisor.shown[META_ID]
 
     async def hand_over(self, to: str) -> None:

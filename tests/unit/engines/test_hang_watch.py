@@ -16,19 +16,19 @@ async def test_a_failing_check_withdraws_the_verdict_and_is_reported_until_it_wo
     check = mock.AsyncMock(return_value="nothing moves")
     monkeypatch.setattr(tasks, "_failures", {})
     monkeypatch.setattr(watch, "CHECK_SECONDS", 0.01)
-    monkeypatch.setattr(watch._InstanceWatch, "_check", check)
+    monkeypatch.setattr(watch._InstanceWatch, "_check_for_hang", check)
     monkeypatch.setattr(watch, "EngineProcesses", mock.Mock(return_value=mock_of(watch.EngineProcesses)))
     node = make_node(tmp_path, "engine-a", plugins=mock_of(PluginSet, drivers={}))
     node.supervisor.set_problem = mock.Mock()
     hangs = watch.HangWatch(node, mock_of(EngineScraper), mock_of(EngineProbes), lambda: False)
-    hangs.round(node.plan)
+    hangs.run_round(node.plan)
     try:
-        await until(lambda: hangs.reason("engine-a"))
+        await until(lambda: hangs.hang_reason("engine-a"))
         check.side_effect = RuntimeError("a bug")
         await until(tasks.repeated_failures)
-        assert hangs.reason("engine-a") == ""
+        assert hangs.hang_reason("engine-a") == ""
         check.side_effect = None
-        await until(lambda: hangs.reason("engine-a"))
+        await until(lambda: hangs.hang_reason("engine-a"))
         assert tasks.repeated_failures() == []
     finally:
         hangs.cancel()

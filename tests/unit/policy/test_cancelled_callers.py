@@ -12,8 +12,8 @@ from kvtierd.errors import ActionError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
 from kvtierd.policy.actions import NodeActions
-from kvtierd.policy.holders import HolderRequests, PoolSizer
 from kvtierd.policy.interface import ActionInterface
+from kvtierd.policy.pool_sizer import HolderRequests, PoolSizer
 from kvtierd.pool.link import PoolLink
 from tests.support.mocks import mock_of
 
@@ -26,12 +26,12 @@ def adjust(work):
 
 
 def add_holder(work):
-    return PoolSizer(mock_of(ActionInterface, adjust=work)).add(1)
+    return PoolSizer(mock_of(ActionInterface, adjust=work)).add_holder(1)
 
 
 def take_request(work):
     change = mock_of(HolderChange, resize_unit="", remove_unit="")
-    return HolderRequests(mock_of(PoolSizer, add=work)).take(change, mock.Mock())
+    return HolderRequests(mock_of(PoolSizer, add_holder=work)).execute_once(change, mock.Mock())
 
 
 @pytest.mark.usefixtures("virtual_time")

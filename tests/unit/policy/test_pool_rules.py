@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.curve import PoolCurve
-from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.proposals import AddHolder, Advise, Rebalance, RemoveHolder
 from tests.support.mentions import InOrder
 from tests.support.scenes import GIB, NOW, PRESSED, QUIET, engine, findings, host, policy, pool, snapshot

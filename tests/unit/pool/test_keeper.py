@@ -14,9 +14,9 @@ from kvtierd.errors import EndpointError, MemcacheError
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import MetaAddress, NodePlan
-from kvtierd.pool.keeper import TierKeeper
-from kvtierd.pool.machine import Action, TierInputs, TierMachine, TierView
+from kvtierd.pool.controller import PoolController
 from kvtierd.pool.removal import KeyRemoval
+from kvtierd.pool.state_machine import PoolAction, PoolInputs, PoolStateMachine, PoolView
 from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, make_pool, set_settings
 
@@ -28,9 +28,9 @@ ADDRESS = MetaAddress(
 
 
 def keeper(tmp_path, *argv, endpoint=None):
-    return TierKeeper(
+    return PoolController(
         NodePlan(node="n", series="A3", meta=ADDRESS),
-        TierMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True),
+        PoolStateMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True),
         state_file=tmp_path / "tier.json",
         endpoint=endpoint,
         purge_argv=argv,
@@ -54,7 +54,7 @@ def test_a_purge_that_the_meta_service_refuses_blames_no_interpreter(tmp_path):
 
 def purging_keeper(tmp_path, endpoint, phase="serving"):
     made = keeper(tmp_path, endpoint=endpoint)
-    made._machine.view = TierView("joinable", (), phase)
+    made._machine.view = PoolView("joinable", (), phase)
     made.removal = mock_of(KeyRemoval)
     return made
 
@@ -117,7 +117,7 @@ async def test_replication_is_waited_for_in_full_unless_nothing_was_removed(
     tmp_path, monkeypatch, answers, shortened
 ):
     monkeypatch.setattr(MetaClient, "metrics_text", AsyncMock(side_effect=answers))
-    monkeypatch.setattr("kvtierd.pool.keeper.NO_REMOVAL_SECONDS", 0)
+    monkeypatch.setattr("kvtierd.pool.controller.NO_REMOVAL_SECONDS", 0)
     endpoint = mock_of(EndpointControl)
     tier = keeper(tmp_path, endpoint=endpoint)
     assert await tier.quiesce(await tier.wait_for_no_removals())
@@ -128,8 +128,8 @@ async def test_a_client_that_joins_makes_no_event_unless_it_takes_long(tmp_path)
     made = keeper(tmp_path)
 
     async def kinds_after(state, now_seconds):
-        made._machine.step = lambda _: setattr(made._machine, "view", TierView(state, (), "serving")) or ()
-        await made.step(mock_of(TierInputs, now_seconds=now_seconds))
+        made._machine.step = lambda _: setattr(made._machine, "view", PoolView(state, (), "serving")) or ()
+        await made.step(mock_of(PoolInputs, now_seconds=now_seconds))
         return [event.kind for event in made._events.last()]
 
     for state, now_seconds in (
@@ -147,7 +147,7 @@ async def test_the_pool_stays_closed_while_orphaned_keys_cannot_be_dropped(tmp_p
     endpoint = mock_of(EndpointControl)
     endpoint.unmount.side_effect = error
     tier = keeper(tmp_path, endpoint=endpoint)
-    tier._machine.step = lambda _sample: (Action.UNMOUNT, Action.SERVE, Action.ADMIT_ALL)
-    await tier.step(mock_of(TierInputs, orphaned_ranks=(2,), now_seconds=0.0))
+    tier._machine.step = lambda _sample: (PoolAction.UNMOUNT, PoolAction.SERVE, PoolAction.ADMIT_ALL)
+    await tier.step(mock_of(PoolInputs, orphaned_ranks=(2,), now_seconds=0.0))
     endpoint.unmount.assert_awaited_once_with(2)
     assert endpoint.serve.called == endpoint.admit.called == (error is None)

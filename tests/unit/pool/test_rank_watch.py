@@ -7,12 +7,12 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kvtierd.base.events import EventLog
-from kvtierd.memcache.answers import ACTIVE, PROVIDER, PROXY, UNKNOWN_ROLE, ClusterStatus, Rank, Segment
 from kvtierd.memcache.health import PoolState
+from kvtierd.memcache.rest_replies import ACTIVE, PROVIDER, PROXY, UNKNOWN_ROLE, ClusterStatus, Rank, Segment
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.pool import rank_release
-from kvtierd.pool.keeper import TierKeeper
+from kvtierd.pool.controller import PoolController
 from kvtierd.pool.link import PoolLink
 from tests.support.mocks import mock_of
 
@@ -23,7 +23,9 @@ PLAN = mock_of(NodePlan, memcache_version="1.3.0", meta=object())
 def master(monkeypatch):
     events, release = [], AsyncMock(return_value="")
     monkeypatch.setattr(rank_release, "_try_release", release)
-    pool = mock_of(PoolLink, endpoint=None, keeper=mock_of(TierKeeper, purge=AsyncMock(return_value=0.1)))
+    pool = mock_of(
+        PoolLink, endpoint=None, controller=mock_of(PoolController, purge=AsyncMock(return_value=0.1))
+    )
     node = mock_of(Node, events=mock_of(EventLog, add=lambda _severity, kind, _text: events.append(kind)))
     watch = rank_release.RankWatch(node, pool)
 
@@ -35,7 +37,7 @@ def master(monkeypatch):
             mock_of(Segment, rank=rank.rank, total_bytes=1) for rank in ranks if rank.role == PROVIDER
         ]
         cluster = ClusterStatus(ranks=tuple(ranks), unconnected_links=unconnected)
-        watch.sample(PLAN, mock_of(PoolState, cluster=cluster, segments=segments), recovering=recovering)
+        watch.update(PLAN, mock_of(PoolState, cluster=cluster, segments=segments), recovering=recovering)
         await asyncio.sleep(0)
 
     return SimpleNamespace(see=see, events=events, release=release)

@@ -9,8 +9,8 @@ from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.node.state import Node
 from kvtierd.pool.failover.direct import DirectClients
-from kvtierd.pool.failover.handover import Handover
 from kvtierd.pool.failover.remote_clients import RemoteClients
+from kvtierd.pool.failover.switchover_state import SwitchoverState
 from kvtierd.pool.link import PoolLink
 from tests.support.mocks import mock_of
 
@@ -31,6 +31,8 @@ def test_blocks_are_kept_only_if_every_other_node_has_agreed(facts, why):
         "b": mock_of(PeerLink, facts=facts and facts_from_wire(facts_to_wire(facts)))
     }
     assert (
-        RemoteClients(node, mock_of(PoolLink), mock_of(DirectClients), mock_of(Handover)).why_crash_purges()
+        RemoteClients(
+            node, mock_of(PoolLink), mock_of(DirectClients), mock_of(SwitchoverState)
+        ).why_crash_purges()
         == why
     )

@@ -16,7 +16,7 @@ def queue():
 
 @pytest.fixture
 def segments(queue):
-    return StuckSegments(mock_of(Node, queue_restart=queue.ask))
+    return StuckSegments(mock_of(Node, queue_restart=queue.enqueue))
 
 
 def test_a_segment_that_stays_is_a_problem_and_costs_one_budgeted_restart(segments, queue):

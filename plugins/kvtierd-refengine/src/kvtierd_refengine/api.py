@@ -192,12 +192,12 @@ class ResponseBuilder:
             choice["delta"] = delta | ({"content": text} if text or first else {})
         else:
             choice["text"] = text
-        return {**self._head, "object": self._stream_kind, "choices": [choice]}
+        return {**self._head, "object": self._chunk_object_type, "choices": [choice]}
 
     def usage_chunk(self, usage: Usage) -> dict[str, Any]:
         """Returns the last chunk of a stream with ``include_usage``, which has no choices."""
-        return {**self._head, "object": self._stream_kind, "choices": [], "usage": usage_body(usage)}
+        return {**self._head, "object": self._chunk_object_type, "choices": [], "usage": usage_body(usage)}
 
     @property
-    def _stream_kind(self) -> str:
+    def _chunk_object_type(self) -> str:
         return "chat.completion.chunk" if self._chat else "text_completion"

@@ -85,7 +85,7 @@ class BlockPool:
                     slot = self._blank.pop()
                 else:
                     slot, _ = self._cached.popitem(last=False)
-                    self._forget(slot)
+                    self._forget_hash(slot)
                     self.evictions += 1
                 self._references[slot] = 1
                 slots.append(slot)
@@ -143,7 +143,7 @@ class BlockPool:
         with self._lock:
             return len(self._slot_of)
 
-    def _forget(self, slot: int) -> None:
+    def _forget_hash(self, slot: int) -> None:
         block_hash = self._hash_of[slot]
         self._hash_of[slot] = None
         if block_hash is not None:

@@ -123,7 +123,7 @@ class EngineCore:
         self._running: deque[_Sequence] = deque()
         self._stepping: _Sequence | None = None  # in no queue meanwhile
         self._stopping = False
-        self._thread = threading.Thread(target=self._run, name="compute", daemon=True)
+        self._thread = threading.Thread(target=self._run_scheduler, name="compute", daemon=True)
 
     def start(self, stats: EngineStats, tier: L3Tier | None) -> None:
         """Begins to compute, with L3 when a tier is given."""
@@ -194,7 +194,7 @@ class EngineCore:
 
     # --- the compute thread ------------------------------------------------------------------------------------------
 
-    def _run(self) -> None:
+    def _run_scheduler(self) -> None:
         """Admits sequences and steps them round-robin until the core stops, and then aborts the rest."""
         while True:
             with self._changed:
@@ -208,7 +208,7 @@ class EngineCore:
                 if sequence is None and not started:
                     self._changed.wait(_NO_ROOM_SECONDS if self._waiting else _IDLE_SECONDS)
             for admitted in started:
-                self._begin(admitted)
+                self._start_l3_load(admitted)
             # Round-robin: a long prefill slows the others' tokens down, but does not stop them.
             goes_on = sequence is not None and self._step(sequence)
             with self._changed:
@@ -236,7 +236,7 @@ class EngineCore:
         while self._loaded:
             sequence, blocks = self._loaded.popleft()
             self._loading.remove(sequence)
-            self._enter(sequence, blocks)
+            self._start_running(sequence, blocks)
 
     def _admit(self) -> list[_Sequence]:
         """Gives blocks to waiting sequences in their order, and returns those admitted.
@@ -262,7 +262,7 @@ class EngineCore:
             admitted.append(sequence)
         return admitted
 
-    def _begin(self, sequence: _Sequence) -> None:
+    def _start_l3_load(self, sequence: _Sequence) -> None:
         """Asks L3 for what L1 does not have. Runs without the lock: the tier calls back with it."""
         usable = (len(sequence.prompt) - 1) // self.model.block_size
         job = LoadJob(
@@ -279,19 +279,19 @@ class EngineCore:
             self._loaded.append((sequence, blocks))
             self._changed.notify_all()
 
-    def _enter(self, sequence: _Sequence, loaded: int) -> None:
+    def _start_running(self, sequence: _Sequence, loaded_blocks: int) -> None:
         """Records the cache hits and moves the sequence to *running*."""
         assert self._stats is not None
         size = self.model.block_size
-        sequence.l3_blocks = loaded
-        for index in range(sequence.l1_blocks, sequence.l1_blocks + loaded):
+        sequence.l3_blocks = loaded_blocks
+        for index in range(sequence.l1_blocks, sequence.l1_blocks + loaded_blocks):
             self.pool.publish(sequence.slots[index], sequence.hashes[index])
-        sequence.position = (sequence.l1_blocks + loaded) * size
+        sequence.position = (sequence.l1_blocks + loaded_blocks) * size
         l1_tokens = sequence.l1_blocks * size
         total = len(sequence.prompt)
         has_tier = self._tier is not None and self._tier.state != AttachState.CLOSED
         queried = total - l1_tokens if has_tier else None
-        self._stats.prompt_started(PromptTokens(total, l1_tokens, loaded * size, queried))
+        self._stats.prompt_started(PromptTokens(total, l1_tokens, loaded_blocks * size, queried))
         self._running.append(sequence)
 
     def _step(self, sequence: _Sequence) -> bool:
@@ -300,7 +300,7 @@ class EngineCore:
             if sequence.position < len(sequence.prompt):
                 return self._prefill_chunk(sequence)
             logits = self._forward(sequence, sequence.output[-1:])
-            return self._emit(sequence, logits)
+            return self._emit_token(sequence, logits)
         except Exception:  # noqa: BLE001 - one request's fault must not end the engine
             _log.exception("a request failed; the others go on")
             self._finish(sequence, FinishReason.ERROR)
@@ -328,7 +328,7 @@ class EngineCore:
             l1_tokens=sequence.l1_blocks * size,
             l3_tokens=sequence.l3_blocks * size,
         )
-        return self._emit(sequence, logits)
+        return self._emit_token(sequence, logits)
 
     def _forward(self, sequence: _Sequence, tokens: Sequence[int]) -> FloatArray:
         """Runs the tokens through the model, advances the sequence's position and returns the last token's logits."""
@@ -337,7 +337,7 @@ class EngineCore:
         sequence.position += len(tokens)
         return logits
 
-    def _emit(self, sequence: _Sequence, logits: FloatArray) -> bool:
+    def _emit_token(self, sequence: _Sequence, logits: FloatArray) -> bool:
         """Chooses a token from the logits and sends it. After the last token, ends the sequence and returns False."""
         assert self._stats is not None
         sequence.digest.update(logits.tobytes())
@@ -410,18 +410,18 @@ class EngineCore:
 
 
 def build(
-    config_model: Model, *, l1_bytes: int, max_sequences: int, max_queue: int, prefix_cache: bool = True
+    model: Model, *, l1_bytes: int, max_sequences: int, max_queue: int, prefix_cache: bool = True
 ) -> EngineCore:
     """Returns an engine core whose L1 cache takes at most ``l1_bytes``. Raises ValueError if not one block fits."""
-    config = config_model.config
-    size = config_model.block_size
+    config = model.config
+    size = model.block_size
     shape = (config.layers, 2, config.kv_heads, size, config.head_size)
     block_bytes = config.kv_bytes_per_token * size
     blocks = l1_bytes // block_bytes
     if blocks < 1:
         raise ValueError(f"an L1 cache of {l1_bytes} bytes does not hold one block of {block_bytes} bytes")
     return EngineCore(
-        config_model,
+        model,
         BlockPool(blocks, shape),
         max_sequences=max_sequences,
         max_queue=max_queue,

@@ -56,7 +56,7 @@ class Attachment:
         self._closing = threading.Event()
         self._settled = threading.Event()
         self._state = AttachState.ATTACHING
-        self._since = clock()
+        self._attempt_started_at = clock()
         self._threads: list[threading.Thread] = []
         self.problem = ""
 
@@ -64,15 +64,15 @@ class Attachment:
     def state(self) -> AttachState:
         """The client's current state. ``hung`` is an attempt past its deadline, and may still become ``attached``."""
         with self._lock:
-            late = self._clock() - self._since > self._deadline_seconds
+            late = self._clock() - self._attempt_started_at > self._deadline_seconds
             return AttachState.HUNG if self._state == AttachState.ATTACHING and late else self._state
 
     def start(self) -> None:
         """Begins to join in the background."""
-        self._in_thread(self._run, "l3-attach")
-        threading.Thread(target=self._watch, name="l3-attach-watch", daemon=True).start()
+        self._start_tracked_thread(self._attach_with_retries, "l3-attach")
+        threading.Thread(target=self._watch_attach_deadline, name="l3-attach-watch", daemon=True).start()
 
-    def _in_thread(self, work: Callable[[], None], name: str) -> threading.Thread:
+    def _start_tracked_thread(self, work: Callable[[], None], name: str) -> threading.Thread:
         thread = threading.Thread(target=work, name=name, daemon=True)
         self._threads.append(thread)
         thread.start()
@@ -96,7 +96,7 @@ class Attachment:
             self._state = AttachState.CLOSED
         if previous_state != AttachState.ATTACHED:
             return True
-        thread = self._in_thread(self._close_store, "l3-close")
+        thread = self._start_tracked_thread(self._close_store, "l3-close")
         thread.join(timeout_seconds)
         return not thread.is_alive()
 
@@ -106,7 +106,7 @@ class Attachment:
         except Exception as error:  # noqa: BLE001 - leaving is best effort
             _log.warning("MemCache close failed: %s", error)
 
-    def _run(self) -> None:
+    def _attach_with_retries(self) -> None:
         """Tries to join with backoff, reporting each outcome, until it succeeds, fails for good or is closed."""
         delay_seconds = self._first_retry_seconds
         while not self._closing.is_set():
@@ -114,9 +114,9 @@ class Attachment:
                 # close() may have run since the loop's test; its CLOSED must not be overwritten.
                 if self._closing.is_set():
                     return
-                self._since = self._clock()
+                self._attempt_started_at = self._clock()
                 self._state = AttachState.ATTACHING
-            problem, may_retry = self._attempt()
+            problem, may_retry = self._try_attach()
             with self._lock:
                 closed_meanwhile = self._closing.is_set()
                 if closed_meanwhile:
@@ -126,7 +126,7 @@ class Attachment:
                 else:
                     self._state = AttachState.ATTACHED
                 self.problem = problem
-                took_seconds = self._clock() - self._since
+                took_seconds = self._clock() - self._attempt_started_at
             if closed_meanwhile:
                 # close() ran during the attempt, saw no attached client and closed nothing, so that is done here.
                 if not problem:
@@ -144,7 +144,7 @@ class Attachment:
                 return
             delay_seconds = min(2 * delay_seconds, _MAX_RETRY_SECONDS)
 
-    def _attempt(self) -> tuple[str, bool]:
+    def _try_attach(self) -> tuple[str, bool]:
         """Tries to join once. Returns the error ("" on success) and whether a retry can help."""
         try:
             code = self._store.open()
@@ -161,7 +161,7 @@ class Attachment:
                 return f"MemCache register_buffer of {span.size_bytes} bytes answered {code}", False
         return "", False
 
-    def _watch(self) -> None:
+    def _watch_attach_deadline(self) -> None:
         """Warns and reports ``hung`` if the first attempt to join passes its deadline."""
         if self._settled.wait(self._deadline_seconds) or self._closing.is_set():
             return

@@ -114,7 +114,7 @@ class L3Tier:
         self._guard = CallGuard(
             limit_seconds=options.call_limit_seconds,
             cooldown_seconds=options.cooldown_seconds,
-            on_trip=self._tripped,
+            on_trip=self._log_breaker_trip,
         )
         self._span = span
         self._attachment = self._new_attachment()
@@ -166,14 +166,14 @@ class L3Tier:
         """
         self._closed = True
         self._guard.shut()
-        if not self._calls_end(timeout_seconds):
+        if not self._wait_for_calls(timeout_seconds):
             _log.warning(
                 "L3 left without closing: %d MemCache calls have not returned", self._guard.in_flight
             )
             return False
         return self._attachment.close(timeout_seconds)
 
-    def _calls_end(self, timeout_seconds: float) -> bool:
+    def _wait_for_calls(self, timeout_seconds: float) -> bool:
         """Waits for the calls in flight, no longer than the timeout or one call's limit.
 
         Returns whether all have ended.
@@ -197,7 +197,7 @@ class L3Tier:
             if self.state in {AttachState.ATTACHING, AttachState.HUNG}:
                 raise TierBusyError("MemCache's init has not returned")
             self._guard.shut()
-            if not self._calls_end(timeout_seconds):
+            if not self._wait_for_calls(timeout_seconds):
                 self._guard.reopen()
                 raise TierBusyError(f"{self._guard.in_flight} MemCache calls have not returned")
             if not self._attachment.close(timeout_seconds):
@@ -281,7 +281,7 @@ class L3Tier:
         """Looks the job's blocks up, loads the prefix that the pool has, and returns the number of loaded blocks."""
         keys = [object_key(self._options.namespace, self._identity, h) for h in job.hashes]
         try:
-            present = self._exists(keys)
+            present = self._look_up_keys(keys)
         except TierUnavailableError as error:
             if error.reason != CallFailure.SKIPPED:
                 self._events.failed_lookup()
@@ -298,7 +298,7 @@ class L3Tier:
                 break
         return loaded
 
-    def _exists(self, keys: Sequence[str]) -> list[bool]:
+    def _look_up_keys(self, keys: Sequence[str]) -> list[bool]:
         """Returns for each key whether the pool has it.
 
         A failure opens the breaker and raises ``TierUnavailableError``.
@@ -314,7 +314,7 @@ class L3Tier:
     def _load_batch(self, keys: Sequence[str], hashes: Sequence[bytes], blocks: Sequence[FloatArray]) -> int:
         """Loads up to one lane of blocks; returns how many from the first on are good."""
         lane = self._take_lane()
-        spans = self._spans(lane, len(keys))
+        spans = self._lane_object_spans(lane, len(keys))
         try:
             codes = self._call_with_lane("get", lane, lambda: self._store.get(keys, spans))
         except TierUnavailableError as error:
@@ -327,22 +327,22 @@ class L3Tier:
             for index, (key, block_hash, block) in enumerate(zip(keys, hashes, blocks, strict=True)):
                 code = codes[index] if index < len(codes) else -1
                 if code != 0:
-                    self._report_bad_code(code, key)
+                    self._handle_get_error(code, key)
                     break
                 try:
                     unseal(self._lane_memory[lane, index], self._identity, block_hash, block)
                 except WrongBytesError as error:
-                    self._reject(key, str(error))
+                    self._remove_wrong_object(key, str(error))
                     break
                 good += 1
         finally:
             self._free_lanes.put(lane)
         return good
 
-    def _report_bad_code(self, code: int, key: str) -> None:
+    def _handle_get_error(self, code: int, key: str) -> None:
         """Counts a failed load. Removes an object of the wrong size, and opens the breaker at an unexpected code."""
         if code == SIZE_DIFFERS:
-            self._reject(key, "the stored size differs")
+            self._remove_wrong_object(key, "the stored size differs")
         elif code == KEY_GONE:
             # Evicted between the lookup and the get: normal for a cache, no reason to skip the tier.
             self._events.failed_load(FailedLoad.GONE, 1)
@@ -350,7 +350,7 @@ class L3Tier:
             self._events.failed_load(FailedLoad.ERROR, 1)
             self._guard.trip(f"get answered {code}")
 
-    def _reject(self, key: str, why: str) -> None:
+    def _remove_wrong_object(self, key: str, why: str) -> None:
         """Counts a wrong object and removes it: a put would leave the old value in place."""
         self._events.failed_load(FailedLoad.WRONG_BYTES, 1)
         _log.error(
@@ -390,7 +390,7 @@ class L3Tier:
         lane: int | None = None
         try:
             keys = {i: object_key(self._options.namespace, self._identity, job.hashes[i]) for i in indexes}
-            present = self._exists(list(keys.values()))
+            present = self._look_up_keys(list(keys.values()))
             missing = [i for i, there in zip(indexes, present, strict=True) if not there]
             if not missing:
                 return None
@@ -401,7 +401,7 @@ class L3Tier:
             for index in indexes:
                 unreleased.discard(index)
                 job.release(index)
-            spans = self._spans(lane, len(missing))
+            spans = self._lane_object_spans(lane, len(missing))
             missing_keys = [keys[i] for i in missing]
             put_lane = lane
             lane = None  # a put that hangs still reads the lane, so the finally block must not free it
@@ -439,9 +439,9 @@ class L3Tier:
                 self._free_lanes.put(lane)
             raise
 
-    def _spans(self, lane: int, count: int) -> list[Span]:
+    def _lane_object_spans(self, lane: int, count: int) -> list[Span]:
         base = self._lane_memory[lane].ctypes.data
         return [Span(base + i * self._object_bytes, self._object_bytes) for i in range(count)]
 
-    def _tripped(self, reason: str) -> None:
+    def _log_breaker_trip(self, reason: str) -> None:
         _log.warning("L3 is skipped for %.0f s: %s", self._options.cooldown_seconds, reason)

@@ -99,7 +99,7 @@ class Model:
         self.max_tokens = max_tokens
         random = np.random.default_rng(config.seed)
 
-        def matrix(rows: int, columns: int, gain: float = 1.0) -> FloatArray:
+        def random_matrix(rows: int, columns: int, gain: float = 1.0) -> FloatArray:
             weights = random.standard_normal((rows, columns), dtype=np.float32)
             weights *= np.float32(gain / rows**0.5)
             return weights
@@ -110,14 +110,14 @@ class Model:
         # The gain sharpens attention, so that a wrong block changes the output.
         self._layers = [
             _Layer(
-                qkv=matrix(width, width + 2 * kv_width, gain=1.5),
-                out=matrix(width, width, gain=2.0),
-                gate_up=matrix(width, 2 * config.mlp_width),
-                down=matrix(config.mlp_width, width),
+                qkv=random_matrix(width, width + 2 * kv_width, gain=1.5),
+                out=random_matrix(width, width, gain=2.0),
+                gate_up=random_matrix(width, 2 * config.mlp_width),
+                down=random_matrix(config.mlp_width, width),
             )
             for _ in range(config.layers)
         ]
-        self._head = matrix(width, VOCABULARY_SIZE)
+        self._head = random_matrix(width, VOCABULARY_SIZE)
         half = config.head_size // 2
         angles = np.outer(np.arange(max_tokens), _ROPE_BASE ** (-np.arange(half) / half))
         self._cos = np.cos(angles).astype(np.float32)[:, None, :]
@@ -162,8 +162,8 @@ class Model:
         x = self._embedding[np.asarray(tokens, dtype=np.intp)]
         for index, layer in enumerate(self._layers):
             qkv = _rms_norm(x) @ layer.qkv
-            queries = _rotate(qkv[:, : config.width].reshape(count, config.heads, -1), cos, sin)
-            keys = _rotate(qkv[:, config.width : -kv_width].reshape(count, config.kv_heads, -1), cos, sin)
+            queries = _apply_rope(qkv[:, : config.width].reshape(count, config.heads, -1), cos, sin)
+            keys = _apply_rope(qkv[:, config.width : -kv_width].reshape(count, config.kv_heads, -1), cos, sin)
             values = qkv[:, -kv_width:].reshape(count, config.kv_heads, -1)
             layer_kv = blocks[last][index]
             layer_kv[0, :, offset : offset + count] = keys.transpose(1, 0, 2)
@@ -223,7 +223,7 @@ def _rms_norm(x: FloatArray) -> FloatArray:
     return np.asarray(x / np.sqrt(mean_square + _EPSILON), dtype=np.float32)
 
 
-def _rotate(x: FloatArray, cos: FloatArray, sin: FloatArray) -> FloatArray:
+def _apply_rope(x: FloatArray, cos: FloatArray, sin: FloatArray) -> FloatArray:
     """Applies the rotary position embedding to (count, heads, head_size), in the halves layout."""
     half = x.shape[-1] // 2
     low = x[..., :half]

@@ -31,7 +31,7 @@ _EXTRA: Final = "hicache-storage-backend-extra-config"
 _L2: Final = "enable-hierarchical-cache"
 
 
-async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that the radix cache is on."""
     for line in lines:
         if "disable-radix-cache" not in line.flags:
@@ -42,7 +42,7 @@ async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[O
             yield fail(f"{line.who}: --disable-radix-cache turns L1 off, and L2 and L3 depend on it")
 
 
-async def report(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def check_reporting(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that ``--enable-metrics`` and ``--enable-cache-report`` are set."""
     for line in lines:
         missing = [
@@ -55,7 +55,7 @@ async def report(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[
         )
 
 
-async def storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
+async def check_storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that the storage back end has L2 enabled and valid JSON options."""
     for line in (line for line in lines if _BACKEND in line.flags):
         backend = line.flags[_BACKEND]
@@ -72,11 +72,11 @@ async def storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIt
             yield warn(f"{line.who}: no --{_EXTRA}: MemCache defaults to 127.0.0.1:5000 with 1 GB")
         elif not text.startswith("@"):  # the name of a file
             a3 = detect_series((await context.inventory()).npus).series == "A3"
-            for outcome in _json_problems(line, text, a3=a3):
+            for outcome in _check_storage_json(line, text, a3=a3):
                 yield outcome
 
 
-def _json_problems(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
+def _check_storage_json(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
     newest = KNOWN_VERSIONS[-1]
     try:
         problems = check_sglang_storage(
@@ -87,7 +87,7 @@ def _json_problems(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
     return [(fail if p.severity == "error" else warn)(f"{line.who}: {p.message}", p.hint) for p in problems]
 
 
-async def policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def check_storage_policies(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that SGLang writes through to L3 and waits for prefetches."""
     for line in (line for line in lines if _BACKEND in line.flags):
         yield ok("writes through and waits for prefetches")
@@ -100,7 +100,7 @@ async def policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[
             yield note(f"{line.who}: prefetch policy best_effort: a slow lookup counts as a miss")
 
 
-async def l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
+async def check_l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that L2 of all ranks, the pool and SGLang's reserve fit in host memory."""
     for line in (line for line in lines if _L2 in line.flags):
         size_gb = line.number("hicache-size", 0)
@@ -112,7 +112,7 @@ async def l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIt
         inventory = await context.inventory()
         plan = await context.plan() if context.settings else None
         pool_bytes = plan.pool.capacity_bytes if plan else 0
-        ranks = _ranks_here(line)
+        ranks = _count_local_ranks(line)
         copies = l2_copies(line.versions.get("sglang"), hybrid=line.hybrid)
         l2_bytes = size_gb * GB * ranks * copies
         text = f"{line.who}: {size_gb} GB x {ranks} ranks{' x 2 pools' if copies == 2 else ''} = {format_size(l2_bytes)}"
@@ -127,7 +127,7 @@ async def l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIt
             yield ok(text)
 
 
-def _ranks_here(line: EngineLine) -> int:
+def _count_local_ranks(line: EngineLine) -> int:
     ranks = line.number("tensor-parallel-size", 1) * line.number("pipeline-parallel-size", 1)
     if "enable-dp-attention" not in line.flags:
         ranks *= line.number("data-parallel-size", 1)
@@ -135,9 +135,9 @@ def _ranks_here(line: EngineLine) -> int:
 
 
 RULES: Final[Mapping[str, CommandRule]] = {
-    "reuse": reuse,
-    "sglang-report": report,
-    "sglang-storage": storage,
-    "sglang-policy": policy,
-    "hicache-size": l2_size,
+    "reuse": check_reuse,
+    "sglang-report": check_reporting,
+    "sglang-storage": check_storage,
+    "sglang-policy": check_storage_policies,
+    "hicache-size": check_l2_size,
 }

@@ -20,7 +20,7 @@ EMBEDDING_API: Final = EmbeddingApi(
 )
 
 
-def generation(context: EngineContext) -> HttpCall:
+def generation_call(context: EngineContext) -> HttpCall:
     """Returns a request that generates one token over the native API, which needs no model name."""
     body: dict[str, Any] = {
         "text": "kvtierd",
@@ -31,7 +31,7 @@ def generation(context: EngineContext) -> HttpCall:
     return HttpCall(path="/generate", body=body)
 
 
-def generated(body: bytes) -> str:
+def parse_generated_text(body: bytes) -> str:
     """Returns the text in an answer of /generate or of the OpenAI API.
 
     A token need not be a whole character: SGLang then gives an empty text, returned here as U+FFFD.
@@ -39,15 +39,15 @@ def generated(body: bytes) -> str:
     Raises:
         ValueError: There is no generated token in it.
     """
-    answer = _object(body)
+    answer = _parse_json_object(body)
     if "text" in answer:
         text = answer["text"]
-        count = _mapping(answer.get("meta_info")).get("completion_tokens")
+        count = _dict_or_empty(answer.get("meta_info")).get("completion_tokens")
     else:
         choices = answer.get("choices")
-        choice = _mapping(choices[0]) if isinstance(choices, list) and choices else {}
-        text = choice.get("text", _mapping(choice.get("message")).get("content"))
-        count = _mapping(answer.get("usage")).get("completion_tokens")
+        choice = _dict_or_empty(choices[0]) if isinstance(choices, list) and choices else {}
+        text = choice.get("text", _dict_or_empty(choice.get("message")).get("content"))
+        count = _dict_or_empty(answer.get("usage")).get("completion_tokens")
     if isinstance(text, str) and text:
         return text
     if isinstance(count, int) and count > 0:
@@ -55,7 +55,7 @@ def generated(body: bytes) -> str:
     raise ValueError(f"no generated token in the answer: {body[:120]!r}")
 
 
-def tokens(body: bytes) -> TierTokens:
+def parse_tier_tokens(body: bytes) -> TierTokens:
     """Returns how many of the prompt's tokens each tier served, from an answer's body.
 
     /generate always says it; the OpenAI API when the request has ``return_cached_tokens_details``. Without L3 the
@@ -64,19 +64,19 @@ def tokens(body: bytes) -> TierTokens:
     Raises:
         ValueError: The answer is not a JSON object.
     """
-    answer = _object(body)
+    answer = _parse_json_object(body)
     if "meta_info" in answer:
-        about = _mapping(answer["meta_info"])
-        prompt = _count(about.get("prompt_tokens"))
-        cached = _count(about.get("cached_tokens"))
+        about = _dict_or_empty(answer["meta_info"])
+        prompt = _count_or_none(about.get("prompt_tokens"))
+        cached = _count_or_none(about.get("cached_tokens"))
         details = about.get("cached_tokens_details")
     else:
-        usage = _mapping(answer.get("usage"))
-        prompt = _count(usage.get("prompt_tokens"))
-        cached = _count(_mapping(usage.get("prompt_tokens_details")).get("cached_tokens"))
-        details = _mapping(answer.get("sglext")).get("cached_tokens_details")
+        usage = _dict_or_empty(answer.get("usage"))
+        prompt = _count_or_none(usage.get("prompt_tokens"))
+        cached = _count_or_none(_dict_or_empty(usage.get("prompt_tokens_details")).get("cached_tokens"))
+        details = _dict_or_empty(answer.get("sglext")).get("cached_tokens_details")
     if isinstance(details, Mapping):
-        l1, l2, l3 = (_count(details.get(name)) for name in ("device", "host", "storage"))
+        l1, l2, l3 = (_count_or_none(details.get(name)) for name in ("device", "host", "storage"))
         if cached is None and l1 is not None:
             cached = l1 + (l2 or 0) + (l3 or 0)
     else:
@@ -85,7 +85,7 @@ def tokens(body: bytes) -> TierTokens:
     return TierTokens(prompt=prompt, l1=l1, l2=l2, l3=l3, computed=computed)
 
 
-def flush(
+def flush_calls(
     tiers: frozenset[Tier], *, has_l2: bool, has_l3: bool, bearer_file: str | None = None
 ) -> tuple[HttpCall, ...]:
     """Returns the requests that empty these tiers. A missing L2 counts as empty. ``bearer_file`` has the admin key.
@@ -113,7 +113,7 @@ def flush(
     return tuple(calls)
 
 
-def _object(body: bytes) -> Mapping[str, Any]:
+def _parse_json_object(body: bytes) -> Mapping[str, Any]:
     try:
         answer = json.loads(body)
     except ValueError as error:
@@ -123,10 +123,10 @@ def _object(body: bytes) -> Mapping[str, Any]:
     return answer
 
 
-def _mapping(value: Any) -> Mapping[str, Any]:
+def _dict_or_empty(value: Any) -> Mapping[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _count(value: Any) -> int | None:
+def _count_or_none(value: Any) -> int | None:
     """Returns the value if it is a non-negative integer, else ``None``."""
     return value if isinstance(value, int) and not isinstance(value, bool) and value >= 0 else None

@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, version_of
-from kvtierd_sglang.flags import BACKEND_FLAG, L1_OFF, Options
+from kvtierd_sglang.flags import BACKEND_FLAG, L1_OFF, SglangOptions
 from kvtierd_sglang.storage import BACKEND
 
 _FIRST_WITH_BACKEND: Final = (0, 5, 23)
 
 
-def why_not_pool(context: EngineContext, options: Options) -> str | None:
+def why_not_pool(context: EngineContext, options: SglangOptions) -> str | None:
     """Returns why the engine cannot use the pool, or ``None`` if it can."""
-    if options.l1_off:
+    if options.is_l1_off:
         return f"{L1_OFF} turns off the prefix cache, which L2 and L3 depend on"
-    if options.on("is-embedding"):
+    if options.is_on("is-embedding"):
         return "it embeds or reranks, as --is-embedding shows"
     is_overridden = "architectures" in str(options.flags.get("json-model-override-args"))
     # SGLang does not look at modules.json: without --is-embedding, such a model generates.

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvtierd.plugin_api import EngineContext, Note, Refusal, version_of
 from kvtierd.quantities import GIB, format_size
-from kvtierd_sglang.flags import DATA_FLAGS, PIPELINE_FLAGS, TENSOR_FLAGS, Options
+from kvtierd_sglang.flags import DATA_FLAGS, PIPELINE_FLAGS, TENSOR_FLAGS, SglangOptions
 
 GB: Final = 1000**3
 RESERVE_BYTES: Final = 10 * GIB  # HICACHE_HOST_MEMORY_RESERVE_BYTES
@@ -42,13 +42,13 @@ def l2_copies(version: str | None, *, hybrid: bool) -> int:
     return 2 if hybrid and (version_of(version) or (0,)) < (0, 5, 23) else 1
 
 
-def ranks_of(options: Options) -> int:
+def count_ranks(options: SglangOptions) -> int:
     """Returns the number of processes with a KV cache, over all hosts of the engine.
 
     Data parallelism of the attention lies inside the tensor-parallel ranks; plain data parallelism multiplies them.
     """
     ranks = options.number(*TENSOR_FLAGS) * options.number(*PIPELINE_FLAGS)
-    return ranks if options.on("enable-dp-attention") else ranks * options.number(*DATA_FLAGS)
+    return ranks if options.is_on("enable-dp-attention") else ranks * options.number(*DATA_FLAGS)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -60,12 +60,12 @@ class L2Size:
     refusals: tuple[Refusal, ...] = ()
 
 
-def size_l2(context: EngineContext, options: Options, ranks_here: int) -> L2Size:
+def size_l2(context: EngineContext, options: SglangOptions, ranks_here: int) -> L2Size:
     """Divides the engine's L2 budget among its ranks on this host."""
     budget_bytes = context.l2_bytes
     has_ratio = "hicache-ratio" in options.flags
     if budget_bytes is None:
-        return L2Size(None, notes=() if has_ratio else (_unbounded(context),))
+        return L2Size(None, notes=() if has_ratio else (_unbounded_l2_note(context),))
     if has_ratio:
         return L2Size(
             None,
@@ -134,7 +134,7 @@ def size_l2(context: EngineContext, options: Options, ranks_here: int) -> L2Size
     return L2Size(per_rank_gb, notes=tuple(notes), refusals=tuple(refusals))
 
 
-def _unbounded(context: EngineContext) -> Note:
+def _unbounded_l2_note(context: EngineContext) -> Note:
     return Note(
         code="engine.l2-unbounded",
         message="no l2 budget: SGLang sizes L2 by itself, as twice L1 but at most 80 % of the host's free memory;"

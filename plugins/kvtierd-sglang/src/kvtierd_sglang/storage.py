@@ -34,7 +34,7 @@ PREFETCH_THRESHOLD_TOKENS: Final = 1
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Rendered:
+class RenderedStorage:
     """Rendered configuration, or the refusals that prevented it."""
 
     text: str | None
@@ -58,7 +58,7 @@ def memcache_version(context: EngineContext) -> tuple[MmcVersion, tuple[Note, ..
         return newest, (Note(code="engine.memcache-version", message=text),)
 
 
-def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> Rendered:
+def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> RenderedStorage:
     """Renders the value of ``--hicache-storage-backend-extra-config``, or returns the refusals that prevent that.
 
     Every rank of the engine is one MemCache rank. With a pool holder of its own (placement standalone) it brings no
@@ -74,7 +74,7 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> Rendered:
     # Every key begins with the tag, and has no model besides. The operator's own tag still keeps engines apart.
     extra_keys["extra_backend_tag"] = f"{extra_keys.get('extra_backend_tag', '')}{IDENTITY_MARK}"
     if context.local_conf.extra.get("ock.mmc.tls.enable") == "true":
-        return Rendered(
+        return RenderedStorage(
             None,
             notes,
             (
@@ -91,18 +91,22 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> Rendered:
         if not uses_hcom(context.local_conf.protocol):
             fields["hcom_url"] = None
         conf = SglangStorageConf(**(fields | {"prefetch_threshold": threshold, "extra": extra_keys}))
-        return Rendered(render_sglang_storage(conf, version, a3=context.series == "A3"), notes)
+        return RenderedStorage(render_sglang_storage(conf, version, a3=context.series == "A3"), notes)
     except ConfError as error:
-        return Rendered(None, notes, (_refusal(error.stable_code, error.message, error.hint),))
+        return RenderedStorage(
+            None, notes, (_extra_config_refusal(error.stable_code, error.message, error.hint),)
+        )
     except ValueError as error:  # pydantic: a value of the wrong type
         error_lines = str(error).splitlines()
         hint = "numbers without quotes, sizes as text"
-        return Rendered(
-            None, notes, (_refusal("conf.wrong-type", "; ".join(error_lines[1:3]).strip(), hint),)
+        return RenderedStorage(
+            None,
+            notes,
+            (_extra_config_refusal("conf.wrong-type", "; ".join(error_lines[1:3]).strip(), hint),),
         )
 
 
-def _refusal(code: str, message: str, hint: str) -> Refusal:
+def _extra_config_refusal(code: str, message: str, hint: str) -> Refusal:
     return Refusal(code=code, message=f"args: hicache-storage-backend-extra-config: {message}", hint=hint)
 
 
@@ -128,7 +132,7 @@ def metaservice_file(context: EngineContext) -> tuple[FileSpec | None, tuple[Ref
     return FileSpec(path=f"{context.work_dir}/{META_FILE}", content=text), ()
 
 
-def key_file(context: EngineContext) -> FileSpec:
+def admin_key_file(context: EngineContext) -> FileSpec:
     """Returns the file that gives SGLang its admin key by ``--config``. A flag would show it to every local user."""
     return FileSpec(
         path=f"{context.work_dir}/{KEY_FILE}", mode="0600", content=f"admin-api-key: {SECRET_MARK}\n"

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, PrefillEngine, Remarks
-from kvtierd_sglang.flags import Options
+from kvtierd_sglang.flags import SglangOptions
 
 STORE_URL: Final = "ASCEND_MF_STORE_URL"
 STORE_PORT: Final = 24667
 
 
 def transfer_env(
-    context: EngineContext, options: Options, ports: dict[str, int], remarks: Remarks
+    context: EngineContext, options: SglangOptions, ports: dict[str, int], remarks: Remarks
 ) -> dict[str, str]:
     """Returns the transfer backend's variables, which the operator's own override.
 

@@ -23,14 +23,14 @@ from kvtierd.plugin_api import (
     version_of,
     warn,
 )
-from kvtierd_vllm.forms import LOOKUP_PORT_SINCE, NEW_STORE_SINCE, form_of
+from kvtierd_vllm.forms import LOOKUP_PORT_SINCE, NEW_STORE_SINCE, choose_form
 from kvtierd_vllm.transfer import LAYERWISE_GRAPHS, ROLES
 
 CVE_FLOOR: Final = (0, 8, 5)  # of vLLM, for CVE-2025-32444 and CVE-2025-29783
 SMALLEST_REUSED_BLOCK: Final = 128
 
 
-async def command(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def check_transfer_config(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that ``--kv-transfer-config`` is valid, selects MemCache, and has piecewise graphs if layer-wise."""
     for line in lines:
         try:
@@ -56,19 +56,19 @@ async def command(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator
         elif line.has_other_store:
             yield warn(f"{line.who}: the connector's backend is not memcache (its default is mooncake)")
         layerwise = (line.store or {}).get("use_layerwise") is True
-        if layerwise and "enforce-eager" not in line.flags and _graph_mode(line) != LAYERWISE_GRAPHS:
+        if layerwise and "enforce-eager" not in line.flags and _cudagraph_mode(line) != LAYERWISE_GRAPHS:
             yield fail(
                 f"{line.who}: use_layerwise needs piecewise graphs",
                 f'--compilation-config \'{{"cudagraph_mode": "{LAYERWISE_GRAPHS}"}}\', or --enforce-eager',
             )
 
 
-def _graph_mode(line: EngineLine) -> str:
+def _cudagraph_mode(line: EngineLine) -> str:
     mode = re.search(r"cudagraph_mode\W+(\w+)", line.flags.get("compilation-config", ""))
     return line.flags.get("compilation-config.cudagraph_mode") or (mode[1] if mode else "")
 
 
-async def versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def check_versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that vLLM, vllm-ascend and the connector's option names fit each other."""
     for line in lines:
         ascend = version_of(line.versions.get("vllm-ascend"))
@@ -78,25 +78,25 @@ async def versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterato
                 f"{line.who}: vllm-ascend {line.versions['vllm-ascend']} with vllm {line.versions['vllm']}",
                 f"pip install 'vllm=={ascend[0]}.{ascend[1]}.*'",
             )
-        for outcome in _store_options(line, ascend):
+        for outcome in _check_store_options(line, ascend):
             yield outcome
 
 
-def _store_options(line: EngineLine, ascend: tuple[int, ...] | None) -> Iterator[Outcome]:
+def _check_store_options(line: EngineLine, ascend_version: tuple[int, ...] | None) -> Iterator[Outcome]:
     """Yields findings where the pool connector's options or libraries do not fit this version of vllm-ascend."""
     if (store := line.store) is None:
         return
-    if ascend is None:
+    if ascend_version is None:
         yield unknown(f"{line.who}: the version of vllm-ascend is not known")
         return
     shown = line.versions["vllm-ascend"]
     old = "mooncake_rpc_port"
     new = "lookup_rpc_port"
-    if ascend < LOOKUP_PORT_SINCE and new in store and old not in store:
+    if ascend_version < LOOKUP_PORT_SINCE and new in store and old not in store:
         yield warn(f"{line.who}: vllm-ascend {shown} does not know {new}", f"call it {old}")
-    if ascend >= NEW_STORE_SINCE and old in store and new not in store:
+    if ascend_version >= NEW_STORE_SINCE and old in store and new not in store:
         yield warn(f"{line.who}: {old} is an outdated name in vllm-ascend {shown}", f"call it {new}")
-    if ascend < NEW_STORE_SINCE:
+    if ascend_version < NEW_STORE_SINCE:
         yield note(
             f"{line.who}: vllm-ascend {shown} needs Mooncake's libraries for backend memcache too (vllm-ascend 6229)",
             "add the directory of libmooncake to LD_LIBRARY_PATH if the engine exits on a missing library",
@@ -105,7 +105,7 @@ def _store_options(line: EngineLine, ascend: tuple[int, ...] | None) -> Iterator
             yield warn(f"{line.who}: vllm-ascend {shown} ignores kv_load_failure_policy")
 
 
-async def pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def check_pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that a given engine with the pool has one pipeline stage, or a version that supports more."""
     users = [line for line in lines if line.store is not None]
     line = next((line for line in users if line.source == "given"), None)
@@ -119,10 +119,10 @@ async def pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterato
         yield ok(f"one stage ({line.who})")
         return
     detail = f"{line.who}: {stages} pipeline stages with vllm-ascend {version or 'of unknown version'}"
-    yield ok(detail) if form_of(version, Remarks()).new else fail(detail)
+    yield ok(detail) if choose_form(version, Remarks()).is_since_0_31 else fail(detail)
 
 
-async def failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def check_failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that ``kv_load_failure_policy`` is on the outermost connector and safe to use."""
     for line in (line for line in lines if line.connectors):
         outer, *inner = line.connectors
@@ -143,7 +143,7 @@ async def failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncI
             yield warn(f"{line.who}: recompute after synchronous loads, with asynchronous scheduling")
 
 
-async def lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def check_lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that each engine has its own ``lookup_rpc_port``."""
     # Planned engines may be the very ones that run: those two are not compared with each other.
     users: dict[tuple[str, str, str], list[str]] = {}
@@ -159,7 +159,7 @@ async def lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIter
     yield ok(", ".join(dict.fromkeys(ports)))
 
 
-async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that prefix caching is on, and that blocks are large enough to be reused."""
     for line in lines:
         block = line.number("block-size", 0)
@@ -172,7 +172,7 @@ async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[O
             yield note(f"{line.who}: prefix caching is off, so L1 keeps nothing from one request to the next")
 
 
-async def advisories(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def check_advisories(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that vLLM has the fixes for the advisories about its Mooncake connector."""
     for line in lines:
         # vllm-ascend has the same version number as the vLLM that it supports.
@@ -188,11 +188,11 @@ async def advisories(lines: Sequence[EngineLine], _: CheckContext) -> AsyncItera
 
 
 RULES: Final[Mapping[str, CommandRule]] = {
-    "command": command,
-    "versions": versions,
-    "pipeline": pipeline,
-    "failure-policy": failure_policy,
-    "lookup-port": lookup_port,
-    "reuse": reuse,
-    "advisories": advisories,
+    "command": check_transfer_config,
+    "versions": check_versions,
+    "pipeline": check_pipeline,
+    "failure-policy": check_failure_policy,
+    "lookup-port": check_lookup_port,
+    "reuse": check_reuse,
+    "advisories": check_advisories,
 }

@@ -23,19 +23,19 @@ from kvtierd.plugin_api import (
     Tier,
     recorded_profile,
 )
-from kvtierd_vllm.arguments import by_name, command_line
+from kvtierd_vllm.arguments import render_args, with_canonical_names
 from kvtierd_vllm.ascend_env import DEFAULT_HASH_SEED, check_env, complete_env
 from kvtierd_vllm.connector.options import Options
-from kvtierd_vllm.hosts import follower_readiness, place
+from kvtierd_vllm.hosts import follower_readiness, place_part
 from kvtierd_vllm.kv_inputs import kv_inputs
-from kvtierd_vllm.pool_use import gets_pool
+from kvtierd_vllm.pool_use import decide_pool_use
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
     flush_calls,
-    graceful_stop,
+    plan_graceful_stop,
     program_beside,
-    quiet_access_log,
+    quiet_access_log_argv,
     restart_policy,
 )
 from kvtierd_vllm.transfer import L3_KEY, OPTIONS_KEY, KvTransferConfig
@@ -66,12 +66,12 @@ class VllmCpuDriver(VllmServer):
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         remarks = Remarks()
-        args_by_name = by_name(context.args)
+        args_by_name = with_canonical_names(context.args)
         self._check_version(context.version, remarks)
         check_env(context, remarks)
-        uses_pool = gets_pool(context, args_by_name, remarks)
-        transfer = _transfer(args_by_name.get(OPTIONS_KEY), remarks)
-        placement = place(context, args_by_name, remarks)
+        uses_pool = decide_pool_use(context, args_by_name, remarks)
+        transfer = _build_transfer_config(args_by_name.get(OPTIONS_KEY), remarks)
+        placement = place_part(context, args_by_name, remarks)
         readiness = self.readiness(context)
         python_path, files = _connector_path(context)
         driver_env = {
@@ -88,7 +88,7 @@ class VllmCpuDriver(VllmServer):
             remarks.refuse("engine.no-model", "vLLM needs a model", 'write model = "/path/of/the/model"')
         if context.devices:
             remarks.note("engine.devices-unused", "vLLM on a CPU leaves its devices alone")
-        stop_argv, stop = graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
+        stop_argv, stop = plan_graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
         return EngineLaunch(
             argv=(
                 program_beside(context.python, "vllm"),
@@ -99,11 +99,11 @@ class VllmCpuDriver(VllmServer):
                 "--port",
                 str(context.port),
                 *placement.argv,
-                *command_line(context.args, remarks, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
-                *quiet_access_log(context),
+                *render_args(context.args, remarks, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
+                *quiet_access_log_argv(context),
                 *stop_argv,
                 *(() if _DETAILS_OPTION in args_by_name else (f"--{_DETAILS_OPTION}",)),
-                *(("--kv-transfer-config", transfer.rendered()) if uses_pool else ()),
+                *(("--kv-transfer-config", transfer.to_json()) if uses_pool else ()),
             ),
             env=complete_env(context, context.memcache_env, driver_env),
             files=files,
@@ -148,7 +148,7 @@ class VllmCpuDriver(VllmServer):
             )
 
 
-def _transfer(table: Any, remarks: Remarks) -> KvTransferConfig:
+def _build_transfer_config(table: Any, remarks: Remarks) -> KvTransferConfig:
     """Returns the connector's config with the operator's table as its options. Refuses an invalid table.
 
     Failed loads are computed again.

@@ -32,7 +32,7 @@ class _GuardObstacle(NamedTuple):
     remedy: str
 
 
-def uses_guard(
+def decide_load_guard(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> bool:
     """Returns whether an engine with the pool gets the load guard: only if its args ask for it and it can work.
@@ -42,7 +42,7 @@ def uses_guard(
     wanted = args_by_name.get(GUARD_KEY)
     if wanted is False:
         return False
-    obstacle = _unknown_code(context) or _uncovered_option(context, args_by_name, options)
+    obstacle = _find_code_obstacle(context) or _find_settings_obstacle(context, args_by_name, options)
     if wanted is None:
         if obstacle is None:
             remarks.note(
@@ -99,7 +99,7 @@ def guard_files(context: EngineContext) -> tuple[FileSpec, ...]:
     return (FileSpec(path=f"{parent}/__init__.py", content=""), *modules)
 
 
-def _unknown_code(context: EngineContext) -> _GuardObstacle | None:
+def _find_code_obstacle(context: EngineContext) -> _GuardObstacle | None:
     """Returns an obstacle unless the engine's files have the fingerprints that the guard was written for."""
     fingerprints = context.profile.fingerprints
     if not fingerprints:
@@ -116,7 +116,7 @@ def _unknown_code(context: EngineContext) -> _GuardObstacle | None:
     )
 
 
-def _uncovered_option(
+def _find_settings_obstacle(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
 ) -> _GuardObstacle | None:
     """Returns an obstacle if the guard does not cover the engine's model, role or options; else ``None``."""
@@ -142,12 +142,15 @@ def _uncovered_option(
     for name in ("distributed-executor-backend", "data-parallel-backend"):
         is_set[f'args.{name} = "ray"'] = args_by_name.get(name) == "ray"
     for key, default in _SCHEDULER_KEYS.items():
-        is_set[f"args.additional-config.{key}"] = _additional(args_by_name, key) not in (None, default)
+        is_set[f"args.additional-config.{key}"] = _additional_config_value(args_by_name, key) not in (
+            None,
+            default,
+        )
     uncovered = [setting for setting, value in is_set.items() if value]
     return _GuardObstacle(f"does not cover {', '.join(uncovered)}", "leave that out") if uncovered else None
 
 
-def _additional(args_by_name: Mapping[str, Any], key: str) -> object:
+def _additional_config_value(args_by_name: Mapping[str, Any], key: str) -> object:
     """Returns an entry of additional-config, written as a table, as JSON or with a dot; ``None`` if absent."""
     table = args_by_name.get("additional-config")
     if isinstance(table, str):

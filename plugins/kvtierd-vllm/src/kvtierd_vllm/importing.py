@@ -17,9 +17,9 @@ from kvtierd.plugin_api import (
     read_engine_line,
 )
 from kvtierd_vllm.api_servers import default_api_servers
-from kvtierd_vllm.arguments import count_of
-from kvtierd_vllm.hosts import API_SERVERS_OPTION, RPC_PORT_OPTION, count_workers, local_ranks
-from kvtierd_vllm.other_stores import kept_store, other_store
+from kvtierd_vllm.arguments import read_count
+from kvtierd_vllm.hosts import API_SERVERS_OPTION, RPC_PORT_OPTION, count_local_ranks, count_workers
+from kvtierd_vllm.other_stores import find_other_store, import_kept_store
 from kvtierd_vllm.pool_use import embedding_sign
 from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, DIRECT_FIELDS, L3_KEY, OPTIONS_KEY, ROLES, SIDES
 
@@ -92,19 +92,19 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         "python": line.python,
     }
     try:
-        store = other_store(line)
+        store = find_other_store(line)
         keeps_store = bool(store) and command.keep_store
         if keeps_store:
-            role, table = kept_store(line)
+            role, table = import_kept_store(line)
         else:
-            role, table = _transfer_options(line.transfer, line.connectors, line.stores)
+            role, table = _import_transfer_options(line.transfer, line.connectors, line.stores)
     except (ValueError, TypeError, AttributeError) as error:
         raise ValueError(f"--{_TRANSFER} cannot be read: {error}") from None
     if store and not keeps_store:
         remarks.append(f"its L3 is {store}; it gets MemCache {'instead' if line.stores else 'beside that'}")
     remarks += _choose_l3_of_embedding(args, line, given["model"][0])
     workers = count_workers(args, Remarks())
-    device_indexes = _device_indexes(args.pop("device-ids")) if workers and "device-ids" in args else ()
+    device_indexes = _parse_device_ids(args.pop("device-ids")) if workers and "device-ids" in args else ()
     files = {}
     secrets = {
         name: [command.env[variable]] for name, variable in _SECRETS.items() if command.env.get(variable)
@@ -164,7 +164,7 @@ def _config_value(words: list[str]) -> str | list[str] | bool:
     return words[0] if len(words) == 1 else words
 
 
-def _device_indexes(value: object) -> tuple[int, ...]:
+def _parse_device_ids(value: object) -> tuple[int, ...]:
     """Parses ``--device-ids`` into indexes among the visible devices. Raises ``ValueError`` if it is malformed."""
     if not re.fullmatch(r"[0-9]{1,2}( *, *[0-9]{1,2})*", str(value)):
         raise ValueError(f"--device-ids is {value!r}, not a list of numbers")
@@ -176,7 +176,7 @@ def _keep_one_api_server(args: dict[str, Any]) -> None:
 
     The API server's own module runs one, whatever its options say. kvtierd may plan ``vllm serve`` instead.
     """
-    if API_SERVERS_OPTION in args or count_of(args, "data-parallel-size", Remarks()) > 1:
+    if API_SERVERS_OPTION in args or read_count(args, "data-parallel-size", Remarks()) > 1:
         args[API_SERVERS_OPTION] = 1
 
 
@@ -199,10 +199,10 @@ def _keep_placement(args: dict[str, Any]) -> list[str]:
 
     Returns a remark for such an engine, and ``[]`` for any other.
     """
-    size = count_of(args, "data-parallel-size", Remarks())
-    if count_of(args, "nnodes", Remarks()) > 1:
+    size = read_count(args, "data-parallel-size", Remarks())
+    if read_count(args, "nnodes", Remarks()) > 1:
         defaults = {"node-rank": 0, "master-addr": "127.0.0.1"}
-    elif local_ranks(args, size, Remarks()) < size and args.get("data-parallel-backend") != "ray":
+    elif count_local_ranks(args, size, Remarks()) < size and args.get("data-parallel-backend") != "ray":
         defaults = {"data-parallel-address": "127.0.0.1", RPC_PORT_OPTION: 29550}
     else:
         return []
@@ -213,7 +213,7 @@ def _keep_placement(args: dict[str, Any]) -> list[str]:
     return [f"it is one part of an engine. Import the others under the same name; {together}"]
 
 
-def _transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, dict[str, Any]]:
+def _import_transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, dict[str, Any]]:
     """Returns the engine's role, and args with a ``kv-transfer`` table of all that kvtierd does not set itself.
 
     Raises ``ValueError`` for more than one connector beside the pool's.

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, KvInputs, Remarks
 from kvtierd_vllm.api_servers import loads_adapters_at_run_time
-from kvtierd_vllm.arguments import by_name, options_in_effect
+from kvtierd_vllm.arguments import options_in_effect, with_canonical_names
 from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF
 from kvtierd_vllm.transfer import TransferOptions
 
@@ -32,25 +32,27 @@ _OPTIONS: Final = _VERSION_1_OPTIONS | {
     *("speculative-config.quantization", "speculative-config.revision"),
 }
 # Where these name an absolute path, its files count in place of it.
-_PATHS: Final = frozenset({"default-mm-loras", "hf-config-path", "speculative-config.model"})
+_PATH_OPTIONS: Final = frozenset({"default-mm-loras", "hf-config-path", "speculative-config.model"})
 _MAX_LENGTH: Final = "max-model-len"  # LongRoPE chooses the rotation of all positions by it
 _ADAPTERS: Final = "lora-modules"
 _PARTITION: Final = "VLLM_PP_LAYER_PARTITION"
 # vllm-ascend's keys have a worker's rank, but not how many ranks share a block.
-_SPLIT: Final = (
+_SPLIT_OPTIONS: Final = (
     *("tensor-parallel-size", "pipeline-parallel-size"),
     *("decode-context-parallel-size", "prefill-context-parallel-size"),
     *("cp-kv-cache-interleave-size", "dcp-kv-cache-interleave-size"),
 )
-_SHORT: Final = {
+_ABBREVIATIONS: Final = {
     "tp": "tensor-parallel-size",
     "pp": "pipeline-parallel-size",
     "dcp": "decode-context-parallel-size",
     "pcp": "prefill-context-parallel-size",
     "sc": "speculative-config",
 }
-_COUNTED: Final = tuple(sorted({*_OPTIONS, *_SPLIT, *_SHORT, _ADAPTERS}))
-_LONG_NAMES: Final = sorted({name.partition(".")[0] for name in (*_OPTIONS, *_SPLIT, _ADAPTERS, _MAX_LENGTH)})
+_IDENTITY_OPTIONS: Final = tuple(sorted({*_OPTIONS, *_SPLIT_OPTIONS, *_ABBREVIATIONS, _ADAPTERS}))
+_LONG_NAMES: Final = sorted(
+    {name.partition(".")[0] for name in (*_OPTIONS, *_SPLIT_OPTIONS, _ADAPTERS, _MAX_LENGTH)}
+)
 
 
 def kv_inputs(context: EngineContext) -> KvInputs:
@@ -58,7 +60,7 @@ def kv_inputs(context: EngineContext) -> KvInputs:
 
     vLLM's block hash has an adapter's name, not its weights.
     """
-    return _inputs(context, lambda _: {})
+    return _build_kv_inputs(context, lambda _: {})
 
 
 def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInputs:
@@ -66,7 +68,7 @@ def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInp
 
     The split has a form that is equal on prefill and decode engines.
     """
-    inputs = _inputs(context, lambda flat_args: _ascend_options(context, transfer, flat_args))
+    inputs = _build_kv_inputs(context, lambda flat_args: _ascend_options(context, transfer, flat_args))
     return inputs.model_copy(update={"options": inputs.options | _find_layer_grouping(context, transfer)})
 
 
@@ -94,26 +96,30 @@ def _find_layer_grouping(context: EngineContext, transfer: TransferOptions) -> d
     return grouping
 
 
-def _inputs(context: EngineContext, further_options: Callable[[dict[str, Any]], dict[str, Any]]) -> KvInputs:
+def _build_kv_inputs(
+    context: EngineContext, further_options: Callable[[dict[str, Any]], dict[str, Any]]
+) -> KvInputs:
     """Returns the weights and options that change the KV, plus those that ``further_options`` derives from the args."""
 
     def select(flat_args: dict[str, Any], names: frozenset[str]) -> tuple[tuple[str, ...], dict[str, Any]]:
         """Returns the paths of model and adapters, and the named options with adapter names and further options."""
         options = {
-            name: value for name, value in flat_args.items() if _is_in(names, name) and value != "auto"
+            name: value
+            for name, value in flat_args.items()
+            if _is_option_listed(names, name) and value != "auto"
         }
         given = flat_args.get(_ADAPTERS, [])
-        adapters = sorted(map(_adapter, given if isinstance(given, list) else [given]))
+        adapters = sorted(map(_parse_adapter, given if isinstance(given, list) else [given]))
         options["adapters"] = [name for name, _ in adapters]
         return (context.model, *(path for _, path in adapters)), options | further_options(flat_args)
 
-    flat_args = _flat(_spelled_out(context))
+    flat_args = _flatten_args(_args_by_full_name(context))
     weights, options = select(flat_args, _OPTIONS)
     for name in sorted(options):
-        if _is_in(_PATHS, name) and _is_absolute(options[name]):
+        if _is_option_listed(_PATH_OPTIONS, name) and _is_absolute_path(options[name]):
             weights += (options[name],)
             options[name] = "files"
-    option_file = options.pop("config") if _is_absolute(options.get("config")) else ""
+    option_file = options.pop("config") if _is_absolute_path(options.get("config")) else ""
     max_length = {_MAX_LENGTH: flat_args.get(_MAX_LENGTH, "")}
     if "longrope" in str(options) or "hf-config-path" in options:  # the model's config.json does not tell
         options |= max_length
@@ -122,29 +128,29 @@ def _inputs(context: EngineContext, further_options: Callable[[dict[str, Any]], 
         options=options,
         long_rope_options=max_length if option_file or _MAX_LENGTH in flat_args else {},
         option_file=option_file,
-        file_options=_COUNTED if option_file else (),
-        version_1=select(_flat(context.args), _VERSION_1_OPTIONS),
+        file_options=_IDENTITY_OPTIONS if option_file else (),
+        version_1=select(_flatten_args(context.args), _VERSION_1_OPTIONS),
     )
 
 
-def _is_in(names: frozenset[str], name: str) -> bool:
+def _is_option_listed(names: frozenset[str], name: str) -> bool:
     """Returns whether ``names`` has the option, or the table that it is an entry of."""
     return name in names or name.partition(".")[0] in names
 
 
-def _is_absolute(value: object) -> bool:
+def _is_absolute_path(value: object) -> bool:
     return isinstance(value, str) and value.startswith("/")
 
 
-def _spelled_out(context: EngineContext) -> dict[str, Any]:
+def _args_by_full_name(context: EngineContext) -> dict[str, Any]:
     """Returns the arguments that may count for the identity, by their full names.
 
     vLLM also takes abbreviations, and ``no-`` before a switch.
     """
     args = {}
-    for written, value in by_name(context.args).items():
+    for written, value in with_canonical_names(context.args).items():
         option, dot, key = written.partition(".")
-        for name in context.profile.meanings(_SHORT.get(option, option), _LONG_NAMES):
+        for name in context.profile.meanings(_ABBREVIATIONS.get(option, option), _LONG_NAMES):
             args[name + dot + key] = not value if option.startswith("no-") else value
     return args
 
@@ -153,7 +159,7 @@ def _ascend_options(
     context: EngineContext, transfer: TransferOptions, flat_args: dict[str, Any]
 ) -> dict[str, Any]:
     """Returns vllm-ascend's release and the parallel sizes that decide how blocks are split."""
-    split = {name: str(flat_args.get(name, 1)) for name in _SPLIT}
+    split = {name: str(flat_args.get(name, 1)) for name in _SPLIT_OPTIONS}
     if context.role != "both" and transfer.prefill and transfer.decode:
         # A decode engine reads and writes blocks in the form of the prefill engines.
         split["tensor-parallel-size"] = str(transfer.prefill.tp_size)
@@ -182,27 +188,27 @@ def _store_tp_size(transfer: TransferOptions) -> object:
     return getattr(transfer, "store_tp_size", None)
 
 
-def _flat(args: Mapping[str, Any]) -> dict[str, Any]:
+def _flatten_args(args: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments by their long names, with each entry of a table as NAME.KEY."""
     flat: dict[str, Any] = {}
-    for written, given in by_name(args).items():
-        name = _SHORT.get(written, written)
-        value = given if name == _ADAPTERS else _parsed(given)
+    for written, given in with_canonical_names(args).items():
+        name = _ABBREVIATIONS.get(written, written)
+        value = given if name == _ADAPTERS else _decode_json_object(given)
         is_table = isinstance(value, Mapping) and name != _ADAPTERS
         flat |= {f"{name}.{key}": item for key, item in value.items()} if is_table else {name: value}
     return flat
 
 
-def _adapter(given: object) -> tuple[str, str]:
+def _parse_adapter(given: object) -> tuple[str, str]:
     """Returns the name and path in an entry of ``lora-modules``, which is NAME=PATH or JSON."""
-    entry = _parsed(given)
+    entry = _decode_json_object(given)
     if isinstance(entry, Mapping):
         return str(entry.get("name")), str(entry.get("path"))
     name, _, path = str(given).partition("=")
     return name, path or name
 
 
-def _parsed(value: Any) -> Any:
+def _decode_json_object(value: Any) -> Any:
     """Decodes a string that is a JSON object, and returns any other value unchanged."""
     try:
         return json.loads(value) if isinstance(value, str) and value.startswith("{") else value

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd.plugin_api import EngineContext, Remarks
-from kvtierd_vllm.arguments import by_name, canonical
+from kvtierd_vllm.arguments import canonical_name, with_canonical_names
 from kvtierd_vllm.hosts import ray_spans_hosts
 
 KEEP_PATH_KEY: Final = "keep-model-path"
@@ -20,7 +20,9 @@ _DRAFT_TABLE: Final = "speculative-config"
 _DRAFT_PATHS: Final = (f"{_DRAFT_TABLE}.model", "spec-model")
 
 
-def why_not_linked(context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks) -> str | None:
+def find_link_obstacle(
+    context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks
+) -> str | None:
     """Returns why the engine must get the model's own path, or ``None`` if it can have the link.
 
     Refuses a ``keep-model-path`` that is no boolean.
@@ -49,10 +51,12 @@ def note_kept_path(context: EngineContext, why: str, remarks: Remarks) -> None:
     )
 
 
-def args_beside_link(context: EngineContext, args: Mapping[str, Any]) -> dict[str, Any]:
+def args_for_linked_model(context: EngineContext, args: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments with which an engine that gets the link behaves as it would with the path."""
-    given = by_name(args)
-    linked_args = {key: _with_linked_draft(context, canonical(key), value) for key, value in args.items()}
+    given = with_canonical_names(args)
+    linked_args = {
+        key: _with_linked_draft(context, canonical_name(key), value) for key, value in args.items()
+    }
     if "served-model-name" not in given:
         linked_args["served-model-name"] = context.model
     # vLLM chooses some chat templates by the end of the tokenizer's path. A file of options may name another tokenizer,

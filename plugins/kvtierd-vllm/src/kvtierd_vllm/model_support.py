@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, ModelCache, PoolSupport, Remarks
-from kvtierd_vllm.arguments import count_of, options_in_effect
-from kvtierd_vllm.forms import NEWEST, parsed_version
+from kvtierd_vllm.arguments import options_in_effect, read_count
+from kvtierd_vllm.forms import NEWEST_FORM, parse_major_minor
 from kvtierd_vllm.transfer import TransferOptions
 
 HYBRID_MANAGER_OFF: Final = "disable-hybrid-kv-cache-manager"
@@ -37,7 +37,7 @@ def judge_model(
 
     ``block_tokens`` is --block-size. An unknown version counts as the newest.
     """
-    release = _parse_release(version) or NEWEST.first
+    release = _parse_release(version) or NEWEST_FORM.first
     has_manager = release >= _CONNECTOR_HAS_MANAGER_SINCE
     if model.kind == "recurrent" and not has_manager:
         return PoolSupport(
@@ -59,10 +59,10 @@ def judge_engine(context: EngineContext, transfer: TransferOptions) -> PoolSuppo
     """Applies ``judge_model`` to an engine's settings."""
     options = options_in_effect(context)
     support = judge_model(
-        _find_model(context, transfer),
+        _effective_model_cache(context, transfer),
         context.version,
-        tensor_parallel=count_of(options, "tensor-parallel-size", Remarks()),
-        block_tokens=count_of(options, "block-size", Remarks(), default=0) or None,
+        tensor_parallel=read_count(options, "tensor-parallel-size", Remarks()),
+        block_tokens=read_count(options, "block-size", Remarks(), default=0) or None,
     )
     has_other_sizes = any(options.get(name, "auto") != "auto" for name in _SIZE_OPTIONS)
     if has_other_sizes or _parse_release(context.version) is None:
@@ -76,12 +76,12 @@ def needs_hybrid_manager(context: EngineContext, transfer: TransferOptions) -> b
     if release is None or not _MANAGER_SWITCHES.isdisjoint(options_in_effect(context)):
         return False
     if context.model_cache.kind == "compressed":
-        return release >= NEWEST.first  # it would run out of memory
-    is_recurrent = _find_model(context, transfer).kind == "recurrent"
+        return release >= NEWEST_FORM.first  # it would run out of memory
+    is_recurrent = _effective_model_cache(context, transfer).kind == "recurrent"
     return is_recurrent and _CONNECTOR_HAS_MANAGER_SINCE <= release < _MANAGER_IS_DEFAULT_SINCE
 
 
-def _find_model(context: EngineContext, transfer: TransferOptions) -> ModelCache:
+def _effective_model_cache(context: EngineContext, transfer: TransferOptions) -> ModelCache:
     """Returns the model's kind of cache, or full attention if the operator has written ``hybrid = false``."""
     return ModelCache(kind="full") if transfer.hybrid is False else context.model_cache
 
@@ -91,7 +91,7 @@ def _parse_release(version: str | None) -> tuple[int, int] | None:
 
     A build from source may have a number such as 0.1.dev7, which tells nothing.
     """
-    release = parsed_version(version or "")
+    release = parse_major_minor(version or "")
     return release if release is not None and release >= _FIRST_WITH_CONNECTOR else None
 
 

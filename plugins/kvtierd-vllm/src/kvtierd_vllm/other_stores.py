@@ -12,7 +12,7 @@ _STORE_NAMES: Final = re.compile(r"Store|LMCache|UCM|FlexKV|HF3FS")
 _KEPT_FIELDS: Final = ("kv_connector", "kv_connector_extra_config", "kv_load_failure_policy", *DIRECT_FIELDS)
 
 
-def other_store(line: EngineLine) -> str:
+def find_other_store(line: EngineLine) -> str:
     """Returns the name of the engine's store back end or connector; "" if it has none, or uses MemCache."""
     if line.uses_memcache:
         return ""
@@ -23,7 +23,7 @@ def other_store(line: EngineLine) -> str:
     return next((name for name in names if _STORE_NAMES.search(name)), "")
 
 
-def kept_store(line: EngineLine) -> tuple[str, dict[str, Any]]:
+def import_kept_store(line: EngineLine) -> tuple[str, dict[str, Any]]:
     """Returns the role, and the ``args`` that give the engine its connectors as they were, and no pool."""
     outer = line.connectors[0]
     table = {name: _without_nulls(outer[name]) for name in _KEPT_FIELDS if outer.get(name) is not None}

@@ -12,7 +12,7 @@ from typing import Final
 
 from kvtierd.plugin_api import EngineContext, EnginePatch, FileSpec, Remarks
 from kvtierd_vllm.arguments import options_in_effect
-from kvtierd_vllm.forms import parsed_version
+from kvtierd_vllm.forms import parse_major_minor
 from kvtierd_vllm.logprobs_patch import MARKER_NAME
 
 PLUGIN_NAME: Final = "kvtierd_logprobs_patch"
@@ -30,7 +30,7 @@ _SOURCE: Final = resources.files("kvtierd_vllm").joinpath("logprobs_patch.py").r
 
 def plan_patch(context: EngineContext, remarks: Remarks) -> EnginePatch | None:
     """Returns the patch for an engine with the pool, if it needs one. Notes the harm if a setting keeps the patch out."""
-    if not _has_fault(context):
+    if not _may_have_logprobs_fault(context):
         return None
     if not context.allows_patches:
         remarks.note("engine.unpatched", f"{_HARM}, since [node] patch_engines is off")
@@ -58,12 +58,12 @@ def patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
     )
 
 
-def _has_fault(context: EngineContext) -> bool:
+def _may_have_logprobs_fault(context: EngineContext) -> bool:
     """Returns whether the engine's version is unknown or has the fault, or its scheduler may be replaced.
 
     The patch does no harm to an engine without the fault.
     """
-    version = parsed_version(context.version or "")
+    version = parse_major_minor(context.version or "")
     may_replace_scheduler = (
         _OTHER_SCHEDULER.search(f"{options_in_effect(context)} {list(context.env)}") is not None
     )

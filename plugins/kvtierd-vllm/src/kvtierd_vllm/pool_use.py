@@ -9,13 +9,13 @@ from kvtierd.plugin_api import EngineContext, PoolSupport, Remarks
 from kvtierd_vllm.arguments import options_in_effect
 from kvtierd_vllm.forms import FIRST_WITH_CONNECTOR
 from kvtierd_vllm.hosts import ray_spans_hosts
-from kvtierd_vllm.transfer import L3_KEY, wants_l3
+from kvtierd_vllm.transfer import L3_KEY, read_l3_option
 
 # The values of --convert, and of --task in older versions, with which the engine generates no text.
 _POOLING_TASKS: Final = ("embed", "embedding", "classify", "score", "reward")
 
 
-def gets_pool(
+def decide_pool_use(
     context: EngineContext,
     args_by_name: Mapping[str, Any],
     remarks: Remarks,
@@ -27,7 +27,7 @@ def gets_pool(
 
     Adds a note on why the engine cannot. Refuses ``l3 = "on"`` for a version without the connector.
     """
-    if not wants_l3(args_by_name, remarks, has_pool=bool(context.local_conf_path)):
+    if not read_l3_option(args_by_name, remarks, has_pool=bool(context.local_conf_path)):
         return False
     is_demanded = L3_KEY in args_by_name
     if not has_connector:

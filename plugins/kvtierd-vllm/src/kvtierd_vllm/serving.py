@@ -23,8 +23,8 @@ from kvtierd.plugin_api import (
     TierTokens,
 )
 from kvtierd_vllm import lines, start_lines
-from kvtierd_vllm.arguments import by_name, count_of
-from kvtierd_vllm.hosts import place
+from kvtierd_vllm.arguments import read_count, with_canonical_names
+from kvtierd_vllm.hosts import place_part
 from kvtierd_vllm.load_lines import read_failed_load
 from kvtierd_vllm.metrics import read_metrics
 from kvtierd_vllm.records import before_client_text
@@ -64,7 +64,11 @@ class VllmServer:
 
     def metrics_url(self, context: EngineContext) -> str | None:
         """Returns the URL of /metrics; ``None`` on a headless part, which has no HTTP server."""
-        return None if place(context, by_name(context.args), Remarks()).headless else f"{context.url}/metrics"
+        return (
+            None
+            if place_part(context, with_canonical_names(context.args), Remarks()).headless
+            else f"{context.url}/metrics"
+        )
 
     def observe(self, metrics_text: str) -> EngineObservation:
         return read_metrics(metrics_text)
@@ -87,7 +91,7 @@ class VllmServer:
         """
         if not lines.may_match(line):
             return None
-        return read_text(lines.cleaned(line))
+        return parse_clean_line(lines.clean_line(line))
 
     def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
         """Returns the model's names in requests. Adapters are not among them."""
@@ -121,7 +125,7 @@ class VllmServer:
         Raises:
             ValueError: it is not a completion, or no token was generated.
         """
-        answer = _object(body)
+        answer = _parse_json_object(body)
         try:
             text = answer["choices"][0]["text"]
             count = (answer.get("usage") or {}).get("completion_tokens")
@@ -140,11 +144,11 @@ class VllmServer:
         Raises:
             ValueError: it is not JSON.
         """
-        usage = _object(body).get("usage")
+        usage = _parse_json_object(body).get("usage")
         usage = usage if isinstance(usage, dict) else {}
         details = usage.get("prompt_tokens_details")
-        prompt = _whole(usage.get("prompt_tokens"))
-        cached = _whole(details.get("cached_tokens")) if isinstance(details, dict) else None
+        prompt = _int_or_none(usage.get("prompt_tokens"))
+        cached = _int_or_none(details.get("cached_tokens")) if isinstance(details, dict) else None
         split = 0 if cached == 0 else None
         computed = None if prompt is None or cached is None else prompt - cached
         return TierTokens(prompt=prompt, l1=split, l3=split, computed=computed)
@@ -177,7 +181,7 @@ def restart_policy(*, first_seconds: float, longest_seconds: float) -> RestartPo
     )
 
 
-def read_text(text: str) -> EngineObservation | None:
+def parse_clean_line(text: str) -> EngineObservation | None:
     """Parses a log line without colour codes into an observation; ``None`` if the line says nothing.
 
     Substring checks guard the regular expressions, which would dominate the cost of a long log.
@@ -186,11 +190,11 @@ def read_text(text: str) -> EngineObservation | None:
         return failed
     size = memory_bytes = record = fatal = None
     if "KV cache size: " in text or "Maximum concurrency for " in text or " blocks: " in text:
-        size = lines.kv_size(text)
+        size = lines.parse_kv_size(text)
     if "vailable " in text or "for KV " in text or "kv_cache_size=" in text:
-        memory_bytes = lines.kv_memory_bytes(text)
+        memory_bytes = lines.parse_kv_memory_bytes(text)
     if "cache hit rate" in text or "KV cache usage: " in text:
-        record = lines.stats(text)
+        record = lines.parse_stats(text)
     if "ERROR" in text or "Error: " in text:
         fatal = lines.fatal_message(text)
     if fatal is None and memory_bytes is not None and memory_bytes <= 0:
@@ -202,7 +206,7 @@ def read_text(text: str) -> EngineObservation | None:
         return None
     # Looked for last, since most lines say nothing. The shorter text ends at its first label, so this recurs once.
     if (own_text := before_client_text(text)) != text:
-        return read_text(own_text)
+        return parse_clean_line(own_text)
     return EngineObservation(
         kv_tokens=size.tokens if size else None,
         kv_tokens_by_concurrency=size.by_concurrency if size else None,
@@ -243,18 +247,18 @@ def flush_calls(tiers: frozenset[Tier], *, can_reset_pool: bool) -> tuple[HttpCa
     return (HttpCall(path="/reset_prefix_cache?reset_external=true"),)
 
 
-def quiet_access_log(context: EngineContext) -> tuple[str, ...]:
+def quiet_access_log_argv(context: EngineContext) -> tuple[str, ...]:
     """Returns the option that keeps kvtierd's own polling out of the access log.
 
     Returns nothing if the engine lacks the option, or the operator has configured that log.
     """
-    given = {_QUIET_OPTION, "disable-uvicorn-access-log"} & by_name(context.args).keys()
+    given = {_QUIET_OPTION, "disable-uvicorn-access-log"} & with_canonical_names(context.args).keys()
     if given or not _has_option(context, _QUIET_OPTION):
         return ()
     return (f"--{_QUIET_OPTION}", "/health,/metrics")
 
 
-def graceful_stop(
+def plan_graceful_stop(
     context: EngineContext, remarks: Remarks, *, default_seconds: int
 ) -> tuple[tuple[str, ...], StopPolicy]:
     """Returns the option that lets running requests finish after SIGTERM, and the stop policy that goes with it.
@@ -267,9 +271,9 @@ def graceful_stop(
         remarks: where a refusal goes.
         default_seconds: from SIGTERM to SIGKILL, unless the operator has set shutdown-timeout.
     """
-    args_by_name = by_name(context.args)
+    args_by_name = with_canonical_names(context.args)
     if _SHUTDOWN_OPTION in args_by_name:
-        seconds = count_of(args_by_name, _SHUTDOWN_OPTION, remarks, minimum=0)
+        seconds = read_count(args_by_name, _SHUTDOWN_OPTION, remarks, minimum=0)
         return (), StopPolicy(timeout_seconds=seconds + _EXIT_SECONDS)
     policy = StopPolicy(timeout_seconds=default_seconds)
     if not _has_option(context, _SHUTDOWN_OPTION):
@@ -290,7 +294,7 @@ def _has_option(context: EngineContext, name: str) -> bool:
 
 
 def _served_names(model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
-    names = by_name(args).get("served-model-name") or model
+    names = with_canonical_names(args).get("served-model-name") or model
     return tuple(map(str, names)) if isinstance(names, list | tuple) else (str(names),)
 
 
@@ -305,12 +309,12 @@ def program_beside(python: str, name: str) -> str:
     return f"{directory}{slash}{name}"
 
 
-def _object(body: bytes) -> Mapping[str, Any]:
+def _parse_json_object(body: bytes) -> Mapping[str, Any]:
     answer = json.loads(body)  # JSONDecodeError and UnicodeDecodeError are ValueErrors
     if not isinstance(answer, dict):
         raise ValueError(f"not an object: {body[:80]!r}")
     return answer
 
 
-def _whole(value: object) -> int | None:
+def _int_or_none(value: object) -> int | None:
     return value if isinstance(value, int) and not isinstance(value, bool) else None

@@ -64,7 +64,7 @@ def make(directory: Path, shape: Shape) -> bool:
         return False
     scratch = directory.with_name(f".{directory.name}.{os.getpid()}")
     try:
-        _write(scratch, shape)
+        _write_model_and_tokenizer(scratch, shape)
         (scratch / STAMP).write_text(wanted, encoding="ascii")
         if directory.exists():
             if any(directory.iterdir()) and not stamp.exists():
@@ -76,7 +76,7 @@ def make(directory: Path, shape: Shape) -> bool:
     return True
 
 
-def _write(directory: Path, shape: Shape) -> None:
+def _write_model_and_tokenizer(directory: Path, shape: Shape) -> None:
     # Imported late: every kvtierctl may import this package, and these are heavy and not in its interpreter.
     import torch
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers

@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from kvtierd.plugin_api import EngineContext, EngineProfile, Handover, Record, Remarks
 from kvtierd_vllm.arguments import compact_json
-from kvtierd_vllm.forms import Form
+from kvtierd_vllm.forms import AscendForm
 from kvtierd_vllm.kv_port import default_kv_port, note_random_port
 
 OPTIONS_KEY: Final = "kv-transfer"
@@ -60,7 +60,7 @@ class KvTransferConfig(Record):
         """Returns the fields that are not ``None``."""
         return self.model_dump(exclude_none=True)
 
-    def rendered(self) -> str:
+    def to_json(self) -> str:
         return compact_json(self.fields())
 
 
@@ -113,7 +113,7 @@ class TransferOptions(BaseModel):
         inner = inner if isinstance(inner, list) else []
         return [outer, *(connector for connector in inner if isinstance(connector, dict))]
 
-    def for_the_store(self) -> dict[str, Any]:
+    def store_options(self) -> dict[str, Any]:
         """Returns the options that are set and belong to AscendStoreConnector."""
         # Every field that is not excluded here goes to the store, a newly added one too.
         others = {"kv_load_failure_policy", "hybrid", "kv_connector", "kv_connector_extra_config", "kv_port"}
@@ -146,11 +146,11 @@ def read_options(table: object, context: EngineContext, remarks: Remarks) -> Tra
     return options
 
 
-def _for_the_store(
+def _translate_store_options(
     context: EngineContext, options: TransferOptions, profile: EngineProfile, remarks: Remarks
 ) -> dict[str, Any]:
     """Returns the store's options under the names of this version, and adds a note for each outdated name."""
-    store_options = options.for_the_store()
+    store_options = options.store_options()
     store_table = profile.tables.get(STORE_OPTIONS)
     for old, new in _RENAMED.items():
         if store_table is None or old not in store_table.refused or old not in store_options:
@@ -171,10 +171,10 @@ def _for_the_store(
     return store_options
 
 
-def pool_in_decode(context: EngineContext, form: Form) -> bool:
+def can_open_pool(context: EngineContext, form: AscendForm) -> bool:
     """Returns whether the engine can open the pool. From 0.31 on, decode on A2 and A3 fails with an old NPU driver."""
     driver = context.inventory.ascend.driver_version
-    if not form.new or context.role != "decode" or context.series == "A5" or driver is None:
+    if not form.is_since_0_31 or context.role != "decode" or context.series == "A5" or driver is None:
         return True
     from packaging.version import InvalidVersion, Version  # imported late for startup time
 
@@ -184,12 +184,17 @@ def pool_in_decode(context: EngineContext, form: Form) -> bool:
         return True
 
 
-def ascend_transfer(
-    context: EngineContext, form: Form, options: TransferOptions, remarks: Remarks, *, with_pool: bool = True
+def build_ascend_transfer(
+    context: EngineContext,
+    form: AscendForm,
+    options: TransferOptions,
+    remarks: Remarks,
+    *,
+    with_pool: bool = True,
 ) -> KvTransferConfig | None:
     """Returns ``--kv-transfer-config``: the store, another connector, both under a MultiConnector, or ``None``."""
     role = ROLES[context.role]
-    store_options = _for_the_store(context, options, context.profile, remarks)
+    store_options = _translate_store_options(context, options, context.profile, remarks)
     policy = options.kv_load_failure_policy
     store = KvTransferConfig(
         kv_connector="AscendStoreConnector",
@@ -200,13 +205,13 @@ def ascend_transfer(
             **store_options,
         },
     )
-    direct = _direct_connector(context, options, remarks)
+    direct = _build_direct_connector(context, options, remarks)
     if direct is None:
         fields = options.model_dump(include=set(DIRECT_FIELDS), exclude_none=True)
         return store.model_copy(update={"kv_load_failure_policy": policy, **fields}) if with_pool else None
     if not with_pool:
         return direct.model_copy(update={"kv_load_failure_policy": policy})
-    if not pool_in_decode(context, form):
+    if not can_open_pool(context, form):
         driver = context.inventory.ascend.driver_version
         why = f"a decode engine of vllm-ascend {context.version} opens the pool with HDK {DECODE_HDK} or later, not {driver}"
         if store_options.get("save_decode_cache") or store_options.get("enable_lookup"):
@@ -224,7 +229,7 @@ def ascend_transfer(
     )
 
 
-def _direct_connector(
+def _build_direct_connector(
     context: EngineContext, options: TransferOptions, remarks: Remarks
 ) -> KvTransferConfig | None:
     """Returns the connector beside the pool's: the named one, or else the default between prefill and decode.
@@ -274,7 +279,7 @@ def without_store(rendered: str) -> str | None:
     if config.kv_connector != "MultiConnector":
         return None
     direct, _store = config.kv_connector_extra_config["connectors"]
-    return KvTransferConfig(**direct, kv_load_failure_policy=config.kv_load_failure_policy).rendered()
+    return KvTransferConfig(**direct, kv_load_failure_policy=config.kv_load_failure_policy).to_json()
 
 
 def kv_port(context: EngineContext, options: TransferOptions) -> int:
@@ -285,7 +290,7 @@ def kv_port(context: EngineContext, options: TransferOptions) -> int:
     return options.kv_port or default_kv_port(context)
 
 
-def wants_l3(args_by_name: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:
+def read_l3_option(args_by_name: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:
     """Returns ``args.l3`` as a boolean, or ``has_pool`` if it is absent or invalid. Refuses an invalid value."""
     value = args_by_name.get(L3_KEY, has_pool)
     if isinstance(value, str | int | float) and value in {"on", "off", True, False}:

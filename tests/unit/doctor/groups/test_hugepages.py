@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvtierd.host.memory import read_pools
+from kvtierd.host.memory import read_hugepage_pools
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import HugepagePool
 from tests.support import plan_lab
@@ -39,7 +39,7 @@ def test_sysctl_conf_counts_only_through_a_link(tmp_path):
 def host_with_pages(root, kib):
     here = f"/sys/kernel/mm/hugepages/hugepages-{kib}kB"
     written(root, {f"{here}/nr_hugepages": "0", f"{here}/free_hugepages": "0"})
-    pools = read_pools(HostView(root, RecordedRunner()))
+    pools = read_hugepage_pools(HostView(root, RecordedRunner()))
     return plan_lab.host("a2-2cards", hugepages=pools, default_hugepage_size_bytes=kib * 1024)
 
 

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.cli.rollout.readiness import check_routing, check_units, crashed
+from kvtierd.cli.rollout.readiness import check_crashed_units, check_routing, check_units
 from kvtierd.cli.rollout.verdict import (
     Thresholds,
     WindowTraffic,
@@ -190,7 +190,7 @@ def test_a_halted_restart_is_unproven_unless_the_change_fails_here(other_state, 
     client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
     watch = RolloutWatch(client, dataclasses.replace(LIMITS, timeout_seconds=0, window_seconds=0), print)
     watch.apply()
-    verdict, (check,) = watch.wait()
+    verdict, (check,) = watch.wait_for_verdict()
     assert (verdict, "it has failed on b" in check.detail) == (expected, expected == "unproven")
 
 
@@ -223,7 +223,7 @@ def test_only_a_removed_gateway_that_nobody_replaces_ends_the_wait(monkeypatch, 
     ).model_dump_json()
     watch = RolloutWatch(client, dataclasses.replace(LIMITS, window_seconds=0), print)
     watch.apply()
-    verdict, checks = watch.wait()
+    verdict, checks = watch.wait_for_verdict()
     assert (verdict, "no gateway runs on b" in checks[-1].detail) == (expected, expected == "bad")
 
 
@@ -237,9 +237,9 @@ def test_routing(node, state, result):
 
 def test_a_crash_is_noticed_but_a_moved_master_is_none():
     ready = list(status().units)
-    assert crashed(ready, status()) is None
-    assert crashed(ready, status(pid=2)).result == "fail"
-    assert crashed(ready, status(kind="meta", state="stopped", pid=None)) is None
+    assert check_crashed_units(ready, status()) is None
+    assert check_crashed_units(ready, status(pid=2)).result == "fail"
+    assert check_crashed_units(ready, status(kind="meta", state="stopped", pid=None)) is None
 
 
 @pytest.mark.parametrize(
@@ -285,7 +285,7 @@ def test_the_wait_ends_when_only_an_operator_could_help(monkeypatch, unit, other
     client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
     watch = RolloutWatch(client, dataclasses.replace(LIMITS, window_seconds=0), print)
     watch.apply()
-    verdict, (check,) = watch.wait()
+    verdict, (check,) = watch.wait_for_verdict()
     assert (verdict, (words or "1 ready") in check.detail) == ("bad" if words else "ready", True)
 
 
@@ -315,4 +315,4 @@ def test_only_the_operators_timeout_ends_the_wait_for_a_start(
     )
     watch = RolloutWatch(client, limits, lambda _: None)
     watch.apply()
-    assert watch.wait()[0] == expected
+    assert watch.wait_for_verdict()[0] == expected

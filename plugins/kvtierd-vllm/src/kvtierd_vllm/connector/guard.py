@@ -70,16 +70,16 @@ class TierGuard:
         self._probe_seconds = probe_seconds
         self._clock = clock
         self._lock = threading.Lock()
-        self._wake = threading.Event()  # set: shut for good
+        self._shut_event = threading.Event()  # set: shut for good
         self._skipping = False
-        self._late = 0
+        self._late_calls = 0
         self._in_flight = 0
 
     @property
     def skipping(self) -> bool:
         """Whether calls are refused at the moment."""
         with self._lock:
-            return self._refuses()
+            return self._is_refusing_calls()
 
     @property
     def in_flight(self) -> int:
@@ -89,16 +89,18 @@ class TierGuard:
 
     def shut(self) -> None:
         """Refuses all further calls and stops probing, for good."""
-        self._wake.set()
+        self._shut_event.set()
 
     def trip(self, reason: str) -> None:
         """Opens the breaker and starts a thread that probes the pool. Does nothing if open or shut already."""
         with self._lock:
-            if self._skipping or self._wake.is_set():
+            if self._skipping or self._shut_event.is_set():
                 return
             self._skipping = True
         _log.warning("kvtierd: %s: the tier is skipped until it answers again: %s", self._name, reason)
-        threading.Thread(target=self._recover, name=f"kvtierd-{self._name}-probe", daemon=True).start()
+        threading.Thread(
+            target=self._probe_until_recovered, name=f"kvtierd-{self._name}-probe", daemon=True
+        ).start()
 
     def call(
         self,
@@ -132,10 +134,10 @@ class TierGuard:
     ) -> PendingCall[_Result]:
         """Starts a call in a thread, for :meth:`poll`. Raises ``TierUnavailableError`` while calls are refused."""
         with self._lock:
-            if self._refuses():
+            if self._is_refusing_calls():
                 raise TierUnavailableError(f"{what}: the tier is being skipped")
         limit = self.limit_seconds if limit_seconds is None else min(limit_seconds, self.limit_seconds)
-        return self._spawn(what, function, limit, on_late)
+        return self._start_call_thread(what, function, limit, on_late)
 
     def poll(self, pending: PendingCall[_Result]) -> _Result | None:
         """Returns the call's result, or ``None`` while it runs. A timeout or error opens the breaker.
@@ -156,12 +158,12 @@ class TierGuard:
             raise TierUnavailableError(message) from pending.error
         return cast("_Result", pending.result)
 
-    def _spawn(
+    def _start_call_thread(
         self, what: str, function: Callable[[], _Result], limit_seconds: float, on_late: Callable[[], None]
     ) -> PendingCall[_Result]:
         pending: PendingCall[_Result] = PendingCall(what, self._clock() + limit_seconds)
         thread = threading.Thread(
-            target=self._run, args=(function, pending, on_late), name=f"kvtierd-{what}", daemon=True
+            target=self._run_call, args=(function, pending, on_late), name=f"kvtierd-{what}", daemon=True
         )
         with self._lock:
             self._in_flight += 1
@@ -184,10 +186,10 @@ class TierGuard:
                 return False
             if not pending.abandoned:
                 pending.abandoned = True
-                self._late += 1
+                self._late_calls += 1
             return True
 
-    def _run(
+    def _run_call(
         self, function: Callable[[], _Result], pending: PendingCall[_Result], on_late: Callable[[], None]
     ) -> None:
         """Runs the function, stores its outcome in ``pending``, and calls ``on_late`` if the call was abandoned."""
@@ -198,33 +200,33 @@ class TierGuard:
         with self._lock:
             pending.finished.set()
             self._in_flight -= 1
-            self._late -= pending.abandoned
+            self._late_calls -= pending.abandoned
         if pending.abandoned:
             on_late()
 
-    def _refuses(self) -> bool:
-        return self._skipping or self._wake.is_set() or self._late >= self.MAX_LATE
+    def _is_refusing_calls(self) -> bool:
+        return self._skipping or self._shut_event.is_set() or self._late_calls >= self.MAX_LATE
 
-    def _recover(self) -> None:
+    def _probe_until_recovered(self) -> None:
         """Probes the pool at doubling intervals and closes the breaker once it answers. Ends when the guard is shut."""
         delay = self._probe_seconds
-        while not self._wake.wait(delay):
+        while not self._shut_event.wait(delay):
             delay = min(2 * delay, _MAX_PROBE_SECONDS)
-            if self._answers():
+            if self._probe_once():
                 with self._lock:
                     self._skipping = False
                 _log.info("kvtierd: %s: the tier answers again", self._name)
                 return
 
-    def _answers(self) -> bool:
+    def _probe_once(self) -> bool:
         """Runs the probe and returns whether it succeeded in time. Returns True if there is no probe."""
         if self._probe is None:
             return True
         with self._lock:
-            if self._late >= self.MAX_LATE:
+            if self._late_calls >= self.MAX_LATE:
                 return False
         try:
-            pending = self._spawn("probe", self._probe, self.limit_seconds, lambda: None)
+            pending = self._start_call_thread("probe", self._probe, self.limit_seconds, lambda: None)
         except TierUnavailableError:
             return False
         pending.finished.wait(self.limit_seconds)

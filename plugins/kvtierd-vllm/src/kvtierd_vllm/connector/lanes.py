@@ -52,20 +52,20 @@ class Lane:
     def write_seals(self, index: int, key: str) -> None:
         """Puts the seals around a block."""
         mark = seal(key)
-        for place in self._seals(index):
+        for place in self._seal_slices(index):
             self._memory[place] = mark
 
     def is_object_of(self, index: int, key: str) -> bool:
         """Returns whether both seals of the object at ``index`` match the key."""
         expected = seal(key)
-        return all(self._memory[place] == expected for place in self._seals(index))
+        return all(self._memory[place] == expected for place in self._seal_slices(index))
 
     def clear_seals(self, index: int) -> None:
         """Clears the seals, so that stale data cannot pass for a loaded object."""
-        for place in self._seals(index):
+        for place in self._seal_slices(index):
             self._memory[place] = bytes(SEAL_BYTES)
 
-    def _seals(self, index: int) -> Iterator[slice]:
+    def _seal_slices(self, index: int) -> Iterator[slice]:
         start = self.block_offset(index)
         yield slice(start - SEAL_BYTES, start)
         yield slice(start + self._block_bytes, start + self._block_bytes + SEAL_BYTES)

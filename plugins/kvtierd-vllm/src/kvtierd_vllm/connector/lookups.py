@@ -58,7 +58,7 @@ class Lookups:
         pending = self._pending.get(request_id)
         try:
             if pending is None:
-                pending = self._start(request_id, prompt_tokens)
+                pending = self._start_lookup(request_id, prompt_tokens)
             if pending is None:
                 return 0
             self._pending[request_id] = pending
@@ -70,7 +70,7 @@ class Lookups:
         if codes is None:
             return None
         self.forget(request_id)
-        present = self._present(codes)
+        present = self._read_lookup_codes(codes)
         return self._planner.hit_blocks(request_id, present, computed_tokens) if present else 0
 
     def forget(self, request_id: str) -> None:
@@ -80,7 +80,7 @@ class Lookups:
     def forget_all(self) -> None:
         self._pending.clear()
 
-    def _start(self, request_id: str, prompt_tokens: int) -> PendingCall[list[int]] | None:
+    def _start_lookup(self, request_id: str, prompt_tokens: int) -> PendingCall[list[int]] | None:
         """Starts a lookup of the prompt's blocks.
 
         Returns ``None`` if the request cannot load or has no block to look up.
@@ -90,7 +90,7 @@ class Lookups:
         keys = all_rank_keys(self._planner.keys_to_look_up(request_id, prompt_tokens), self._ranks)
         return self._guard.start("exist", lambda: self._store.exists(keys)) if keys else None
 
-    def _present(self, codes: Sequence[int]) -> list[bool]:
+    def _read_lookup_codes(self, codes: Sequence[int]) -> list[bool]:
         """Returns for each block whether the pool has all its parts. An error code opens the breaker and gives ``[]``."""
         failed = [code for code in codes if code < 0]
         if failed:

@@ -73,8 +73,12 @@ class Membership:
 
     def start(self) -> None:
         """Begins to join, in the background."""
-        threading.Thread(target=self._run, name=f"kvtierd-{self._name}-join", daemon=True).start()
-        threading.Thread(target=self._watch, name=f"kvtierd-{self._name}-join-watch", daemon=True).start()
+        threading.Thread(
+            target=self._join_with_retries, name=f"kvtierd-{self._name}-join", daemon=True
+        ).start()
+        threading.Thread(
+            target=self._watch_join_deadline, name=f"kvtierd-{self._name}-join-watch", daemon=True
+        ).start()
 
     def leave(self, timeout_seconds: float) -> bool:
         """Leaves the pool. Returns False if the client did not close within the timeout."""
@@ -85,25 +89,25 @@ class Membership:
             self._state = State.LEFT
         if was != State.JOINED:
             return True
-        thread = threading.Thread(target=self._close, name=f"kvtierd-{self._name}-leave", daemon=True)
+        thread = threading.Thread(target=self._close_store, name=f"kvtierd-{self._name}-leave", daemon=True)
         thread.start()
         thread.join(timeout_seconds)
         return not thread.is_alive()
 
-    def _close(self) -> None:
+    def _close_store(self) -> None:
         """Closes the store, and only logs a failure."""
         try:
             self._store.close()
         except Exception as error:  # noqa: BLE001 - leaving is best effort
             _log.warning("kvtierd: %s: MemCache close failed: %s", self._name, error)
 
-    def _run(self) -> None:
+    def _join_with_retries(self) -> None:
         """Tries to join with backoff, updating the state, until it succeeds, fails for good or ``leave`` is called."""
         delay = self._first_retry_seconds
         while not self._leaving.is_set():
             self._set_state(State.JOINING)
             started = time.monotonic()
-            problem, may_retry = self._attempt()
+            problem, may_retry = self._try_join()
             self._settled.set()
             if self._leaving.is_set():
                 return
@@ -126,7 +130,7 @@ class Membership:
             if self._state != State.LEFT:
                 self._state = state
 
-    def _attempt(self) -> tuple[str, bool]:
+    def _try_join(self) -> tuple[str, bool]:
         """Tries to join once. Returns the error ("" on success) and whether a retry can help."""
         try:
             with self._around_open():
@@ -143,7 +147,7 @@ class Membership:
                 return f"MemCache register_buffer of {span.size_bytes} bytes answered {code}", False
         return "", False
 
-    def _watch(self) -> None:
+    def _watch_join_deadline(self) -> None:
         """Sets the state to ``hung`` and warns if the first attempt to join passes its deadline."""
         if self._settled.wait(self._deadline_seconds):
             return

@@ -45,11 +45,11 @@ class Options:
                 near = difflib.get_close_matches(name, fields, n=1)
                 meant = f"; did you mean {near[0]}?" if near else f"; known: {', '.join(fields)}"
                 raise ValueError(f"kv_connector_extra_config: unknown option {name!r}{meant}")
-            values[name] = _checked(name, value)
+            values[name] = _parse_option(name, value)
         return cls(**values)
 
 
-def _checked(name: str, value: Any) -> Any:
+def _parse_option(name: str, value: Any) -> Any:
     """Returns the value in the option's type. Raises ``ValueError`` if the value is invalid."""
     if name in {"namespace", "weights"}:
         # "@" separates the parts of a key.

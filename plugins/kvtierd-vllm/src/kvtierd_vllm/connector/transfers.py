@@ -154,7 +154,7 @@ class Transfers:
                 return good, "no time left"
             batch = job.blocks[good : good + lane.blocks]
             try:
-                filled, why = self._fill(lane, batch, remaining)
+                filled, why = self._load_batch(lane, batch, remaining)
             except TierUnavailableError as error:
                 return good, str(error)
             good += filled
@@ -162,7 +162,7 @@ class Transfers:
                 return good, why
         return good, ""
 
-    def _fill(self, lane: Lane, batch: Sequence[BlockRef], limit_seconds: float) -> tuple[int, str]:
+    def _load_batch(self, lane: Lane, batch: Sequence[BlockRef], limit_seconds: float) -> tuple[int, str]:
         """Loads blocks through the lane into the KV cache, up to the first bad one. Always releases the lane.
 
         Returns the number of loaded blocks, and the reason if that is not all. Removes a wrong object from the pool,
@@ -172,14 +172,16 @@ class Transfers:
         for index in range(len(batch)):
             lane.clear_seals(index)
         spans = lane.spans(len(batch))
-        codes = self._call("get", lambda: self._store.get(keys, spans), limit_seconds, lane, self._load_lanes)
+        codes = self._call_with_lane(
+            "get", lambda: self._store.get(keys, spans), limit_seconds, lane, self._load_lanes
+        )
         try:
             for index, block in enumerate(batch):
                 code = codes[index] if index < len(codes) else -1
                 if code == 0 and not lane.is_object_of(index, keys[index]):
-                    return index, self._reject(keys[index], "its bytes belong to another key")
+                    return index, self._remove_wrong_object(keys[index], "its bytes belong to another key")
                 if code == SIZE_DIFFERS:
-                    return index, self._reject(keys[index], "its size differs")
+                    return index, self._remove_wrong_object(keys[index], "its size differs")
                 if code == KEY_GONE:
                     # Evicted between the lookup and the get: normal for a cache, no reason to skip the pool.
                     return index, "evicted meanwhile"
@@ -191,7 +193,7 @@ class Transfers:
             self._load_lanes.release(lane)
         return len(batch), ""
 
-    def _reject(self, key: str, why: str) -> str:
+    def _remove_wrong_object(self, key: str, why: str) -> str:
         """Logs and removes a wrong object, which a put would leave in place. Returns the failed load's reason."""
         _log.error("kvtierd: object %s is wrong: %s; it is removed", key, why)
         try:
@@ -207,16 +209,18 @@ class Transfers:
         while True:
             lane, keys = self._saves.get()
             try:
-                self._put(lane, keys)
+                self._save_lane(lane, keys)
             except TierUnavailableError as error:
                 _log.debug("kvtierd: %d blocks not saved: %s", len(keys), error)
             except Exception:  # noqa: BLE001 - as for loads
                 _log.exception("kvtierd: a save failed unexpectedly")
 
-    def _put(self, lane: Lane, keys: Sequence[str]) -> None:
+    def _save_lane(self, lane: Lane, keys: Sequence[str]) -> None:
         """Puts the lane's objects into the pool and releases the lane. Pauses saving if the pool takes none."""
         spans = lane.spans(len(keys))
-        codes = self._call("put", lambda: self._store.put(keys, spans), None, lane, self._save_lanes)
+        codes = self._call_with_lane(
+            "put", lambda: self._store.put(keys, spans), None, lane, self._save_lanes
+        )
         self._save_lanes.release(lane)
         stored = sum(code == 0 for code in codes)
         _log.debug("kvtierd: saved %d of %d blocks", stored, len(keys))
@@ -231,7 +235,7 @@ class Transfers:
             _log.info("kvtierd: the pool takes blocks again")
         self._saves_refused = stored == 0
 
-    def _call(
+    def _call_with_lane(
         self,
         what: str,
         function: Callable[[], list[int]],

@@ -7,13 +7,13 @@ from typing import Any, Final
 
 FULL_ATTENTION: Final = "FullAttention"
 # Versions that hash tokens and lay out blocks alike: their sources were compared. Any other shares blocks with itself only.
-_ALIKE: Final = frozenset({"0.32", "0.35"})
+_COMPATIBLE_RELEASES: Final = frozenset({"0.32", "0.35"})
 
 
 def block_format(version: str) -> str:
     """Returns an identifier that the vLLM versions with compatible blocks share."""
     release = ".".join(version.split(".")[:2])
-    return min(_ALIKE) if release in _ALIKE else release
+    return min(_COMPATIBLE_RELEASES) if release in _COMPATIBLE_RELEASES else release
 
 
 def kind(group: Any) -> str:

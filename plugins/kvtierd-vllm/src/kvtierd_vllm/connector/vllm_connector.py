@@ -47,7 +47,7 @@ class StepMetadata(KVConnectorMetadata):  # type: ignore[misc]
     plan: StepPlan
 
 
-class _Tier:
+class _ConnectorClient:
     """This process's MemCache client with its guard and membership."""
 
     def __init__(self, name: str, options: Options, *, lookups_only: bool) -> None:
@@ -108,15 +108,17 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         super().__init__(vllm_config=vllm_config, role=role, kv_cache_config=kv_cache_config)
-        _log_as_vllm_does()
-        _refuse_what_cannot_work(vllm_config, kv_cache_config)
+        _use_vllm_log_handlers()
+        _require_supported_config(vllm_config, kv_cache_config)
         self._options = Options.read(self._kv_transfer_config.kv_connector_extra_config or {})
         self._block_tokens = int(vllm_config.cache_config.block_size)
         parallel = vllm_config.parallel_config
         self._ranks = int(parallel.tensor_parallel_size)
         self._invalid: set[int] = set()
         worker = role == KVConnectorRole.WORKER
-        self._tier = _Tier("worker" if worker else "scheduler", self._options, lookups_only=not worker)
+        self._tier = _ConnectorClient(
+            "worker" if worker else "scheduler", self._options, lookups_only=not worker
+        )
         self._transfers: Transfers | None = None
         # A worker has no keys, planner or lookups. It joins the pool in register_kv_caches, once its lanes exist.
         if worker:
@@ -124,7 +126,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
             return
         self._keys = KeyMaker(
             self._options.namespace,
-            _identity(vllm_config, kv_cache_config, self._options.weights),
+            _build_model_identity(vllm_config, kv_cache_config, self._options.weights),
             self._block_tokens,
         )
         self._planner = Planner(
@@ -176,7 +178,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
 
     def build_connector_meta(self, scheduler_output: Any) -> StepMetadata:
         """Takes this step's loads and saves from the planner, and returns them for the workers."""
-        return StepMetadata(self._planner.step(_scheduled(scheduler_output)))
+        return StepMetadata(self._planner.step(_scheduled_requests(scheduler_output)))
 
     def update_connector_output(self, connector_output: Any) -> None:
         """Tells the planner which loads have ended, and which blocks have failed."""
@@ -263,7 +265,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         return invalid
 
 
-def _scheduled(output: Any) -> Iterator[ScheduledRequest]:
+def _scheduled_requests(output: Any) -> Iterator[ScheduledRequest]:
     """Yields the new and the continuing requests in one step's output of vLLM's scheduler."""
     # vLLM lists block ids by KV cache group. [0] is the only group: _require_supported_config allows no more.
     tokens = output.num_scheduled_tokens
@@ -279,7 +281,7 @@ def _scheduled(output: Any) -> Iterator[ScheduledRequest]:
         yield ScheduledRequest(request_id, added[0] if added else (), replaces, computed, tokens[request_id])
 
 
-def _identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIdentity:
+def _build_model_identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIdentity:
     model = vllm_config.model_config
     cache = vllm_config.cache_config
     # vLLM's kernels choose the order of numbers within a block by what the CPU can do.
@@ -304,7 +306,7 @@ def _identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIden
     )
 
 
-def _refuse_what_cannot_work(vllm_config: Any, kv_cache_config: Any) -> None:
+def _require_supported_config(vllm_config: Any, kv_cache_config: Any) -> None:
     """Raises ValueError for settings under which the connector would be useless or wrong."""
     if not os.environ.get(CONF_VARIABLE):
         raise ValueError(
@@ -328,7 +330,7 @@ def _refuse_what_cannot_work(vllm_config: Any, kv_cache_config: Any) -> None:
         raise ValueError("KvtierConnector needs blocks of one size for hashing and for storing")
 
 
-def _log_as_vllm_does() -> None:
+def _use_vllm_log_handlers() -> None:
     """Sends this package's log lines where vLLM's go, in the same form."""
     ours = logging.getLogger("kvtierd_vllm")
     theirs = logging.getLogger("vllm")
