@@ -486,8 +486,7 @@ class EndpointService:
         self.state.gate.lost_leases.record_closed_link(time.monotonic() + LEASE_SECONDS)  # it cannot say
         link_count = self.cut()
         _log.warning("%d links are cut because a relay process failed", link_count)
-        if self.state.ordered_mode is Mode.QUIESCE and not self.state.quiesced:
-            self.state.serve()  # the quiesce fails: nobody knows what was in flight
+        self.state.abort_incomplete_quiesce()  # nobody knows what was in flight
         self.changed.notify()
 
     # -- the master changes ----------------------------------------------------------------------

@@ -282,7 +282,6 @@ class CommandHandlers:
         started = time.monotonic()
         # No await since the check above, or two quiesces could both pass it.
         self._quiescing = True
-        former_mode = state.ordered_mode
         try:
             before = state.ordered_mode, state.meta.connection_generation
             service.begin_drain("quiesce", timeout_seconds)
@@ -302,13 +301,13 @@ class CommandHandlers:
                     return {"mode": state.ordered_mode.value, "took_seconds": now - started}
                 await asyncio.sleep(FAST_POLL_SECONDS)
         except asyncio.CancelledError:
-            self._undo_incomplete_quiesce(former_mode)
+            state.abort_incomplete_quiesce()
             raise
         finally:
             self._quiescing = False
             service.end_drain("quiesce")
         activity = service.describe_activity(now)
-        self._undo_incomplete_quiesce(former_mode)
+        state.abort_incomplete_quiesce()
         raise EndpointError(
             f"not quiet within {now - started:.1f} s: {activity}",
             hint="try again with more time; a stop of the MetaService without a quiesce counts as a crash",
@@ -322,16 +321,6 @@ class CommandHandlers:
         # One eviction queues removals for a tenth of the pool's keys, and the providers get them eight at a time.
         is_progressing = now < self._service.replicated_at(now) + timeout_seconds
         return is_progressing and now < started + MAX_QUIESCE_SECONDS
-
-    def _undo_incomplete_quiesce(self, former_mode: Mode) -> None:
-        """Leaves an incomplete quiesce for mode ``recover`` if that was the former mode, or else for ``serve``."""
-        state = self._service.state
-        # Only an incomplete quiesce is undone. A mode that was set meanwhile, such as ``recover``, must stay.
-        is_incomplete = state.ordered_mode is Mode.QUIESCE and not state.quiesced
-        if is_incomplete and former_mode is Mode.RECOVER:
-            state.recover()  # a purge may still be due
-        elif is_incomplete:
-            state.serve()
 
 
 def _parse_drain_name(arguments: dict[str, Any]) -> str:

@@ -110,6 +110,9 @@ class EndpointState:
         self._purge_on_unclean = purge_on_unclean
         self._quiesce_limit_seconds = quiesce_limit_seconds
         self._quiesce_ends_at: float | None = None
+        self._interrupts_recovery = (
+            False  # the quiesce began in mode ``recover``, so a purge may still be due
+        )
         self._is_stopping = False
 
     @property
@@ -273,9 +276,20 @@ class EndpointState:
 
     def quiesce(self, now: float) -> None:
         """Orders mode ``quiesce``, which holds data requests. It ends at its time limit, should the daemon be gone."""
+        interrupts_recovery = self._interrupts_recovery or self.ordered_mode is Mode.RECOVER
         self._order_mode(Mode.QUIESCE, "command")
+        self._interrupts_recovery = interrupts_recovery
         self._quiesce_ends_at = now + self._quiesce_limit_seconds
         self._update_mode()
+
+    def abort_incomplete_quiesce(self) -> None:
+        """Returns from an incomplete quiesce to the mode before. A mode that was ordered meanwhile stays."""
+        if self.ordered_mode is not Mode.QUIESCE or self.quiesced:
+            return
+        if self._interrupts_recovery:
+            self.recover()
+        else:
+            self.serve()
 
     def mark_quiesced(self, now: float) -> None:
         """Marks the quiesce as complete, so that a death of the MetaService counts as a planned stop.
@@ -392,7 +406,8 @@ class EndpointState:
             or now < self._quiesce_ends_at
         ):
             return False
-        self._order_mode(Mode.SERVE, "quiesce reached its limit")
+        may_need_purge = self._interrupts_recovery or self.gate.in_doubt
+        self._order_mode(Mode.RECOVER if may_need_purge else Mode.SERVE, "quiesce reached its limit")
         self._update_mode()
         return True
 
@@ -402,6 +417,7 @@ class EndpointState:
         self.order_reason = reason
         self.quiesced = False
         self._quiesce_ends_at = None
+        self._interrupts_recovery = False
         self.revision += 1
 
     # -- clients ---------------------------------------------------------------------------------
@@ -448,6 +464,7 @@ class EndpointState:
             "mode": self.ordered_mode.value,
             "mode_reason": self.order_reason,
             "quiesced": self.quiesced,
+            "interrupts_recovery": self._interrupts_recovery,
             "quarantined": self.quarantined,
             "stopped_quiet": self.stopped_quiet,
             "admission": self.admission.value,
@@ -485,6 +502,7 @@ class EndpointState:
         self.restore_epochs(saved)
         if mode is Mode.QUIESCE:
             self.quiesce(now)
+            self._interrupts_recovery = saved.get("interrupts_recovery") is True
         else:
             self._order_mode(mode, str(saved["mode_reason"])[:200])
         self.quiesced = bool(saved["quiesced"]) and mode is Mode.QUIESCE

@@ -410,6 +410,7 @@ TRANSITIONS = (
     lambda state, now: state.recover(),
     lambda state, now: state.quiesce(now),
     lambda state, now: state.mark_quiesced(now),
+    lambda state, now: state.abort_incomplete_quiesce(),
     lambda state, now: state.set_quarantine(on=not state.quarantined),
     lambda state, now: state.begin_drain("purge", 5.0, now),
     lambda state, now: state.end_drain("purge"),
@@ -451,3 +452,24 @@ def test_a_stopping_endpoint_gives_misses_but_its_successor_serves():
     state = make()
     state.begin_stop()
     assert (state.mode, state.as_saved_dict()["mode"]) == (Mode.RECOVER, "serve")
+
+
+@pytest.mark.parametrize(
+    "end",
+    [lambda state: state.expire(1000.0), EndpointState.abort_incomplete_quiesce],
+    ids=["expired", "aborted"],
+)
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("before", [Mode.SERVE, Mode.RECOVER])
+def test_a_quiesce_that_ends_without_the_daemon_opens_no_pool_that_may_need_a_purge(before, restarts, end):
+    state = make()
+    if before is Mode.RECOVER:
+        state.record_meta_gone("refused")
+    state.quiesce(0.0)
+    state.quiesce(1.0)
+    if restarts:
+        saved = state.as_saved_dict()
+        state = make()
+        state.restore(saved, 2.0, 200.0)
+    end(state)
+    assert state.mode is before
