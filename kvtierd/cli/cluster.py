@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from kvtierd.cli import compat
 from kvtierd.cli.cluster_status import role_text
 from kvtierd.cli.common import (
     JsonOption,
@@ -25,8 +26,6 @@ from kvtierd.errors import ClusterError, UsageError
 from kvtierd.quantities import format_duration
 
 MAX_WAIT_SECONDS = 600
-# Up to 0.3.0, a daemon reports a failed switchover only by these words, also when another node has won.
-OLD_FAILURE_NOTE = "does not serve yet"
 
 
 def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
@@ -75,7 +74,7 @@ def switchover(
     with connect(settings, socket) as client:
         set_interrupt_notice(f"the switchover to {node} goes on", "kvtierctl peers shows who the master is")
         reply = client.switchover(node, wait, max_wait_seconds)
-    if OLD_FAILURE_NOTE in reply.note:
+    if compat.says_switchover_failed(reply.note):
         raise ClusterError(
             f"this node has stepped down, but {node} does not serve as the master",
             hint="kvtierctl peers shows who the master is, and kvtierctl status there what it waits for",

@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from rich.console import Group, RenderableType
 
 from kvtierd.base.wording import HEADLESS_PART, join_names, pluralize
+from kvtierd.cli import compat
 from kvtierd.cli.console import Console, FittedTable, state_cell, styled_text
 from kvtierd.cli.model_table import model_table
 from kvtierd.cli.problem_text import deduplicate_causes, reason_cell
@@ -227,7 +228,7 @@ def _unit_table(reply: pb.StatusReply, collapsed_kinds: Collection[str]) -> Fitt
 def _is_on_standby(unit: pb.Unit) -> bool:
     if unit.HasField("suspended"):
         return unit.suspended
-    return unit.reason.startswith("standby: ")  # up to 0.3.0, a daemon says it only in words
+    return compat.says_standby(unit.reason)
 
 
 def _format_why_cell(unit: pb.Unit, problems: Sequence[str] = ()) -> str:

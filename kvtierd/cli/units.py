@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvtierd.base.wording import join_names, state_sentence
+from kvtierd.cli import compat
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -359,7 +360,7 @@ def unit_reason(unit: pb.Unit) -> str:
     """Returns the reason for a unit's state; after a failure, with when or whether the next try comes."""
     outlook = ""
     if unit.state == "failed":
-        advised = unit.advised or "kvtierctl start" in unit.reason  # up to 0.3.0, only the words tell
+        advised = unit.advised or compat.says_how_to_start(unit.reason)
         outlook = "" if advised else f"(no further try until kvtierctl start {unit.id})"
     elif unit.HasField("next_try_in_seconds"):
         outlook = f"(next try in {format_duration(max(0.0, unit.next_try_in_seconds))})"

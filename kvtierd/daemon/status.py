@@ -21,7 +21,7 @@ from kvtierd.daemon.report import (
 from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.gateway.membership import GatewayMembership
-from kvtierd.node.ceilings import has_older_peers
+from kvtierd.node.compat import has_older_peers
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer

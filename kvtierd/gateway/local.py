@@ -22,10 +22,11 @@ from kvtierd.base.tasks import Job
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
+from kvtierd.gateway.compat import restart_turn
 from kvtierd.gateway.placeholders import Placeholders
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
-from kvtierd.gateway.workers import Confirmation, WorkerReport, choose_workers, count_engines, restart_turn
+from kvtierd.gateway.workers import Confirmation, WorkerReport, choose_workers, count_engines
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import ModelWorkers
 from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, Worker, WorkerState

@@ -17,13 +17,13 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.drain import DRAIN_SECONDS, DrainResult, drain
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.errors import ClusterError
+from kvtierd.gateway.compat import RestartClaim
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
 from kvtierd.gateway.workers import (
     Confirmation,
     EngineCount,
     EngineEntry,
-    RestartClaim,
     WorkerReport,
     next_engine_entry,
     worker_state,

@@ -14,12 +14,12 @@ from kvtierd.cluster.peers.wire import (
     validate_traffic,
 )
 from kvtierd.cluster.v1 import peers_pb2 as pb
+from kvtierd.gateway.compat import RestartClaim
 from kvtierd.gateway.workers import (
     Confirmation,
     EngineCount,
     EngineEntry,
     Listing,
-    RestartClaim,
     WorkerReport,
     is_well_formed,
 )

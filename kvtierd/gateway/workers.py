@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple
 
 from kvtierd.base.wording import HEADLESS_PART
 from kvtierd.cluster.v1.peers_pb2 import Traffic
+from kvtierd.gateway.compat import RestartClaim
 from kvtierd.plan.gateway import Worker
 from kvtierd.plan.gateways.launch import describe_weights_mismatch
 from kvtierd.plan.network.addresses import MAX_PORT, canonical_host
@@ -20,7 +21,6 @@ from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 Listing = Literal["in", "fallback", "out"]
-RestartClaim = Literal["", "waiting", "running"]
 
 ADOPTED_SECONDS = 90.0  # how long an adopted engine keeps its listing without having generated a token
 _URL = re.compile(r"https?://(?P<host>[\w.-]+|\[[\da-fA-F:.]+\]):(?P<port>\d{1,5})", re.ASCII)
@@ -296,15 +296,6 @@ def _why_not_list_peer_worker(
             f"{here} does not know {host} as an address of {node}; add it there to [gateway] engine_addresses"
         )
     return None
-
-
-def restart_turn(claims: Mapping[str, RestartClaim], holder: str) -> str:
-    """Returns the node that may restart an engine, among nodes before 0.5.0. It keeps the turn while it claims it."""
-    if claims.get(holder):
-        return holder
-    restarting = [node for node, claim in claims.items() if claim == "running"]
-    waiting = [node for node, claim in claims.items() if claim == "waiting"]
-    return min(restarting or waiting, default="")
 
 
 def worker_state(entry: EngineEntry, answers: Mapping[str, Confirmation]) -> tuple[str, str]:

@@ -23,6 +23,7 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, KvtierError, PlanError
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.node.ceilings import running_ceilings
+from kvtierd.node.compat import has_recorded_settings
 from kvtierd.node.gateway_model import refuse_gateway_without_engines
 from kvtierd.node.host_setup import (
     check_host,
@@ -46,7 +47,7 @@ from kvtierd.node.stores.adjustments import adjustments_file, read_adjustments, 
 from kvtierd.node.stores.applied_settings import SettingsSnapshot
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.changes.cluster_binding import rebound_units
-from kvtierd.plan.changes.upgrade import accept_pre_upgrade_digests, has_recorded_settings
+from kvtierd.plan.changes.upgrade import accept_pre_upgrade_digests
 from kvtierd.plan.engines.pool_wait import without_pool
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, PoolPlan, Refusal

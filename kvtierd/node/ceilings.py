@@ -12,6 +12,7 @@ from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.mmc_conf.render import WORLD_SIZE
 from kvtierd.mmc_conf.rules import CEILING_OF, DRAM_SIZE
 from kvtierd.mmc_conf.sizes import parse_mmc_size
+from kvtierd.node.compat import is_pool_node_before_0_3
 from kvtierd.node.state import Node
 from kvtierd.plan.model import Ceilings
 from kvtierd.plan.units import META_ID
@@ -41,7 +42,7 @@ def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: 
         key=lambda facts: (facts.role != "master", facts.node),
     )
     with_members = [facts for facts in planned if facts.members_run]
-    of_older_releases = list(filter(_is_pool_node_before_0_3, planned))
+    of_older_releases = list(filter(is_pool_node_before_0_3, planned))
     with_meta = [] if local.meta_runs else [facts for facts in planned if facts.meta_runs]
     # The order is the precedence. Within each list the master comes first, then the nodes by name.
     if binding := [*with_members, *of_older_releases, *with_meta]:
@@ -66,16 +67,6 @@ def running_ceilings(node: Node) -> Ceilings | None:
     """Returns the running pool's ceilings, from this node and its peers' last facts; ``None`` if none bind."""
     expected = {peer.name for peer in node.settings.cluster.nodes} - {node.name}
     return agreed_ceilings(local_pool(node), node.membership.peer_facts(math.inf), expected)
-
-
-def has_older_peers(node: Node) -> bool:
-    """Returns whether a peer of a release before 0.3 has a part in the pool."""
-    return any(map(_is_pool_node_before_0_3, node.membership.peer_facts(math.inf).values()))
-
-
-def _is_pool_node_before_0_3(facts: NodeFacts) -> bool:
-    # A node before 0.3 sends no ``max_rank_bytes``; one without a part in the pool has no ``world_size``.
-    return bool(facts.world_size) and not facts.max_rank_bytes
 
 
 def _read_ceilings_from_conf(node: Node) -> Ceilings | None:

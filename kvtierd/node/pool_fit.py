@@ -14,7 +14,8 @@ from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import KvtierError
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.ceilings import has_older_peers, local_pool, running_ceilings
+from kvtierd.node.ceilings import local_pool, running_ceilings
+from kvtierd.node.compat import has_older_peers
 from kvtierd.node.state import Node
 from kvtierd.plan.model import Ceilings, PoolPlan, UnitSpec
 from kvtierd.plan.pool.resize import describe_ceilings

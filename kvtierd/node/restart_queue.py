@@ -170,6 +170,11 @@ class RestartQueue:
         """Removes the restarts with this cause from ``unproven``, because the fault is a new one."""
         self.unproven = [r for r in self.unproven if r.cause != cause]
 
+    def busy_groups(self) -> set[str]:
+        """Returns the groups in which a restart is under way. The policy of any release also waits for these."""
+        running = [restart.before for restart in self.requests if restart.state == "running"]
+        return {unit.group for unit in running if unit is not None and unit.group}
+
     def pending(self) -> list[Restart]:
         return [r for r in self.requests if r.is_pending]
 

@@ -39,7 +39,6 @@ from kvtierd.policy.pool_sizer import HolderRequests, PoolSizer
 from kvtierd.policy.proposals import UNIT_FROZEN, ActionState, Proposal, RestartUnit
 from kvtierd.policy.recording import format_snapshot_line
 from kvtierd.quantities import format_size
-from kvtierd.rollout.compat import busy_groups
 from kvtierd.units.procfs import boot_id
 
 log = structlog.get_logger(__name__)
@@ -117,7 +116,7 @@ class PolicyController:
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
         """Returns the heartbeat's facts with the groups added in which this node disturbs an engine."""
-        busy = busy_groups(self._node)
+        busy = self._node.restarts.busy_groups()
         for pending in self.decider.limits.pending.values():
             proposal = pending.proposal
             # A rolling restart counts only once the queue has begun it. If it counted while it waits, two nodes
@@ -146,7 +145,7 @@ class PolicyController:
         if restart.budgeted:
             self.decider.limits.charge(_restart_as_proposal(restart), boottime_seconds())
             self._next_save_seconds = 0.0
-        if busy_groups(self._node):
+        if self._node.restarts.busy_groups():
             self._node.membership.send_heartbeats()
 
     # -- steps

@@ -20,18 +20,18 @@ from kvtierd.node.state import Node
 from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.rollout import halts
+from kvtierd.rollout.compat import add_option_file, lacks_option_file
 from kvtierd.rollout.decision import OtherParts, RolloutInputs
 from kvtierd.rollout.records import RolloutRecord, UnitRolloutRecord, attempt_with
 from kvtierd.rollout.revision import (
     KINDS_WITH_REVISIONS,
-    OPTION_FILE_KEY,
     POOL_SERVICE,
     Change,
     Contents,
     Revision,
     planned_revision,
 )
-from kvtierd.rollout.revision_reader import with_contents, with_options
+from kvtierd.rollout.revision_reader import with_contents
 from kvtierd.rollout.turn import FAILED_STAGES, TURN_STAGES, ReplicaCount, Stage, tries_only_upgrade
 from kvtierd.units.lifecycle import without_advice
 from kvtierd.units.unit_state import UnitState
@@ -430,19 +430,9 @@ class AttemptTracker:
         """
         good = record.good
         planned = self.planned_revision(unit)
-        if good is None or planned is None or good.option_file or not planned.option_file:
-            return
-        if good.values.get(OPTION_FILE_KEY) == planned.values.get(OPTION_FILE_KEY):
+        if good is not None and planned is not None and lacks_option_file(good, planned):
             job = self._recording_jobs.setdefault(unit, Job(f"record what {unit} runs with"))
-            job.start(self._add_options_to_good_revision, record, good, planned)
-
-    async def _add_options_to_good_revision(
-        self, record: UnitRolloutRecord, good: Revision, planned: Revision
-    ) -> None:
-        """Reads the ``config`` file of ``planned``, and stores ``good`` again with the file's options."""
-        paths = {"option_file": planned.option_file, "option_copy": planned.option_copy}
-        completed = await with_options(good.model_copy(update=paths))
-        record.replace_good(good, completed)
+            job.start(add_option_file, record, good, planned)
 
     def _record_serving(self, spec: UnitSpec, view: UnitView) -> None:
         """Records a new run as ready. If the start was not recorded, a job first reads the revision."""

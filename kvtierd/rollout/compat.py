@@ -1,8 +1,8 @@
-"""Keeps the turns of nodes before 0.5.0, beside the one turn, for as long as the cluster has such a node.
+"""Completes the records of 0.4.0, and keeps the turns of nodes before 0.5.0 while the cluster has such a node.
 
-Those nodes have three. They announce a change as an attempt, which is the one turn's own form, and ignore the stages
+Those nodes have three turns. They announce a change as an attempt, which is the one turn's own form, and ignore the stages
 that they do not know. For any restart they announce the engine's group in ``busy_groups``, and take a turn from the
-first gateway's node, which ``gateway.workers.restart_turn`` still hands out. The gateway's turn always comes last, or
+first gateway's node, which ``gateway.compat.restart_turn`` still hands out. The gateway's turn always comes last, or
 two nodes could each have one turn and wait for the other.
 """
 
@@ -11,11 +11,28 @@ from __future__ import annotations
 import math
 from typing import Protocol
 
-from kvtierd.gateway.workers import RestartClaim
+from kvtierd.gateway.compat import RestartClaim
 from kvtierd.node.restart_queue import Restart, WaitReason
 from kvtierd.node.state import Node
+from kvtierd.rollout.records import UnitRolloutRecord
+from kvtierd.rollout.revision import OPTION_FILE_KEY, Revision
+from kvtierd.rollout.revision_reader import with_options
 
 FRESH_SECONDS = 30.0  # a peer's busy groups expire after this
+
+
+def lacks_option_file(good: Revision, planned: Revision) -> bool:
+    """Returns whether both revisions name the same ``config`` file, and 0.4.0 has recorded ``good`` without the file."""
+    if good.option_file or not planned.option_file:
+        return False
+    return good.values.get(OPTION_FILE_KEY) == planned.values.get(OPTION_FILE_KEY)
+
+
+async def add_option_file(record: UnitRolloutRecord, good: Revision, planned: Revision) -> None:
+    """Reads the ``config`` file of ``planned``, and stores ``good`` again with the file's options."""
+    paths = {"option_file": planned.option_file, "option_copy": planned.option_copy}
+    completed = await with_options(good.model_copy(update=paths))
+    record.replace_good(good, completed)
 
 
 class GatewayTurn(Protocol):
@@ -28,12 +45,6 @@ class GatewayTurn(Protocol):
     def is_listed(self, unit: str) -> bool: ...
 
     def why_not_our_turn(self) -> str | None: ...
-
-
-def busy_groups(node: Node) -> set[str]:
-    """Returns the groups in which a restart is under way. The policy of any release also waits for these."""
-    running = [restart.before for restart in node.restarts.requests if restart.state == "running"]
-    return {unit.group for unit in running if unit is not None and unit.group}
 
 
 class LegacyTurns:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.wording import state_sentence
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.node.ceilings import has_older_peers
+from kvtierd.node.compat import has_older_peers
 from kvtierd.node.preview.key_cost import describe_key_change
 from kvtierd.node.preview.request_cost import (
     describe_absent_replicas,

@@ -49,15 +49,6 @@ def accept_pre_upgrade_digests(
     return with_earlier_digests(plan)
 
 
-def has_recorded_settings(plan: NodePlan) -> bool:
-    """Returns whether the plan's release keeps ``applied-settings.json`` up to date, as all do from 0.4.0.
-
-    After a downgrade to an earlier release, that file is left over and may have other settings than the plan.
-    """
-    is_before_0_3 = not plan.made_by
-    return not is_before_0_3 and not plan.made_by.startswith("kvtierd 0.3.")
-
-
 def upgrade_notes(plan: NodePlan, running: Mapping[str, str]) -> list[str]:
     """Returns one note that names the units still running as before the upgrade; empty if there are none.
 

@@ -64,7 +64,8 @@ def test_when_all_is_well_everything_may_start(node: Node, kind: str) -> None:
         (unit("engine"),
          {"controller": mock_of(PoolController, view=PoolView(state="pool_ready", phase="serving", reasons=("x",)))},
          "waits for the pool: x"),
-        (unit("pool"), {"controller": mock_of(PoolController,view=PoolView(state="joinable", phase="recovering", reasons=()))},
+        (unit("pool"),
+         {"controller": mock_of(PoolController,view=PoolView(state="joinable", phase="recovering", reasons=()))},
          "are back"),
     ],
 )  # fmt: skip

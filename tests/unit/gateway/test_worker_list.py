@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from kvtierd.gateway.compat import restart_turn
 from kvtierd.gateway.workers import (
     ADOPTED_SECONDS,
     Confirmation,
@@ -12,7 +13,6 @@ from kvtierd.gateway.workers import (
     WorkerReport,
     choose_workers,
     next_engine_entry,
-    restart_turn,
     worker_state,
 )
 from kvtierd.plan.gateway import Worker

@@ -7,7 +7,6 @@ import pytest
 
 from kvtierd.node.restart_queue import DISCONNECTED, RESTART_SECONDS, Restart
 from kvtierd.rollout import decision, scheduler
-from kvtierd.rollout.compat import busy_groups
 from kvtierd.settings import EngineSettings
 from tests.support.node_lab import make_node, unit_spec
 from tests.support.scheduler_lab import SchedulerLab
@@ -98,7 +97,7 @@ def test_one_at_a_time_in_a_group(make_host, second):
     host = make_host(a="g", b="g", c="g")
     first = host.ask("a", "operator")
     host.ask("b", second)
-    assert (host.step(), host.step(), busy_groups(host.node)) == (["a"], [], {"g"})
+    assert (host.step(), host.step(), host.node.restarts.busy_groups()) == (["a"], [], {"g"})
     host.come_back("a")
     assert (host.step(), first.state) == (["b"], "done")
 
