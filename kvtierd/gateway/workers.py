@@ -319,7 +319,7 @@ def worker_state(entry: EngineEntry, answers: Mapping[str, Confirmation]) -> tup
             missing.append(("out", answer.excluded[worker_id]))
         elif worker_id not in answer.routed:
             missing.append(
-                ("joining", f"listed, but the gateway on {node} has not found {entry.worker.url} healthy")
+                ("joining", f"listed, but the gateway on {node} has no 200 from {entry.worker.url}/health")
             )
     if routed:
         state = "in"
