@@ -212,7 +212,11 @@ def rollback(
         int | None, typer.Option(metavar="ID", help="Return to these settings of the list.")
     ] = None,
     last_good: Annotated[
-        bool, typer.Option("--last-good", help="Keep the last change if it has proved good.")
+        bool,
+        typer.Option(
+            "--last-good",
+            help="Return to the newest settings that proved good, which may be the present ones.",
+        ),
     ] = False,
     state: Annotated[
         Path | None,

@@ -76,9 +76,9 @@ def _render_sections(
         parts.append(styled_text(f"the endpoint is in mode {reply.endpoint_mode}", style="yellow"))
     serves = in_full or any(unit.kind == "engine" and unit.pid for unit in reply.units)
     if serves and reply.HasField("curve"):
-        parts.append(styled_text(f"predicted hit rate by pool size: {reply.curve.summary}"))
+        parts.append(styled_text(_curve_line(reply.curve, in_full=in_full)))
     parts += _benefit_lines(reply.benefits if serves else (), in_full=in_full)
-    parts += [styled_text(line, style="cyan") for line in _decision_lines(reply)]
+    parts += [styled_text(line, style="cyan") for line in _decision_lines(reply, in_full=in_full)]
     parts += [styled_text(f"note: {note}", style="yellow") for note in reply.notes]
     if in_full:
         parts += [styled_text(f"ignored figure: {text}", style="yellow") for text in reply.ignored_figures]
@@ -113,7 +113,26 @@ def _benefit_lines(benefits: Sequence[pb.PoolBenefit], *, in_full: bool) -> list
     return lines
 
 
-def _decision_lines(reply: pb.StatusReply) -> list[str]:
+def _curve_line(curve: pb.HitRateCurve, *, in_full: bool) -> str:
+    """Returns the prediction for other pool sizes: as differences, or in full as hit rates.
+
+    The predicted rates count blocks. Beside the table's rate in tokens, they would look like a contradiction.
+    """
+    present = next((point for point in curve.points if point.factor == 1), None)
+    if in_full or present is None:
+        return f"predicted hit rate by pool size: {curve.summary}"
+    changes = []
+    for point in curve.points:
+        if point.factor != 1:
+            difference = round(100 * (point.hit_rate - present.hit_rate))
+            # The traffic has not filled such a pool yet. A smaller pool's loss can only grow from here.
+            is_lower_bound = point.lower_bound and point.factor > 1
+            bound = " or more" if is_lower_bound else ""
+            changes.append(f"{difference:+}{bound} at {format_size(point.pool_bytes)}")
+    return f"predicted change of the L3 hit rate, in points: {', '.join(changes)}"
+
+
+def _decision_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
     """Returns the lines that say what the policy did last and could do next."""
     lines = ["policy: dry run, nothing is done"] if reply.dry_run else []
     if reply.HasField("last_decision"):
@@ -125,9 +144,10 @@ def _decision_lines(reply: pb.StatusReply) -> list[str]:
         when = (
             "now"
             if not coming.in_seconds
-            else f"in {format_duration(coming.in_seconds)} at the earliest, if it stays so"
+            else f"in {format_duration(coming.in_seconds)} at the earliest, unless conditions change"
         )
-        lines.append(f"next possible: {coming.what} ({coming.rule}), {when}: {coming.why}")
+        why = f"{coming.rule}: {coming.why}" if in_full else "kvtierctl why has the reason"
+        lines.append(f"next automatic action: {coming.what}, {when}; {why}")
     return lines
 
 

@@ -109,7 +109,7 @@ def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
             f"a miss takes {_format_seconds(benefit.miss_cost_seconds)} longer than without the pool"
         )
     if benefit.verdict == BenefitVerdict.PAYS and price_bytes:
-        parts.append(f"{format_size(price_bytes)} of DRAM for an hour saves an engine-hour")
+        parts.append(f"at this rate, {format_size(price_bytes)} of pool save the time of one busy engine")
     by_trial = benefit.method in {
         EstimationMethod.TRIAL,
         EstimationMethod.PAIRED_TRIAL,

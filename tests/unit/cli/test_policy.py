@@ -334,19 +334,19 @@ def test_status_tells_the_last_decision_and_the_next():
         in lines
     )
     assert (
-        "next possible: remove pool holder x (pool-idle), in 1h01m at the earliest, if it stays so: little is used"
-        in lines
+        "next automatic action: remove pool holder x, in 1h01m at the earliest, unless conditions change;"
+        " kvtierctl why has the reason" in lines
     )
     assert all(len(line) <= 80 for line in text_of(status_reply(), 80).splitlines())
     assert "dry run" not in text_of(status_reply(), 200)
     quiet = text_of(pb.StatusReply(node="a", at=AT, started=AT), 200)
     assert "decision" not in quiet
-    assert "next possible" not in quiet
+    assert "next automatic" not in quiet
 
 
 def test_status_next_possible_now():
     reply = pb.StatusReply(next_decision=pb.Decision(rule="r", what="w", why="because", in_seconds=0.0))
-    assert "next possible: w (r), now: because" in text_of(reply, 200)
+    assert "next automatic action: w, now; " in text_of(reply, 200)
 
 
 def test_watch_into_a_pipe_is_one_whole_status_after_the_other(run, monkeypatch):
