@@ -36,7 +36,8 @@ WORKING_SET_FACTOR = 4  # the users' latest prompts, as a multiple of all L1
 USERS = round(WORKING_SET_FACTOR * ENGINES * L1_TOKENS / statistics.mean(PROMPT_TOKENS))
 PHASE_SECONDS = 50  # before the first fault, and from each fault on
 STEP_SECONDS = 5  # of the plotted hit rate
-FAULTS = {"engine restarted": GatewayNode.restart_engine, "MetaService killed": GatewayNode.kill_metaservice}
+RESTART = "engine restarted"
+FAULTS = {RESTART: GatewayNode.restart_engine, "MetaService killed": GatewayNode.kill_metaservice}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -206,7 +207,9 @@ def main() -> None:
         print(_summary(side))
     rows = _rows(*sides)
     print_table(rows)
-    plot = timeline_plot([_run_data(side, began) for side in sides], fault_seconds)
+    without_pool, with_pool = sides
+    marks = {without_pool.label: {RESTART: fault_seconds[RESTART]}, with_pool.label: fault_seconds}
+    plot = timeline_plot([_run_data(side, began) for side in sides], marks)
     arguments.plot.write_text(plot.svg, encoding="utf-8")
     print(f"The plot is in {arguments.plot}.")
     exit_with_verdict(rows)

@@ -1,4 +1,4 @@
-"""Renews the README's ``status`` and its picture of the status page, from an emulated node under traffic."""
+"""Renews the README's ``status`` and the manual's picture of the status page, from an emulated node under traffic."""
 
 import asyncio
 import io
@@ -35,7 +35,7 @@ PAUSE_SECONDS = (
 MIN_SECONDS = 320  # fills the column LAST 5 MIN
 MAX_SECONDS = 900
 COLUMNS = 100
-SHOWN_SECTIONS = "#pool, #benefits, #curve, #charts"  # the others repeat the status above the picture
+SHOWN_SECTIONS = "#pool, #benefits, #curve, #charts"  # the others repeat what ``status`` prints
 
 
 def prompts():

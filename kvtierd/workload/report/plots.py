@@ -22,7 +22,7 @@ COLORS: Final = (
     "#aa3377",
     "#bbbbbb",
 )  # colour-blind safe
-TIER_COLORS: Final = {"l1": "#228833", "l2": "#ccbb44", "l3": "#4477aa"}
+TIER_COLORS: Final = {"l1": "#4477aa", "l2": "#ccbb44", "l3": "#228833"}  # the hues of docs/tiers.svg
 TIER_NAMES: Final = {"l1": "L1 (device)", "l2": "L2 (host)", "l3": "L3 (pool)"}
 MAX_POINTS: Final = 20_000
 _STYLE: Final = {
@@ -82,10 +82,12 @@ def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
     return _render_figure(figure, runs, "ttft-distribution", "Time to first token: distribution")
 
 
-def timeline_plot(runs: Sequence[RunData], event_seconds: Mapping[str, float] | None = None) -> RenderedPlot:
+def timeline_plot(
+    runs: Sequence[RunData], event_seconds: Mapping[str, Mapping[str, float]] | None = None
+) -> RenderedPlot:
     """Plots each request's TTFT over its start time, and below that the hit share by tier, in a column per run.
 
-    ``event_seconds`` names moments that are marked in every run.
+    ``event_seconds`` has, by a run's label, the named moments to mark in that run.
     """
     pyplot = _import_headless_pyplot()
     with pyplot.rc_context(_STYLE):
@@ -121,7 +123,7 @@ def timeline_plot(runs: Sequence[RunData], event_seconds: Mapping[str, float] | 
             above.update_datalim([(0, 0)])
             above.margins(y=0.1)
             _draw_hit_rates(below, run.timeline)
-            for event, seconds in (event_seconds or {}).items():
+            for event, seconds in (event_seconds or {}).get(run.label, {}).items():
                 _mark_event(above, below, event, seconds)
             below.set_xlabel("seconds since the run's start")
         figure.axes[0].set_ylim(bottom=0)  # last: a limit ends the autoscaling of all shared axes

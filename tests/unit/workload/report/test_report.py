@@ -209,9 +209,9 @@ def test_tables_fit_100_columns_with_every_figure(label):
     assert details == "20 0 20.0% - 30.0% 20.0 ms 1.10 s 100.0"
 
 
-def test_the_timeline_marks_an_event_in_every_run():
+def test_the_timeline_marks_an_event_only_in_its_run():
     runs = [RunData(label, records(0.1), [], {}) for label in ("first", "second")]
-    assert timeline_plot(runs, {"engine restarted": 5.0}).svg.count("engine restarted") == 2
+    assert timeline_plot(runs, {"second": {"engine restarted": 5.0}}).svg.count("engine restarted") == 1
 
 
 def test_the_timeline_has_room_for_a_run_that_is_slower_than_the_first():
