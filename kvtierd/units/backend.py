@@ -31,8 +31,8 @@ class ProcessExit:
     def describe(self) -> str:
         """Returns display text, such as ``exit 1`` or ``killed by SIGKILL``."""
         if self.signal is not None:
-            is_valid_signal = self.signal in signals.valid_signals()
-            return f"killed by {signals.Signals(self.signal).name if is_valid_signal else f'signal {self.signal}'}"
+            has_name = self.signal in set(signals.Signals)  # most real-time signals have none
+            return f"killed by {signals.Signals(self.signal).name if has_name else f'signal {self.signal}'}"
         if self.code is not None:
             return f"exit {self.code}"
         return "ended, exit status unknown"

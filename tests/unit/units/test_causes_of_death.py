@@ -344,3 +344,8 @@ def test_long_lines_give_a_short_reason(piece):
     long = piece * (60_000 // len(piece))
     lines = [long, *traceback(long, long), f"OSError: {long}:", long, f"what(): {long}"]
     assert len(reason(core_fails(*lines))) < 4 * MAX_CAUSE_CHARS
+
+
+@pytest.mark.parametrize(("number", "name"), [(9, "SIGKILL"), (35, "signal 35"), (200, "signal 200")])
+def test_a_signal_without_a_name_is_described_by_its_number(number, name):
+    assert ProcessExit(None, number, 0.0, requested=False).describe() == f"killed by {name}"
