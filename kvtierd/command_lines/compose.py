@@ -49,6 +49,7 @@ _SAME_NAME_KEYS: Final = frozenset(
     | {"hostname", "group_add", "dns", "init", "tty"}
     | {"cap_drop", "read_only", "cpus", "cpu_shares", "pids_limit", "oom_score_adj", "platform"}
 )
+_BOOLEAN_KEYS: Final = frozenset({"privileged", "read_only", "init", "tty"})
 # $$, $NAME, ${NAME:-default} with one level of braces in the default, or any other "${".
 _VARIABLE: Final = re.compile(
     r"\$(?:\$|(?P<bare_name>[A-Za-z_]\w*)"
@@ -90,12 +91,21 @@ def _line_of(node: Any) -> int:
     return int(node.start_mark.line) + 1
 
 
+def _normalize_boolean(text: str) -> str:
+    """Returns ``true`` or ``false`` for each of YAML's spellings of a boolean, and any other text unchanged."""
+    if text.lower() in {"true", "yes", "y", "on"}:
+        return "true"
+    if text.lower() in {"false", "no", "n", "off"}:
+        return "false"
+    return text
+
+
 def _format_volume(fields: Mapping[str, Any]) -> str:
     """Converts a volume's long form to ``SOURCE:TARGET[:ro]``."""
     source = str(fields["source"])
     if fields.get("type") == "bind" and not source.startswith(("/", ".", "~")):
         source = f"./{source}"  # in the short form, it would be the name of a volume
-    mode = ":ro" if fields.get("read_only") == "true" else ""
+    mode = ":ro" if _normalize_boolean(str(fields.get("read_only"))) == "true" else ""
     return f"{source}:{fields.get('target')}{mode}"
 
 
@@ -195,7 +205,7 @@ class _ComposeReader:
         items = value if isinstance(value, list) else [value]
         for item in items:
             if not isinstance(item, dict):
-                yield str(item).lower() if key == "privileged" else str(item)
+                yield _normalize_boolean(str(item)) if key in _BOOLEAN_KEYS else str(item)
             elif key == "volumes" and item.get("source"):
                 yield _format_volume(item)
             elif key == "ports" and not any(isinstance(field, list | dict) for field in item.values()):

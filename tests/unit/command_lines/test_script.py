@@ -97,3 +97,15 @@ def test_compose_tells_empty_from_unset_and_expands_defaults():
     text = 'services: {a: {image: i, command: ["${E-a}", "${E:-b}", "${U:-${S}}", "${S:+c}"]}}'
     (command,) = read_compose(text, {"E": "", "S": "s"}).commands
     assert command.words[-4:] == ("", "b", "s", "c")
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"), [("True", "true"), ("yes", "true"), ("ON", "true"), ("No", "false")]
+)
+def test_compose_booleans_are_read_in_every_spelling(written, meant):
+    def commands(value):
+        flags = ", ".join(f"{key}: {value}" for key in ("privileged", "read_only", "init", "tty"))
+        volume = f"{{source: /a, target: /b, read_only: {value}}}"
+        return read_compose(f"services:\n  a: {{image: i, {flags}, volumes: [{volume}]}}").commands
+
+    assert commands(written) == commands(meant)
