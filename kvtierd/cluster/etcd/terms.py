@@ -208,7 +208,7 @@ class TermOperations:
         await self._client.transact(self._keys.depose_txn(holder))
 
     async def _attach_new_lease(self, term: Term) -> bool:
-        """Attaches a new lease to the leader key and extends ``term`` in place.
+        """Attaches a new lease to the leader key and extends ``term`` in place, unless the term has expired.
 
         Returns false, and revokes the new lease, if the leader key has changed.
         """
@@ -220,5 +220,8 @@ class TermOperations:
             return False
         term.holder = dataclasses.replace(term.holder, mod_revision=answer.header.revision, lease=lease.ID)
         term.raft_term = answer.header.raft_term
-        term.until_seconds = max(term.until_seconds, sent + self._config.term_seconds(lease.TTL))
+        is_resuming = term.until_seconds == float("-inf")
+        # A frozen process may get the reply after the term's end, and before its expiry timer fires.
+        if is_resuming or self._clock() < term.until_seconds:
+            term.until_seconds = max(term.until_seconds, sent + self._config.term_seconds(lease.TTL))
         return True

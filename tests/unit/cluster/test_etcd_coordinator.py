@@ -9,6 +9,7 @@ from kvtierd.cluster.etcd.client import EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator, make_etcd_coordinator
 from kvtierd.cluster.etcd.keys import EtcdKeys
+from kvtierd.cluster.etcd.terms import TermOperations
 from kvtierd.cluster.leadership import FOREVER
 from kvtierd.errors import ClusterError
 from tests.support.mentions import Mentions
@@ -723,3 +724,24 @@ async def test_from_settings():
     assert [contact.name for contact in made.peers()] == ["127.0.0.1:1", "127.0.0.1:2"]
     with contextlib.suppress(asyncio.CancelledError):
         await made.close()
+
+
+@scene
+async def test_a_lease_that_is_attached_too_late_does_not_revive_the_term(stage):
+    client = FakeClient(stage.etcd)
+    now = 0.0
+    terms = TermOperations(CONFIG, client, "boot-a", lambda: now)
+    term = await terms.campaign(await terms.read_snapshot(), 0)
+    end = term.until_seconds
+    transact = client.transact
+
+    async def answer_late(request):
+        nonlocal now
+        now = end + 0.1
+        return await transact(request)
+
+    client.transact = answer_late
+    term.raft_term += 1  # etcd's differs, as after a change of its leader
+    now = end - 1
+    await terms.renew(term, now)
+    assert term.until_seconds == end < now
