@@ -278,15 +278,8 @@ class PeerLink:
                 ) from None
             raise self._record_failure("Logs", error, timeout_seconds) from None
         except asyncio.CancelledError:
-            # gRPC raises this too when the channel is closed under the call, as for a renewed certificate.
-            task = asyncio.current_task()
-            if task is None or task.cancelling():
-                raise
-            raise ClusterError(
-                f"the link to {self.name} was closed",
-                hint="run the command again",
-                code="cluster.unreachable",
-            ) from None
+            self._raise_if_link_closed()
+            raise
         finally:
             call.cancel()
 
@@ -341,6 +334,9 @@ class PeerLink:
                 yield self._parse_reply(_offer_from_wire, view)
         except grpc.aio.AioRpcError as error:
             raise self._record_failure("WatchView", error, timeout_seconds) from None
+        except asyncio.CancelledError:
+            self._raise_if_link_closed()
+            raise
         finally:
             call.cancel()
 
@@ -397,10 +393,26 @@ class PeerLink:
             if if_unimplemented is None or error.code() != grpc.StatusCode.UNIMPLEMENTED:
                 raise self._record_failure(method, error, timeout_seconds) from None
             answer = if_unimplemented
+        except asyncio.CancelledError:
+            self._raise_if_link_closed()
+            raise
         self.record_contact()
         self.problem = ""
         self.answered_seconds = self._now()
         return cast("Reply", answer)
+
+    def _raise_if_link_closed(self) -> None:
+        """Raises ``ClusterError`` in place of a caught ``CancelledError``, unless the current task is being cancelled.
+
+        gRPC also raises ``CancelledError`` when the channel is closed under a call, as for a renewed certificate.
+        """
+        task = asyncio.current_task()
+        if task is not None and not task.cancelling():
+            raise ClusterError(
+                f"the link to {self.name} was closed",
+                hint="run the command again",
+                code="cluster.unreachable",
+            ) from None
 
     def _parse_reply(self, read: Callable[[Any], Reply], wire: Any) -> Reply:
         """Returns ``read(wire)``; a ``ClusterError`` is recorded as a malformed reply and raised again."""
