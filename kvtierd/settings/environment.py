@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pydantic import create_model
+from pydantic.fields import FieldInfo
 from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsConfigDict
 
 from kvtierd.settings.model import Settings
@@ -32,6 +33,13 @@ class _MappingEnvSource(EnvSettingsSource):
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
         super().__init__(_Environment)
+
+    def decode_complex_value(self, field_name: str, field: FieldInfo, value: Any) -> Any:
+        """Parses a list or table as JSON. Other text is returned unchanged, so that validation reports the variable."""
+        try:
+            return super().decode_complex_value(field_name, field, value)
+        except ValueError:
+            return value
 
     def _load_env_vars(self) -> Mapping[str, str | None]:
         """Returns the given variables with their names in lower case, in place of the process's own."""
