@@ -31,24 +31,26 @@ class ServerTls:
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.minimum_version = ssl.TLSVersion.TLSv1_2
         self.context.verify_mode = ssl.CERT_REQUIRED
-        self._load_certificates()
+        self._load_certificates(self.context)
 
     def renew(self) -> None:
         """Reloads changed files for new connections; a failure sets ``problem``. Earlier CAs stay trusted."""
         try:
             file_stats = self._stat_files()
             if file_stats != self._file_stats:
-                self._load_certificates()
+                # A failed load can leave a context with a certificate and no key, so a spare context goes first.
+                self._load_certificates(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+                self._load_certificates(self.context)
                 self._file_stats = file_stats
         except OSError as error:  # SSLError is one
             self.problem = f"{error.filename or self._files.cert}: {error.strerror or error}"
         else:
             self.problem = ""
 
-    def _load_certificates(self) -> None:
-        self.context.load_verify_locations(cafile=self._files.ca)
+    def _load_certificates(self, context: ssl.SSLContext) -> None:
+        context.load_verify_locations(cafile=self._files.ca)
         # A password would be asked for on the terminal.
-        self.context.load_cert_chain(self._files.cert, self._files.key, password=lambda: b"")
+        context.load_cert_chain(self._files.cert, self._files.key, password=lambda: b"")
 
     def _stat_files(self) -> list[tuple[int, int, int]]:
         """Returns the modification time, size and inode of each file."""

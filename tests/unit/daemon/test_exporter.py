@@ -343,3 +343,13 @@ async def test_a_note_keeps_history():
     exporter = Exporter(lambda: full(snapshot=snapshot(now_seconds=5.0)))
     exporter.refresh()
     assert exporter.chart_samples.as_dict(6.0)["age_seconds"] == [1.0]
+
+
+async def test_a_certificate_without_its_key_leaves_the_old_pair_in_use(files):
+    server_files, authority, folder = files
+    mine = TlsFiles(server_files.ca, *certificate(authority, folder, "prometheus"), "host-a")
+    async with serving(tls=server_files) as (exporter, _, port):
+        authority.issue_cert("another-host").cert_chain_pems[0].write_to_path(server_files.cert)
+        exporter.refresh()
+        assert exporter.tls_problem
+        assert (await http_request(f"https://127.0.0.1:{port}/metrics", tls=mine)).status == 200
