@@ -9,6 +9,7 @@ import math
 import posixpath
 import re
 from collections.abc import Callable, Iterator
+from typing import Any
 from urllib.parse import urlsplit
 
 from kvtierd.plan.engine import EngineObservation, HttpCall, Tier, TierTokens
@@ -54,15 +55,25 @@ def _call_observe(subject: Subject, what: str, text: str) -> EngineObservation |
 
 
 def _expect_values_in_range(what: str, observation: EngineObservation) -> None:
-    """Fails the check unless every value is finite and not negative, and every rate or ratio is at most 1."""
-    for field, value in _reported_values(observation):
+    """Fails the check unless every number is finite and not negative, and every rate or ratio is at most 1."""
+    for field, value in _reported_numbers(observation):
         is_valid = not isinstance(value, bool) and value >= 0 and math.isfinite(value)
         expect(is_valid, f"{what}: {field} is {value}")
         if field.endswith(("_rate", "_ratio")):
             expect(value <= 1, f"{what}: {field} is {value}; shares go from 0 to 1")
 
 
-def _reported_values(observation: EngineObservation) -> Iterator[tuple[str, float]]:
+def _reported_numbers(observation: EngineObservation) -> Iterator[tuple[str, float]]:
+    """Yields (field, number) for each reported number, including those in tables. Texts and flags are left out."""
+    for field, value in _reported_values(observation):
+        is_text_or_flag = type(observation).model_fields[field].annotation in (str | None, bool | None)
+        if isinstance(value, dict):
+            yield from ((field, number) for number in value.values())
+        elif not is_text_or_flag:
+            yield field, value
+
+
+def _reported_values(observation: EngineObservation) -> Iterator[tuple[str, Any]]:
     """Yields (field, value) for each field that is not ``None``, except ``fatal`` and ``paused``."""
     for field, value in observation:
         if value is not None and field not in {"fatal", "paused"}:
