@@ -117,7 +117,9 @@ class ActionHistory:
             self.futile_until_seconds = now + policy.futile
 
     def prune(self, policy: PolicySettings, now: float) -> None:
-        """Forgets the expired records of a refused threshold, hosts short of memory, and reattached engines."""
+        """Forgets expired records: futile growth, a refused threshold, hosts short of memory, and reattached engines."""
+        if now >= self.futile_until_seconds:
+            self.futile_until_seconds = 0.0  # after a reboot, any other value suspends growth again
         if now - self.refused_at_seconds >= RETENTION_SECONDS:
             self.refused_high_percent = None
         self.short_nodes = {node: at for node, at in self.short_nodes.items() if now - at < policy.futile}
