@@ -145,7 +145,11 @@ def check_file(view: HostView, conf: ConfFile, version: str, *, a3: bool) -> lis
     omitted_count = len(outcomes) - _MAX_PROBLEMS_PER_FILE
     if omitted_count <= 0:
         return outcomes
-    return [*outcomes[:_MAX_PROBLEMS_PER_FILE], fail(f"{conf.place}: {omitted_count} more")]
+    worst_omitted = outcomes[_MAX_PROBLEMS_PER_FILE]
+    return [
+        *outcomes[:_MAX_PROBLEMS_PER_FILE],
+        Outcome(worst_omitted.severity, f"{conf.place}: {omitted_count} more"),
+    ]
 
 
 def _problem_outcome(view: HostView, conf: ConfFile, problem: ConfProblem) -> Outcome:
