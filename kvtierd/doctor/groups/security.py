@@ -254,7 +254,7 @@ def check_engine_api(context: CheckContext) -> Outcome:
         return absent("the settings name no engine")
     outcomes = []
     for engine in settings.engine:
-        keyed = any(
+        keyed = engine.api_key_file is not None or any(
             re.search(r"api[-_]?key", name, flags=re.IGNORECASE) for name in (*engine.args, *engine.env)
         )
         if not _is_loopback(engine.host) and not keyed:
