@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import NamedTuple
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.host.memory import parse_meminfo
+from kvtierd.node.host_setup import count_owned_pages
 from kvtierd.plan.inventory import HugepagePool, Inventory
 from kvtierd.plan.pool.memory import HUGETLB_LIMIT, UNUSED_PAGES
 from kvtierd.quantities import format_size
@@ -56,6 +58,10 @@ async def check_enough_pages(context: CheckContext) -> Outcome:
     # Pages reserved by a mapping but not yet touched are reported as free, although they are not available.
     usable = max(0, pool.free_pages - pool.reserved_pages)
     summary = f"{wanted} pages of {format_size(size)} are planned; {pool.total_pages} are allocated, {usable} of them free"
+    owned = await _count_own_pages(context, size)
+    if owned > usable:  # not their sum: kvtierd's pages may be among the free ones
+        usable = owned
+        summary += f" and {owned} kvtierd's own"
     if usable >= wanted:
         return ok(summary)
     if (wanted - usable) * size > inventory.memory_available_bytes:
@@ -191,7 +197,8 @@ async def check_fragmentation(context: CheckContext) -> Outcome:
     inventory = await context.inventory()
     size = plan.hugepages.page_size_bytes
     pool = _find_hugepage_pool(inventory, size)
-    missing = plan.hugepages.pages - (pool.free_pages if pool else 0)
+    owned = await _count_own_pages(context, size)
+    missing = plan.hugepages.pages - max(owned, pool.free_pages if pool else 0)
     if missing <= 0:
         return ok("none is missing")
     text = context.view.text("/proc/buddyinfo")
@@ -204,6 +211,15 @@ async def check_fragmentation(context: CheckContext) -> Outcome:
         if pieces >= missing
         else note(f"{summary}; the kernel has to compact memory for the rest")
     )
+
+
+async def _count_own_pages(context: CheckContext, page_bytes: int) -> int:
+    """Returns how many pages kvtierd holds, free or in use; 0 for a recorded host or an unreadable ledger."""
+    settings = context.settings
+    if settings is None or context.view.root != Path("/"):
+        return 0
+    pages: int = await context.once("own hugepages", lambda: count_owned_pages(settings, page_bytes))
+    return pages
 
 
 def _find_hugepage_pool(inventory: Inventory, page_bytes: int | None) -> HugepagePool | None:
