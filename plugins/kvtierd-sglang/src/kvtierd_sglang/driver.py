@@ -230,7 +230,7 @@ class SglangDriver:
             return (health,)
         level = options.flags.get("log-level", "info")
         http_level = options.flags.get("log-level-http", level)
-        quiet = not {level, http_level} <= _VERBOSE_LEVELS or options.is_on("enable-http2")
+        quiet = not {str(level), str(http_level)} <= _VERBOSE_LEVELS or options.is_on("enable-http2")
         if quiet:
             remarks.note(
                 "engine.quiet-log",
