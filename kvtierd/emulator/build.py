@@ -125,7 +125,15 @@ def _find_compiler() -> list[str]:
     Raises ``EmulatorError`` if there is none.
     """
     named = os.environ.get("CC", "").strip()
-    candidates = [shlex.split(named)] if named else [["cc"], ["gcc"]]
+    try:
+        candidates = [shlex.split(named)] if named else [["cc"], ["gcc"]]
+    except ValueError as error:
+        raise EmulatorError(
+            f"$CC is not a command line: {named!r}",
+            why=str(error),
+            hint="correct the quoting in CC, or unset it",
+            code="emulator.no-compiler",
+        ) from None
     for argv in candidates:
         if argv and shutil.which(argv[0]):
             return argv
@@ -208,7 +216,7 @@ def _is_intact(home: Path) -> bool:
     """
     try:
         return _libraries_digest(home) == (home / _DIGEST_FILE).read_text(encoding="ascii")
-    except OSError:
+    except (OSError, UnicodeDecodeError):
         return False
 
 
