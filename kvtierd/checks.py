@@ -86,7 +86,10 @@ def absent(reason: str) -> Outcome:
 
 
 def worst(outcomes: Iterable[Outcome], good: str) -> Outcome:
-    """Combines the outcomes of the worst severity into one; ``ok(good)`` if all passed."""
+    """Combines the outcomes of the worst severity into one, with their first fix; ``ok(good)`` if all passed.
+
+    A failure stays limited to units only if each of the failures is.
+    """
     not_ok = [o for o in outcomes if o.severity != "ok"]
     if not not_ok:
         return ok(good)

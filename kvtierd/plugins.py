@@ -93,7 +93,10 @@ class PluginSet:
 
 
 def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = None) -> PluginSet:
-    """Loads all plugins of the entry point group. Never raises for a plugin's fault."""
+    """Loads all plugins of the entry point group. Never raises for a plugin's fault.
+
+    A plugin that fails, hangs or repeats another's driver name contributes nothing, and is listed with its ``problem``.
+    """
     if entry_points is None:
         entry_points = importlib.metadata.entry_points(group=hookspecs.ENTRY_POINT_GROUP)
     drivers: dict[str, EngineDriver] = {}
@@ -167,6 +170,8 @@ def _load_plugin(
     entry: importlib.metadata.EntryPoint,
 ) -> tuple[dict[str, tuple[EngineDriver, BoundedDriver]], list[Check], dict[str, GatewayDriver]]:
     """Loads one plugin. Returns its engine drivers (plain, and with deadlines), checks and gateway drivers.
+
+    Raises ``PluginError`` if the plugin brings nothing, a check with a malformed id, or an invalid driver.
 
     Each plugin gets its own manager, so that its faults cannot affect the hooks of others.
     """

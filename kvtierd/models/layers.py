@@ -76,7 +76,10 @@ def _layer_count(model: TextModel) -> int:
 
 
 def _listed_layers(model: TextModel, count: int) -> list[Layer] | None:
-    """Returns each layer's kind from a list or pattern in the configuration; ``None`` if it has neither."""
+    """Returns each layer's kind from a list or pattern in the configuration; ``None`` if it has neither.
+
+    Raises ``WorkloadError`` for an unknown entry, or a list that does not fit ``count``.
+    """
     for field, meanings in _PATTERNS.items():
         if entries := _per_layer_entries(model, field, count):
             unknown_entries = ", ".join(sorted(set(entries) - set(meanings)))[:200]
@@ -99,7 +102,10 @@ def _listed_layers(model: TextModel, count: int) -> list[Layer] | None:
 
 
 def _derived_layers(model: TextModel, count: int) -> list[Layer]:
-    """Returns each layer's kind from the family's rule, or from the interval of full attention."""
+    """Returns each layer's kind from the family's rule, or from the interval of full attention.
+
+    Without either, all layers are full; a family with recurrent layers then raises ``WorkloadError``.
+    """
     if model.name == "falcon_h1":
         return ["both"] * count
     if model.name == "ministral":
@@ -191,6 +197,7 @@ def head_shape(model: TextModel, index: int, layer: Layer) -> tuple[int, int, in
 
 
 def _kv_heads(model: TextModel) -> int:
+    """Returns the key-value heads, by default the attention heads. Raises ``WorkloadError`` if they do not fit."""
     heads = model.required_int("num_attention_heads")
     if model.name == "gpt_bigcode" and model.get("multi_query"):
         return 1
@@ -203,6 +210,7 @@ def _kv_heads(model: TextModel) -> int:
 
 
 def _head_dim(model: TextModel) -> int:
+    """Returns ``head_dim``, else the hidden size per head. Raises ``WorkloadError`` if that is not whole."""
     if dim := model.optional_int("head_dim", "attention_head_dim"):
         return dim
     hidden = model.required_int("hidden_size", "n_embed")
@@ -218,7 +226,10 @@ def latent_shape(model: TextModel) -> tuple[int, int]:
 
 
 def state_part_bytes(model: TextModel, tensor_parallel: int) -> tuple[int, int]:
-    """Returns the sizes of a recurrent layer's (convolution inputs, state matrix) over all cards, as in vLLM."""
+    """Returns the sizes of a recurrent layer's (convolution inputs, state matrix) over all cards, as in vLLM.
+
+    Raises ``WorkloadError`` if a field is missing or the family has no recurrent layers.
+    """
     field = model.required_int
     match model.kind.state:
         case "gated_delta":

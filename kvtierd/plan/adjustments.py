@@ -157,7 +157,7 @@ def fit_added_holders(
 def engine_shares(
     pool: PoolPlan, ranks: Mapping[str, int], adjusted: Adjustments, dram_max_bytes: int | None
 ) -> tuple[EngineShare, ...]:
-    """Returns the share of the pool of each engine that has ranks; empty unless the engines provide the pool.
+    """Returns the share of the pool of each engine that has ranks; empty unless the engines provide memory.
 
     ``ranks`` is by unit id. ``dram_max_bytes`` is divided evenly among the ranks.
     """
@@ -190,6 +190,8 @@ def engine_shares(
 
 def max_growth_bytes(pool: PoolPlan, *, devices: int | None, added: int, spare_bytes: int) -> int:
     """Returns the aligned size that one more holder could take now, or all engines if they provide the pool.
+
+    A new holder is no larger than a planned one, and gets 0 if no die is free.
 
     Args:
         pool: As planned, added holders included.

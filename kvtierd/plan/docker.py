@@ -140,7 +140,7 @@ def docker_argv(
 
 
 def _input_mounts(inputs: Iterable[str]) -> list[str]:
-    """Returns read-only mounts for the paths that a unit reads. A path below another of them gets none."""
+    """Returns read-only mounts for the absolute paths among ``inputs``. A path below another of them gets none."""
     paths = dict.fromkeys(PurePosixPath(path) for source in inputs for path in _model_paths(source))
     outermost = [path for path in paths if paths.keys().isdisjoint(path.parents)]
     return [f"{path}:{path}:ro" for path in outermost]
@@ -257,7 +257,7 @@ def operator_options(settings: RunnerSettings) -> tuple[str, ...]:
 def device_numbers_in_unit(
     settings: RunnerSettings, devices: Sequence[int], npus: Sequence[Npu]
 ) -> list[int]:
-    """Returns the numbers by which a unit knows these devices of the host.
+    """Returns a unit's numbers for these devices of the host; unchanged on the host or if privileged.
 
     The driver counts all dies of an unprivileged container from 0, also those that the unit does not use.
     """
@@ -286,7 +286,10 @@ def _merge_mappings(defaults: Iterable[str], overrides: Iterable[str]) -> list[s
 
 
 def _model_paths(model: str) -> tuple[str, ...]:
-    """Returns the path to mount for a model; none for a hub's name or a path that ``-v`` cannot express."""
+    """Returns the path to mount for a model; none for a hub's name or a path that ``-v`` cannot express.
+
+    For a snapshot in Hugging Face's cache, the path is the model's whole directory there.
+    """
     path = PurePosixPath(model)
     if not path.is_absolute() or not path.name or ":" in model:
         return ()
@@ -299,8 +302,10 @@ def container_env(
 ) -> dict[str, str]:
     """Returns ``env`` with ASCEND_RT_VISIBLE_DEVICES translated to the dies' numbers in the engine's container.
 
-    The host's numbers would name other dies there, or none. The variable is left out where the engine has all dies in
-    their order. On a 950 it is enough that they come first, since vllm-ascend takes its values for physical ids there.
+    The host's numbers would name other dies there, or none. Nothing changes if the numbers are the same inside, or if
+    the variable does not list exactly the engine's devices. Otherwise the variable is left out where the engine has all
+    dies in their order. On a 950 it is enough that they come first, since vllm-ascend takes its values for physical ids
+    there.
     """
     result = dict(env)
     inside = device_numbers_in_unit(engine, engine.devices, npus)

@@ -248,7 +248,10 @@ def _parse_json_or_none(text: str) -> Any:
 
 
 def _json_key_problems(table: str, value: str, profile: EngineProfile) -> Iterator[ArgumentProblem]:
-    """Yields a problem for each refused or unknown key in an option's JSON and its known nested objects."""
+    """Yields a problem for each refused or unknown key in an option's JSON and its known nested objects.
+
+    An unknown key is fatal only in a ``strict`` table. A value that is not JSON yields nothing.
+    """
     parsed = _parse_json_or_none(value)
     for place, keys in profile.tables.items():
         outer, _, inner = place.partition(".")

@@ -47,7 +47,10 @@ def uses_hcom(protocol: str) -> bool:
 
 
 def needs_hugepages(series: Series, protocol: str) -> bool:
-    """Returns whether the pool needs hugepages, as with device_rdma on any real series (A3 over RoCE too)."""
+    """Returns whether the pool needs hugepages: with device_rdma (A3 too) or any device protocol on A2.
+
+    An emulated pool never does.
+    """
     if series == "emulated":
         return False
     return protocol == "device_rdma" or (series_defaults(series).hugepages and protocol.startswith("device_"))

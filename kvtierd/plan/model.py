@@ -322,7 +322,7 @@ class UnitSpec(Record):
 
     @property
     def digest(self) -> str:
-        """A hash of the fields whose change needs a restart of the running process."""
+        """A hash of the fields whose change needs a restart of the running process; ``planned_digest`` if set."""
         # Running units carry digests that earlier releases made. Add a field only where it is set, as below; otherwise
         # every digest changes with the upgrade.
         relevant = self.model_dump(
@@ -347,7 +347,10 @@ class UnitSpec(Record):
         return str(call.body.get("model", "")) if call and call.body else ""
 
     def accepts(self, digest: str) -> bool:
-        """Returns whether a process that was started with this digest needs no restart."""
+        """Returns whether a process with this digest needs no restart: it is ``digest`` or ``earlier_digest``.
+
+        An empty digest is never accepted.
+        """
         return bool(digest) and digest in {self.digest, self.earlier_digest}
 
 

@@ -258,6 +258,7 @@ def _with_failover_plans(plan: NodePlan, plan_for_master: Callable[[str], NodePl
 
 
 def _uses_fabric_memory(node: NodeContext, pool: PoolPlan) -> bool:
+    """Returns whether the pool uses device_sdma on real hardware."""
     return pool.protocol == FABRIC_PROTOCOL and not node.emulated
 
 
@@ -269,7 +270,9 @@ def _default_ranks(engine: EngineSettings) -> int:
 def _plan_node_pool(
     node: NodeContext, ranks: Mapping[str, int], fixed: PoolPlan | None
 ) -> tuple[PoolPlan, Adjustments]:
-    """Returns the node's pool (from ``fixed`` if given) and the adjustments that fit it. Adds remarks.
+    """Returns the node's pool (from ``fixed`` if given) and the adjustments that fit it.
+
+    Adds the configured pool's notes and refusals in either case, and a refusal if the running world size does not fit.
 
     A node without engines is planned with one rank per die.
     """
@@ -313,7 +316,10 @@ def _plan_ssd_if_configured(node: NodeContext, pool: PoolPlan, adjustments: Adju
 
 
 def _plan_memory(node: NodeContext, pool: PoolPlan, ssd: SsdPlan | None) -> HugepagePlan:
-    """Returns the hugepages to reserve, and adds remarks if the host has too little memory for the pool."""
+    """Returns the hugepages to reserve, and adds refusals if the pages or the pool do not fit the host.
+
+    Without hugepages, too little free memory right now adds only a note, and none while units run.
+    """
     pages = plan_hugepages(
         node.settings.pool,
         node.series,
@@ -382,12 +388,17 @@ def _engine_ports(node: NodeContext) -> set[int]:
 
 
 def _configured_gateway_ports(node: NodeContext) -> set[int]:
+    """Returns the ports in [gateway], also if the gateway runs on another node; empty without that section."""
     gateway = node.settings.gateway
     return set(filter(None, (gateway.port, gateway.metrics_port))) if gateway else set()
 
 
 def _client_dependencies(node: NodeContext) -> tuple[str, ...]:
-    """Returns the ids of the local units that must be ready before a client of the pool starts."""
+    """Returns the ids of the local units that must be ready before a client of the pool starts.
+
+    That is the MetaService on a standalone node, and the endpoint in a cluster. There are none without a pool, or in a
+    cluster without endpoints.
+    """
     if not node.settings.has_pool:
         return ()
     if is_direct_cluster(node.settings):
@@ -459,9 +470,10 @@ def _plan_memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages
 def _plan_engines(
     node: NodeContext, memcache: MemcacheConf | None, skipped: AbstractSet[str]
 ) -> tuple[list[PlannedEngine], dict[str, str]]:
-    """Calls the drivers and claims the engines' ports.
+    """Calls the drivers and claims the engines' ports. Adds a refusal for an engine that uses a missing [pool].
 
-    Returns the planned engines, and the reason for each engine that is left out, by name.
+    Returns the planned engines, and the reason for each engine that is left out, by name. Engines in ``skipped`` are in
+    neither result.
     """
     engines = []
     left_out = {}

@@ -103,6 +103,9 @@ def difference_lines(found: Iterable[SettingDifference]) -> list[str]:
 def could_restore_api_key(found: Iterable[_Difference], status: str) -> bool:
     """Returns whether taking a change back could restore an API key. ``status`` is the clients' HTTP status.
 
+    True if a key or other secret was removed or replaced, unless it went with its engine or gateway and no new key
+    came. Also true for "401" when no key's setting differs.
+
     Whoever removes or replaces a key may be locking somebody out, so only an operator undoes that.
     """
     by_key = {difference.key: difference for difference in found}

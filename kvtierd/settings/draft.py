@@ -39,6 +39,7 @@ class SettingsDraft:
         return "\n".join(self._lines)
 
     def parse(self) -> dict[str, Any] | SyntaxFault:
+        """Returns the values of the current text, or its first syntax error."""
         try:
             return tomllib.loads(self.text + "\n")
         except (ValueError, RecursionError) as error:
@@ -47,7 +48,7 @@ class SettingsDraft:
             return SyntaxFault(line, re.sub(r"\s*\(at .*\)$", "", str(error)))
 
     def correct_syntax(self) -> list[SyntaxFault]:
-        """Corrects one syntax error after the other. Returns them, up to the first that cannot be corrected."""
+        """Corrects syntax errors in turn. Returns them, up to and including the first that cannot be corrected."""
         faults: list[SyntaxFault] = []
         while isinstance(fault := self.parse(), SyntaxFault):
             headers = self.correct_headers()  # a second [engine] is a syntax error, the first is not
@@ -76,7 +77,7 @@ class SettingsDraft:
     def correct_line(self, number: int) -> bool:
         """Applies the suggestion for this line if the file is then TOML up to and including it.
 
-        Returns whether the line was replaced. Each line is tried only once.
+        Returns whether the line was replaced. Each line is tried only once, and none after ``MAX_REPARSED_CHARS``.
         """
         if self._attempts_left <= 0 or number in self.rewrites:
             return False

@@ -75,12 +75,12 @@ class InvalidSettingsError(SettingsError):
         self.problems = problems
 
     def summary(self) -> str:
-        """Describes the first problem in one line, and counts the others."""
+        """Describes one problem in one line, and counts the others. An unknown key comes first."""
         return summarize_problems(self.problems)
 
 
 def summarize_problems(problems: Sequence[SettingsProblem]) -> str:
-    """Describes the first of some problems in one line, and counts the others."""
+    """Describes one problem in one line, and counts the others. An unknown key comes first."""
     # A misspelled key is also a missing one; the unknown name shows the typo.
     first, *others = sorted(problems, key=lambda problem: problem.code != "unknown-key")
     text = "; ".join(line.strip() for line in str(first).splitlines())
@@ -143,7 +143,8 @@ def _load_and_validate(
 ) -> tuple[Settings | None, tuple[SettingsProblem, ...]]:
     """Merges the files and the environment, and returns (settings, no problems) or (``None``, all problems).
 
-    Corrections serve the hints only: settings that needed one are never returned.
+    Values are not checked while a file cannot be read or a variable names no section. With ``partial``, the settings
+    may be ``None`` without a problem. Corrections serve the hints only: settings that needed one are never returned.
     """
     environment = os.environ if environment is None else environment
     drafts: dict[str, SettingsDraft] = {}
@@ -240,7 +241,10 @@ def _paste_mark_errors(value: object, path: KeyPath) -> Iterator[ErrorDetails]:
 
 
 def _depends_on_other_files(detail: ErrorDetails) -> bool:
-    """Returns whether another file could resolve the error: a missing key, or a rule between several keys."""
+    """Returns whether another file could resolve the error: a missing key, or a rule between several keys.
+
+    False for an engine's missing name, and for a key that is missing in an item of any other list.
+    """
     path = _key_path(detail["loc"])
     if detail["type"] == "missing":
         # Engines are merged by name; other lists are replaced whole.

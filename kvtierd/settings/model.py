@@ -408,7 +408,10 @@ class Settings(Section):
 
     @property
     def effective_policy(self) -> PolicySettings:
-        """``[policy]``, with a default for the rule meta-hung that does not undercut ``[meta] kill_silent_after``."""
+        """``[policy]``, with a default for the rule meta-hung that does not undercut ``[meta] kill_silent_after``.
+
+        With "never" the rule is off, unless ``meta_hung`` is written.
+        """
         policy = self.policy
         silent_seconds = self.meta.kill_silent_after_seconds
         if "meta_hung" in policy.model_fields_set or "meta-hung" in policy.off:
@@ -435,6 +438,7 @@ class Settings(Section):
 
     @model_validator(mode="after")
     def _require_pool_in_cluster(self) -> Self:
+        """Raises ``ValueError`` if the mode is not standalone and there is no [pool]."""
         if not self.has_pool and self.cluster.mode != "standalone":
             raise ValueError(
                 'the nodes of a cluster share a pool: add [pool] with, for example, dram = "256GiB"'
@@ -443,7 +447,7 @@ class Settings(Section):
 
     @model_validator(mode="after")
     def _check_engine_names_and_nodes(self) -> Self:
-        """Raises ``ValueError`` if two engines have one name, or if an engine's node is not among the cluster's peers."""
+        """Raises ``ValueError`` if two engines have one name, or if a cluster has no peer for an engine's node."""
         names = [e.name for e in self.engine]
         duplicates = sorted({n for n in names if names.count(n) > 1})
         if duplicates:

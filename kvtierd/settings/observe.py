@@ -20,7 +20,10 @@ class ObserveTlsSettings(TlsSettings):
 
 
 def _check_listen_address(value: object) -> object:
-    """Returns the value, or raises ``ValueError`` for a text that is neither "off" nor a usable HOST:PORT."""
+    """Returns the value, or raises ``ValueError`` for a text that is neither "off" nor a usable HOST:PORT.
+
+    The host must be an IP address or localhost, and the port above 1024.
+    """
     if value == "off" or not isinstance(value, str):
         return value
     host, _, port = value.rpartition(":")
@@ -57,6 +60,7 @@ class ObserveSettings(Section):
 
     @model_validator(mode="after")
     def _require_tls_beyond_loopback(self) -> Self:
+        """Raises ``ValueError`` if the exporter listens beyond loopback without ``tls``."""
         host = self.exporter.rpartition(":")[0].strip("[]")
         loopback = self.exporter == "off" or host == "localhost" or ipaddress.ip_address(host).is_loopback
         if not loopback and self.tls is None:

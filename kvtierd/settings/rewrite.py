@@ -67,7 +67,7 @@ class _UnclearError(Exception):
 
 
 def rewrite_line(line: str, path: KeyPath, *, in_list: bool = False) -> Rewrite:
-    """Returns the suggested correction of a line, with its reasons.
+    """Returns the suggested correction of a line, with its reasons; its ``line`` is ``None`` if unclear or too long.
 
     ``path`` is the table that the line is in, or with ``in_list`` the list that it continues.
     """

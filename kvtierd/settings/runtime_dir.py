@@ -41,6 +41,9 @@ def find_directory(
 ) -> Path | None:
     """Returns the directory that these settings intend for a key of ``[paths]``; ``None`` if that is unclear.
 
+    ``override`` wins over the files, but an unreadable file gives ``None`` even then. ``default`` applies only if a
+    file has [pool] or is skipped.
+
     Reads line by line and accepts misspelled names. Falling back to the default because of a typo in this very key,
     or for a file that holds no settings at all, could send ``stop`` to another daemon. ``skipped`` drop-ins are taken
     not to have the key.
@@ -63,7 +66,7 @@ def find_directory(
                 return None
             if header := _HEADER.match(line):
                 section = header[1] or header[2]
-                if _is_spelled_like(section, "pool"):  # the one section that all settings have
+                if _is_spelled_like(section, "pool"):  # it shows that the file holds settings
                     directory = directory or default
             elif not line.lstrip().startswith("#") and not section.startswith("engine"):
                 for key, *forms in _PAIR.findall(line.partition(" #")[0]):

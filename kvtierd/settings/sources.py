@@ -14,7 +14,10 @@ DEFAULT_RUNTIME_DIRECTORY = "/run/kvtierd"
 
 
 def drop_ins(file: Path) -> list[Path]:
-    """Returns the ``conf.d/*.toml`` files beside a settings file, in the order in which they apply."""
+    """Returns the ``conf.d/*.toml`` files beside a settings file, in the order in which they apply.
+
+    Hidden files are left out, and a directory that cannot be read gives none.
+    """
     directory = file.parent / DROP_IN_DIRECTORY
     try:
         return sorted(p for p in directory.iterdir() if p.suffix == ".toml" and not p.name.startswith("."))
@@ -39,7 +42,7 @@ def main_file_of(drop_in: Path) -> Path | None:
 
 
 def has_overrides(environment: Mapping[str, str]) -> bool:
-    """Returns whether the environment has a ``KVTIERD_*`` variable that overrides a setting."""
+    """Returns whether the environment has any ``KVTIERD_*`` variable that is not reserved, even an unknown one."""
     return any(
         name.upper().startswith("KVTIERD_") and name not in RESERVED_ENVIRONMENT for name in environment
     )

@@ -34,7 +34,10 @@ def rebound_units(before: NodePlan | None, plan: NodePlan) -> list[str]:
 
 
 def with_node_name(plan: NodePlan, node: str, only_units: Collection[str] | None = None) -> NodePlan:
-    """Returns the plan as that of ``node``, with all its units or only the given ones. No unit's specification changes."""
+    """Returns the plan as that of ``node``, with all its units or only the given ones.
+
+    Failover plans change alike, and a standalone plan gets ``node`` as its master. No unit's specification changes.
+    """
     units = tuple(unit for unit in plan.units if only_units is None or unit.id in only_units)
     failover = {
         master: with_node_name(other, node, only_units) for master, other in plan.failover_plans.items()

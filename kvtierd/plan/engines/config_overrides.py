@@ -61,7 +61,10 @@ def served_names_in(args: Mapping[str, Any]) -> tuple[str, ...]:
 def note_config_file_problems(
     engine: EngineSettings, context: EngineContext, argv: Sequence[str], remarks: Remarks
 ) -> None:
-    """Adds a note for each part of the engine's config file that does not work as it is written."""
+    """Adds a note for each part of the engine's config file that does not work as it is written.
+
+    Does nothing unless the engine is known to take ``--config``.
+    """
     file = context.inventory.option_files.get(engine.name)
     if file is None or not context.profile.has("config"):
         return

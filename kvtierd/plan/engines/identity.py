@@ -23,7 +23,8 @@ def plan_identity(
 ) -> KeyPlan | None:
     """Returns what the engine's identity is made from, and adds a note if its keys may clash with others.
 
-    Returns ``None`` for an engine whose KV no other gets, or whose keys name its weights without kvtierd.
+    Returns ``None`` for an engine whose KV no other gets, or whose keys name its weights without kvtierd. An engine
+    that uses the pool without ``kv_inputs`` gets the note, and a plan with only its ``weights_id``.
     """
     inputs = launch.kv_inputs
     stated = engine.weights_id or ""

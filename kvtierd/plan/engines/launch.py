@@ -123,7 +123,9 @@ class PlannedEngine:
 def plan_engine(
     driver: EngineDriver, engine: EngineSettings, context: EngineContext, remarks: Remarks
 ) -> PlannedEngine | None:
-    """Calls the driver, validates its launch, and adds the launch's notes and refusals to ``remarks``.
+    """Returns the engine as its driver launches it, and adds the launch's notes and refusals to ``remarks``.
+
+    Also adds refusals for arguments that the engine would reject, and for an ``l3_switch`` that cannot work.
 
     If the driver fails, returns ``None`` and adds a note that names the plugin.
     """

@@ -75,6 +75,7 @@ def without_pool(spec: UnitSpec, driver: EngineDriver | None, files: Sequence[Fi
 
 
 def _argv_without_pool(argv: tuple[str, ...], driver: EngineDriver | None) -> tuple[str, ...]:
+    """Returns ``argv`` with L3 off; unchanged if the driver names no ``pool_options``, raises or hangs."""
     return _drop_options(
         argv, _driver_options(driver, "pool_options"), getattr(driver, "value_without_pool", None)
     )

@@ -12,6 +12,8 @@ from kvtierd.settings import EngineSettings
 def engine_resources(engine: EngineSettings, inventory: Inventory, remarks: Remarks) -> Resources:
     """Resolves the engine's resource settings for this host.
 
+    Adds a refusal for a CPU that the host lacks, and a note for ``nice`` in a container.
+
     ``cpus = "auto"`` sets no limit: engines bind their own workers, and use the NUMA nodes without cards too.
     ``cpus = "numa"`` selects the NUMA nodes of the engine's cards, unless one is unknown or the engine has all cards.
     """

@@ -42,7 +42,7 @@ def plan_gateway(
 ) -> tuple[GatewayPlan | None, list[UnitSpec], list[FileSpec]]:
     """Returns the gateway's plan (``None`` without [gateway]), and its unit and files if it runs on this node.
 
-    Claims the gateway's ports, and adds notes and refusals to ``node``.
+    Claims the gateway's ports, and adds notes and refusals to ``node``. A missing or failing driver gives no unit.
     """
     settings = node.settings.gateway
     if settings is None:
@@ -164,7 +164,11 @@ def _ask_driver_for_launch(node: NodeContext, context: GatewayContext) -> Gatewa
 def _plan_workers(
     node: NodeContext, settings: GatewaySettings, engines: Sequence[PlannedEngine], served: ServedModels
 ) -> GatewayPlan:
-    """Returns a plan in which each local engine is a worker or has a reason for its exclusion. Adds remarks."""
+    """Returns a plan in which each local engine is a worker or has a reason for its exclusion.
+
+    Adds refusals for an unclear model and for a worker whose API key the gateway lacks. Adds notes for a missing role
+    or handover, other weights, and an engine that remote gateways cannot reach.
+    """
     nodes = settings.nodes or tuple(p.name for p in node.settings.cluster.nodes) or (node.name,)
     model = _resolve_gateway_model(node, settings, served)
     roles = {e.role for e in node.settings.engine if settings.model in {None, e.model}}
@@ -261,7 +265,8 @@ def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: 
 def _resolve_gateway_model(node: NodeContext, settings: GatewaySettings, served: ServedModels) -> str | None:
     """Returns [gateway] model, else the engines' only model, else ``None``.
 
-    Adds a refusal or note if no engine has that model, or if several models cannot be told apart.
+    If no engine has that model, adds a refusal, or in a cluster a note. Also adds a refusal if several models cannot be
+    told apart and ``mixed_weights`` is off.
     """
     models = sorted({engine.model for engine in node.settings.engine})
     listed = ", ".join(map(repr, models))

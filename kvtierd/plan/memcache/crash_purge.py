@@ -7,7 +7,7 @@ from kvtierd.settings import Settings
 
 
 def why_no_gate(settings: Settings, memcache_version: str) -> str | None:
-    """Returns why the reuse gate is off, or ``None`` if it is on."""
+    """Returns why the reuse gate is off (no endpoint, the setting, an untested MemCache), or ``None`` if on."""
     if settings.meta.endpoint != "relay":
         return "the reuse gate needs the endpoint"
     if not settings.pool.reuse_gate:
@@ -18,7 +18,10 @@ def why_no_gate(settings: Settings, memcache_version: str) -> str | None:
 
 
 def why_crash_purges(settings: Settings, memcache_version: str) -> str | None:
-    """Returns why an unclean end of the MetaService purges the pool; ``None`` if this node does not demand that."""
+    """Returns why an unclean end of the MetaService purges the pool; ``None`` if this node does not demand that.
+
+    [pool] purge_on_unclean decides if it is written. Otherwise the pool is purged where the reuse gate is off.
+    """
     if "purge_on_unclean" not in settings.pool.model_fields_set:
         return why_no_gate(settings, memcache_version)
     return "[pool] purge_on_unclean is true" if settings.pool.purge_on_unclean else None

@@ -49,7 +49,7 @@ def why_meta_restart_empties(version: str, *, is_purged: bool) -> str:
 
 
 def needs_tight_ceilings(version: str, meta: MetaSettings) -> bool:
-    """Returns whether the pool's default ceilings must be only as high as the plan needs.
+    """Returns whether default ceilings must be only as high as the plan needs: without endpoint, or before 1.3.
 
     Without an endpoint, each unused rank is released one by one. The constant ceilings were tried only from 1.3 on.
     """
@@ -64,7 +64,7 @@ def maps_only_hugepages(version: str, pool: PoolPlan) -> bool:
 def can_use_driver_memory(version: str, pool: PoolPlan) -> bool:
     """Returns whether MemFabric takes the driver's memory when it finds no hugepages.
 
-    It does only with 56-bit addresses.
+    It does only with 56-bit addresses: from 1.3 on, or with ceilings whose product is above 32 TiB.
     """
     address_space_bytes = pool.world_size * pool.ceilings.rank_bytes
     return _resolve_release(version) >= V1_3 or address_space_bytes > _WIDE_ADDRESSES_ABOVE_BYTES

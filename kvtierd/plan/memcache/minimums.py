@@ -41,7 +41,10 @@ def predates_allocating_driver(ascend: AscendInstall) -> bool:
 
 
 def find_unmet_minimums(inventory: Inventory, protocol: str, firmware: str = "") -> list[UnmetMinimum]:
-    """Returns what the host lacks for this protocol. An unknown version counts as sufficient."""
+    """Returns what the host lacks for device_rdma or device_sdma; empty for any other protocol.
+
+    An unknown version counts as sufficient.
+    """
     if protocol not in {"device_rdma", "device_sdma"}:
         return []  # upstream names none
     unmet = []

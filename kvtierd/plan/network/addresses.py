@@ -100,7 +100,7 @@ def hcom_url(settings: Settings, node: str, protocol: str) -> str:
     """Returns the ``tcp://`` URL at which this node's ranks listen for each other.
 
     Host protocols bind to the address and choose their RDMA device by it. The others use only the port, but MemFabric
-    still wants an IPv4 address in front of it.
+    still wants an IPv4 address in front of it, so they get loopback in place of any other address.
     """
     address = _rdma_address(settings, node)
     if not uses_hcom(protocol) and not _is_ipv4(address):
@@ -113,7 +113,10 @@ def claim_link_ports(
 ) -> None:
     """Claims the ports of the links between ranks, and adds a note if the RDMA address is unusable.
 
-    It must run after all other claims. It does nothing for a protocol without such links.
+    A taken port adds a refusal, or a note if only a grown pool needs the port. A range beyond the highest port adds a
+    refusal, and nothing is claimed.
+
+    This function must run after all other claims. It does nothing for a protocol without such links.
     """
     if not (links := _link_ports(settings.meta, pool)):
         return
@@ -156,6 +159,7 @@ def local_address(host: str, port: int) -> str:
 
 
 def is_loopback(address: str) -> bool:
+    """Returns whether this is a loopback IP address; false for any host name, even "localhost"."""
     return is_ip_address(address) and ipaddress.ip_address(address).is_loopback
 
 

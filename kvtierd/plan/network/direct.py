@@ -45,7 +45,7 @@ class FailoverMethod(Record):
 
 
 def failover_method(version: str, kind: ClientKind, *, alias: bool) -> FailoverMethod:
-    """Chooses the failover method for one kind of client.
+    """Returns the first of alias, conf and restart that works for this client. A pool holder uses no alias.
 
     Args:
         version: The MemCache version; if empty or unknown, the client is restarted.
@@ -207,7 +207,7 @@ def plan_direct(
         units: The plan's units.
         follow: Engines' ids that use the pool -> whether their drivers say that all their clients are full ones and read
             mmc-local.conf.
-        remarks: Collects the notes.
+        remarks: Gets a note for the alias, and for each client that a failover restarts.
     """
     if not is_direct_cluster(settings):
         return None

@@ -67,6 +67,7 @@ def tls_conf_keys(tls: MemcacheTls | None, kind: Literal["meta", "local"], versi
 
 
 def _is_known_meta_conf_key(key: str, version: str) -> bool:
+    """Returns whether this version's mmc-meta.conf has the key; false for an unknown version."""
     spec = find_key_spec("meta", key)
     try:
         return spec is not None and spec.is_known_in(resolve_version(version))

@@ -40,7 +40,10 @@ def prepare_command(disk: Disk) -> str:
 
 
 def why_not_preparable(disk: Disk) -> HostError | None:
-    """Returns the error that forbids even ``ssd prepare`` to take this disk over, or ``None``."""
+    """Returns the error that forbids even ``ssd prepare`` to take this disk over, or ``None``.
+
+    Such a disk is missing, in use, read-only or without an identity, or could not be examined. Data on it is no error.
+    """
     label = _disk_label(disk)
     if disk.path is None:
         return HostError(

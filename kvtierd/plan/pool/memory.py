@@ -147,7 +147,10 @@ class PlannedHolder(NamedTuple):
 
 
 def pool_holders(pool: PoolPlan, adjustments: Adjustments, ssd: SsdPlan | None = None) -> list[PlannedHolder]:
-    """Returns this node's holders: configured ones, extra ones that still run, and those that the policy added."""
+    """Returns this node's holders: configured ones, extra ones that still run, and those that the policy added.
+
+    The list is empty if the engines hold the pool.
+    """
     if pool.placement != "standalone":
         return []
     full_bytes = pool.dram_bytes_per_provider
@@ -209,7 +212,10 @@ def plan_hugepages(
     version: str = "",
     earlier: HugepagePlan | None = None,
 ) -> HugepagePlan:
-    """Returns the pages to reserve for this node's part of the pool, headroom included. Adds remarks.
+    """Returns the pages to reserve for this node's part of the pool: the written number, or pool plus headroom.
+
+    There are none with "off", or with "auto" where the pool needs none. Adds a refusal for a page size that the kernel
+    lacks, for too few pages, and for "off" where the pool cannot do without. Lesser problems add notes.
 
     ``version`` is MemCache's, by default the newest. ``earlier`` are the pages of the last plan that was applied here.
     """
@@ -289,7 +295,9 @@ def _check_without_hugepages(
 def _note_shared_memory_pages(
     pool: PoolSettings, pool_bytes: int, inventory: Inventory, remarks: Remarks
 ) -> None:
-    """Adds a note if host_shm gets no hugepages, or too few.
+    """Adds a note if host_shm gets no hugepages, too few, or pages of a size that it does not use.
+
+    A written number of pages is not checked here, and "off" adds no note unless the host has free pages.
 
     A rank takes /dev/hugepages if that is mounted and a single page of the default size is free, and else /dev/shm.
     "auto" reserves none, since free pages would make a rank fail that may not write there.

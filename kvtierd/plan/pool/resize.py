@@ -88,6 +88,7 @@ def _has_same_providers(running: PoolPlan, wanted: PoolPlan) -> bool:
 
 
 def _with_extra_holders_that_fit(pool: PoolPlan, budget_bytes: int) -> PoolPlan:
+    """Returns the pool without the first extra holder that exceeds the budget, and without all later ones."""
     capacity_bytes = pool.providers * pool.dram_bytes_per_provider
     fitting_holders: list[ExtraHolder] = []
     for holder in pool.extra_holders:

@@ -119,7 +119,10 @@ def _why_not_supported(node: NodeContext, pool: PoolPlan) -> Refusal | None:
 
 
 def _plan_disk(node: NodeContext, name: str, unit: str, earlier: Sequence[SsdDisk]) -> SsdDisk:
-    """Returns the disk as owned by ``unit``, or as off. A fault of the disk adds a refusal or a note."""
+    """Returns the disk as owned by ``unit``, or as off if the adjustments say so or the disk is refused.
+
+    A fault adds a refusal, but only a note if the disk is off already or only root can check it.
+    """
     disk = node.inventory.disk(name)
     size_bytes = disk.size_bytes or 0
     off = node.adjustments.ssd_off.get(name, "")

@@ -21,7 +21,7 @@ def shared_devices(series: str | None) -> tuple[str, ...]:
 def driver_number(npu: Npu) -> int:
     """Returns the die's N in /dev/davinciN, hccn.conf and ``hccn_tool -i``.
 
-    That is the physical id, but the logical one on a 950.
+    That is the physical id, but the logical one on a 950. Without a physical id, it is the card's number on A2.
     """
     family = chip_family(npu.name)
     if family == "A5":

@@ -32,7 +32,10 @@ def claimed_dies(unit: UnitSpec) -> set[int]:
 
 
 def needs_physical_numbers(plan: NodePlan) -> bool:
-    """Returns whether the pool's ranks find only cards whose logical number is the physical one."""
+    """Returns whether the pool's ranks find only cards whose logical number is the physical one.
+
+    That is so with device_rdma before MemCache 1.1.2.
+    """
     # A missing or unknown version is refused elsewhere.
     version = resolve_version(plan.memcache_version, assume=str(_TRANSLATES_SINCE))
     return plan.pool.protocol == "device_rdma" and version < _TRANSLATES_SINCE

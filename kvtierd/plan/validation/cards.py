@@ -57,7 +57,8 @@ def with_card_remarks(
 ) -> NodePlan:
     """Returns the plan with notes on the cards' faults, and with ``blocked`` set for units that must wait.
 
-    It also gets a refusal for units that would collide on a die or not find it. An emulated plan is unchanged.
+    The plan also gets a refusal for units that would not find a die or, without [node] device_share, would collide on
+    one. An emulated plan is unchanged.
     """
     if plan.emulated:
         return plan
@@ -178,7 +179,8 @@ def idle_limit_bytes(npu: Npu) -> float:
 def _memory_fault(npu: Npu, processes: Sequence[NpuProcess], owned_pids: AbstractSet[int]) -> str | None:
     """Returns a message if the die has a foreign process or leftover HBM, else ``None``.
 
-    Either would make an engine run out of memory minutes later.
+    Either would make an engine run out of memory minutes later. HBM counts only above the idle limit, and not while one
+    of ``owned_pids`` owns the die or those processes use more than that limit.
     """
     listed = [p for p in processes if (p.card, p.chip) == (npu.card, npu.chip)]
     inside = npu.owner is not None and npu.owner.is_caller

@@ -8,7 +8,11 @@ from kvtierd.settings import Settings
 
 
 def check_cluster(settings: Settings, node: str, remarks: Remarks) -> None:
-    """Adds refusals for cluster settings that cannot work on this node, or are insecure."""
+    """Adds refusals for cluster settings that cannot work on this node, or are insecure.
+
+    These are: this node is a witness, a remote etcd has no TLS (unless ``insecure``), an elected MetaService runs in a
+    container, or two nodes with endpoints have the same address.
+    """
     cluster = settings.cluster
     meta = settings.meta
     if any(p.witness and p.name == node for p in cluster.peers):

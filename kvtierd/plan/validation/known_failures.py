@@ -78,7 +78,10 @@ def _as_note(refusal: Refusal) -> Note:
 
 
 def _find_old_driver(plan: NodePlan, node: NodeContext) -> Iterator[_FailingCombination]:
-    """Yields a combination if the pool uses device_sdma and the host's driver is too old for that."""
+    """Yields a combination if a real pool uses device_sdma and the host's driver is too old for that.
+
+    The combination is sure to fail only with MemCache 1.3.0.
+    """
     ascend = node.inventory.ascend
     if plan.emulated or plan.pool.protocol != FABRIC_PROTOCOL or not predates_allocating_driver(ascend):
         return
@@ -94,7 +97,11 @@ def _find_old_driver(plan: NodePlan, node: NodeContext) -> Iterator[_FailingComb
 
 
 def _find_unequal_versions(plan: NodePlan, node: NodeContext) -> Iterator[_FailingCombination]:
-    """Yields a combination for each engine in the pool whose minor MemCache version is not the MetaService's."""
+    """Yields a combination for each engine in the pool whose minor MemCache version is not the MetaService's.
+
+    Only an engine that certainly has 1.2.0 with a MetaService of 1.3.0 is sure to fail. An unknown version yields
+    nothing.
+    """
     meta_version = node.running_version
     for engine in node.engines:
         unit = plan.unit(engine_id(engine.name))
@@ -121,7 +128,11 @@ def _find_unequal_versions(plan: NodePlan, node: NodeContext) -> Iterator[_Faili
 
 
 def _are_versions_certain(node: NodeContext, engine: EngineSettings) -> bool:
-    """Returns whether the engine and its MetaService will surely run the MemCache versions that were found."""
+    """Returns whether the engine and its MetaService will surely run the MemCache versions that were found.
+
+    False if another node is the static master, or if either unit sets PYTHONPATH or has an image that could not be
+    asked.
+    """
     follows_other_master = node.settings.cluster.mode == "static" and node.master != node.name
     units = (engine, node.settings.meta)
     may_import_another = any("PYTHONPATH" in unit.env for unit in units)
