@@ -98,7 +98,8 @@ def describe_activity(requests_in_flight: int, summaries: Sequence[ActivitySumma
 def is_drained(summaries: Sequence[ActivitySummary]) -> bool:
     """Returns whether the loads of all answered lookups have ended, and no layer-wise copy is open.
 
-    Counting keys would not tell: any number of ranks may load a key that was found once, or none.
+    False while a lookup is in flight, for ``LOAD_SECONDS`` after a hit's last load, and for ``LATE_LOAD_SECONDS`` after
+    a hit without a load. Counting keys would not tell: any number of ranks may load a key that was found once, or none.
     """
     now = min(s.taken_at for s in summaries)
     if any(s.looking_up or now < s.layerwise_until for s in summaries):

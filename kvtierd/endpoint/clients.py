@@ -99,7 +99,10 @@ class SequenceTracker:
         self._ahead = RESUME_BEHIND + RESUME_AHEAD
 
     def record_arrival(self, number: int, now: float) -> None:
-        """Records a request's sequence number: skipped numbers become gaps, and a late number closes its gap."""
+        """Records a request's sequence number: skipped numbers become gaps, and a late number closes its gap.
+
+        The first request opens no gaps, nor does a jump that would exceed ``MAX_MISSING_NUMBERS``.
+        """
         self._ahead = GUESS_AHEAD
         step = number - self._highest
         if step == 1:
@@ -402,7 +405,10 @@ class ClientTable:
         return totals
 
     def _evict_if_full(self) -> None:
-        """Removes the longest-disconnected clients until a new entry fits, and keeps their counts in the totals."""
+        """Removes the longest-disconnected clients until a new entry fits, and keeps their counts in the totals.
+
+        Joined clients go last. Connected and waiting clients stay, even if the table remains full.
+        """
         while len(self._clients) >= self._limit:
             idle = [c for c in self._clients.values() if not c.links and not c.waiting]
             if not idle:

@@ -157,7 +157,10 @@ def parse_config(value: object) -> EndpointConfig:
 
 
 def _check_cluster(config: EndpointConfig) -> None:
-    """Raises ``EndpointError`` if the TLS options or the names of cluster, node and peers are unusable."""
+    """Raises ``EndpointError`` if the TLS options or the names of cluster, node and peers are unusable.
+
+    Without ``peers`` and ``peer_listen``, the only error is ``tls`` together with ``insecure``.
+    """
     if config.tls is not None and config.insecure:
         raise config_error("tls and insecure = true exclude each other", hint="leave out one of them")
     if not config.peers and config.peer_listen is None:
@@ -262,7 +265,8 @@ def load_config(path: Path) -> EndpointConfig:
 def wants_gate(config: EndpointConfig, config_path: Path | None) -> bool:
     """Returns the ``reuse_gate`` option or, if that is unset, whether MemCache's version is tested with the gate.
 
-    The version is read from a file beside the configuration, because it can change while the endpoint runs.
+    The version is read from a file beside the configuration, because it can change while the endpoint runs. A version
+    that cannot be read counts as untested.
     """
     if config.reuse_gate is not None or config_path is None:
         return bool(config.reuse_gate)

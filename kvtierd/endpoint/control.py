@@ -87,7 +87,10 @@ class CommandServer:
         self._tasks: set[asyncio.Task[None]] = set()  # counted, to limit the connections
 
     async def start(self) -> None:
-        """Binds the socket (mode 0660). Raises ``EndpointError`` (``endpoint.control-socket``)."""
+        """Binds the socket (mode 0660), replacing a stale one, and begins to serve.
+
+        Raises ``EndpointError`` (``endpoint.control-socket``) if that fails, or another process serves the socket.
+        """
         try:
             if self._path.is_socket():
                 await self._raise_if_socket_in_use()
@@ -218,7 +221,10 @@ class EndpointControl:
         await self._call("set_target", target=None if target is None else dict(target), **epoch_too)
 
     async def serve(self) -> None:
-        """Lets data requests pass again, after a start, a purge or an aborted stop."""
+        """Lets data requests pass again, after a start, a purge or an aborted stop.
+
+        Requests still miss while the reuse gate is in doubt, during a quarantine, and without a master.
+        """
         await self._call("serve")
 
     async def recover(self) -> None:
@@ -249,7 +255,7 @@ class EndpointControl:
         await self._call("begin_drain", name=name, seconds=seconds)
 
     async def wait_drained(self) -> None:
-        """Waits until the loads of answered lookups have ended, for at most ``DRAIN_SECONDS``."""
+        """Waits up to ``DRAIN_SECONDS`` for the loads of answered lookups to end. Unfinished loads are no error."""
         await self._call("wait_drained", _wait_seconds=DRAIN_SECONDS)
 
     async def end_drain(self, name: str) -> None:
@@ -284,7 +290,7 @@ class EndpointControl:
         await self._call("preconnect", peer=peer)
 
     async def delay_replication(self) -> None:
-        """Has the endpoint withhold the providers' replies to REPLICATE until the next hold has begun."""
+        """Has the endpoint withhold the providers' replies to REPLICATE until the next hold, for a second at most."""
         await self._call("delay_replication")
 
     async def hold(self, seconds: float, meta_pid: int | None = None) -> None:
@@ -303,7 +309,7 @@ class EndpointControl:
         await self._call("wait_registered")
 
     async def release(self, *, serve: bool) -> None:
-        """Ends the hold. With ``serve``, the held calls go to the new MetaService."""
+        """Ends the hold. With ``serve``, the held calls go to the new MetaService if all providers have registered."""
         await self._call("release", serve=serve)
 
     async def admit(self, who: str) -> None:
@@ -311,7 +317,10 @@ class EndpointControl:
         await self._call("admit", who=who)
 
     async def cut(self) -> int:
-        """Has every client connect and report its role again. Returns how many links."""
+        """Has every client connect and report its role again, and returns the number of links.
+
+        Also closes admission to new clients. A follower's endpoint refuses.
+        """
         return int((await self._call("cut"))["cut"])
 
     async def drop_peer(self, name: str) -> int:

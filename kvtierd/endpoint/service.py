@@ -104,7 +104,7 @@ class EndpointService:
     async def start(
         self, listeners: tuple[socket.socket, socket.socket], control: CommandServer | None = None
     ) -> None:
-        """Restores the state and opens the control socket and both ports (meta, config store)."""
+        """Restores the state, saves the state anew, and opens the control socket and both ports (meta, config store)."""
         # The state comes first: commands and clients are served as soon as their sockets open below.
         self._saver.restore()
         self.state.clients.forget_ended(is_alive)
@@ -128,7 +128,10 @@ class EndpointService:
             )
 
     async def run(self) -> None:
-        """Serves until ``stop``, then drains, closes every link and saves the state."""
+        """Serves until ``stop``, then drains, closes every link and saves the state.
+
+        An error of the watcher, the tick loop or the saver skips the drain, and is raised after the shutdown.
+        """
         # An error in one of these loops ends the process on purpose: without it, a dead MetaService would
         # go unnoticed, calls would hang, or a restart would forget the clients.
         tasks = [
@@ -204,7 +207,7 @@ class EndpointService:
         return isinstance(self.state.target, DirectTarget)
 
     async def _wait_for_replication(self) -> None:
-        """Waits briefly, on the master, until all links are quiet, and then sets ``stopped_quiet``.
+        """Waits briefly, on the master, until all links are quiet. Sets ``stopped_quiet`` unless the wait times out.
 
         Requests miss meanwhile. The MetaService hangs if a link closes while it waits for a reply to REPLICATE.
         """
@@ -343,7 +346,8 @@ class EndpointService:
     def _switch_gate(self) -> None:
         """Turns the reuse gate on or off as configured, and tells the relay processes.
 
-        Acts once for each MetaService, before its first link: the gate must see all links or none.
+        Acts once for each MetaService, before its first link: the gate must see all links or none. A gate that has
+        turned itself off stays off.
         """
         if self._gate_instance_id == self.state.meta.instance_id:
             return
@@ -375,7 +379,10 @@ class EndpointService:
         self.changed.notify()
 
     def review_lost_leases(self, now: float) -> None:
-        """Lets saves and new clients go on if the copies from before a broken link have ended."""
+        """Lets saves and new clients go on if the copies from before a broken link have ended or expired.
+
+        On any node but the master, the copies count as ended at once.
+        """
         gate = self.state.gate
         if not gate.lost_leases.may_be_in_use:
             return
@@ -492,7 +499,11 @@ class EndpointService:
     # -- the master changes ----------------------------------------------------------------------
 
     async def set_target(self, target: AnyTarget | None, epoch: int | None) -> None:
-        """Persists and then applies the daemon's target. Raises ``EndpointError`` (see ``state.epochs``)."""
+        """Sets the daemon's target, after saving changed epochs. Raises ``EndpointError`` (see ``state.epochs``).
+
+        Drops the links to a former master, rescales the relay processes and requests a health check. Does nothing if
+        target and epoch are unchanged.
+        """
         async with self._epoch_lock:
             epochs = self.state.epochs.assign(epoch, target)
             assigned = None if self.state.suspended else self.state.target
@@ -508,7 +519,10 @@ class EndpointService:
             self._on_master_changed()
 
     async def _record_peer_epoch(self, epoch: int) -> None:
-        """Saves and applies a higher epoch that a peer has named, which stops relaying until the next target."""
+        """Saves and applies a higher epoch that a peer has named, which stops relaying until the next target.
+
+        The epoch applies even if the save fails. Ignores an epoch that is not above the highest known.
+        """
         async with self._epoch_lock:
             epochs = self.state.epochs.with_seen_epoch(epoch)
             if epochs == self.state.epochs:
@@ -527,7 +541,11 @@ class EndpointService:
         self._background.start("recording a higher epoch", self._record_peer_epoch(epoch))
 
     def _drop_links_to_old_master(self) -> None:
-        """Drops every link to the previous MetaService, at once; what was in flight is answered with errors."""
+        """Drops every link to the previous MetaService, at once; what was in flight is answered with misses.
+
+        Peers' links and config-store connections close, while parsed local links stay open as orphans. Skips
+        connections in admission.
+        """
         self.peer_listener.drop_links()
         now = time.monotonic()
         for connection in list(self._connections):
@@ -548,6 +566,8 @@ class EndpointService:
 
     async def reload(self) -> list[str]:
         """Reads the configuration file again; only ``peers`` may have changed. Returns their names.
+
+        Drops the links of removed peers, rescales the relay processes and requests a health check.
 
         Raises:
             EndpointError: the file is wrong (``endpoint.config``), or something else in it has changed
@@ -584,7 +604,11 @@ class EndpointService:
             self._wake_ticker.clear()
 
     def _tick(self) -> float:
-        """Runs the timeouts of the links, the gate and the state, and returns the seconds until the next tick."""
+        """Runs the timeouts of the links, the gate and the state, and returns the seconds until the next tick.
+
+        Resumes saves once lost leases are out of use. When a drain, hold or quiesce expires, wakes the waiting
+        connections and rescales the relay processes.
+        """
         now = time.monotonic()
         pause = IDLE_TICK_SECONDS
         for connection, link in self.links():

@@ -94,7 +94,7 @@ class CommandHandlers:
         return {"descriptor": self._service.access_log.descriptor}
 
     async def _serve(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Orders mode ``serve``, in which data requests pass, and returns the ordered mode."""
+        """Ends any hold, orders ``serve`` (``recover`` while the gate is in doubt), and returns the ordered mode."""
         self._service.state.serve()
         return {"mode": self._service.state.ordered_mode.value}
 
@@ -172,7 +172,10 @@ class CommandHandlers:
         return {"unmounted": await unmount_segment(self._service, rank)}
 
     async def _cut(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Makes all clients reconnect, and returns the number of links. Raises ``EndpointError`` on a follower."""
+        """Makes all clients reconnect, closes admission to new clients, and returns the number of links.
+
+        Raises ``EndpointError`` on a follower.
+        """
         if isinstance(self._service.state.target, PeerTarget):
             raise EndpointError(
                 "links to another node's MetaService cannot be cut here",
@@ -192,7 +195,7 @@ class CommandHandlers:
         return {"dropped": link_count}
 
     async def _reload_peers(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Reads the peers from the configuration file again, and returns their names."""
+        """Reloads the peers from the configuration file, drops removed peers' links, and returns the peers' names."""
         return {"peers": await self._service.reload()}
 
     async def _set_recomputing(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -243,7 +246,10 @@ class CommandHandlers:
         return {}
 
     async def _release_calls(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Ends the hold, resuming service if "serve" is true, and returns the ordered mode."""
+        """Ends the hold, and returns the ordered mode.
+
+        If "serve" is true, also resumes service, unless the hold has expired or a provider has not registered.
+        """
         # The held saves must not find a pause for want of a fresh report.
         await self._service.peer_listener.relays.sync()
         self._call_hold.end(serve=arguments.get("serve") is True)
@@ -252,6 +258,7 @@ class CommandHandlers:
     # -- drain and quiesce -----------------------------------------------------------------------
 
     async def _begin_drain(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Begins or renews the named drain. Raises ``EndpointError`` at ``MAX_DRAINS`` or for a bad argument."""
         if len(self._service.state.drains) >= MAX_DRAINS:
             raise EndpointError(f"{MAX_DRAINS} drains are under way", code="endpoint.busy")
         seconds = _parse_seconds(arguments, "seconds", None, MAX_DRAIN_SECONDS)
@@ -259,6 +266,7 @@ class CommandHandlers:
         return {}
 
     async def _wait_drained(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Waits up to ``DRAIN_SECONDS`` for the loads of answered lookups. A timeout is no error."""
         await self._service.wait_drained(DRAIN_SECONDS)
         return {}
 

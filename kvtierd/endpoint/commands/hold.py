@@ -34,7 +34,10 @@ class CallHold:
         self._state = service.state
 
     async def start_relays(self) -> None:
-        """Starts a master's relay processes on the successor, so that held calls do not wait for them."""
+        """Starts a master's relay processes on the successor, so that held calls do not wait for them.
+
+        Waits up to ``RELAY_START_SECONDS`` for their start; a timeout is no error.
+        """
         listener = self._service.peer_listener
         listener.scale_relays(successor=True)
         with contextlib.suppress(TimeoutError):
@@ -64,7 +67,11 @@ class CallHold:
             await asyncio.sleep(FAST_POLL_SECONDS)
 
     async def begin(self, seconds: float) -> None:
-        """Holds new calls for at most ``seconds``, waits for the calls under way, and then resumes replication."""
+        """Holds new calls for at most ``seconds``, waits for the calls under way, and then resumes replication.
+
+        Raises ``EndpointError`` if the mode is neither SERVE nor DRAIN, a link is plain, or the hold ends during the
+        wait.
+        """
         plain = any(link.state is LinkState.PLAIN for _, link in self._service.links())
         if self._state.mode not in (Mode.SERVE, Mode.DRAIN) or plain:
             raise _make_not_held_error("the endpoint does not serve, or relays a client without parsing")
@@ -79,18 +86,22 @@ class CallHold:
             self._resume_replication()
 
     async def wait_meta_gone(self) -> None:
-        """Returns when the MetaService has ended."""
+        """Returns when the MetaService has ended. Raises ``EndpointError`` as soon as calls are not held."""
         await self._wait_while_held(lambda: self._state.meta.gone)
 
     async def wait_registered(self) -> None:
-        """Returns when this node's providers have told the new MetaService of all their blocks."""
+        """Returns when this node's providers have told the new MetaService of all their blocks.
+
+        Ended and fenced providers do not count. Raises ``EndpointError`` as soon as calls are not held.
+        """
         self._state.clients.forget_ended(is_alive)
         await self._wait_while_held(self._are_providers_registered)
 
     def end(self, *, serve: bool) -> None:
         """Releases the calls: to the new MetaService with ``serve``, else to whatever the mode does with them.
 
-        Also stops the relay processes that this node does not need.
+        ``serve`` counts the old master's copies as ended, but orders no mode if the hold has expired or a provider has
+        not registered. Also stops the relay processes that this node does not need.
         """
         if serve:
             # The old master has handed over cleanly, and its quiesce has waited for all copies.

@@ -262,7 +262,7 @@ class AdmissionControl:
             raise NotAdmitted("its connection broke while it joined the pool, so it has to begin again")
 
     def _expects_provider(self, ranks: Container[int]) -> bool:
-        """Returns whether only survivors are admitted, and a running local process provides one of the ranks."""
+        """Returns whether only survivors are admitted, and a live, unfenced local survivor provides one of the ranks."""
         if self._state.admission is not Admission.SURVIVORS:
             return False
         providers = [c for c in self._state.clients.survivors() if c.provider and not c.fenced]
@@ -336,7 +336,10 @@ class AdmissionControl:
             client.waiting -= 1
 
     def _can_connect(self, client: ClientProcess, *, plain: bool = False) -> bool:
-        """Returns whether a reachable MetaService is routed, and admission and mode let the client in now."""
+        """Returns whether a reachable MetaService is routed, and admission lets the client in now.
+
+        The mode matters only with ``plain``, which gives false in RECOVER and HOLD.
+        """
         state = self._state
         if state.route is None or not state.meta.reachable or not state.admits(client):
             return False

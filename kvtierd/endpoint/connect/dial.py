@@ -130,7 +130,7 @@ class Dialer:
         """Opens connections that ``open`` uses for the meta port, if the peer becomes the master within seconds.
 
         Until their hello they count as handshakes on the peer, so no more than this host's share are opened. One at
-        a time, because calls still pass both endpoints and would wait for a burst of signatures.
+        a time, because calls still pass both endpoints and would wait for a burst of signatures. Failures are ignored.
         """
         # ``peers`` is not empty: ``CommandHandlers._preconnect`` has found ``peer`` in it.
         share = CLUSTER_HANDSHAKES // len(self.config.peers)  # unlike concurrent_handshakes, it may be 0

@@ -75,7 +75,11 @@ class GrantQueue:
         return sum([provider.ledger.claim_count for provider in self._providers.values()])
 
     def add(self, grant: PendingGrant, memory: MemoryGrant, asked_at: float, now: float) -> None:
-        """Claims the memory for its new keys, and releases the grant as soon as that is safe."""
+        """Claims the memory for its new keys, and releases the grant as soon as that is safe.
+
+        The grant loses the memory of absent or remounted providers, and a save also that of paused providers. Beyond
+        ``max_claims``, the old claims end and no new ones are made.
+        """
         owners: dict[int, Provider | None] = {}
         room = self._max_claims - self.claim_count
         for entry in memory.entries:
@@ -98,7 +102,11 @@ class GrantQueue:
         self.hold(grant, grant.owners, now)
 
     def _find_provider_or_refuse(self, grant: PendingGrant, rank: int, asked_at: float) -> Provider | None:
-        """Returns the rank's provider, or ``None`` after noting in the grant that this memory cannot be written."""
+        """Returns the rank's provider, or ``None`` after adding the rank to the grant's ``refused_ranks``.
+
+        Refuses if the provider is absent, still replays or was mounted after ``asked_at``; a save also if the provider
+        is paused.
+        """
         provider = self._providers.get(rank)
         # The MetaService has forgotten a grant that was asked for before it mounted the memory anew.
         is_mounted = (
@@ -173,7 +181,10 @@ class GrantQueue:
             self._release(grant)
 
     def _release(self, grant: PendingGrant) -> None:
-        """Sends the grant to its writer, without the memory that is refused."""
+        """Sends the grant to its writer, without the memory that is refused or whose provider has left.
+
+        The MetaService is told that the refused writes failed. A copy with any refused memory is rejected as a whole.
+        """
         for provider in grant.owners:
             # If its link has ended during the wait, the MetaService has forgotten the grant.
             if self._providers.get(provider.rank) is not provider:

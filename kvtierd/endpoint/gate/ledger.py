@@ -45,7 +45,10 @@ class ClaimLedger:
     # -- claims
 
     def claim_replayed(self, entries: Iterable[Entry]) -> bool:
-        """Claims the memory of replayed entries. Returns false if two overlap, so that one of them is wrong."""
+        """Claims the memory of replayed entries, skipping those on an SSD, and returns true.
+
+        Stops and returns false at an entry that overlaps a claim, since one of the two is wrong.
+        """
         for entry in entries:
             size_bytes, address, _, medium = PLACE.unpack_from(entry)
             if medium == SSD:
@@ -104,11 +107,17 @@ class ClaimLedger:
         return (key, operation) in self._overtaken_writes
 
     def is_from_earlier_link(self, operation: int) -> bool:
-        """Returns whether the write was granted before the provider's present link. A writer's operations count up."""
+        """Returns whether the write was granted before the provider's present link. A writer's operations count up.
+
+        True for a writer that has got no grant during this link.
+        """
         return operation < self._first_operations.get(writer_rank(operation), operation + 1)
 
     def end_write(self, key: bytes, operation: int, *, is_complete: bool) -> bool:
-        """Records the end of a write. Returns false if its key has got another place, which is still being written."""
+        """Records the end of a write. Returns false if its key has got another place, which is still being written.
+
+        Returns true for an unknown key. Without ``is_complete``, the block still counts as being written.
+        """
         address = self._addresses_of_writes.get(key)
         if address is None:
             return True

@@ -68,7 +68,7 @@ class ListStatusRecorder:
         self._label: ListStatus | None = None
 
     def label_registration(self, register: bytes) -> bytes:
-        """Returns the REGISTER request, labelled with the status that the list had before this link.
+        """Returns the REGISTER request, labelled with the status that the list had before this link, or ``NEW``.
 
         The first call also records ``UNGATED`` if the list was gated, or the request ends the registration.
         """

@@ -111,7 +111,10 @@ class Provider:
             self.is_known_outdated = True
 
     def stop_guarding(self) -> None:
-        """Passes the MetaService's queued and later changes unfiltered, and distrusts the list unless it is empty."""
+        """Passes the MetaService's queued and later changes unfiltered, and sends a notice of the list's status.
+
+        A trusted, empty list becomes ``UNGATED``; any other list is distrusted.
+        """
         self.is_guarded = False
         while self._queued_changes:
             request, _ = self._queued_changes.popleft()

@@ -80,7 +80,10 @@ class ReuseGate:
 
     @property
     def pauses_saves(self) -> bool:
-        """Whether links are to answer saves with misses. A grant that is refused here would lock its memory."""
+        """Whether links are to answer saves with misses. A grant that is refused here would lock its memory.
+
+        True while lost leases may be in use, if a provider is paused or there is no provider.
+        """
         if not self.lost_leases.may_be_in_use:
             return False
         # Without a provider too, so that relay processes know of the pause before the first one returns.
@@ -110,7 +113,8 @@ class ReuseGate:
     def purge(self, now: float) -> None:
         """Distrusts the present lists, so that none of their keys returns, and ends any doubt or rebuild.
 
-        The MetaService must then remove its own keys.
+        A guarding gate has the providers erase their lists. Any other gate distrusts only the lists of absent and
+        replaying providers. The MetaService must then remove its own keys.
         """
         self.doubt_reason = ""
         self._rebuilding = False
@@ -157,7 +161,11 @@ class ReuseGate:
     # -- frames
 
     def receive(self, link: Hashable, sender: Side, raw: bytes, now: float) -> None:
-        """Handles a frame of the link's client or server. A frame that cannot be parsed turns the gate off."""
+        """Takes a frame of the link's client or server, and queues the frames that may now go out in ``outbox``.
+
+        A grant is held until writing is safe. A frame that cannot be parsed turns the gate off, and is then taken
+        unguarded.
+        """
         _, opcode, _, sequence, _ = framing.HEADER.unpack_from(raw)
         frame = Frame(opcode, sequence, raw)
         handle = self._handle_client_frame if sender is Side.CLIENT else self._handle_server_frame
@@ -175,7 +183,12 @@ class ReuseGate:
             self._drop_provider(closed.provider, now)
 
     def _handle_client_frame(self, link: Hashable, frame: Frame, now: float) -> None:
-        """Dispatches a client's frame by opcode: a save or its end, a registration, a purge, or an answer."""
+        """Records a client's frame, and forwards ends of saves, registrations and awaited answers to REPLICATE.
+
+        A provider's answer to a change or a notice releases the grants that waited for that answer; after a change, the
+        next one is sent. REMOVE_ALL purges the lists. Saves and answers to copies are only recorded, since the tap has
+        forwarded them.
+        """
         gated_link = self._links[link]
         provider = gated_link.provider
         if frame.opcode in WRITE_OPCODES:
@@ -201,7 +214,11 @@ class ReuseGate:
             self.purge(now)
 
     def _handle_server_frame(self, link: Hashable, frame: Frame, now: float) -> None:
-        """Dispatches a frame of the MetaService by opcode. An unknown opcode turns the gate off."""
+        """Passes a frame of the MetaService to the client: a grant when safe, a change of a list in its turn.
+
+        The answer to UNREGISTER is consumed, and begins the provider's replay. An unknown opcode turns the gate off,
+        and its frame is held as a grant.
+        """
         provider = self._links[link].provider
         if frame.opcode in WRITE_OPCODES:
             self._handle_save_grant(link, frame, now)
@@ -314,7 +331,12 @@ class ReuseGate:
         self.receive(provider.link, Side.CLIENT, first.raw, now)
 
     def _can_trust_list(self, rank: int, status: ListStatus) -> bool:
-        """Returns whether the rank's replayed keys may reach the MetaService, whatever has caused the replay."""
+        """Returns whether the rank's replayed keys may reach the MetaService, whatever has caused the replay.
+
+        Always true with discarding off. Otherwise false for ``OUTDATED``, ``NEW`` or a provider that was distrusted in
+        its absence. A guarding gate trusts ``GATED`` and not ``UNGATED``. All other lists are trusted only at the
+        rank's first replay of a rebuild.
+        """
         if not self._discards:
             return True
         was_absent = self._present_ranks is not None and rank not in self._present_ranks
@@ -361,7 +383,8 @@ class ReuseGate:
     def _drop_provider(self, provider: Provider, now: float) -> None:
         """Forgets the provider, records the loss of its leases, and ends the grants' waits for the provider.
 
-        Also notes whether its list may be trusted at its return, and counts an unfinished replay as broken.
+        Rejects the MetaService's waiting changes if the link is still open. Also notes whether the list may be trusted
+        at the provider's return, and counts an unfinished replay that has delivered keys as broken.
         """
         del self._providers[provider.rank]
         if provider.link in self._links:
@@ -379,7 +402,10 @@ class ReuseGate:
     # -- grants
 
     def _handle_save_grant(self, link: Hashable, answer: Frame, now: float) -> None:
-        """Claims the memory in the MetaService's answer to a save, and holds the answer until writing is safe."""
+        """Claims the memory in the MetaService's answer to a save, and holds the answer until writing is safe.
+
+        A gate that is not guarding claims nothing, and holds the answer unparsed.
+        """
         allocations = self._links[link].allocations
         request, asked_at = allocations.get(answer.sequence, (b"", now))
         memory = key_lists.parse_grant(answer.opcode, request, answer.raw) if self.is_guarding else None
@@ -391,7 +417,10 @@ class ReuseGate:
             self._grants.add(grant, memory, asked_at, now)
 
     def _handle_copy_grant(self, link: Hashable, request: Frame, now: float) -> None:
-        """Claims the memory that a provider is asked to fill, as from its SSD, and holds the request until safe."""
+        """Claims the memory that a provider is asked to fill, as from its SSD, and holds the request until safe.
+
+        A gate that is not guarding claims nothing, and holds the request unparsed.
+        """
         if not self.is_guarding:
             self._hold_unparsed_grant(PendingGrant(link, request, None), now)
             return

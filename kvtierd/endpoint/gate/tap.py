@@ -155,7 +155,10 @@ class Tap:
         self._closed = True
 
     def _deliver(self, receiver: Side, frame: bytes) -> None:
-        """Passes a frame from the gate to the server or the client, or handles a notice. Does nothing once closed."""
+        """Passes a frame from the gate to the server or the client. Does nothing once closed.
+
+        A tap with a recorder records a notice instead of passing the notice on.
+        """
         if self._closed:
             return
         opcode = frame[OPCODE_AT]

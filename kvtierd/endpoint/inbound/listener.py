@@ -141,7 +141,10 @@ class PeerListener:
                 await self._accept(listener)
 
     async def _accept(self, listener: socket.socket) -> None:
-        """Waits for one connection and hands it to a relay."""
+        """Waits for one connection and for starting relay processes, and hands the connection to a relay.
+
+        A failed accept only causes a short pause.
+        """
         try:
             accepted, address = await asyncio.get_running_loop().sock_accept(listener)
         except OSError as error:  # no descriptors left, or the connection was gone already
@@ -173,7 +176,8 @@ class PeerListener:
     def scale_relays(self, *, successor: bool = False) -> None:
         """Runs the configured relay processes, or else as many as the cluster needs on a master or its successor.
 
-        Without a configured number, any other node stops its relay processes, except during a hold.
+        Without a configured number, any other node stops its relay processes, except during a hold. Does nothing
+        without ``peer_listen``, or after ``close``.
         """
         if self._closed or self.config.peer_listen is None:
             return
@@ -220,7 +224,10 @@ class PeerListener:
     # -- what relays report ----------------------------------------------------------------------
 
     def _handle_relay_message(self, message: Message) -> None:
-        """Starts the admission for a hello, counts a refusal, forgets a closed link or requests a health check."""
+        """Starts the admission for a hello, counts a refusal, forgets a closed link or requests a health check.
+
+        Tells the gate of a closed link's open copies.
+        """
         # Each number is still known: "closed" is a relay's last word on a connection, and the channel of a process
         # is closed before ``_on_relay_ended`` forgets its connections. That is why ``_request_close`` forgets nothing
         # itself.
@@ -371,7 +378,9 @@ class PeerListener:
     def _check_admission(self, hello: Hello) -> DirectTarget:
         """Returns the local MetaService if the link may connect now, and raises ``LinkRefusal`` otherwise.
 
-        Requests a health check if the MetaService's process has ended.
+        This node must be the master of the hello's epoch, with a reachable MetaService, and the peer must be known and
+        below its link limit. A late return is refused, and so is a new client while admission is closed. Requests a
+        health check if the MetaService's process has ended.
         """
         state = self._state
         if hello.epoch < state.epochs.seen:
@@ -402,11 +411,15 @@ class PeerListener:
         return generation != 0 and generation == self._state.meta.connection_generation
 
     def _is_peer_at_link_limit(self, hello: Hello) -> bool:
+        """Returns whether the peer has ``max_peer_links`` links; a health check gets ``HEALTH_CHECK_RESERVE`` more."""
         limit = self.config.max_peer_links + (HEALTH_CHECK_RESERVE if hello.health_check else 0)
         return self._peer_counters[hello.node].links >= limit
 
     async def _connect(self, arrival: _AcceptedHop, hello: Hello) -> None:
-        """Connects to the MetaService and admits the link.
+        """Connects to the MetaService, counts the link as admitted, and hands the socket and reply to the relay.
+
+        Raises ``LinkRefusal`` if admission fails before or after the dial. A failed dial raises too, and requests a
+        health check.
 
         Until the second check has passed, ``undo`` closes all sockets on a refusal, an error or a cancellation. Then
         the relay owns ``relay_socket``, and ``_forget_hop`` closes ``arrival.duplicate``.

@@ -358,7 +358,7 @@ class PeerRelay:
     ) -> None:
         """Relays the handshake of the client behind the peer, and starts the link; a plain link if not understood.
 
-        On a failure, closes both sides and raises ``LinkRefusal``.
+        On a failure, or for a plain link in RECOVER or HOLD, closes both sides and raises ``LinkRefusal``.
         """
         client = ClientProcess(ProcessIdentity(address=f"peer {peer}"))
         now = time.monotonic

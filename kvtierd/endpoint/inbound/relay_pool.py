@@ -163,6 +163,7 @@ class RelayPool:
             self._starting.add(self._supervisors[-1])
 
     def stop_processes(self) -> None:
+        """Kills all relay processes without waiting, and ends their supervision."""
         while self._supervisors:
             self._supervisors.pop().cancel()
         self._starting.clear()

@@ -36,7 +36,10 @@ def certificate_names(node: str, cluster: str) -> tuple[str, str]:
 
 
 def matches_node(dns_names: Iterable[str], node: str, cluster: str) -> bool:
-    """Returns whether a (verified) certificate with these DNS names belongs to the node."""
+    """Returns whether a (verified) certificate with these DNS names belongs to the node.
+
+    The plain name suffices only if no name ends in ``.kvtierd``.
+    """
     carried = {name.lower() for name in dns_names}
     plain, full = certificate_names(node, cluster)
     if any(name.endswith(_SUFFIX) for name in carried):

@@ -210,7 +210,10 @@ def _account_request(
     key_count: int,
     at: float,
 ) -> None:
-    """Counts a client's request and its keys, notes its sequence number, and ends the copies that it finishes."""
+    """Counts a client's request and its keys, notes its sequence number, and ends the copies that it finishes.
+
+    A REGISTER request that brings memory marks the client as a provider.
+    """
     sequence, opcode = request
     traffic.numbers.record_arrival(sequence, at)
     counters = traffic.counters

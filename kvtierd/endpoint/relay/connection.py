@@ -68,7 +68,7 @@ class MetaConnection(ClientConnection):
             self.early_bytes.clear()
             self.run_actions(link.on_client_data(early, time.monotonic()))
         if server is not None:
-            server.start_relaying()  # from now on, its bytes come to server_data
+            server.start_relaying()  # from now on, its bytes come to on_server_data
         self.update_flow_control()
 
     def data_received(self, data: bytes) -> None:
@@ -120,13 +120,16 @@ class MetaConnection(ClientConnection):
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # This follows eof_received, or comes alone after a reset. A second client_lost does nothing.
+        # This follows eof_received, or comes alone after a reset. A second on_client_lost does nothing.
         if self.link is not None:
             self.run_actions(self.link.on_client_lost())
         super().connection_lost(exc)
 
     def wants_bytes(self) -> bool:
-        """Returns whether to read from the client: not while a write buffer is full or the link is congested."""
+        """Returns whether to read from the client: not while a write buffer is full or the link is congested.
+
+        Always true in state LEFT. Without a link, true while the buffer of early bytes has room.
+        """
         if self.link is None:
             return super().wants_bytes()
         if self.link.state is LinkState.LEFT:
@@ -138,7 +141,8 @@ class MetaConnection(ClientConnection):
     def cut(self, *, shutdown: bool = False) -> None:
         """Makes the client reconnect. It returns at once: the link waits for a quiet moment, driven by ``tick``.
 
-        ``shutdown``: the endpoint is stopping, so the client's next link will be to another process.
+        A connection without a link just closes. ``shutdown``: the endpoint is stopping, so the client's next link will
+        be to another process.
         """
         if self.link is None:
             self.transport.close()
@@ -170,7 +174,10 @@ class MetaConnection(ClientConnection):
                     self._run_action(action)
 
     def _run_action(self, action: Action) -> None:
-        """Executes an action other than ``SendClient``: sends to the server, or closes either side."""
+        """Executes an action other than ``SendClient``: sends to the server, or closes either side.
+
+        Closing a provider's side records its list of keys as outdated, if a change of that list is unanswered.
+        """
         if isinstance(action, FinishClient | CloseClient):
             self._on_client_leaving()
         match action:

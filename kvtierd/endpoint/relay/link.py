@@ -138,7 +138,11 @@ class Link(LinkContext):
         return not self._is_transparent() and self.requests.is_over_limit
 
     def _is_transparent(self) -> bool:
-        """Returns whether every frame passes unchanged, whatever the frame and the open batch contain."""
+        """Returns whether every frame passes unchanged, whatever the frame and the open batch contain.
+
+        That takes state RELAY, mode SERVE and room for more requests. Delayed replication, a silent server, paused
+        saves, abandoned requests and stale ranks each give false.
+        """
         if self.state is not _RELAY or self.mode is not _SERVE or self._replication_replies is not None:
             return False
         if self.silent or self.saves_paused:
@@ -150,7 +154,8 @@ class Link(LinkContext):
     def pass_to_server(self, data: bytes, now: float, send: Callable[[bytes], None]) -> bool:
         """Sends and records a single frame of the client at once, as the hot path of ``on_client_data``.
 
-        Returns whether it took the data. If not, the caller must give it to ``on_client_data``.
+        Returns whether it took the data, which only a transparent link does. If not, the caller must give the data to
+        ``on_client_data``.
         """
         frame = self._client_decoder.feed_single(data) if self._is_transparent() else None
         if frame is None:
@@ -165,7 +170,8 @@ class Link(LinkContext):
     def pass_to_client(self, data: bytes, now: float, send: Callable[[bytes], None]) -> bool:
         """Sends or diverts a single frame of the server at once, as the hot path of ``on_server_data``.
 
-        Returns whether it took the data. If not, the caller must give the data to ``on_server_data``.
+        Returns whether it took the data, which only a transparent link does. If not, the caller must give the data to
+        ``on_server_data``. Masks a failed layer-wise save.
         """
         frame = self._server_decoder.feed_single(data) if self._is_transparent() else None
         if frame is None:
@@ -181,7 +187,11 @@ class Link(LinkContext):
         return True
 
     def on_client_data(self, data: bytes, now: float) -> list[Action]:
-        """Handles bytes from the client, in any state and mode."""
+        """Forwards, holds or answers each frame that the client's bytes complete, and returns the actions.
+
+        A plain link forwards the bytes, and a closed link drops them. A frame that is not understood makes the link
+        plain, or closes the link.
+        """
         self.byte_counters.bytes_from_client += len(data)
         if self.state is LinkState.PLAIN:
             return [SendServer(data)]
@@ -191,7 +201,11 @@ class Link(LinkContext):
         return self._decode_and_handle(self._client_decoder, data, self._handle_client_frame, now)
 
     def on_server_data(self, data: bytes, now: float) -> list[Action]:
-        """Handles bytes from the server, in any state and mode. They end a silence."""
+        """Ends a silence, and relays or diverts each frame that the server's bytes complete.
+
+        A plain link relays the bytes, and a link without a server drops them. A frame that is not understood makes the
+        link plain, or closes the link.
+        """
         if not self.has_server:
             return []
         self.server_spoke_at = now
@@ -202,7 +216,10 @@ class Link(LinkContext):
         return self._decode_and_handle(self._server_decoder, data, self._divert_or_handle, now)
 
     def on_diverted_frame(self, raw: bytes, now: float) -> list[Action]:
-        """Handles a frame that was diverted, or was made up in the server's name."""
+        """Relays a frame that was diverted, or was made up in the server's name, like any frame of the server.
+
+        Ends a silence. Does nothing without a server.
+        """
         if not self.has_server:
             return []
         self.server_spoke_at = now
@@ -261,6 +278,9 @@ class Link(LinkContext):
     def cut(self, now: float, *, shutdown: bool = False) -> list[Action]:
         """Makes the client reconnect, after its in-flight requests are answered if possible.
 
+        A plain link closes at once; any other returns no actions, and leaves at a later ``tick``. Except at a shutdown,
+        an ORPHAN first waits for the end of a layer-wise copy or a failed replay.
+
         A client that has left the pool keeps the connection until it closes it: a reconnect during MemCache's
         ``close`` can wait 60 s for an answer that no thread reads any more.
 
@@ -281,7 +301,7 @@ class Link(LinkContext):
     def set_mode(self, mode: Mode, now: float) -> list[Action]:
         """Applies the endpoint's new mode, and forwards or answers the requests that this mode does not hold.
 
-        A plain link closes in RECOVER and HOLD.
+        A plain link closes in RECOVER and HOLD. A link that is being cut in mode HOLD ignores the new mode.
         """
         if self.mode is Mode.HOLD and self.state in (LinkState.LEAVING, LinkState.HOLDING):
             return []  # the next link applies the mode
@@ -303,7 +323,7 @@ class Link(LinkContext):
             self._replication_replies = []
 
     def resume_replication(self) -> list[Action]:
-        """Sends the replies that ``delay_replication`` has withheld."""
+        """Ends ``delay_replication``, and returns the actions that send the withheld replies; none without a server."""
         replies = self._replication_replies
         self._replication_replies = None
         if not replies or not self.has_server:
@@ -311,7 +331,10 @@ class Link(LinkContext):
         return [SendServer(reply) for reply in replies]
 
     def deliver_carried(self, answer: bytes) -> list[Action]:
-        """Returns the action that sends a carried answer, or queues the answer until the client has settled."""
+        """Returns the action that sends a carried answer, or queues the answer until the client has settled.
+
+        A link that is no longer open drops the answer.
+        """
         if self._settles_at is not None:
             self._carried_answers.append(answer)
             if answer:
@@ -320,7 +343,11 @@ class Link(LinkContext):
         return [self.send_to_client(answer)] if self.is_open else []
 
     def tick(self, now: float) -> list[Action]:
-        """Applies the timeouts of requests, of a silent server and of a cut, and returns the resulting actions."""
+        """Applies the timeouts of requests, of a silent server and of a cut, and returns the resulting actions.
+
+        Also sends carried answers, takes over carried requests, wakes the callers of lost requests, and forwards the
+        held loads that can pass.
+        """
         actions: list[Action] = []
         if self._settles_at is not None and now >= self._settles_at:
             actions += self._flush_carried_answers()
@@ -361,7 +388,10 @@ class Link(LinkContext):
         handle: Callable[[Frame, float], list[Action]],
         now: float,
     ) -> list[Action]:
-        """Handles each frame that the data completes, and stops parsing at one that is not understood."""
+        """Returns the actions of ``handle`` for each frame that the data completes.
+
+        A frame that is not understood makes the link plain, or closes the link.
+        """
         actions: list[Action] = []
         try:
             for frame in decoder.feed(data):
@@ -373,7 +403,11 @@ class Link(LinkContext):
         return actions
 
     def _handle_client_frame(self, frame: Frame, now: float) -> list[Action]:
-        """Handles a request of the client, or its answer to a request of the server."""
+        """Records a client's frame; forwards an answer, and has ``routing`` forward, hold or answer a request.
+
+        A reply to REPLICATE is withheld while replication is delayed. After the FIN, a protected load or else the
+        request's miss is carried to the next link.
+        """
         if self._is_transparent():
             self.accounting.record(CLIENT_TO_SERVER, frame.raw, now)
             return [SendServer(frame.raw)]
@@ -403,7 +437,11 @@ class Link(LinkContext):
         return []
 
     def _handle_server_frame(self, frame: Frame, now: float) -> list[Action]:
-        """Passes a frame to the client, unless it answers a request that has had its miss already."""
+        """Passes a frame to the client, unless it answers a request that has had its miss already.
+
+        In HOLDING, a REPLICATE request is answered with an error instead. The answer to a waiting load is kept back
+        while the ranks are stale. Masks a failed layer-wise save.
+        """
         if self._abandoned and self.requests.pop_abandoned(frame.sequence, frame.opcode):
             return []
         if frame.opcode == Opcode.REPLICATE and self.state is LinkState.HOLDING:
@@ -418,7 +456,10 @@ class Link(LinkContext):
         return [self.send_to_client(self.client.mask_failed_save(frame.raw))] if self.is_open else []
 
     def _switch_to_plain(self, reason: str, now: float) -> list[Action]:
-        """Stops parsing and passes on what is buffered. Closes the link if bytes may not pass unfiltered now."""
+        """Stops parsing, and passes on the held requests and buffered bytes.
+
+        Closes the link instead with ``must_parse``, outside state RELAY, and in mode RECOVER or HOLD.
+        """
         self.plain_reason = reason
         if self._must_parse or self.state is not LinkState.RELAY or self.mode in (Mode.RECOVER, Mode.HOLD):
             return self.on_client_lost()
@@ -437,7 +478,11 @@ class Link(LinkContext):
     # -- answers that are late -------------------------------------------------------------------
 
     def _handle_server_silence(self, now: float) -> list[Action]:
-        """Gives up the data requests after a short silence of the server, and the server after a long one."""
+        """Answers data requests with misses after a short silence of the server, and drops the server after a long one.
+
+        Only a server that owes answers can be silent. A waiting load gets no miss, and keeps the server from being
+        dropped.
+        """
         silent_seconds = now - max(self.server_spoke_at, self.accounting.activity.busy_since)
         owes_answers = self.in_flight or self.silent
         if not owes_answers or silent_seconds <= self.times.silence:
@@ -450,7 +495,10 @@ class Link(LinkContext):
         return self.send_answers(self.requests.abandon_data_requests(keep_loads=self.loads_wait))
 
     def _review_loads_in_flight(self, now: float) -> list[Action]:
-        """Passes on the answers that have waited for the ranks, and gives up the loads that are overdue."""
+        """Passes on the answers that have waited for the ranks, and answers overdue loads with misses.
+
+        Does nothing without a server.
+        """
         if not self.has_server:
             return []
         actions: list[Action] = []
@@ -475,7 +523,10 @@ class Link(LinkContext):
         return actions
 
     def _adopt_carried_requests(self, now: float) -> list[Action]:
-        """Takes over the requests that the client's previous link held; their time runs on."""
+        """Takes over the requests that the client's previous link held; their time runs on.
+
+        Acts only in RELAY and ORPHAN. In RELAY, forwards or answers the requests that the mode does not hold.
+        """
         if not self.client.carried_requests or self.state not in (LinkState.RELAY, LinkState.ORPHAN):
             return []
         carried = self.client.carried_requests
@@ -485,7 +536,11 @@ class Link(LinkContext):
         return self.set_mode(self.mode, now)  # lets them go on, unless the mode still holds them
 
     def _wake_lost_callers(self, now: float) -> list[Action]:
-        """Wakes callers whose requests never got out, see ``SequenceTracker``."""
+        """Returns an action with error answers for the requests that never got out; see ``SequenceTracker``.
+
+        A new link that stays idle also answers guessed numbers, once. Returns no action for an unknown process, or a
+        link that is plain or no longer open.
+        """
         client = self.client
         if not client.identity.is_process or not self.is_open or self.state is LinkState.PLAIN:
             return []

@@ -103,9 +103,9 @@ class LinkContext:
 
     @property
     def carries_answers(self) -> bool:
-        """Whether the last answers go out on the client's next link.
+        """Whether the last answers go out on the client's next link; never for an unknown process.
 
-        After a shutdown there may be none, so only a client that a lost call would end is left waiting for it.
+        After a shutdown there may be no next link, so only a layer-wise client, which a lost call would end, waits.
         """
         return self.client.identity.is_process and (self.shutdown_at is None or self._is_layerwise)
 

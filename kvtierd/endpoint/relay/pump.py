@@ -375,7 +375,8 @@ class StoreConnection(ClientConnection):
     def verify_ranks(self) -> None:
         """Asks the store for the ranks' owners, and makes the client miss until the store has answered.
 
-        News of ranks may be stuck in the network.
+        News of ranks may be stuck in the network. Does nothing if the client knows no ranks, its ranks are stale
+        already, or this is not its newest connection.
         """
         client = self.process
         if client is not None and client.store_connection is self and not client.ranks_stale:
@@ -386,7 +387,8 @@ class StoreConnection(ClientConnection):
     def detach_client(self, *, planned: bool) -> None:
         """Unlinks the closed connection from its process, which misses until its next connection has caught up.
 
-        With ``planned``, the misses begin only after ``RECONNECT_SECONDS``.
+        With ``planned``, the misses begin only after ``RECONNECT_SECONDS``. Records a store that had accepted the
+        process as lost. Does nothing if the process has a newer connection.
         """
         client = self.process
         if client is None or client.store_connection is not self:
@@ -425,7 +427,10 @@ class StoreConnection(ClientConnection):
             asyncio.get_running_loop().call_later(RANK_CHECK_SECONDS, self._check_ranks, checks_left - 1)
 
     def _poll_absent_providers(self, checks_left: int) -> None:
-        """Asks the store again and again for the providers that have not reconnected, and gives up overdue ones."""
+        """Asks the store again and again for the providers that have not reconnected, and gives up overdue ones.
+
+        While one of those providers is expected back, none is given up and ``checks_left`` does not count down.
+        """
         if not checks_left or self.server is None or not self._rank_guard.absent:
             return
         # A provider that is only slow is not given up. At its return the client would be granted memory that it has

@@ -112,7 +112,11 @@ class RankReuseGuard:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the client's mapped ranks are known to be current, so that the client may use the pool."""
+        """Whether the client's mapped ranks are known to be current, so that the client may use the pool.
+
+        True if no owner is known. Otherwise a check must have finished, with no memory being replaced and no absent
+        provider awaited.
+        """
         return not self._owners or (
             self._verified and not self.is_replacing_memory and not self._awaits_absent
         )
@@ -276,7 +280,11 @@ class RankReuseGuard:
             self._finish_check()
 
     def _update_owner(self, rank: int, kind: _OwnerKind, owner: str) -> None:
-        """Records a rank's new owner, or marks the rank for removal if the client may have older memory mapped."""
+        """Records a rank's new owner, or marks the rank for removal if the client may have older memory mapped.
+
+        Ignores an owner that is unchanged or provides no memory. Only a reconnected client removes ranks, and never its
+        own.
+        """
         previous_owner = self._owners.get(rank)
         if kind is _OwnerKind.CLIENT or previous_owner == owner:
             return

@@ -34,7 +34,11 @@ from kvtierd.memcache.framing import Frame
 
 
 def leave_if_quiet(link: LinkContext, now: float) -> list[Action]:
-    """Sends the FIN if the client is quiet, or begins HOLDING if that takes too long."""
+    """Sends the FIN and drops the server if the client is quiet, or begins HOLDING if that takes too long.
+
+    Does neither while a layer-wise client's call is expected. In mode HOLD, first answers the held requests that are
+    about to expire.
+    """
     if _expects_call(link, now):
         link.state_since = now  # this wait does not count towards ``force_after``
         return []
@@ -56,7 +60,9 @@ def leave_if_quiet(link: LinkContext, now: float) -> list[Action]:
 def _expects_call(link: LinkContext, now: float) -> bool:
     """Returns whether the FIN should wait for the next call of a layer-wise client.
 
-    A cut waits only if the client has looked up keys a moment ago, and not yet since.
+    A cut waits only if the client has looked up keys a moment ago, and not yet since. A shutdown waits for
+    ``LinkTimes.last_call``, unless the client has left the pool. False in mode HOLD, and if the link carries no
+    answers.
     """
     if link.mode is Mode.HOLD or not link.carries_answers:
         return False

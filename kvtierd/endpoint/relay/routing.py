@@ -28,7 +28,11 @@ _BATCH_QUERY = int(Opcode.BATCH_QUERY)
 
 
 def handle_data_request(link: LinkContext, frame: Frame, key_count: int, now: float) -> list[Action]:
-    """Holds a lookup, read or write, forwards it, or answers it with a miss, as state and mode demand."""
+    """Holds a lookup, read or write, forwards it, or answers it with a miss, as state and mode demand.
+
+    HOLD, HOLDING and QUIESCE with a server hold the request. Paused saves and new work in DRAIN miss. If data cannot
+    pass, only a load that may still succeed is held. The call that a LEAVING link awaits begins HOLDING.
+    """
     if link.state is LinkState.LEAVING and link.carries_answers:
         orphan_looks_up = frame.opcode == _BATCH_QUERY and not link.has_server
         if orphan_looks_up or link.shutdown_at is not None:
@@ -95,7 +99,10 @@ def forward_request(link: LinkContext, frame: Frame, key_count: int, now: float)
 
 
 def expire_held(link: LinkContext, now: float, early_seconds: float = 0.0) -> list[Action]:
-    """Answers all held requests with misses once the oldest has waited long enough."""
+    """Answers all held requests with misses once the oldest has waited long enough, which briefly delays a FIN.
+
+    Held loads stay.
+    """
     held = link.requests.held
     if not held:
         return []
@@ -117,7 +124,11 @@ def _is_waiting_load(link: LinkContext, frame: Frame) -> bool:
 
 
 def is_protected_load(link: LinkContext, frame: Frame, now: float) -> bool:
-    """Returns whether a request that cannot be forwarded is held as a load."""
+    """Returns whether a request that cannot be forwarded is held as a load.
+
+    True for each part of a load if the client's loads wait, except for the end of a copy and a BATCH_QUERY in a planned
+    pause.
+    """
     if frame.opcode == _BATCH_QUERY and now < link.client.planned_pause_until:
         return False  # the drain has ended between two loads, so this is a lookup; see ``_begins_work``
     # The end of a copy means something only to the server that has granted it.
@@ -149,7 +160,10 @@ def update_planned_pause(link: LinkContext, now: float) -> None:
 
 
 def review_held_loads(link: LinkContext, now: float) -> list[Action]:
-    """Forwards each held load if data can pass, keeps it while it may succeed, or answers it with a miss."""
+    """Forwards each held load if data can pass, keeps it while it may succeed, or answers it with a miss.
+
+    No load is kept beyond ``LinkTimes.load_wait``. Does nothing outside RELAY and ORPHAN.
+    """
     if link.state not in (LinkState.RELAY, LinkState.ORPHAN):
         return []  # ``reconnect.leave`` passes them to the next link
     actions: list[Action] = []

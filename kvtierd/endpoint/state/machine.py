@@ -131,7 +131,11 @@ class EndpointState:
         return self.held_until is not None or (self.may_relay and self.ordered_mode is Mode.QUIESCE)
 
     def _choose_mode(self) -> tuple[Mode, str]:
-        """Returns the mode that the present state calls for, and the reason."""
+        """Returns the mode that the present state calls for, and the reason.
+
+        The first that applies wins: a stop (RECOVER), a hold, no master (RECOVER), an ordered mode other than SERVE, a
+        quarantine (RECOVER), a drain.
+        """
         if self._is_stopping:
             return Mode.RECOVER, "stopping"
         if self.held_until is not None:
@@ -205,7 +209,10 @@ class EndpointState:
         return True
 
     def _is_another_instance(self, process: ProcessIdentity | None, instance_id: int) -> bool:
-        """Returns whether the MetaService is not the known one: by instance id behind a hop, else by process."""
+        """Returns whether the MetaService is not the known one: by instance id behind a hop, else by process.
+
+        False if there is no id or process to compare.
+        """
         if isinstance(self.target, PeerTarget):
             return bool(self.meta.instance_id) and instance_id != self.meta.instance_id
         return process is not None and self.meta.process not in (None, process)
@@ -351,9 +358,10 @@ class EndpointState:
         return has_new_master
 
     def _assign_target(self, target: AnyTarget | None, epochs: Epochs | None, now: float) -> bool:
-        """Records the target and epochs, and returns whether the master changed.
+        """Records the target and epochs, and returns whether the master changed; never before the first epoch.
 
-        A new master counts as a replaced MetaService. In a cluster, ``None`` keeps the target and suspends it.
+        A new master counts as a replaced MetaService. In a cluster, ``None`` keeps the target and suspends it. Taking
+        over from another master counts that master's leases as lost.
         """
         if epochs is not None:
             is_own_successor = target == self.target and epochs.assigned <= self.epochs.assigned + 1
@@ -382,7 +390,10 @@ class EndpointState:
         return True
 
     def record_seen_epoch(self, epochs: Epochs) -> None:
-        """Records an epoch seen from a peer; a higher one invalidates the assigned target."""
+        """Records an epoch seen from a peer; a higher one invalidates the assigned target.
+
+        The MetaService then counts as silent, and data requests miss.
+        """
         self.epochs = epochs
         self.revision += 1
         if epochs.is_outdated:
@@ -390,7 +401,11 @@ class EndpointState:
         self._update_mode()
 
     def expire(self, now: float) -> bool:
-        """Ends a drain, hold or quiesce that has reached its time limit, and returns whether it did."""
+        """Ends a drain, hold or quiesce that has reached its time limit, and returns whether it did.
+
+        A quiesce ends in ``recover`` if it interrupted a recovery or the gate is in doubt, and else in ``serve``. Also
+        ends an expired delay of new clients, which does not affect the result.
+        """
         if self.newcomers_wait_until is not None and now >= self.newcomers_wait_until:
             self.newcomers_wait_until = None
         if expired_drains := [name for name, until in self.drains.items() if now >= until]:
@@ -487,10 +502,12 @@ class EndpointState:
         self._update_mode()
 
     def restore(self, saved: dict[str, Any], now: float, unix_seconds: float) -> None:
-        """Restores the output of ``as_saved_dict``. Raises ``KeyError``, ``ValueError`` or ``TypeError`` if it is damaged.
+        """Restores the output of ``as_saved_dict``. Raises ``KeyError``, ``ValueError`` or ``TypeError`` if it is
+        damaged.
 
         The restart broke every connection, so only survivors are admitted, if there are any. A MetaService that is
-        missing now counts as having died.
+        missing now counts as having died. Earlier leases count as lost unless the stop was quiet. The saved target is
+        ignored if the configured target has changed.
         """
         # Parsing comes first, so that a damaged entry does not leave half of the clients restored.
         mode = Mode(saved["mode"])

@@ -74,7 +74,7 @@ class StateSaver:
             self._write_snapshot(value)
 
     async def save_epochs(self, epochs: Epochs, target: AnyTarget | None) -> None:
-        """Persists new epochs. They may take effect only after this returns.
+        """Writes the state with the new epochs and target, which may take effect only after this returns.
 
         Raises:
             EndpointError: (``endpoint.state-file``) it could not be written; nothing has changed.
