@@ -85,7 +85,8 @@ async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLin
 async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
     """Returns the line with its interpreter and its packages' versions, probing the interpreter if needed.
 
-    A version in the settings overrides the installed version.
+    A version in the settings overrides the installed version. A given ``docker`` command gets no interpreter, and only
+    the versions that the command itself shows.
     """
     docker = read_docker_line(context.engine_argv) if line.source == "given" else None
     if docker is not None:

@@ -21,9 +21,10 @@ CHECK_IDS: Final = ("gateway.installed", "gateway.files")
 async def gateway_refusals(
     view: HostView, settings: Settings, inventory: Inventory, plan: NodePlan, earlier: NodePlan | None
 ) -> list[Refusal]:
-    """Returns a refusal for each check that the plan's gateway fails. A check that cannot tell refuses nothing.
+    """Returns a refusal for each of ``CHECK_IDS`` that the plan's gateway fails.
 
-    A gateway that ``earlier`` has too is not checked, so that its fault does not block the changes of other units.
+    A check that cannot tell, or whose paths the daemon's sandbox hides, refuses nothing. A gateway that ``earlier`` has
+    too is not checked, so that its fault does not block the changes of other units.
     """
     gateway = next((unit for unit in plan.units if unit.kind == "gateway"), None)
     if gateway is None:

@@ -43,7 +43,10 @@ class PlannedImage(NamedTuple):
 
 
 async def find_planned_images(context: CheckContext, *, only_with_memcache: bool) -> list[PlannedImage]:
-    """Returns the images whose interpreter has answered the planner, once for each way in which units run them."""
+    """Returns the images whose interpreter has answered the planner, once for each way in which units run them.
+
+    Returns none for a recorded host. ``only_with_memcache`` leaves out the engines that do not use the pool.
+    """
     settings = context.settings
     if settings is None or not context.view.live or not container_sections(settings):
         return []

@@ -55,7 +55,10 @@ def given_conf_files(context: CheckContext) -> list[ConfFile]:
 
 
 def find_process_confs(view: HostView, processes: Iterable[Process]) -> list[tuple[Process, str, ConfFile]]:
-    """Returns process, variable and file for each MemCache file that a running process's environment names."""
+    """Returns process, variable and file for each MemCache file that a running process's environment names.
+
+    Relative paths are left out.
+    """
     confs = []
     for process in processes:
         for variable, kind in CONF_VARIABLES.items():
@@ -127,7 +130,7 @@ def is_memcache_file(conf: ConfFile) -> bool:
 def check_file(view: HostView, conf: ConfFile, version: str, *, a3: bool) -> list[Outcome]:
     """Returns a limited number of the file's problems, failures first, as ``kvtierctl conf check`` finds them.
 
-    Blocks while it reads the file.
+    A missing file gives one failure, and a file of unknown kind one unknown outcome. Blocks while it reads the file.
     """
     if conf.kind is None:
         return [unknown(f"{conf.place}: neither its content nor its name tells what it is")]

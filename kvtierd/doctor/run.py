@@ -91,7 +91,11 @@ def _redact_outcome(outcome: Outcome) -> Outcome:
 async def _run_one_check(
     context: CheckContext, check: Check, calls: DeadlineCalls, deadline: float
 ) -> Outcome:
-    """Runs the check, unless it does not apply, and returns its outcome; unknown after an error or a timeout."""
+    """Runs the check, unless it does not apply, and returns its outcome; unknown after an error or a timeout.
+
+    A check does not apply if its ``unless`` gives a reason, or if it is of the group memcache and the settings have no
+    pool.
+    """
     if check.group == "memcache" and context.settings is not None and not context.settings.has_pool:
         return absent("the settings have no [pool]")
     loop = asyncio.get_running_loop()

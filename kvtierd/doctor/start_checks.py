@@ -27,7 +27,7 @@ class StartChecks:
     """Runs the start-blocking checks in the background and caches their results.
 
     Args:
-        checks: All checks; those without ``is_blocked`` are left out.
+        checks: All checks; those without ``blocks`` are left out.
         make_context: Builds a new check context.
         emit: Emits an event when a check starts or stops failing.
         now: A monotonic clock.
@@ -69,7 +69,10 @@ class StartChecks:
         return any(_is_unit_blocked(result, kind, unit_id) for result in self._failed)
 
     def poll_start_blocker(self, kind: str, unit_id: str = "") -> str | None:
-        """Returns why this unit may not start now, or ``None``. Starts a new run of the checks if the last is old."""
+        """Returns why this unit may not start now, or ``None``. Starts a new run of the checks if the last is old.
+
+        Besides a failed check, an unfinished first run blocks, for up to ``FIRST_RUN_WAIT_SECONDS``.
+        """
         if kind not in self._kinds:
             return None
         blocking = [result for result in self._failed if _is_unit_blocked(result, kind, unit_id)]

@@ -101,7 +101,10 @@ class ActionHistory:
         self.restarted_for_handovers -= {engine.unit for engine in engines if engine.handovers == "working"}
 
     def evaluate_trial(self, hit_rate: float | None, policy: PolicySettings, now: float) -> None:
-        """Ends the growth trial once it is due. Repeated futile growths suspend growth for ``[policy] futile``."""
+        """Ends the growth trial once it is due. Repeated futile growths suspend growth for ``[policy] futile``.
+
+        Without a hit rate, the trial stays open until it times out, and is then dropped unjudged.
+        """
         trial = self.trial
         if trial is None or now - trial.at_seconds < trial.wait_seconds:
             return
@@ -130,7 +133,10 @@ class ActionHistory:
         }
 
     def clamp_times(self, policy: PolicySettings, now: float, *, rebooted: bool = False) -> None:
-        """Sets future timestamps to ``now``; after a reboot all of them, since the clock has restarted."""
+        """Sets future timestamps to ``now``; after a reboot all of them, since the clock has restarted.
+
+        A growth trial with such a timestamp is dropped. After a reboot, a suspension of growth begins anew.
+        """
 
         def clamp_time(at: float) -> float:
             return now if rebooted else min(at, now)

@@ -123,7 +123,10 @@ class NodeActions:
             await asyncio.sleep(POLL_SECONDS)
 
     async def restart_unit(self, proposal: Proposal) -> str:
-        """Queues the restart that a rule proposes, waits until the unit serves again, and describes the result."""
+        """Queues the restart that a rule proposes, waits until the unit serves again, and describes the result.
+
+        Raises ``PartiallyAppliedError`` if the restart fails, and ``ActionError`` if the queue drops the request.
+        """
         restart = self._node.queue_restart(build_restart_request(proposal))
         try:
             # The callers set the deadline: ``Executor.execute`` and ``PoolSizer._restart_engine``.

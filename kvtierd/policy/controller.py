@@ -51,7 +51,7 @@ MAX_SNAPSHOTS = 240  # an hour
 
 
 class PolicyController:
-    """Runs the policy of one node. A failing source, rule or action never makes ``step`` raise.
+    """Runs the policy of one node. A failing source, rule or action never makes ``run_round`` raise.
 
     Args:
         observe: Takes a new snapshot.
@@ -292,7 +292,8 @@ class PolicyController:
     async def change_holders(self, change: HolderChange) -> tuple[str, int]:
         """Carries out the master's request to add or remove a pool holder, or to resize an engine.
 
-        Returns the unit's id and its memory in bytes. Raises ``KvtierError`` if the request is refused or fails.
+        Returns the unit's id and its memory in bytes. Raises ``KvtierError`` if the sender is not the known master,
+        this node is paused or in a dry run, or the change fails.
         """
         node = self._node
         if not node.membership.is_known_master(change.sender, change.epoch):
@@ -373,7 +374,10 @@ class PolicyController:
             self._written = encoded
 
     async def close(self) -> None:
-        """Cancels the actions in progress, which the journal records, and saves the decider's state."""
+        """Cancels the step and the actions in progress, saves the decider's state, and closes the journal.
+
+        The journal records the cancelled actions.
+        """
         # Before the cancellations, which would otherwise roll back a holder that is being added.
         self._sizer.closing = True
         tasks = list(self._action_tasks.values())

@@ -127,7 +127,10 @@ class Decider:
         return tuple(fired)
 
     def record_outcome(self, proposal_id: int, *, ok: bool, text: str, now_seconds: float) -> None:
-        """Records the end of an action; ``ok`` means verified. An unknown id is ignored."""
+        """Records the end of an action in the limits, and a success in the action history too.
+
+        ``ok`` means verified. An unknown id is ignored.
+        """
         proposal = self.limits.record_end(proposal_id, ok=ok)
         if proposal is None:
             return
@@ -175,7 +178,10 @@ class Decider:
     def _judge_finding(
         self, rule: Rule, finding: Finding, snapshot: Snapshot, context: DecisionContext
     ) -> Explanation:
-        """Starts or resets the finding's hold time, and returns the verdict: it fires, or why it does not."""
+        """Starts or resets the finding's hold time, and returns the verdict: it fires, or why it does not.
+
+        A clear finding also marks its earlier advice as over.
+        """
         now = snapshot.now_seconds
         name = finding.name
         if finding.state in {FindingState.UNKNOWN, FindingState.CLEAR}:

@@ -170,7 +170,8 @@ class Executor:
     async def _set_thresholds(self, wanted: SetThresholds) -> str:
         """Writes new eviction thresholds, waits for evidence that they apply, and describes that evidence.
 
-        Rolls back and raises ``UndoneError`` if the MetaService refuses the thresholds or the pool stays too full.
+        Rolls back and raises ``UndoneError`` if the MetaService refuses the thresholds or the pool stays too full. No
+        evidence either way counts as success. Invalid thresholds raise ``ActionError``.
         """
         before = self._actions.adjustments()
         high = wanted.high_percent
@@ -228,7 +229,8 @@ class Executor:
     async def _add_holder_and_verify(self, action: AddHolder, proposal: Proposal) -> str:
         """Adds a pool holder, waits until the pool has grown, and describes the result.
 
-        Removes the holder again and raises ``UndoneError`` if the pool does not grow.
+        Removes the holder again and raises ``UndoneError`` if the pool does not grow. If the pool's capacity is
+        unknown, nothing is verified.
         """
         before = self._newest_pool_snapshot()
         unit, memory_bytes = await self._add_holder_on_node(action, proposal)
@@ -252,7 +254,8 @@ class Executor:
     async def _remove_holder_and_verify(self, action: RemoveHolder, proposal: Proposal) -> str:
         """Removes a pool holder, waits until the pool has shrunk, and describes the result.
 
-        Raises ``PartiallyAppliedError`` if the MetaService keeps counting the holder's memory.
+        Raises ``PartiallyAppliedError`` if the MetaService keeps counting the holder's memory. If the pool's capacity
+        is unknown, nothing is verified.
         """
         before = self._newest_pool_snapshot()
         unit, memory_bytes = await self._remove_holder_on_node(action, proposal)
@@ -269,7 +272,10 @@ class Executor:
         return f"{unit} on {action.node} is gone; the pool has {_format_capacity(smaller)}"
 
     async def _rebalance(self, action: Rebalance, proposal: Proposal) -> str:
-        """Adds the new pool holder, then removes the old holder, and describes both results."""
+        """Adds the new pool holder, then removes the old holder, and describes both results.
+
+        If the removal fails, the new holder stays and ``PartiallyAppliedError`` is raised.
+        """
         # Adding first keeps the pool from shrinking in between, and a failure of it removes no old holder.
         added = await self._add_holder_and_verify(action.add, proposal)
         try:
@@ -309,7 +315,8 @@ class Executor:
     async def _resize_engine_and_verify(self, action: ResizeEngine, proposal: Proposal) -> str:
         """Restarts an engine with a new share, waits until that memory is in the pool, and describes the result.
 
-        Raises if the memory does not appear. A growth is then rolled back, but a shrink is not.
+        Raises if the memory does not appear. A growth is then rolled back, but a shrink is not. Without a snapshot of
+        the pool, nothing is verified.
         """
         memory_bytes = await self._resize_engine_on_node(action, action.bytes, proposal)
         done = f"{action.unit} on {action.node} holds {format_size(memory_bytes)}"

@@ -281,7 +281,10 @@ class ActionJournal:
             self._record_failure(error)
 
     def _connect(self) -> sqlite3.Connection:
-        """Returns a new connection, after checking the file's integrity and creating a missing schema."""
+        """Returns a new connection, and creates a missing schema.
+
+        Raises ``sqlite3.DatabaseError`` if the file is damaged or is no journal of actions.
+        """
         db = sqlite3.connect(self.path, timeout=_BUSY_SECONDS, check_same_thread=False)
         try:
             # With WAL a commit is one append; "NORMAL" loses nothing when the process is killed, and at a power cut at

@@ -173,7 +173,11 @@ class ActionLimits:
     def why_not_act(
         self, proposal: Proposal, rule: Rule, now: float, context: DecisionContext, master: str
     ) -> BlockReason | None:
-        """Returns the first limit that blocks the proposal now; ``None`` if it may be executed."""
+        """Returns the first limit that blocks the proposal now; ``None`` if it may be executed.
+
+        Besides conflicts, cool-downs and budgets, these block: a pause, lost state, a missing master, and the restart
+        queue.
+        """
         if context.paused:
             return BlockReason("paused by the operator")
         if now < self.quiet_until_seconds:
@@ -193,7 +197,10 @@ class ActionLimits:
         )
 
     def _find_conflict(self, proposal: Proposal, rule: Rule, context: DecisionContext) -> BlockReason | None:
-        """Returns a block if an action is pending on the same target, or two disruptions would overlap in a group."""
+        """Returns a block if an action is pending on the same target, or two disruptions would overlap in a group.
+
+        Other nodes' disruptions count too. A rule with ``target_is_down`` waits only for actions on its own target.
+        """
         # A target is the one thing that an action changes; a group is the engines that take each other's load.
         disturbs = proposal.disruptive and not rule.target_is_down
         # The turn decides how many engines of a group are healed at once, so only the whole pool's actions count.
@@ -213,7 +220,10 @@ class ActionLimits:
         return None
 
     def _why_too_soon(self, proposal: Proposal, rule: Rule, now: float) -> BlockReason | None:
-        """Returns the longest remaining cool-down, settling or reversal wait on the proposal's target, or ``None``."""
+        """Returns the longest remaining cool-down, settling or reversal wait on the proposal's target, or ``None``.
+
+        An urgent proposal waits only for the cool-down, which doubles with each failure or repeated restart.
+        """
         policy = self._policy
         failures = self.failures.get((proposal.rule, proposal.target), 0)
         if isinstance(proposal.action, RestartUnit):
@@ -236,7 +246,10 @@ class ActionLimits:
         return BlockReason(f"{why}: {format_duration(until - now)} more", until) if until > now else None
 
     def why_over_budget(self, proposal: Proposal, now: float) -> BlockReason | None:
-        """Returns the hourly budget that the proposal would exceed, and when there is room again; else ``None``."""
+        """Returns the hourly budget that the proposal would exceed, and when there is room again; else ``None``.
+
+        The steps that heal one incident count once. Attaching L3 needs room for two actions.
+        """
         hour = [d for d in self.charged if now - d.at_seconds < HOUR_SECONDS]
         # L3 comes back only when the budget allows to take it away again.
         spare = 1 if isinstance(proposal.action, AttachL3) else 0
@@ -324,7 +337,10 @@ class ActionLimits:
             ) from error
 
     def clamp_times(self, now: float, *, rebooted: bool = False) -> None:
-        """Sets future timestamps to ``now``; after a reboot all of them, since the clock has restarted."""
+        """Sets future timestamps to ``now``; after a reboot all of them, since the clock has restarted.
+
+        A reboot also ends the suspension of actions that follows a lost state.
+        """
 
         def clamp_time(at: float) -> float:
             return now if rebooted or at > now else at

@@ -43,7 +43,7 @@ _SERIES_WITH_SAME_CHIPS: Final = frozenset({"300I-A2", "800I-A2"})
 
 
 def why_no_npus(context: CheckContext) -> str:
-    """Returns why the Ascend checks do not apply to this host; "" if they do."""
+    """Returns why the Ascend checks do not apply: the series is emulated, or "auto" without a driver; else ""."""
     configured_series = _configured_series(context)
     if configured_series == "emulated":
         return "the series is emulated"
@@ -62,7 +62,10 @@ def why_no_npus(context: CheckContext) -> str:
     unless=why_no_npus,
 )
 def check_driver_location(context: CheckContext) -> Outcome:
-    """The driver is where MemCache looks for it."""
+    """The driver is where MemCache looks for it.
+
+    Fails otherwise.
+    """
     ascend = find_ascend(context.view)
     driver_problems = [problem for problem in ascend.problems if "CANN" not in problem]
     if driver_problems:
@@ -82,7 +85,11 @@ def check_driver_location(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 def check_driver_installation(context: CheckContext) -> Outcome:
-    """/etc/ascend_install.info records a complete installation at an existing path."""
+    """/etc/ascend_install.info records a complete installation at an existing path.
+
+    Fails if the path does not exist. Warns of an incomplete installation or an unnamed path. Notes a virtual NPU or an
+    unusual path.
+    """
     values = _read_info(context, INSTALL_INFO)
     home = values.get("Driver_Install_Path_Param", "")
     mode = values.get("Driver_Install_Mode", "")
@@ -120,7 +127,10 @@ def check_driver_installation(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 def check_firmware(context: CheckContext) -> Outcome:
-    """The firmware is within the driver's ``compatible_version_fw``."""
+    """The firmware is within the driver's ``compatible_version_fw``.
+
+    Warns otherwise. Unknown if the driver or either version is missing.
+    """
     home = find_ascend(context.view).install.driver_home
     if home is None:
         raise CannotTellError("there is no driver")
@@ -148,7 +158,10 @@ def check_firmware(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_memcache_minimums(context: CheckContext) -> Outcome:
-    """Driver, firmware, kernel and page size suit the pool's protocol, and the pool fits into an A3's fabric memory."""
+    """Driver, firmware, kernel and page size suit the pool's protocol, and the pool fits into an A3's fabric memory.
+
+    Warns otherwise. Without a plan, assumes the series' default protocol; does not apply without a series either.
+    """
     inventory = await context.inventory()
     plan = await context.plan()
     series = detect_series(inventory.npus).series
@@ -176,7 +189,10 @@ async def check_memcache_minimums(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 def check_cann(context: CheckContext) -> Outcome:
-    """CANN for this architecture is installed, unless all units run in containers or have a ``cann_home``."""
+    """CANN for this architecture is installed, unless all units run in containers or have a ``cann_home``.
+
+    Fails otherwise, or only warns without settings. Notes the problems of a CANN that was found.
+    """
     ascend = find_ascend(context.view)
     cann_problems = "; ".join(problem for problem in ascend.problems if "CANN" in problem)
     home = ascend.install.cann_home
@@ -206,7 +222,10 @@ def check_cann(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 def check_cann_matches_driver(context: CheckContext) -> Outcome:
-    """The toolkit's ``compatible_version`` lists the installed driver."""
+    """The toolkit's ``compatible_version`` lists the installed driver.
+
+    Warns otherwise. Unknown without CANN or the driver's version. Does not apply if CANN lists no drivers.
+    """
     installation = find_ascend(context.view).install
     if installation.cann_home is None or not installation.driver_inner_version:
         raise CannotTellError("CANN or the driver's version is missing")
@@ -231,7 +250,10 @@ def check_cann_matches_driver(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_ascend_home_path(context: CheckContext) -> Outcome:
-    """It is set and exists for each pool holder and engine on the host."""
+    """It is set and exists for each pool holder and engine on the host.
+
+    Fails if a unit's ``ASCEND_HOME_PATH`` is unset or does not exist. Does not apply without a plan or such a unit.
+    """
     plan = await context.plan()
     if plan is None:
         return absent("no valid settings")
@@ -270,7 +292,10 @@ async def check_ascend_home_path(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_series(context: CheckContext) -> Outcome:
-    """``[node] series`` matches the chips (300I A2 and 800I A2 have the same)."""
+    """``[node] series`` matches the chips (300I A2 and 800I A2 have the same).
+
+    Fails on a mismatch. Unrecognised chips give a warning, or a note with "auto". Unknown if no NPU is listed.
+    """
     inventory = await context.inventory()
     if not inventory.npus:
         raise CannotTellError("no NPU is listed")
@@ -299,7 +324,11 @@ async def check_series(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_protocol(context: CheckContext) -> Outcome:
-    """The hardware supports ``[pool] protocol``."""
+    """The hardware supports ``[pool] protocol``.
+
+    Fails otherwise, and notes a supported protocol that is not the native one. Unknown without a series. Does not apply
+    without settings.
+    """
     settings = context.settings
     if settings is None:
         return absent("no valid settings")

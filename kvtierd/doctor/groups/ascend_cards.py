@@ -44,7 +44,10 @@ _READ_BY_HAND = "read npu-smi info yourself; if its tables look right, this driv
     unless=why_no_npus,
 )
 async def check_npu_smi(context: CheckContext) -> Outcome:
-    """npu-smi answers in time and lists at least one die."""
+    """npu-smi answers in time and lists at least one die.
+
+    Unknown on a timeout, or if dies are listed but some output is not understood. Warns of any other problem.
+    """
     inventory = await context.inventory()
     problems = inventory.npu_problems
     fault = inventory.npu_smi_fault
@@ -77,7 +80,10 @@ async def check_npu_smi(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_health(context: CheckContext) -> Outcome:
-    """npu-smi reports every die as OK."""
+    """npu-smi reports every die as OK.
+
+    Fails for a Critical die, and warns of any other bad status. Unknown if no die has a status.
+    """
     inventory = await _require_npu_inventory(context)
     outcomes = []
     for npu in inventory.npus:
@@ -101,7 +107,11 @@ async def check_health(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_hbm(context: CheckContext) -> Outcome:
-    """All HBM in use belongs to running processes."""
+    """All HBM in use belongs to running processes.
+
+    Used HBM without a listed process fails on a planned device, and warns elsewhere. A listed process that has ended
+    gives a warning, or a note inside a container. Unknown if the use cannot be read.
+    """
     inventory = await _require_npu_inventory(context)
     planned = {device for unit in await _planned_engines(context) for device in unit.devices}
     in_container = container_mark(context.view) is not None
@@ -144,7 +154,10 @@ async def check_hbm(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_cards_available(context: CheckContext) -> Outcome:
-    """No unit has to wait for a card, and no other container owns one."""
+    """No unit has to wait for a card, and no other container owns one.
+
+    Fails for a blocked unit, and notes other unfit cards. Without a plan, only notes the cards that containers own.
+    """
     try:
         plan = await context.plan()
     except CannotTellError:  # reported by the check settings.plan
@@ -179,7 +192,11 @@ async def check_cards_available(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_card_inventory(context: CheckContext) -> Outcome:
-    """The PCI bus, ``/dev/davinci*`` and the plan agree with npu-smi."""
+    """The PCI bus, ``/dev/davinci*`` and the plan agree with npu-smi.
+
+    Fails for a missing planned device, warns of a card that only the bus has, and notes too few device files. Unknown
+    if no NPU is listed.
+    """
     inventory = await _require_npu_inventory(context)
     listed = {npu.bus_id.lower() for npu in inventory.npus if npu.bus_id}
     on_bus = set(list_pci_accelerators(context.view))
@@ -208,7 +225,10 @@ async def check_card_inventory(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_device_files(context: CheckContext) -> Outcome:
-    """The device files that this series needs exist."""
+    """The device files that this series needs exist.
+
+    Fails if a shared file or every die's file is missing. Warns if only some planned die's file is missing.
+    """
     shared, wanted = await _needed_device_files(context)
     names = set(context.view.names("/dev"))
     dies = sorted(int(n.removeprefix("davinci")) for n in names if re.fullmatch(r"davinci\d+", n))
@@ -231,7 +251,10 @@ async def check_device_files(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_device_access(context: CheckContext) -> Outcome:
-    """Each engine's user can read and write the device files."""
+    """Each engine's user can read and write the device files.
+
+    Fails otherwise, and if a file is no device. Warns of an unknown user. Does not apply without a planned engine.
+    """
     engines = await _planned_engines(context)
     if not engines:
         return absent("no engine is planned")

@@ -31,7 +31,10 @@ MAY_DIFFER_DURING_UPGRADE = ("version",)
     fix="set [node] name to this node's name in [cluster] peers; the default is the host name",
 )
 async def check_membership(context: CheckContext) -> Outcome:
-    """``[cluster] peers`` lists this host, by name or address."""
+    """``[cluster] peers`` lists this host, by name or address.
+
+    Fails otherwise. Does not apply without a cluster.
+    """
     cluster = _cluster_settings(context)
     if cluster is None:
         return absent("one host: there is no cluster")
@@ -47,7 +50,10 @@ async def check_membership(context: CheckContext) -> Outcome:
     fix="give each peer its address on the cluster network",
 )
 def check_peer_addresses(context: CheckContext) -> Outcome:
-    """No address is loopback, unspecified or duplicated. Names are not resolved."""
+    """No address is loopback, unspecified or duplicated. Names are not resolved.
+
+    Fails otherwise, but an emulated cluster may be all on loopback. Does not apply without a cluster.
+    """
     cluster = _cluster_settings(context)
     if cluster is None:
         return absent("one host: there is no cluster")
@@ -76,7 +82,11 @@ def check_peer_addresses(context: CheckContext) -> Outcome:
     ' "lease"; until then, run kvtierctl promote --force when the master is lost',
 )
 def check_voters(context: CheckContext) -> Outcome:
-    """The mode and the number of voters tolerate the loss of one host."""
+    """The mode and the number of voters tolerate the loss of one host.
+
+    Notes static mode, and warns of fewer than three etcd endpoints. Lease mode always passes. Does not apply without a
+    cluster.
+    """
     cluster = _cluster_settings(context)
     if cluster is None:
         return absent("one host: there is no cluster")
@@ -105,7 +115,11 @@ def check_voters(context: CheckContext) -> Outcome:
     fix='[cluster] lease = "6s"; lower it only in a quiet network with disks that sync in milliseconds',
 )
 def check_lease(context: CheckContext) -> Outcome:
-    """``[cluster] lease`` is between 3 and 20 seconds."""
+    """``[cluster] lease`` is between 3 and 20 seconds.
+
+    Warns of a shorter lease, notes a longer lease, and fails if the elector rejects the settings. Applies only to the
+    modes lease and etcd.
+    """
     cluster = _cluster_settings(context)
     if cluster is None or cluster.mode not in {"lease", "etcd"}:
         return absent("no lease: mode is " + (cluster.mode if cluster else "standalone"))
@@ -143,7 +157,10 @@ def check_lease(context: CheckContext) -> Outcome:
     fix="kvtierctl certs init; kvtierctl certs issue for each node; then remove insecure",
 )
 def check_authentication(context: CheckContext) -> Outcome:
-    """``[cluster] insecure`` is off, and a remote etcd is reached over TLS."""
+    """``[cluster] insecure`` is off, and a remote etcd is reached over TLS.
+
+    Warns otherwise. Does not apply without a cluster.
+    """
     cluster = _cluster_settings(context)
     if cluster is None:
         return absent("one host: there is no cluster")
@@ -166,7 +183,11 @@ def check_authentication(context: CheckContext) -> Outcome:
     fix="kvtierctl certs show FILE; kvtierctl certs issue NODE makes a new one; no restart is needed",
 )
 async def check_certificate(context: CheckContext) -> Outcome:
-    """The certificate is valid for this node and passes a TLS handshake."""
+    """The certificate is valid for this node and passes a TLS handshake.
+
+    Fails for a fatal problem and warns of any other, except that others can read the key. Unknown if access is denied.
+    Does not apply to a standalone or insecure node.
+    """
     settings = context.settings
     cluster = _cluster_settings(context)
     if settings is None or cluster is None or cluster.insecure:
@@ -210,7 +231,11 @@ def _with_local_tls_paths(context: CheckContext, settings: Settings) -> Settings
     " differences",
 )
 def check_nodes_agree(context: CheckContext) -> Outcome:
-    """Hash seed, world size, protocol, settings and versions match. Needs the daemon."""
+    """Hash seed, world size, protocol, settings and versions match. Needs the daemon.
+
+    Fails for a difference in ``MUST_MATCH``, notes a different ``version``, and warns of any other. Does not apply if
+    no peers are reported.
+    """
     peers = _reported_peers(context)
     if not peers:
         return absent("no kvtierd of a cluster answers here")
@@ -236,7 +261,10 @@ def check_nodes_agree(context: CheckContext) -> Outcome:
     " firewall",
 )
 def check_peers_reachable(context: CheckContext) -> Outcome:
-    """Every node is reachable and a master is known. Needs the daemon."""
+    """Every node is reachable and a master is known. Needs the daemon.
+
+    Fails without a master, and warns of each peer with a problem. Does not apply if no peers are reported.
+    """
     peers = _reported_peers(context)
     if not peers or context.daemon is None:
         return absent("no kvtierd of a cluster answers here")
@@ -256,7 +284,10 @@ def check_peers_reachable(context: CheckContext) -> Outcome:
     fix="systemctl enable --now chronyd on every node, with the same servers",
 )
 def check_clock_offsets(context: CheckContext) -> Outcome:
-    """The nodes' clocks agree. Needs the daemon."""
+    """The nodes' clocks agree. Needs the daemon.
+
+    Warns of an offset above ``WRONG_CLOCK_SECONDS``. Does not apply if no offset is reported.
+    """
     offsets = {
         str(p.get("name")): float(p["clock_offset_seconds"])
         for p in _reported_peers(context)

@@ -52,7 +52,10 @@ MEMCACHE_LOGS: Final = ("/var/log/memcache_hybrid", "/var/log/memfabric_hybrid")
     fix="du -xh --max-depth 2 /var | sort -h; journalctl --vacuum-size=2G; delete old logs of MemCache",
 )
 async def check_free_space(context: CheckContext) -> Outcome:
-    """State, log and runtime directories and /tmp have 2 GiB and 3% free."""
+    """State, log and runtime directories and /tmp have 2 GiB and 3% free.
+
+    Warns otherwise, and fails below ``MIN_FREE_BYTES``. Unknown if ``df`` fails.
+    """
     outcomes = []
     passed = []
     for usage in await _disk_usages(context, "-kP"):
@@ -80,7 +83,10 @@ async def check_free_space(context: CheckContext) -> Outcome:
     fix="df -i; find the directory with millions of files (often a cache or spool) and empty it",
 )
 async def check_free_inodes(context: CheckContext) -> Outcome:
-    """State, log and runtime directories and /tmp have 3% of their inodes free."""
+    """State, log and runtime directories and /tmp have 3% of their inodes free.
+
+    Warns otherwise, and fails below ``FEW_INODES``. A file system without a limit passes. Unknown if ``df`` fails.
+    """
     outcomes = []
     passed = []
     for usage in await _disk_usages(context, "-iP"):
@@ -143,7 +149,10 @@ async def _run_df(context: CheckContext, option: str, path: str) -> _DiskUsage |
     fix="dmesg | grep -i 'remount'; check the disk, then fsck; in a container: mount the directory writable",
 )
 def check_writable_mounts(context: CheckContext) -> Outcome:
-    """State, logs, sockets and /tmp are on writable mounts."""
+    """State, logs, sockets and /tmp are on writable mounts.
+
+    Fails otherwise. Unknown if /proc/mounts does not list the root.
+    """
     table = read_mounts(context.view)
     if not any(mount.directory == "/" for mount in table):
         return unknown("/proc/mounts has no /")
@@ -164,7 +173,10 @@ def check_writable_mounts(context: CheckContext) -> Outcome:
     fix='set [meta] log_level = "info"; remove old files; use logrotate with copytruncate for open logs',
 )
 async def check_log_sizes(context: CheckContext) -> Outcome:
-    """No log reaches 1 GiB, and no log directory 10 GiB."""
+    """No log reaches 1 GiB, and no log directory 10 GiB.
+
+    Warns otherwise. Unknown if ``du`` fails. Does not apply without a log directory.
+    """
     view = context.view
     log_directory = context.settings.paths.logs if context.settings is not None else "/var/log/kvtierd"
     directories = [d for d in dict.fromkeys((log_directory, *MEMCACHE_LOGS)) if path_exists(view, d)]
@@ -200,7 +212,10 @@ async def check_log_sizes(context: CheckContext) -> Outcome:
     " ssd prepare DISK",
 )
 async def check_ssd_disks(context: CheckContext) -> Outcome:
-    """Each disk in ``[pool] ssd`` is prepared, empty and unused; each ``ubsio.disk.path`` is an unmounted disk."""
+    """Each disk in ``[pool] ssd`` is prepared, empty and unused; each ``ubsio.disk.path`` is an unmounted disk.
+
+    Fails otherwise. In ``[pool] ssd``, a rotating disk gives a warning. Does not apply without an SSD tier.
+    """
     names = _configured_ssd_paths(context)
     if not names:
         return absent("no SSD tier is set up")
@@ -210,7 +225,10 @@ async def check_ssd_disks(context: CheckContext) -> Outcome:
 
 
 async def _check_disk_usable(context: CheckContext, name: str) -> Outcome:
-    """Checks that the plan accepts a disk of ``[pool] ssd``, or that another disk is an unmounted block device."""
+    """Fails if the plan refuses a disk of ``[pool] ssd``, or another disk is not an unmounted block device.
+
+    A disk of ``[pool] ssd`` gives a warning if it rotates, and is unknown if only root can inspect it.
+    """
     # Lazy: the daemon loads the checks too, and most nodes have no SSD tier.
     from kvtierd.host.disks import inspect_disk, mount_points
     from kvtierd.plan.pool.disks import why_not_usable
@@ -239,7 +257,11 @@ async def _check_disk_usable(context: CheckContext, name: str) -> Outcome:
     fix="smartctl -x DISK shows the details; replace the disk, and run kvtierctl ssd prepare for the new one",
 )
 async def check_ssd_health(context: CheckContext) -> Outcome:
-    """Each disk of the SSD tier passes its SMART check without a warning and has used less than 90% of its endurance."""
+    """Each disk of the SSD tier passes its SMART check without a warning and has used less than 90% of its endurance.
+
+    Fails if the SMART check does, warns of wear, heat and errors, and notes unreadable SMART data. Does not apply
+    without an SSD tier.
+    """
     names = _configured_ssd_paths(context)
     if not names:
         return absent("no SSD tier is set up")
@@ -248,7 +270,7 @@ async def check_ssd_health(context: CheckContext) -> Outcome:
 
 
 async def _check_disk_health(context: CheckContext, name: str) -> Outcome:
-    """Reads a disk's SMART data. Fails if the SMART check does, and warns of wear, heat and errors."""
+    """Fails if the disk's SMART check does, warns of wear, heat and errors, and notes unreadable SMART data."""
     from kvtierd.pool.ssd.health import describe_complaints
     from kvtierd.pool.ssd.smart import read_health
 
@@ -288,7 +310,10 @@ def _configured_ssd_paths(context: CheckContext) -> list[str]:
     " kernel.core_pattern='|/bin/false'",
 )
 async def check_core_dumps(context: CheckContext) -> Outcome:
-    """Core dumps go to a handler, or to a directory with 100 GiB free."""
+    """Core dumps go to a handler, or to a directory with 100 GiB free.
+
+    Gives only a note otherwise. Unknown if the pattern or the free space cannot be read.
+    """
     pattern = context.view.text("/proc/sys/kernel/core_pattern")
     if pattern is None:
         return unknown("/proc/sys/kernel/core_pattern cannot be read")

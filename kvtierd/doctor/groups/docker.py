@@ -43,7 +43,11 @@ class _Container(NamedTuple):
 
 
 async def _check_each_container(context: CheckContext, check: Callable[[_Container], Outcome]) -> Outcome:
-    """Applies ``check`` to the planned engines' containers and a given ``docker run``; returns the worst outcome."""
+    """Applies ``check`` to the planned engines' containers and a given ``docker run``; returns the worst outcome.
+
+    A fault becomes unknown if a shell variable among docker's options could change it. Does not apply without a
+    container.
+    """
     containers = [
         _Container(f"engine {unit.name}", line, unit.uses_pool, planned=True)
         for unit in await planned_engines(context)
@@ -71,7 +75,10 @@ async def _check_each_container(context: CheckContext, check: Callable[[_Contain
     fix="systemctl enable --now docker; docker pull IMAGE",
 )
 async def check_docker_usable(context: CheckContext) -> Outcome:
-    """Docker answers, and the image and mounts of every planned container are there."""
+    """Docker answers, and the image and mounts of every planned container are there.
+
+    Fails otherwise. Unknown if docker could not be asked. Does not apply without a planned container.
+    """
     settings = context.settings
     if settings is None or not container_sections(settings):
         return absent("no unit is planned in a container")
@@ -95,7 +102,11 @@ async def check_docker_usable(context: CheckContext) -> Outcome:
     fix='upgrade docker, or write docker_args = ["--security-opt", "seccomp=unconfined"] beside each image',
 )
 async def check_threads(context: CheckContext) -> Outcome:
-    """Python can start a thread in each planned image."""
+    """Python can start a thread in each planned image.
+
+    Runs a container of each image, and fails if no thread starts. Unknown without an answer. Does not apply without a
+    runnable image.
+    """
     images = await find_planned_images(context, only_with_memcache=False)
     return await _try_in_images(images, "import threading; threading.Thread().start()", "a thread starts")
 
@@ -107,7 +118,11 @@ async def check_threads(context: CheckContext) -> Outcome:
     fix="install memcache-hybrid, and whatever the error names, in the image; kvtierctl trial tries the whole pool",
 )
 async def check_memcache_import(context: CheckContext) -> Outcome:
-    """MemCache can be imported in the images of the MetaService and of the engines that use the pool."""
+    """MemCache can be imported in the images of the MetaService and of the engines that use the pool.
+
+    Runs a container of each image, and fails if the import does. Unknown without an answer. Does not apply to a run
+    package, or without a runnable image.
+    """
     if context.settings is not None and context.settings.meta.runtime != "wheel":
         return absent("MemCache is installed as a run package")
     images = await find_planned_images(context, only_with_memcache=True)
@@ -141,7 +156,11 @@ async def _try_in_images(images: list[PlannedImage], statement: str, success: st
     fix=f"add before the image: -v {hccn.CONF}:{hccn.CONF}:ro",
 )
 async def check_hccn_conf(context: CheckContext) -> Outcome:
-    """A container with NPUs that transfers KV mounts /etc/hccn.conf."""
+    """A container with NPUs that transfers KV mounts /etc/hccn.conf.
+
+    Fails otherwise, or only warns if the command shows no engine or RoCE is known to be unused. Unknown with
+    ``--volumes-from``.
+    """
     # On a host without NPUs the command is meant for another host, which may use RoCE.
     roce = not context.engine_argv or bool(why_no_npus(context)) or not await why_roce_unused(context)
 
@@ -166,7 +185,10 @@ async def check_hccn_conf(context: CheckContext) -> Outcome:
     fix="add before the image: --shm-size=32g",
 )
 async def check_shm(context: CheckContext) -> Outcome:
-    """A container has at least 4 GiB of /dev/shm, or the host's."""
+    """A container has at least 4 GiB of /dev/shm, or the host's.
+
+    Warns otherwise. Unknown if the size cannot be parsed or is another container's.
+    """
 
     def check_container(container: _Container) -> Outcome:
         """Warns if the container's /dev/shm is smaller than ``SMALL_SHM_BYTES``."""
@@ -195,7 +217,10 @@ async def check_shm(context: CheckContext) -> Outcome:
     fix="remove -p and any other network, and add before the image: --net=host",
 )
 async def check_network(context: CheckContext) -> Outcome:
-    """A container that transfers KV uses the host's network."""
+    """A container that transfers KV uses the host's network.
+
+    Warns otherwise, also if the command shows no engine. Unknown if the network is another container's.
+    """
 
     def check_container(container: _Container) -> Outcome:
         """Warns if a container that may transfer KV does not use the host's network."""

@@ -40,7 +40,10 @@ _MEMCACHE_RECONNECTS_SINCE: Final = (1, 1)
 
 
 async def check_with_driver_rule(context: CheckContext, name: str, kind: str, does_not_apply: str) -> Outcome:
-    """Runs the driver's rule ``name`` on the command lines of one kind of engine, and returns the worst outcome."""
+    """Runs the driver's rule ``name`` on the command lines of one kind of engine, and returns the worst outcome.
+
+    Does not apply if the rule yields nothing. Unknown if the plugin is missing or too old.
+    """
     lines = [line for line in await engine_lines(context) if line.kind == kind]
     return _combine_outcomes(await _run_driver_rule(context, name, lines), does_not_apply)
 
@@ -80,7 +83,11 @@ def _combine_outcomes(outcomes: Sequence[Outcome], does_not_apply: str) -> Outco
     fix="configure the engine under [[engine]]: kvtierd renders the JSON from checked values",
 )
 async def check_command_line(context: CheckContext) -> Outcome:
-    """``--kv-transfer-config`` is valid JSON and selects MemCache."""
+    """``--kv-transfer-config`` is valid JSON and selects MemCache.
+
+    The drivers' rule ``command`` judges that. The check also fails for a broken line continuation, warns of odd pasted
+    characters, and notes an unrecognised command or a ``--config`` file.
+    """
     outcomes = [
         fail(text, "end each line but the last with a backslash, and nothing after it")
         for text in context.engine_faults
@@ -113,7 +120,11 @@ async def check_command_line(context: CheckContext) -> Outcome:
     fix="correct the listed options; the engine's --help shows the valid ones",
 )
 async def check_options(context: CheckContext) -> Outcome:
-    """The engine's version accepts every option given after ``--``."""
+    """The engine's version accepts every option given after ``--``.
+
+    Fails for a fatal problem if the option list is for that version, and warns of other problems. Unknown without an
+    option list. Does not apply without a given engine.
+    """
     line = next((line for line in await engine_lines(context) if line.source == "given"), None)
     if line is None:
         return absent("no command line of an engine was given")
@@ -153,7 +164,10 @@ def _describe_engine(line: EngineLine) -> str:
     fix='let kvtierd set these options, and state the version in [[engine]], such as version = "0.23.0"',
 )
 async def check_versions(context: CheckContext) -> Outcome:
-    """vLLM, vllm-ascend, MemCache and the connector's option names are compatible."""
+    """vLLM, vllm-ascend, MemCache and the connector's option names are compatible.
+
+    The drivers' rule ``versions`` judges that. The check also warns of a MemCache that is too old to reconnect.
+    """
     lines = await engine_lines(context)
     outcomes: list[Outcome] = []
     for line in lines:
@@ -183,7 +197,10 @@ def _describe_versions(line: EngineLine) -> str:
     fix="use tensor or data parallelism (--pipeline-parallel-size 1), or a newer vllm-ascend",
 )
 async def check_pipeline_parallelism(context: CheckContext) -> Outcome:
-    """The vLLM given after ``--`` has one pipeline stage, or a version that takes more with MemCache."""
+    """The vLLM given after ``--`` has one pipeline stage, or a version that takes more with MemCache.
+
+    Returns the worst outcome of the vLLM driver's rule ``pipeline``.
+    """
     return await check_with_driver_rule(context, "pipeline", "vllm", "no vLLM uses MemCache")
 
 
@@ -196,7 +213,10 @@ async def check_pipeline_parallelism(context: CheckContext) -> Outcome:
     fix='"load_async": true for the store, or "kv_load_failure_policy": "fail" on the outermost connector',
 )
 async def check_failure_policy(context: CheckContext) -> Outcome:
-    """``kv_load_failure_policy`` is on the outermost connector and safe to use."""
+    """``kv_load_failure_policy`` is on the outermost connector and safe to use.
+
+    Returns the worst outcome of the vLLM driver's rule ``failure-policy``.
+    """
     return await check_with_driver_rule(context, "failure-policy", "vllm", "no KV connector")
 
 
@@ -208,7 +228,11 @@ async def check_failure_policy(context: CheckContext) -> Outcome:
     fix="give the engine another port (--port 8113), or change [meta] metrics_port",
 )
 async def check_port(context: CheckContext) -> Outcome:
-    """No other unit, MemCache file or listener uses the engine's port."""
+    """No other unit, MemCache file or listener uses the engine's port.
+
+    Fails otherwise; planned engines are compared only with the ``--conf`` files. Warns if the given engine uses
+    MemCache and port 8000 while the MetaService's port is not known. Unknown if the port is no number.
+    """
     lines = await engine_lines(context)
     if not lines:
         return absent(NO_ENGINE_REASON)
@@ -264,7 +288,10 @@ def _metrics_ports(context: CheckContext) -> dict[int, str]:
     fix='"lookup_rpc_port": "1" for the second engine, and so on; kvtierd numbers its engines',
 )
 async def check_lookup_port(context: CheckContext) -> Outcome:
-    """Each planned, given or running engine has its own ``lookup_rpc_port``."""
+    """Each planned, given or running engine has its own ``lookup_rpc_port``.
+
+    Returns the worst outcome of the driver's rule ``lookup-port``. Applies only to engines with vllm-ascend's store.
+    """
     lines = (*await engine_lines(context), *await running_engine_lines(context))
     outcomes = await _run_driver_rule(
         context, "lookup-port", [line for line in lines if line.store is not None]
@@ -280,7 +307,10 @@ async def check_lookup_port(context: CheckContext) -> Outcome:
     fix="keep prefix caching on, and measure with prompts of several blocks plus one token, as kvtierctl verify does",
 )
 async def check_prefix_reuse(context: CheckContext) -> Outcome:
-    """Prefix caching is on, and the block size and model allow hits."""
+    """Prefix caching is on, and the block size and model allow hits.
+
+    The drivers' rule ``reuse`` judges that. The check also notes a hybrid model, but only reports the block size.
+    """
     lines = await engine_lines(context)
     outcomes = await _run_driver_rule(context, "reuse", lines)
     for line in lines:
@@ -300,5 +330,8 @@ async def check_prefix_reuse(context: CheckContext) -> Outcome:
     fix="pip install 'vllm>=0.8.5'",
 )
 async def check_advisories(context: CheckContext) -> Outcome:
-    """vLLM is 0.8.5 or later (CVE-2025-32444, CVE-2025-29783)."""
+    """vLLM is 0.8.5 or later (CVE-2025-32444, CVE-2025-29783).
+
+    Returns the worst outcome of the vLLM driver's rule ``advisories``.
+    """
     return await check_with_driver_rule(context, "advisories", "vllm", "no vLLM")

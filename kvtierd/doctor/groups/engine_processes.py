@@ -33,7 +33,11 @@ _FIX = "PYTHONHASHSEED=0 in the environment in which each engine is started, on 
     blocks=("engine",),
 )
 async def check_hash_seed(context: CheckContext) -> Outcome:
-    """Planned and given engines have the same fixed seed."""
+    """Planned and given engines have the same fixed seed.
+
+    Fails for an invalid seed or different seeds. A vLLM without a seed gives a warning if planned, and a note if given.
+    Engines without a pool are left out.
+    """
     units = {f"engine {unit.name}": unit for unit in await planned_engines(context) if unit.uses_pool}
     lines = []
     for line in await engine_lines(context):
@@ -82,7 +86,11 @@ def _find_seed_problem(line: EngineLine, unit_id: str | None) -> Outcome | None:
     fix=_FIX + "; then restart the engines",
 )
 async def check_running_seed(context: CheckContext) -> Outcome:
-    """Running vLLM servers and workers have the same fixed seed."""
+    """Running vLLM servers and workers have the same fixed seed.
+
+    Fails for an invalid seed or different seeds, and warns if no process has a seed. Unknown if no environment can be
+    read. Does not apply if no vLLM runs.
+    """
     processes = [p for p in engine_processes(await host_processes(context)) if "sglang" not in p.command]
     if not processes:
         return absent("no vLLM runs here")
@@ -114,7 +122,10 @@ async def check_running_seed(context: CheckContext) -> Outcome:
     " engines as a group",
 )
 async def check_orphaned_workers(context: CheckContext) -> Outcome:
-    """No worker has outlived its API server."""
+    """No worker has outlived its API server.
+
+    Fails for an orphan that holds a device, and warns of any other orphan.
+    """
     table = await host_processes(context)
     inventory = await context.inventory()
     devices = {(npu.card, npu.chip): npu.device for npu in inventory.npus}

@@ -17,7 +17,10 @@ __all__ = ["GROUP"]
     fix="--enable-metrics --enable-cache-report; requests add return_cached_tokens_details: true to see the tiers",
 )
 async def check_sglang_reporting(context: CheckContext) -> Outcome:
-    """``--enable-metrics`` and ``--enable-cache-report`` are set."""
+    """``--enable-metrics`` and ``--enable-cache-report`` are set.
+
+    Returns the worst outcome of the SGLang driver's rule ``sglang-report``.
+    """
     return await check_with_driver_rule(context, "sglang-report", "sglang", "no SGLang")
 
 
@@ -29,7 +32,10 @@ async def check_sglang_reporting(context: CheckContext) -> Outcome:
     fix='configure the engine under [[engine]] plugin = "sglang": kvtierd renders the JSON from checked values',
 )
 async def check_sglang_l3_options(context: CheckContext) -> Outcome:
-    """The storage backend has L2 enabled and valid JSON options."""
+    """The storage backend has L2 enabled and valid JSON options.
+
+    Returns the worst outcome of the SGLang driver's rule ``sglang-storage``.
+    """
     return await check_with_driver_rule(context, "sglang-storage", "sglang", "no SGLang with an L3")
 
 
@@ -42,7 +48,10 @@ async def check_sglang_l3_options(context: CheckContext) -> Outcome:
     fix="--hicache-write-policy write_through --hicache-storage-prefetch-policy wait_complete",
 )
 async def check_sglang_policies(context: CheckContext) -> Outcome:
-    """SGLang writes through to L3 and waits for prefetches."""
+    """SGLang writes through to L3 and waits for prefetches.
+
+    Returns the worst outcome of the SGLang driver's rule ``sglang-policy``.
+    """
     return await check_with_driver_rule(context, "sglang-policy", "sglang", "no SGLang with an L3")
 
 
@@ -54,5 +63,8 @@ async def check_sglang_policies(context: CheckContext) -> Outcome:
     fix='l2 = "320GiB" in [[engine]] is for the whole engine: kvtierd divides it',
 )
 async def check_hicache_size(context: CheckContext) -> Outcome:
-    """L2 of all ranks, the pool and SGLang's 10 GiB reserve fit in host memory."""
+    """L2 of all ranks, the pool and SGLang's 10 GiB reserve fit in host memory.
+
+    Returns the worst outcome of the SGLang driver's rule ``hicache-size``.
+    """
     return await check_with_driver_rule(context, "hicache-size", "sglang", "no SGLang with an L2")

@@ -43,7 +43,10 @@ async def _local_gateway(context: CheckContext) -> GatewaySettings | None:
     fix="install the package kvtierd-gateway, or kvtierd's extra gateway",
 )
 async def check_installed(context: CheckContext) -> Outcome:
-    """The gateway's interpreter can import SMG."""
+    """The gateway's interpreter can import SMG.
+
+    Fails otherwise. Unknown if the import times out. Applies only to an SMG gateway on this node.
+    """
     gateway = await _local_gateway(context)
     if gateway is None:
         return absent(NO_GATEWAY_REASON)
@@ -67,7 +70,10 @@ async def check_installed(context: CheckContext) -> Outcome:
     fix="create the file with mode 0600, owned by [gateway] user",
 )
 async def check_key_files(context: CheckContext) -> Outcome:
-    """The gateway's user can read its key and certificate files, and the API key is private and long enough."""
+    """The gateway's user can read its key and certificate files, and the API key is private and long enough.
+
+    Fails otherwise, and for an empty file. Applies only to a gateway on this node that names such files.
+    """
     gateway = await _local_gateway(context)
     if gateway is None:
         return absent(NO_GATEWAY_REASON)
@@ -106,7 +112,11 @@ def _api_key_problem(context: CheckContext, path: str) -> str:
     fix="replace [gateway] tls_cert_file and tls_key_file, then run kvtierctl restart gateway",
 )
 async def check_certificate(context: CheckContext) -> Outcome:
-    """The certificate matches its key and is valid for 30 more days."""
+    """The certificate matches its key and is valid for 30 more days.
+
+    Fails on a mismatch or outside the validity period, and warns of a near expiry. Unknown if a file is unreadable.
+    Applies only to a gateway with HTTPS on this node.
+    """
     gateway = await _local_gateway(context)
     if gateway is None or gateway.tls_cert_file is None or gateway.tls_key_file is None:
         return absent("no gateway with HTTPS runs on this node")
@@ -159,7 +169,10 @@ def _read_certificate_validity(cert: Path, key: Path) -> tuple[float, float]:
     fix='set api_key_file, tls_cert_file and tls_key_file under [gateway], or host = "127.0.0.1"',
 )
 async def check_exposure(context: CheckContext) -> Outcome:
-    """The gateway listens on loopback, or has an API key and TLS."""
+    """The gateway listens on loopback, or has an API key and TLS.
+
+    Warns otherwise. Does not apply without a gateway on this node.
+    """
     gateway = await _local_gateway(context)
     if gateway is None:
         return absent(NO_GATEWAY_REASON)
@@ -180,7 +193,10 @@ async def check_exposure(context: CheckContext) -> Outcome:
     " kvtierctl apply; only a kvtierd that runs as root can change the user",
 )
 async def check_user(context: CheckContext) -> Outcome:
-    """The gateway runs as a user that no other unit has."""
+    """The gateway runs as a user that no other unit has.
+
+    Warns otherwise, and if the gateway runs as kvtierd's user. Does not apply without a gateway on this node.
+    """
     gateway = await _local_gateway(context)
     if gateway is None or context.settings is None:
         return absent(NO_GATEWAY_REASON)
@@ -198,7 +214,10 @@ async def check_user(context: CheckContext) -> Outcome:
     fix="kvtierctl why ENGINE says why an engine is not in",
 )
 async def check_workers(context: CheckContext) -> Outcome:
-    """The gateway routes to at least one engine, or to one of each role. Needs the daemon."""
+    """The gateway routes to at least one engine, or to one of each role. Needs the daemon.
+
+    Fails otherwise. Does not apply unless the daemon reports a gateway on this node.
+    """
     if await _local_gateway(context) is None:
         return absent(NO_GATEWAY_REASON)
     status = context.daemon.status.get("gateway") if context.daemon is not None else None

@@ -40,7 +40,11 @@ class _PageCountSetting(NamedTuple):
     fix="kvtierctl hugepages reserve, early after boot; lower [pool] dram or headroom",
 )
 async def check_enough_pages(context: CheckContext) -> Outcome:
-    """The planned pages are free or can be allocated, within the cgroup's limit."""
+    """The planned pages are free or can be allocated, within the cgroup's limit.
+
+    Fails otherwise, and notes pages that have yet to be allocated. kvtierd's own pages count as free. Does not apply if
+    no pages are planned.
+    """
     plan = await context.plan()
     if plan is None or not plan.hugepages.pages:
         return absent("no valid settings" if plan is None else "the plan needs none")
@@ -79,7 +83,10 @@ async def check_enough_pages(context: CheckContext) -> Outcome:
     fix="find the process with grep -l hugepages /proc/*/maps and stop it, or allocate that many more pages",
 )
 async def check_reserved_pages(context: CheckContext) -> Outcome:
-    """No free page is reserved by an existing mapping (``HugePages_Rsvd``)."""
+    """No free page is reserved by an existing mapping (``HugePages_Rsvd``).
+
+    Warns if more than half of the free pages are reserved, and notes fewer.
+    """
     outcomes = []
     for pool in (await context.inventory()).hugepages:
         if pool.reserved_pages and pool.free_pages:
@@ -97,7 +104,10 @@ async def check_reserved_pages(context: CheckContext) -> Outcome:
     fix="remove vm.nr_hugepages from the listed files: kvtierd-hugepages.service reserves the planned number at boot",
 )
 def check_page_count_settings(context: CheckContext) -> Outcome:
-    """The sysctl files and the kernel command line agree."""
+    """The sysctl files and the kernel command line agree.
+
+    Warns of different or malformed page counts, and of a count in /etc/sysctl.conf that is not applied at boot.
+    """
     settings = _read_page_count_settings(context)
     ignored = NR_HUGEPAGES_LINE.findall(context.view.text(SYSCTL_CONF) or "")
     if ignored and all(s.place != SYSCTL_CONF for s in settings):
@@ -123,7 +133,10 @@ def check_page_count_settings(context: CheckContext) -> Outcome:
     fix="echo 1 > /proc/sys/vm/compact_memory and retry, as kvtierctl hugepages reserve does; or reserve at boot",
 )
 async def check_pages_granted(context: CheckContext) -> Outcome:
-    """The kernel allocated as many pages as configured."""
+    """The kernel allocated as many pages as configured.
+
+    Warns otherwise. Applies only if a sysctl file or the kernel command line asks for pages.
+    """
     settings = _read_page_count_settings(context)
     requested_pages = settings[-1].pages if settings else None
     inventory = await context.inventory()
@@ -142,7 +155,10 @@ async def check_pages_granted(context: CheckContext) -> Outcome:
     fix='[pool] numa = "spread", or kvtierctl hugepages reserve after compacting; see /sys/devices/system/node/node*/hugepages',
 )
 async def check_numa_spread(context: CheckContext) -> Outcome:
-    """Every NUMA node with memory has hugepages."""
+    """Every NUMA node with memory has hugepages.
+
+    Warns otherwise; only the default page size counts. Does not apply with one node, or without any such pages.
+    """
     inventory = await context.inventory()
     size = inventory.default_hugepage_size_bytes
     nodes = [n for n in inventory.numa_nodes if n.memory_total_bytes]
@@ -165,7 +181,10 @@ async def check_numa_spread(context: CheckContext) -> Outcome:
     fix="remove [pool] hugepage_size",
 )
 async def check_page_size(context: CheckContext) -> Outcome:
-    """The planned pages are of a size that the pool takes."""
+    """The planned pages are of a size that the pool takes.
+
+    Warns otherwise, and notes allocated pages that are not of the default size. Unknown without a default size.
+    """
     inventory = await context.inventory()
     default = inventory.default_hugepage_size_bytes
     if default is None:
@@ -190,7 +209,10 @@ async def check_page_size(context: CheckContext) -> Outcome:
     fix="echo 1 > /proc/sys/vm/compact_memory; if that does not help, reserve at boot (kvtierd-hugepages.service)",
 )
 async def check_fragmentation(context: CheckContext) -> Outcome:
-    """/proc/buddyinfo shows enough contiguous memory for the missing pages."""
+    """/proc/buddyinfo shows enough contiguous memory for the missing pages.
+
+    Gives only a note otherwise. Unknown if the file is unreadable. Does not apply if no pages are planned.
+    """
     plan = await context.plan()
     if plan is None or not plan.hugepages.pages:
         return absent("no valid settings" if plan is None else "the plan needs no hugepages")

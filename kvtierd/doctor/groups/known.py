@@ -19,7 +19,11 @@ ENGINES = ("vllm", "vllm-ascend", "sglang")
     fix="kvtierctl doctor --known-issues shows the whole table, with advice and where each was reported",
 )
 async def check_known_issues(context: CheckContext) -> Outcome:
-    """No issue that kvtierd cannot work around affects these versions and settings."""
+    """No issue that kvtierd cannot work around affects these versions and settings.
+
+    Each such issue gives its own severity, or a note if its conditions are undecided. Does not apply if no version is
+    known.
+    """
     versions = installed_versions(await context.inventory(), context.settings)
     if not versions:
         return absent("no version of MemCache, an engine, driver or CANN is known")

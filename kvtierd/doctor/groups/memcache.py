@@ -83,7 +83,11 @@ _META_WORDS = re.compile(
     fix="PYTHON -m pip install memcache-hybrid==VERSION on every node; pip picks a matching memfabric-hybrid",
 )
 async def check_wheels(context: CheckContext) -> Outcome:
-    """memfabric-hybrid is in the version range that the installed memcache-hybrid requires."""
+    """memfabric-hybrid is in the version range that the installed memcache-hybrid requires.
+
+    Fails otherwise, and for an unusable installation; ``_check_install`` has the cases that give only a note. Does not
+    apply without an installation.
+    """
     installs = (await context.inventory()).memcache
     if not installs:
         return absent("no interpreter on this host is known to have MemCache")
@@ -93,7 +97,11 @@ async def check_wheels(context: CheckContext) -> Outcome:
 
 
 async def _check_install(context: CheckContext, install: MemcacheInstall) -> Outcome:
-    """Checks that an installation is usable and that its MemFabric version suits its MemCache."""
+    """Fails if the installation is unusable, or its MemFabric version does not suit its MemCache.
+
+    Without settings, an unusable installation gives only a note. If the required range is unknown, equal versions pass
+    and the same minor version gives a note.
+    """
     if install.problem:
         return (note if context.settings is None else fail)(install.problem)
     detail = (
@@ -147,7 +155,10 @@ async def _memfabric_range(context: CheckContext, python: str) -> SpecifierSet |
     " 2.28 or later, and some versions need CANN's set_env.sh)",
 )
 async def check_import(context: CheckContext) -> Outcome:
-    """Each interpreter that has the package can import it."""
+    """Each interpreter that has the package can import it.
+
+    Fails otherwise. Unknown if an interpreter times out or cannot be run. Does not apply without such an interpreter.
+    """
     pythons = [i.python for i in (await context.inventory()).memcache if i.python and not i.problem]
     if not pythons:
         return absent("no interpreter with the wheel")
@@ -181,7 +192,10 @@ async def check_import(context: CheckContext) -> Outcome:
     fix="kvtierctl conf check FILE lists the problems by line; or let kvtierd generate the files from its settings",
 )
 async def check_given_confs(context: CheckContext) -> Outcome:
-    """The ``--conf`` files pass ``kvtierctl conf check``."""
+    """The ``--conf`` files pass ``kvtierctl conf check``.
+
+    Has the severity of the files' worst problem. Does not apply without ``--conf``.
+    """
     files = given_conf_files(context)
     if not files:
         return absent("no --conf FILE is given")
@@ -202,7 +216,11 @@ async def check_given_confs(context: CheckContext) -> Outcome:
     " If the file is for a standalone pool process, also pass the engines' file (dram.size = 0GB) with --conf",
 )
 async def check_memory_per_rank(context: CheckContext) -> Outcome:
-    """``dram.size`` of the ``--conf`` files fits in host memory: once per die, or once for a standalone pool process."""
+    """``dram.size`` of the ``--conf`` files fits in host memory: once per die, or once for a standalone pool process.
+
+    Fails above the host's total memory, and warns above its free memory and hugepages. Unknown for an invalid size.
+    Applies only to mmc-local.conf files.
+    """
     files = [conf for conf in given_conf_files(context) if conf.kind == "local"]
     if not files:
         return absent("no hand-written mmc-local.conf is given")
@@ -266,7 +284,11 @@ def _check_fits_memory(detail: str, total_bytes: int, inventory: Inventory) -> O
     fix="correct the file before the engine restarts; kvtierctl conf check FILE lists its problems",
 )
 async def check_process_confs(context: CheckContext) -> Outcome:
-    """The files in their ``MMC_*_CONFIG_PATH`` exist and are valid."""
+    """The files in their ``MMC_*_CONFIG_PATH`` exist and are valid.
+
+    Has the severity of the worst problem in the running processes' files. Unknown if no file is found and some
+    environment cannot be read.
+    """
     version, a3 = await memcache_target(context)
     view = context.view
     listed = user_processes(await host_processes(context, required=False))
@@ -306,7 +328,11 @@ async def check_process_confs(context: CheckContext) -> Outcome:
     blocks=("meta",),
 )
 async def check_single_meta_service(context: CheckContext) -> Outcome:
-    """No other MetaService runs, and its lock file is neither a directory nor another user's."""
+    """No other MetaService runs, and its lock file is neither a directory nor another user's.
+
+    Another MetaService, or a directory or socket as the lock, fails if kvtierd's MetaService needs that lock, and else
+    gives a note. Warns of a leftover lock that is a link, or another user's unless the MetaService runs as root.
+    """
     processes = user_processes(await host_processes(context, required=False))
     foreign = [p for p in processes if _is_meta_service(p) and not _is_started_by_kvtierd(context, p)]
     running = ok("none runs")
@@ -389,7 +415,11 @@ def _is_started_by_kvtierd(context: CheckContext, process: Process) -> bool:
     blocks=("meta",),
 )
 async def check_log_directories(context: CheckContext) -> Outcome:
-    """They are absolute paths on writable mounts, and not symbolic links."""
+    """They are absolute paths on writable mounts, and not symbolic links.
+
+    Fails otherwise for MemCache's log directories, and warns for MemFabric's. Also warns of a ``log_path`` that ends in
+    /logs.
+    """
     view = context.view
     wanted = {MEMFABRIC_LOG_DIRECTORY: "MemFabric's own"}
     if context.settings is not None:
@@ -428,7 +458,11 @@ async def check_log_directories(context: CheckContext) -> Outcome:
     fix="create suitable files with kvtierctl certs issue; chmod 0400 the key and the certificate",
 )
 async def check_tls(context: CheckContext) -> Outcome:
-    """Key, certificate and CA match, with valid dates, key size and file modes."""
+    """Key, certificate and CA match, with valid dates, key size and file modes.
+
+    Fails otherwise, but only warns of a near expiry or the certificate's mode. Modes count only for ``--conf`` files.
+    Does not apply if MemCache's TLS is off.
+    """
     sets: dict[str, tuple[str, str, str]] = {}
     settings = context.settings
     if settings is not None and settings.meta.tls:
@@ -495,7 +529,11 @@ async def _tls_problems(
     fix="metrics_url = http://127.0.0.1:8000; kvtierd's exporter shows the metrics to others, read-only",
 )
 async def check_http_exposure(context: CheckContext) -> Outcome:
-    """``metrics_url`` is on loopback, in ``--conf`` files and those of running processes."""
+    """``metrics_url`` is on loopback, in ``--conf`` files and those of running processes.
+
+    Fails for a wildcard or public address, and warns of any other but loopback. Unknown for an invalid URL. Does not
+    apply without a MetaService file.
+    """
     listed = user_processes(await host_processes(context, required=False))
 
     def list_conf_files() -> list[ConfFile]:
@@ -542,7 +580,11 @@ def _parse_http_url_or_none(text: str | None) -> MmcUrl | None:
     fix="kvtierctl status shows which units should hold the pool (pool holders or engines); start them",
 )
 async def check_capacity(context: CheckContext) -> Outcome:
-    """A running MetaService has at least one rank that contributes memory."""
+    """A running MetaService has at least one rank that contributes memory.
+
+    Fails otherwise. Uses the daemon's status, where a pool that is down gives a note. Without a daemon, asks the
+    MetaService over HTTP, and does not apply if there is no answer.
+    """
     if context.daemon is not None:
         state = str(context.daemon.status.get("tier_state", ""))
         reasons = "; ".join(map(str, context.daemon.status.get("tier_reasons") or ()))

@@ -41,7 +41,10 @@ COMMON_PORTS: Final = {
     fix="find the process with ss -ltnp and stop it, or set another port under [meta] or [[engine]]",
 )
 async def check_ports_free(context: CheckContext) -> Outcome:
-    """The planned ports, or without settings the default ones, are free."""
+    """The planned ports, or without settings the default ones, are free.
+
+    Fails if the plan refuses a port, and warns if it uses HCCL's port. Without a plan, a taken port gives only a note.
+    """
     inventory = await context.inventory()
     plan = await context.plan()
     taken = {owner.port for owner in inventory.ports_in_use}
@@ -69,7 +72,10 @@ async def check_ports_free(context: CheckContext) -> Outcome:
     fix="sysctl net.ipv4.ip_local_reserved_ports=PORTS, and the same in /etc/sysctl.d; or listen below the range",
 )
 async def check_ephemeral_range(context: CheckContext) -> Outcome:
-    """Planned ports are outside the range, or reserved."""
+    """Planned ports are outside the range, or reserved.
+
+    Warns otherwise. Without a plan, checks MemCache's default ports. Unknown if the range is unreadable.
+    """
     limits = re.findall(r"\d+", context.view.text(PORT_RANGE_FILE) or "")
     if len(limits) != 2:
         return unknown(f"{PORT_RANGE_FILE} cannot be read")
@@ -99,7 +105,11 @@ async def check_ephemeral_range(context: CheckContext) -> Outcome:
     fix="set [node] nic to an interface that ip -br link shows as UP",
 )
 async def check_nic(context: CheckContext) -> Outcome:
-    """``[node] nic``, or else any interface except lo, is up."""
+    """``[node] nic``, or else any interface except lo, is up.
+
+    Fails if the named interface is missing or down. Without the setting, gives at most a note. Unknown if no interface
+    is listed.
+    """
     nics = (await context.inventory()).nics
     if not nics:
         raise CannotTellError("no interface is listed")
@@ -122,7 +132,11 @@ async def check_nic(context: CheckContext) -> Outcome:
     fix="set each node's own address under [cluster] peers; ip route get ADDRESS shows the route",
 )
 async def check_peer_routes(context: CheckContext) -> Outcome:
-    """This node's address is local; the other peers' are remote and routable."""
+    """This node's address is local; the other peers' are remote and routable.
+
+    Fails otherwise, and for a duplicate address. Warns of a name that does not resolve. Does not apply without a
+    cluster.
+    """
     settings = context.settings
     if settings is None or settings.cluster.mode == "standalone":
         return absent("no peers")
@@ -139,7 +153,10 @@ async def check_peer_routes(context: CheckContext) -> Outcome:
 
 
 async def _check_peer_address(context: CheckContext, peer: PeerSettings, *, is_this_node: bool) -> Outcome:
-    """Checks that the peer's address is local if the peer is this node, and otherwise remote and routable."""
+    """Fails unless the peer's address is local for this node, or remote and routable for another node.
+
+    Loopback passes only in emulation. Warns of a name that does not resolve. Unknown if ``ip`` gives no answer.
+    """
     address = await _resolve_address(context, peer.address)
     if address is None:
         return warn(f"{peer.name}: {peer.address} is a name that does not resolve here")

@@ -128,7 +128,10 @@ async def _run_hccn_tool(context: CheckContext, argv: tuple[str, ...]) -> Comman
     fix="hccn_tool -i N -ip -s address A netmask M for each card; in a container mount /etc/hccn.conf and hccn_tool",
 )
 async def check_hccn_conf(context: CheckContext) -> Outcome:
-    """/etc/hccn.conf gives every card a unique address."""
+    """/etc/hccn.conf gives every card a unique address.
+
+    Fails otherwise, also if the file is unreadable. Does not apply if RoCE is unused.
+    """
     if reason := await why_roce_unused(context):
         return absent(reason)
     try:
@@ -155,7 +158,10 @@ async def check_hccn_conf(context: CheckContext) -> Outcome:
     fix="hccn_tool -i N -ip -s address A netmask M, or set each card's gateway: hccn_tool -i N -gateway -s gateway G",
 )
 async def check_hccn_subnet(context: CheckContext) -> Outcome:
-    """The addresses in hccn.conf are in one subnet."""
+    """The addresses in hccn.conf are in one subnet.
+
+    Notes several subnets, and warns of an invalid netmask. Unknown without addresses. Does not apply if RoCE is unused.
+    """
     if reason := await why_roce_unused(context):
         return absent(reason)
     cards = await _read_hccn_conf_or_empty(context)
@@ -177,7 +183,11 @@ async def check_hccn_subnet(context: CheckContext) -> Outcome:
     fix="copy the card's address into /etc/hccn.conf, or change the card's: hccn_tool -i N -ip -s address A netmask M",
 )
 async def check_hccn_addresses(context: CheckContext) -> Outcome:
-    """The addresses that hccn_tool reports match hccn.conf."""
+    """The addresses that hccn_tool reports match hccn.conf.
+
+    Fails on a mismatch or for a card without an address, and notes a card that the file lacks. Unknown if the tool
+    fails. Does not apply if RoCE is unused.
+    """
     if reason := await why_roce_unused(context):
         return absent(reason)
     cards = await _read_hccn_conf_or_empty(context)
@@ -216,7 +226,11 @@ async def check_hccn_addresses(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_hccn_link(context: CheckContext) -> Outcome:
-    """hccn_tool reports every link (on a 950, every port) as up."""
+    """hccn_tool reports every link (on a 950, every port) as up.
+
+    Fails otherwise, and does not apply if RoCE is unused. A 950 is always checked: a card gives a warning if all its
+    ports are down, and a note if some are. Unknown if the tool reports no state.
+    """
     npus = (await context.inventory()).npus
     if npus and detect_series(npus).series == "A5":
         return await _check_950_ports(context)
@@ -257,7 +271,10 @@ async def _check_950_ports(context: CheckContext) -> Outcome:
     fix="hccn_tool -i N -netdetect -g names what is pinged; set it to an address that answers: hccn_tool -i N -netdetect -s address A",
 )
 async def check_hccn_health(context: CheckContext) -> Outcome:
-    """Each card can ping its netdetect address. At most a warning: that address may be wrong."""
+    """Each card can ping its netdetect address. At most a warning: that address may be wrong.
+
+    Notes a card without that address. Unknown if the tool reports no state. Does not apply if RoCE is unused.
+    """
     if reason := await why_roce_unused(context):
         return absent(reason)
     answers = await _query_all_cards(context, "-net_health", "-g")
@@ -282,7 +299,11 @@ async def check_hccn_health(context: CheckContext) -> Outcome:
     unless=why_no_npus,
 )
 async def check_hccn_tls(context: CheckContext) -> Outcome:
-    """TLS is on for all cards of an A2 or A3 host, or off for all."""
+    """TLS is on for all cards of an A2 or A3 host, or off for all.
+
+    A mix fails, or only warns if the pool does not use RoCE. Passes if no card has a certificate. Unknown if a card
+    reports no switch.
+    """
     unused = await why_roce_unused(context)
     npus = (await context.inventory()).npus
     if unused and not (npus and detect_series(npus).series in {"300I-A2", "800I-A2", "A3"}):
@@ -315,7 +336,11 @@ async def check_hccn_tls(context: CheckContext) -> Outcome:
     fix="hccn_tool -i N -mtu -s size 4096 on every card of every host, and switch ports of at least that",
 )
 async def check_mtu(context: CheckContext) -> Outcome:
-    """All cards have the same MTU, and the host interface has at least that."""
+    """All cards have the same MTU, and the host interface has at least that.
+
+    Warns if the cards differ, and notes a smaller MTU on the host. Unknown if a card reports none. Does not apply if
+    RoCE is unused.
+    """
     if reason := await why_roce_unused(context):
         return absent(reason)
     sizes: dict[int, list[int]] = {}

@@ -34,7 +34,10 @@ LOW_MEMORY_SHARE = 0.05
     fix="run kvtierd on an aarch64 or x86_64 host",
 )
 def check_architecture(context: CheckContext) -> Outcome:
-    """The host is aarch64 or x86_64."""
+    """The host is aarch64 or x86_64.
+
+    Fails otherwise.
+    """
     name = context.view.machine
     return ok(name) if name in {"aarch64", "x86_64"} else fail(f"the machine is {name}")
 
@@ -47,7 +50,10 @@ def check_architecture(context: CheckContext) -> Outcome:
     fix="let kvtierd-hugepages.service reserve them at boot, or boot a kernel with 4 KiB pages",
 )
 async def check_page_size(context: CheckContext) -> Outcome:
-    """The kernel uses 4 KiB pages."""
+    """The kernel uses 4 KiB pages.
+
+    Warns otherwise.
+    """
     inventory = await context.inventory()
     page = inventory.kernel_page_size_bytes
     huge = inventory.default_hugepage_size_bytes
@@ -63,7 +69,10 @@ async def check_page_size(context: CheckContext) -> Outcome:
     fix="boot with systemd.unified_cgroup_hierarchy=1",
 )
 def check_cgroup(context: CheckContext) -> Outcome:
-    """The host uses cgroup v2."""
+    """The host uses cgroup v2.
+
+    Notes version 1. Unknown if /sys/fs/cgroup is not mounted.
+    """
     view = context.view
     if view.exists("/sys/fs/cgroup/cgroup.controllers"):
         return ok("version 2")
@@ -79,7 +88,10 @@ def check_cgroup(context: CheckContext) -> Outcome:
     fix="find what holds it (ps aux --sort -rss); lower [pool] dram or the engines' l2",
 )
 def check_memory(context: CheckContext) -> Outcome:
-    """``MemAvailable``, which excludes hugepages, is at least 5% of ``MemTotal``."""
+    """``MemAvailable``, which excludes hugepages, is at least 5% of ``MemTotal``.
+
+    Warns otherwise. Unknown if either value is missing.
+    """
     values = parse_meminfo(context.read("/proc/meminfo"))
     total = values.get("MemTotal")
     free = values.get("MemAvailable")
@@ -97,7 +109,11 @@ def check_memory(context: CheckContext) -> Outcome:
     " virtual machine's topology",
 )
 async def check_numa(context: CheckContext) -> Outcome:
-    """Every NUMA node has memory, and each card's node is known."""
+    """Every NUMA node has memory, and each card's node is known.
+
+    Warns of a node with CPUs but no memory. With several nodes, notes a card whose node is not known. Unknown if no
+    node is listed.
+    """
     inventory = await context.inventory()
     nodes = inventory.numa_nodes
     bad = [warn(f"node {n.node} has no memory") for n in nodes if n.memory_total_bytes == 0 and n.cpus]
@@ -115,7 +131,10 @@ async def check_numa(context: CheckContext) -> Outcome:
     fix="sysctl vm.overcommit_memory=0 vm.max_map_count=262144, and the same in /etc/sysctl.d",
 )
 def check_overcommit(context: CheckContext) -> Outcome:
-    """``vm.overcommit_memory`` is not 2, and ``vm.max_map_count`` is at least 65530."""
+    """``vm.overcommit_memory`` is not 2, and ``vm.max_map_count`` is at least 65530.
+
+    Warns otherwise. Unknown if either value is unreadable.
+    """
     mode = context.view.integer("/proc/sys/vm/overcommit_memory")
     maps = context.view.integer("/proc/sys/vm/max_map_count")
     if mode is None or maps is None:
@@ -132,7 +151,10 @@ def check_overcommit(context: CheckContext) -> Outcome:
     fix="docker run --shm-size 32g (or --ipc=host); on a host: mount -o remount,size=50% /dev/shm",
 )
 async def check_shm(context: CheckContext) -> Outcome:
-    """/dev/shm has at least 4 GiB."""
+    """/dev/shm has at least 4 GiB.
+
+    Warns otherwise, except in emulation. Unknown if the size is unreadable.
+    """
     size = (await context.inventory()).shm_total_bytes
     if size is None:
         return unknown("the size of /dev/shm cannot be read")
@@ -150,7 +172,10 @@ async def check_shm(context: CheckContext) -> Outcome:
     " after semodule -DB; audit2allow turns them into a policy module",
 )
 def check_selinux(context: CheckContext) -> Outcome:
-    """SELinux is not enforcing. Its policy is not read."""
+    """SELinux is not enforcing. Its policy is not read.
+
+    Enforcing mode gives only a note.
+    """
     mode = context.view.integer("/sys/fs/selinux/enforce")
     if mode is None:
         return ok("disabled")
@@ -164,7 +189,10 @@ def check_selinux(context: CheckContext) -> Outcome:
     fix="systemctl enable --now chronyd (or systemd-timesyncd)",
 )
 async def check_time_sync(context: CheckContext) -> Outcome:
-    """timedatectl or systemd-timesyncd reports a synchronised clock."""
+    """timedatectl or systemd-timesyncd reports a synchronised clock.
+
+    Warns if timedatectl denies that. Unknown if neither gives an answer.
+    """
     result = await context.run("timedatectl", "show", "--property=NTPSynchronized", "--value")
     output = result.stdout.strip() if result.ok else ""
     if output in {"yes", "no"}:
@@ -182,7 +210,10 @@ async def check_time_sync(context: CheckContext) -> Outcome:
     fix="firewall-cmd --permanent --add-port=5500-5501/tcp && firewall-cmd --reload, or the like in nftables, between the peers",
 )
 async def check_firewall(context: CheckContext) -> Outcome:
-    """If nftables drops input by default, its rules mention the cluster's ports."""
+    """If nftables drops input by default, its rules mention the cluster's ports.
+
+    Warns otherwise. Unknown if ``nft`` fails. Does not apply without a cluster.
+    """
     settings = context.settings
     if settings is None or settings.cluster.mode == "standalone":
         return absent("no peers")
@@ -212,6 +243,9 @@ async def check_firewall(context: CheckContext) -> Outcome:
     " /etc/hccn.conf, /usr/local/bin/npu-smi, /dev/davinci* and /dev/hugepages",
 )
 def check_not_in_container(context: CheckContext) -> Outcome:
-    """kvtierd runs outside Docker and Podman containers."""
+    """kvtierd runs outside Docker and Podman containers.
+
+    A container gives only a note.
+    """
     mark = container_mark(context.view)
     return ok("no container was detected") if mark is None else note(f"this is a container ({mark})")

@@ -40,7 +40,10 @@ KEY_FILE_OPTION: Final = re.compile(r"^(?:ssl[-_]keyfile|.*[-_]key[-_](?:file|pa
     fix="chown root:root KEY; chmod 600 KEY; replace a key that may have leaked (kvtierctl certs issue)",
 )
 async def check_key_file_modes(context: CheckContext) -> Outcome:
-    """Only the owner can read the keys that the settings name."""
+    """Only the owner can read the keys that the settings name.
+
+    Fails if all users have access, and warns if the group has. Missing files are skipped.
+    """
     wanted = _key_files(context.settings) if context.settings is not None else {}
     outcomes = []
     passed = []
@@ -98,7 +101,10 @@ def _key_files(settings: Settings) -> dict[str, str]:
     fix="systemctl restart kvtierd recreates it with mode 0660; the group is root's when there is no group kvtierd",
 )
 async def check_control_socket(context: CheckContext) -> Outcome:
-    """kvtierd.sock has mode 0660 and group kvtierd or root."""
+    """kvtierd.sock has mode 0660 and group kvtierd or root.
+
+    Warns otherwise, and fails if all users can write to it. Does not apply without the socket.
+    """
     runtime = context.settings.paths.runtime if context.settings is not None else "/run/kvtierd"
     path = f"{runtime}/kvtierd.sock"
     facts = await stat_file(context, path)
@@ -120,7 +126,11 @@ async def check_control_socket(context: CheckContext) -> Outcome:
     fix="chown root:root DIR; chmod 755 DIR",
 )
 async def check_directories(context: CheckContext) -> Outcome:
-    """Only root can write to the directories in ``[paths]``."""
+    """Only root can write to the directories in ``[paths]``.
+
+    Fails if all users can write, and warns if a group other than root can. Notes another owner or a symbolic link.
+    Missing directories are skipped.
+    """
     settings = context.settings
     paths = (
         settings.paths.model_dump().values()
@@ -157,7 +167,11 @@ async def check_directories(context: CheckContext) -> Outcome:
     fix="chown root:root /etc/kvtierd/kvtierd.toml; chmod 644 /etc/kvtierd/kvtierd.toml; the same for its directories (755)",
 )
 async def check_settings_file(context: CheckContext) -> Outcome:
-    """Only root can change the settings file, its directory and its drop-ins."""
+    """Only root can change the settings file, its directory and its drop-ins.
+
+    Fails if all users can write, and warns if a group other than root can. Notes another owner. Missing paths are
+    skipped.
+    """
     settings_path = (
         str(context.settings_file.absolute())
         if context.settings_file and context.view.live
@@ -192,7 +206,10 @@ async def check_settings_file(context: CheckContext) -> Outcome:
     fix="find the process with ss -ltnp; use 127.0.0.1 in the URLs of hand-written files, as kvtierd does in its own",
 )
 async def check_listeners(context: CheckContext) -> Outcome:
-    """Services without authentication listen on loopback only."""
+    """Services without authentication listen on loopback only.
+
+    Warns otherwise. Only the ports of MemCache and the exporter count.
+    """
     inventory = await context.inventory()
     ports = await _loopback_only_ports(context)
     outcomes = []
@@ -248,7 +265,10 @@ async def _loopback_only_ports(context: CheckContext) -> dict[int, str]:
     " file",
 )
 def check_engine_api(context: CheckContext) -> Outcome:
-    """Each engine listens on loopback or has an API key."""
+    """Each engine listens on loopback or has an API key.
+
+    Gives only a note otherwise. Does not apply without an engine in the settings.
+    """
     settings = context.settings
     if settings is None or not settings.engine:
         return absent("the settings name no engine")
@@ -270,7 +290,10 @@ def check_engine_api(context: CheckContext) -> Outcome:
     " engine's user can read",
 )
 def check_secrets(context: CheckContext) -> Outcome:
-    """No secret is in ``[[engine]]`` or on a command line. Values are never printed."""
+    """No secret is in ``[[engine]]`` or on a command line. Values are never printed.
+
+    Warns otherwise; the given command and all running processes count. Unknown if /proc is unreadable.
+    """
     outcomes = []
     settings = context.settings
     for engine in settings.engine if settings is not None else ():
@@ -292,7 +315,10 @@ def check_secrets(context: CheckContext) -> Outcome:
 
 
 def secret_flags(argv: tuple[str, ...]) -> list[str]:
-    """Returns the options of this command line that carry a secret, in the next word or after ``=``."""
+    """Returns the options of this command line that carry a secret, in the next word or after ``=``.
+
+    A value that looks like an option, an absolute path or a variable is no secret.
+    """
     flags = []
     for word, following in zip(argv, (*argv[1:], ""), strict=False):
         flag, equals, value = word.partition("=")

@@ -15,7 +15,10 @@ GROUP = Group("settings")
     fix="kvtierctl conf check FILE lists each problem with its line and a correction",
 )
 def check_settings_valid(context: CheckContext) -> Outcome:
-    """The settings pass ``kvtierctl conf check``."""
+    """The settings pass ``kvtierctl conf check``.
+
+    Fails otherwise. Gives a note if there is no settings file.
+    """
     if context.settings_file is None:
         return note(
             "there is no settings file: checks that need one were skipped",
@@ -33,7 +36,11 @@ def check_settings_valid(context: CheckContext) -> Outcome:
     fix="kvtierctl plan shows the whole plan; change the settings as each refusal says",
 )
 async def check_plan(context: CheckContext) -> Outcome:
-    """``kvtierctl plan`` refuses nothing."""
+    """``kvtierctl plan`` refuses nothing.
+
+    Fails otherwise. A known failure among the plan's notes gives a warning, and any other note a note. Does not apply
+    without valid settings.
+    """
     node_plan = await context.plan()
     if node_plan is None:
         return absent("no valid settings")

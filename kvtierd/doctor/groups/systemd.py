@@ -65,7 +65,10 @@ UNIT_NAMESPACES: Final = (
     fix='upgrade systemd, or set [daemon] backend = "shim"; shims are normal in a container',
 )
 async def check_init_system(context: CheckContext) -> Outcome:
-    """Process 1 is a systemd recent enough to run units as services."""
+    """Process 1 is a systemd recent enough to run units as services.
+
+    Warns of an older systemd. Without systemd, fails if ``[daemon] backend`` asks for it, and else gives a note.
+    """
     if not context.view.exists("/run/systemd/system"):
         wanted = context.settings is not None and context.settings.daemon.backend == "systemd"
         return (fail if wanted else note)("process 1 is not systemd: each unit runs under a shim process")
@@ -88,7 +91,10 @@ async def check_init_system(context: CheckContext) -> Outcome:
     fix="systemctl edit kvtierd (a drop-in with the few lines that differ) in place of the copy; then systemctl daemon-reload",
 )
 def check_unit_file(context: CheckContext) -> Outcome:
-    """No copy or drop-in overrides the packaged unit."""
+    """No copy or drop-in overrides the packaged unit.
+
+    Warns of a copy in /etc or /run, and notes drop-ins. Does not apply if the service is not installed.
+    """
     unit = read_unit(context.view, SERVICE)
     if unit.file is None:
         return absent("kvtierd.service is not installed")
@@ -106,7 +112,11 @@ def check_unit_file(context: CheckContext) -> Outcome:
     fix="remove the line from the drop-in it is in (systemctl cat kvtierd), then systemctl daemon-reload and restart kvtierd",
 )
 def check_daemon_sandbox(context: CheckContext) -> Outcome:
-    """No sandboxing option of kvtierd's services blocks access that they need."""
+    """No sandboxing option of kvtierd's services blocks access that they need.
+
+    Fails otherwise. Only warns of ``IPAddressDeny``, and of a ``DeviceAllow`` that opens the cards. Does not apply if
+    neither service is installed.
+    """
     outcomes = []
     looked = 0
     for name in (SERVICE, HUGEPAGES_SERVICE):
@@ -122,7 +132,10 @@ def check_daemon_sandbox(context: CheckContext) -> Outcome:
 
 
 def _sandbox_problems(unit: Unit) -> list[Outcome]:
-    """Returns an outcome for each option of the unit that blocks what the daemon needs, or opens the cards."""
+    """Returns a failure for each option of the unit that blocks what the daemon needs.
+
+    ``IPAddressDeny`` without ``IPAddressAllow``, and a ``DeviceAllow`` that opens the cards, give warnings.
+    """
     outcomes = []
     for key, harm in HARMFUL_SWITCHES.items():
         assignment = unit.last(key)
@@ -184,7 +197,11 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
     " run semodule -DB, this check, ausearch -m avc -ts recent and semodule -B",
 )
 async def check_service_commands(context: CheckContext) -> Outcome:
-    """A service can run npu-smi and the container client through systemd-run, and gets their output."""
+    """A service can run npu-smi and the container client through systemd-run, and gets their output.
+
+    Fails if a unit file forbids writing the output, or a command works only outside a service. Under a running systemd,
+    starts transient services to try that, and is unknown without root. Does not apply if neither service is installed.
+    """
     view = context.view
     units = [read_unit(view, name) for name in (SERVICE, HUGEPAGES_SERVICE)]
     if all(unit.file is None for unit in units):
@@ -216,7 +233,10 @@ def _may_write_output(unit: Unit) -> bool:
 
 
 async def _try_from_a_service(context: CheckContext, argv: tuple[str, ...]) -> Outcome:
-    """Runs the command from a sandboxed service and directly. Fails if only the direct run works."""
+    """Runs the command from a sandboxed service and directly. Fails if only the direct run works.
+
+    A timeout of the service's run then gives unknown instead. A command that works nowhere passes.
+    """
     # SELinux allows a shell more than a service, so systemd-run is itself run by a sandboxed service.
     sandboxed = ServiceRunner(context.view.runner, ("NoNewPrivileges=yes", "ProtectSystem=strict"))
     from_service, from_here = await asyncio.gather(
@@ -239,7 +259,11 @@ async def _try_from_a_service(context: CheckContext, argv: tuple[str, ...]) -> O
     fix="remove KillMode= from the drop-in; kvtierd sets what each unit needs",
 )
 def check_kill_mode(context: CheckContext) -> Outcome:
-    """Stopping the daemon spares its units; stopping an engine kills its workers."""
+    """Stopping the daemon spares its units; stopping an engine kills its workers.
+
+    Warns if the daemon lacks ``KillMode=process``, and fails if a drop-in lets an engine's processes survive. Does not
+    apply without the service or such drop-ins.
+    """
     daemon_unit = read_unit(context.view, SERVICE)
     engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
     if daemon_unit.file is None and not engines.assignments:
@@ -272,7 +296,10 @@ def check_kill_mode(context: CheckContext) -> Outcome:
     fix="remove the line from the drop-in (systemctl cat kvtierd)",
 )
 def check_supervision(context: CheckContext) -> Outcome:
-    """``Type=notify``, ``WatchdogSec`` and ``Restart`` are set; no engine is bound to the daemon."""
+    """``Type=notify``, ``WatchdogSec`` and ``Restart`` are set; no engine is bound to the daemon.
+
+    Warns of each missing option, and fails for such a binding. Does not apply without the service or engines' drop-ins.
+    """
     daemon_unit = read_unit(context.view, SERVICE)
     engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
     if daemon_unit.file is None and not engines.assignments:
@@ -324,7 +351,11 @@ def check_supervision(context: CheckContext) -> Outcome:
     fix="remove the line, or narrow the drop-in to the services that it is meant for",
 )
 def check_engine_sandbox(context: CheckContext) -> Outcome:
-    """No drop-in hides devices, the network or /tmp from engines."""
+    """No drop-in hides devices, the network or /tmp from engines.
+
+    Fails for an option of ``UNIT_SWITCHES``, and warns of ``PrivateTmp`` or a mount namespace. Does not apply without
+    systemd.
+    """
     if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
     unit = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
@@ -353,7 +384,11 @@ def check_engine_sandbox(context: CheckContext) -> Outcome:
     fix="LimitMEMLOCK=infinity; in a container: --ulimit memlock=-1; for users of shims: memlock unlimited in /etc/security/limits.d",
 )
 def check_memlock(context: CheckContext) -> Outcome:
-    """The limit is infinite in unit files and running engines."""
+    """The limit is infinite in unit files and running engines.
+
+    Warns of a finite limit on locked memory. Only notes a limit that the daemon's unit leaves unset, or a process's
+    limit in emulation.
+    """
     view = context.view
     outcomes = []
     daemon_unit = read_unit(view, SERVICE)
@@ -399,7 +434,10 @@ def _read_memlock_limit(view: HostView, pid: int) -> str | None:
     fix="systemctl enable --now kvtierd-hugepages; journalctl -u kvtierd-hugepages says how many pages are missing",
 )
 async def check_hugepages_service(context: CheckContext) -> Outcome:
-    """kvtierd-hugepages.service is neither failed nor masked."""
+    """kvtierd-hugepages.service is neither failed nor masked.
+
+    Warns otherwise. Unknown if systemctl reports no state. Does not apply without systemd or the service.
+    """
     if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
     result = await context.run(

@@ -107,7 +107,10 @@ class Healer:
         self._save()
 
     def _update_incidents(self) -> None:
-        """Opens, advances and heals incidents from what engines, peers and pool report, adds events, and saves."""
+        """Opens, advances and heals incidents from what engines, peers and pool report, adds events, and saves.
+
+        Does nothing until the keys of the planned engines are known.
+        """
         node = self._node
         if not self._identities.local_keys and self._planned_engines():
             return  # the first round has not found the engines' keys yet

@@ -119,7 +119,10 @@ class Incidents:
             self._update_suspects(node, incident, runs, peers, pool_is_readable)
 
     def _merge_peer_report(self, node: str, report: Incident, runs: Sequence[EngineRun]) -> None:
-        """Adopts a peer's incident, with this node's suspects, if it is newer or heals the known incident."""
+        """Adopts a peer's incident, with this node's suspects, if it is newer or heals the known incident.
+
+        A healing that this node has missed opens a new incident.
+        """
         known = self._by_identity.get(report.keys)
         if known is not None and report.id <= known.id:
             if report.id == known.id and report.healed and not known.healed:

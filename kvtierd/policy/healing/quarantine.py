@@ -15,7 +15,7 @@ class Quarantine:
     """Switches the endpoint's quarantine and tracks its state. Call ``run_round`` in each round of the daemon.
 
     Args:
-        take_suspects: Is called when the pool has become unreadable, just before ``in_force`` says so.
+        take_suspects: Is called after the quarantine is switched on or off; if on, before ``in_force`` says so.
 
     Attributes:
         in_force: Whether the pool is unreadable; ``None`` while the endpoint has not said.
@@ -57,7 +57,10 @@ class Quarantine:
                 await endpoint.close()
 
     async def _switch(self, endpoint: EndpointControl, *, wanted: bool) -> None:
-        """Switches the endpoint's quarantine if needed and possible, and updates ``in_force`` and ``obstacle``."""
+        """Switches the endpoint's quarantine if needed and possible, and updates ``in_force`` and ``obstacle``.
+
+        A switch also makes the healer update its suspects.
+        """
         status = EndpointStatus.model_validate(await endpoint.status())
         self.in_force = wanted and bool(status.quarantined)
         self.obstacle = _why_no_quarantine(status)

@@ -110,6 +110,7 @@ class ReplacedWeights:
         )
 
     def _why_not_detach(self, unit: str) -> str | None:
+        """Returns what forbids detaching the engine's L3: no ``l3_switch``, a pause or the policy; else ``None``."""
         spec = self._find_running_spec(unit)
         if spec is None or spec.talk is None or not spec.talk.l3_detach:
             return "it was started without l3_switch"
@@ -129,7 +130,7 @@ class ReplacedWeights:
             self._next_try_seconds = monotonic_seconds() + RETRY_SECONDS
 
     async def _isolate(self, unit: str) -> None:
-        """Detaches the engine's L3, flushes its own caches, and marks its run as flushed."""
+        """Detaches the engine's L3, flushes its own caches, and marks its run as flushed, unless the run has ended."""
         run = self.runs.get(unit)
         spec = self._find_running_spec(unit)
         if run is None or spec is None:

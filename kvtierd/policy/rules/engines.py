@@ -39,7 +39,8 @@ def evaluate_engine_unregistered(
 ) -> Iterator[Finding]:
     """Yields a finding for each engine, with a remedy if it is ready but not registered with the MetaService.
 
-    If several engines use the pool and all are unregistered, an engine that still dials only gets advice.
+    If several engines use the pool and all are unregistered, an engine that still dials only gets advice. Nothing is
+    proposed while there is no master or the MetaService does not answer.
     """
     rule = "engine-unregistered"
     using = [e for e in snapshot.engines if e.uses_pool and not e.l3_detached and e.instance is not None]
@@ -109,7 +110,10 @@ def _choose_remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
 
 
 def _why_exempt(engine: EngineSnapshot, policy: PolicySettings) -> str:
-    """Returns why these rules leave an engine's failed loads alone, or ""."""
+    """Returns why these rules leave an engine's failed loads alone, or "".
+
+    An engine is exempt if it does not use L3, or if it ignores failed loads and ``wrong-blocks`` may heal it.
+    """
     if not engine.uses_pool or engine.l3_detached:
         return "it does not use L3 now"
     if engine.ignores_failed_loads and why_not_heal(policy) is None:
@@ -118,7 +122,7 @@ def _why_exempt(engine: EngineSnapshot, policy: PolicySettings) -> str:
 
 
 def _describe_next_step(engine: EngineSnapshot, policy: PolicySettings) -> str:
-    """Tells the operator what the rule will do if the engine's loads go on failing."""
+    """Returns the advice that says what the rule will do if the engine's loads go on failing."""
     most = policy.failed_loads_most
     if policy.failed_loads == "advise":
         return f"kvtierctl logs {engine.unit} may say why"
@@ -173,7 +177,10 @@ def _is_spared_restart(engine: EngineSnapshot, policy: PolicySettings, failed: f
 def evaluate_failed_loads(
     snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
 ) -> Iterator[Finding]:
-    """Yields two findings for each engine: advice at its first failed L3 load, and a remedy if failures go on."""
+    """Yields two findings for each engine: advice at its first failed L3 load, and a remedy if failures go on.
+
+    An exempt engine gets neither. There is no remedy if all of several engines fail and the policy purges for that.
+    """
     rule = "failed-loads"
     failing, engine_count = _find_failing_engines(snapshot, policy)
     purge_instead = policy.failed_loads_everywhere == "purge" and len(failing) == engine_count > 1
@@ -236,7 +243,7 @@ def evaluate_failed_loads_everywhere(
 ) -> Iterator[Finding]:
     """Yields one finding, with a purge or advice if the loads of all engines, at least two, keep failing.
 
-    The pool is then at fault.
+    The pool is then at fault. A purge needs ``failed_loads_everywhere = "purge"``, the master, and a known pool.
     """
     rule = "failed-loads-everywhere"
     failing, engine_count = _find_failing_engines(snapshot, policy)
@@ -290,7 +297,7 @@ def evaluate_l3_attach(
 ) -> Iterator[Finding]:
     """Yields a finding for each engine, proposing to reattach an L3 that a rule detached.
 
-    The wait before that doubles with each detachment.
+    The wait before that doubles with each detachment. Recent failed loads or an unavailable pool also delay it.
     """
     rule = "l3-attach"
     for engine in snapshot.engines:

@@ -28,7 +28,8 @@ def evaluate_wrong_blocks(
 ) -> Iterator[Finding]:
     """Yields findings that propose to empty each suspect engine and then to purge the pool.
 
-    Yields one clear finding if no incident is open.
+    A finding has no proposal while its step must wait or the settings leave the healing to an operator. Yields one
+    clear finding if no incident is open.
     """
     healing = snapshot.healing
     if healing is None:

@@ -152,7 +152,7 @@ def _cause_in_pool(snapshot: Snapshot, policy: PolicySettings) -> str:
 def evaluate_l2_costs(
     snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
 ) -> Iterator[Finding]:
-    """Yields a finding for each engine, with advice if its L2 hits far less per GiB than the pool does.
+    """Yields a finding for each engine, with advice if its L2 rarely hits, and far less per GiB than the pool.
 
     This node's hits are divided by the capacity of the whole pool, which favours L2 in a cluster.
     """

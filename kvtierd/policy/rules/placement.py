@@ -77,7 +77,7 @@ def choose_holder_placement(
 ) -> AddHolder | str:
     """Returns the action that adds a holder where most memory is spare, or why no host can take a holder.
 
-    This host wins a tie.
+    This host wins a tie. A pool with an SSD gets no holder, and no host more than ``[policy] grow_holders``.
 
     The holder gets ``size_bytes`` if that fits, and at least ``min_bytes``. The host ``exclude`` is skipped, and so
     are hosts that were recently short of memory.

@@ -55,7 +55,11 @@ Numbers = dict[str, float | int | str]
 def evaluate_pool_small(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
 ) -> Iterator[Finding]:
-    """Yields one finding, with a growth or advice if the pool turns over fast at a poor or falling hit rate."""
+    """Yields one finding, with a growth or advice if the pool turns over fast at a poor or falling hit rate.
+
+    A pool that engines hold also grows at a good hit rate, if a restart is predicted to pay. Nothing is proposed while
+    the last growth is on trial.
+    """
     rule = "pool-small"
     watched = pool_and_window(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
@@ -240,7 +244,8 @@ def evaluate_pool_idle(
 ) -> Iterator[Finding]:
     """Yields one finding, proposing to remove an added holder if the pool is hardly used and evicts nothing.
 
-    Without an added holder, the finding advises a smaller ``[pool] dram``.
+    Nothing is proposed if the pool would then be too full. Without an added holder, the finding advises a smaller
+    ``[pool] dram``.
     """
     rule = "pool-idle"
     watched = pool_and_window(snapshot, policy, HOUR_SECONDS)
@@ -290,7 +295,10 @@ def evaluate_pool_idle(
 def evaluate_host_short(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
 ) -> Iterator[Finding]:
-    """Yields a finding for each host, proposing to take added memory back if the host is below its reserve."""
+    """Yields a finding for each host, proposing to take added memory back if the host is below its reserve.
+
+    Yields only one unknown finding if the pool is not known, as on a follower.
+    """
     # ``ActionHistory.record_success`` knows this name, and keeps growth away from such a host for a while.
     rule = "host-short"
     pool = pool_or_reason(snapshot, policy)
