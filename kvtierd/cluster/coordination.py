@@ -59,7 +59,10 @@ class Coordination:
     _background: BackgroundTasks = dataclasses.field(default_factory=BackgroundTasks, init=False)
 
     def start(self, wake: Callable[[], None], events: EventLog) -> None:
-        """Opens the peer port and starts the coordinator. ``wake`` is called when leadership or the view changes."""
+        """Starts the tasks that open the peer port, run the coordinator and watch the certificate's expiry.
+
+        A task that fails adds an event and runs again. ``wake`` is called when leadership or the view changes.
+        """
 
         def start_restarting_task(name: str, run: Callable[[], Awaitable[None]]) -> None:
             self._background.start(f"cluster {name}", _keep_running(name, run, events))

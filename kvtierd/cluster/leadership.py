@@ -125,7 +125,7 @@ class Coordinator(Protocol):
         ...
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
-        """Sets whether this node may become the master.
+        """Sets whether this node may become the master. A current master keeps its role.
 
         A witness, a node without a MetaService and a paused node may not.
         """

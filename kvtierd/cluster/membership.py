@@ -304,7 +304,10 @@ class Membership:
         return [f"{problem.message}; {problem.hint}" for problem in problems if problem.fatal == fatal]
 
     def _unreachable_voter_problems(self) -> list[str]:
-        """Returns a problem for each voter to which calls have failed for longer than a daemon restart takes."""
+        """Returns a problem for each voter whose calls fail and that has not answered for ``CONTACT_SECONDS``, or ever.
+
+        That time is longer than a daemon restart takes.
+        """
         problems = []
         for name in self.network.links:
             contact = self.network.contact(name)

@@ -24,7 +24,7 @@ _HARMLESS_TO_JOIN = _HARMLESS_TO_CHANGE | {"certs.expired", "certs.not-yet-valid
 
 
 def check_host_is_node(settings: Settings, node: str, *, listens_at: tuple[str, int] | None = None) -> None:
-    """Checks that ``node`` is a peer at whose address this host can listen, and that stored epochs are this cluster's.
+    """Raises unless ``node`` is a peer at whose address this host can listen, and stored epochs are this cluster's.
 
     Args:
         listens_at: The address and port that this daemon holds already.
@@ -52,7 +52,9 @@ def check_host_is_node(settings: Settings, node: str, *, listens_at: tuple[str, 
 
 
 def check_certificates(settings: Settings, node: str, *, is_change: bool) -> None:
-    """Checks that peers would accept this node's certificate. A change is also refused for the certificate's dates.
+    """Raises if peers would reject this node's certificate. A private key that others can read passes.
+
+    The certificate's dates and, in mode etcd, unreadable TLS files for etcd count only with ``is_change``.
 
     Raises:
         ClusterError: ``certs.*``.

@@ -24,7 +24,7 @@ SO_PEERPIDFD = 77  # Linux 6.5; Python has no name for it
 async def is_operator(link: socket.socket, runtime: Path) -> bool:
     """Returns whether the caller is alive, and neither a unit's process nor a helper run as a unit's user.
 
-    A refusal is logged.
+    A caller from outside the daemon's container always counts as an operator. A refusal is logged.
 
     Args:
         link: The daemon's end of the connection.

@@ -39,7 +39,10 @@ def verb(rpc: str) -> Callable[[F], F]:
     """Marks a method as the handler of an RPC. Fails at import unless it accepts the fields of the request."""
 
     def mark(method: F) -> F:
-        """Checks that the method accepts the request's fields, sets its ``rpc`` attribute, and returns the method."""
+        """Sets the method's ``rpc`` attribute, and returns the method.
+
+        Raises ``TypeError`` unless the method accepts the request's fields.
+        """
         fields = SERVICE.methods_by_name[rpc].input_type.fields_by_name
         inspect.signature(method).bind("self", **dict.fromkeys(fields))
         vars(method)["rpc"] = rpc

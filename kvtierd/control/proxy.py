@@ -37,7 +37,7 @@ class ControlProxy:
         )
 
     async def close(self) -> None:
-        """Stops accepting, and lets the last replies of the stopped servers reach the callers."""
+        """Stops accepting, gives the stopped servers' last replies ``FLUSH_SECONDS``, and cuts all connections."""
         if self._server is not None:
             self._server.close()
         if self._connections:

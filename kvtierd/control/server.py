@@ -59,7 +59,7 @@ class ControlServer:
         self._servers = {self._private_dir / "all": served, self._private_dir / "none": refused}
 
     async def start(self) -> None:
-        """Creates the sockets and starts serving.
+        """Creates the sockets, in place of a stale socket if there is one, and starts serving.
 
         Raises:
             StateError: the path is too long for a socket, or cannot be used.

@@ -63,6 +63,8 @@ class NodeDaemon:
     async def run(self, service: ServiceManager) -> None:
         """Runs until SIGTERM or SIGINT. Units keep running unless ``stop_units_on_exit`` is set.
 
+        In mode lease, a master whose MetaService runs on extends its lease before the shutdown.
+
         Raises:
             KvtierError: the control socket cannot be used, or the units cannot be listed.
         """
@@ -76,7 +78,11 @@ class NodeDaemon:
             await self._shut_down()
 
     async def _start(self, service: ServiceManager) -> None:
-        """Adopts running units, joins the cluster, opens the control socket, reports ready and begins planning."""
+        """Adopts running units, joins the cluster, opens the control socket, reports ready and begins planning.
+
+        Also installs the signal handlers and starts the periodic tasks. A witness accepts its settings and plans
+        nothing.
+        """
         node = self.node
         # Each step needs earlier ones: joining the cluster reads the adopted units and may cut another node's
         # plan down to them, and the pool link is built from what is left.
@@ -209,7 +215,10 @@ class NodeDaemon:
     # -- the loop
 
     async def _run_until_stopped(self, service: ServiceManager) -> None:
-        """Runs rounds until the daemon is told to stop, and sends systemd the status line and watchdog pings."""
+        """Runs rounds until the daemon is told to stop, and sends systemd the status line and watchdog pings.
+
+        A round in which supervision fails sends no ping.
+        """
         while not self.parts.stopping.is_set():
             is_supervised = await self.run_round()
             if is_supervised:

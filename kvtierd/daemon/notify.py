@@ -117,7 +117,7 @@ class ServiceManager:
             self._notifier.notify(f"STATUS={text}")
 
     def ping_watchdog(self) -> None:
-        """Pings the watchdog, if there is one and a ping is due. Call it only after a round that succeeded."""
+        """Pings the watchdog, if there is one and a ping is due. Call it only after supervision has worked."""
         if self.watchdog_seconds and self._now() - self._pinged_at >= self.ping_seconds:
             self._pinged_at = self._now()
             self._notifier.notify("WATCHDOG=1")

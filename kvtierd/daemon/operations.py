@@ -56,7 +56,10 @@ class UnitOperations:
         self._multi_host.record_order(unit_id, OperatorOrder.START)
 
     def restart(self, unit_id: str, *, now: bool, ignore_halt: bool) -> Restart:
-        """Queues an operator's restart. Parts on other nodes that are stopped or have failed start too."""
+        """Queues and returns an operator's restart, and cancels an unfinished stop of the unit.
+
+        Parts on other nodes that are stopped or have failed start too.
+        """
         log.debug("restart.requested", unit=unit_id, requester="operator", now=now, ignore_halt=ignore_halt)
         # If the stop ended while the request waits, the request would be dropped although it came later.
         self._node.supervisor.cancel_unfinished_stop(unit_id)
@@ -86,7 +89,10 @@ class UnitOperations:
         return await drain(lambda: self._scraper.observe_now(unit_id), deadline_seconds=deadline_seconds)
 
     async def flush(self, unit_id: str) -> None:
-        """Empties the L1 and L2 of a drained engine. Raises ``UnitError`` unless they are surely empty."""
+        """Empties the L1 and L2 of a drained engine.
+
+        Raises ``UnitError`` unless both are surely empty, and so always for a multi-host engine or one without HTTP.
+        """
         planned = self._node.plan.unit(unit_id) if self._node.plan else None
         spec = self._node.supervisor.running_spec(planned) if planned else None
         if spec is None or spec.talk is None:
@@ -114,7 +120,10 @@ class UnitOperations:
             self._multi_host.record_order(unit_id, OperatorOrder.STOP)
 
     async def stop_all(self, wait_seconds: float, *, persist: bool = True) -> None:
-        """Stops every unit: engines first, the endpoint last, each kind within the time that is left."""
+        """Stops every unit: engines first, the endpoint last, each kind within the time that is left.
+
+        Running out of time is no error. In emulation, the emulator's files are removed once no process is left.
+        """
         node = self._node
         deadline = monotonic_seconds() + wait_seconds
         for kind in STOP_ORDER:

@@ -68,7 +68,7 @@ class StartPreconditions:
         return self.cards.problems() + self.start_checks.problems()
 
     def is_blocked(self, view: UnitView) -> bool:
-        """Whether a unit's start waits for something that only an operator can mend."""
+        """Whether a start waits for an operator: for a held port, a holder's hugepages or a failed start check."""
         if view.state is not UnitState.PLANNED:
             return False
         lacks_pages = view.kind == "pool" and bool(self._node.hugepages.problem)
@@ -81,7 +81,7 @@ class StartPreconditions:
     def check_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         """Returns why a unit may not start yet, or ``None``. Never stops a running unit.
 
-        May begin the background work that a start waits for, such as doctor's checks.
+        May begin the background work that a start waits for: doctor's checks, compacting memory or releasing ranks.
         """
         why = self._check_dependencies(spec, views)
         # Last, so that a unit that waits anyway triggers no run of the checks.
@@ -97,7 +97,10 @@ class StartPreconditions:
         )
 
     def _check_dependencies(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Returns what the start waits for among plan, mastership, gateway and pool, or ``None``."""
+        """Returns what the start waits for among plan, mastership, gateway and pool, or ``None``.
+
+        For an engine, this also begins the limited wait for the pool.
+        """
         node = self._node
         if not node.has_tried_planning:
             return "waits until the settings are planned"
@@ -152,7 +155,7 @@ class StartPreconditions:
     async def check_meta(self, spec: UnitSpec, process: UnitProcess) -> str | None:
         """Returns what is wrong with the MetaService's health answer or listening addresses, or ``None``.
 
-        An instance that has passed is not checked again.
+        An instance that has passed before, or runs with other ports than the plan has, gets ``None`` unchecked.
         """
         plan = self._node.plan
         if plan is None or plan.meta is None or process.instance == self._meta_verified:

@@ -404,7 +404,10 @@ def _advice_for_ended_unit(view: UnitView, down_by_change: Collection[str]) -> s
 
 
 def partial_stop_problems(views: Sequence[UnitView]) -> list[str]:
-    """Describes a node of which an operator has stopped the pool but not the rest, or all engines but not the pool."""
+    """Returns one line if an operator has stopped a unit of the pool while other units run, else no line.
+
+    Stopping all engines while the pool runs also gives a line.
+    """
     engines = [view for view in views if view.kind == "engine"]
     pool = [view for view in views if view.kind in {"endpoint", "meta", "pool"}]
     stopped = [view.id for view in pool if view.state is UnitState.STOPPED]

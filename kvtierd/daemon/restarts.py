@@ -161,7 +161,10 @@ class Restarter:
             node.events.add("warning", "engine.restart-failed", error.message, unit=unit)
 
     async def _kill_frozen_unit(self, restart: Restart) -> None:
-        """Ends a frozen unit, which would ignore a stop. The supervisor starts it again as after a crash."""
+        """Kills a frozen unit, which would ignore a stop. The supervisor starts it again as after a crash.
+
+        For a pool holder, the pool is drained first. A run that has replaced the frozen run is left alone.
+        """
         node = self._node
         spec = node.plan.unit(restart.unit) if node.plan is not None else None
         async with contextlib.AsyncExitStack() as drain:

@@ -117,7 +117,7 @@ class StatusCollector:
 
 
 def plan_problems(node: Node, backend_note: str) -> list[str]:
-    """Describes why there is no plan, or what the plan and the backend lack of the settings."""
+    """Returns why there is no plan, or what the plan and the backend lack of the settings. Lines may be ""."""
     plan = node.plan
     problems = [node.plan_problem]
     if plan is None and not node.plan_problem and not node.witness:
@@ -138,7 +138,10 @@ def supervision_problems(node: Node, attempts: AttemptTracker) -> list[str]:
 
 
 def _has_new_settings(attempts: AttemptTracker, unit: str) -> bool:
-    """Whether the unit is started with other settings than those with which it last served."""
+    """Whether the unit is started with other settings than those with which it last served.
+
+    Weights and image do not count. False for a unit that has never served or runs its old revision.
+    """
     record = attempts.record.get_or_empty(unit)
     planned = attempts.planned_revision(unit)
     if record.good is None or planned is None or record.runs_old:

@@ -408,7 +408,7 @@ class Wiring:
     # -- the cluster
 
     async def join_cluster(self) -> None:
-        """Joins the cluster of the settings, once: as soon as the node passes its checks and has a plan.
+        """Joins the cluster of the settings, once: when the node passes its checks, and has a plan or is a witness.
 
         Raises:
             ClusterError: a stored epoch is damaged.
@@ -490,7 +490,10 @@ class Wiring:
         return why or self.preconditions.check_start(spec, views) or self.ssd.request_check_before_start(spec)
 
     async def _choose_spec(self, spec: UnitSpec) -> UnitSpec:
-        """Returns the specification to start, planned or last good, and records the start."""
+        """Returns the specification to start, planned or last good, and records and publishes the start.
+
+        See ``RevisionSelector.choose_spec``, which may also write files and queue a restart.
+        """
         return await self.starts.choose_spec(spec)
 
     def _predict_spec(self, spec: UnitSpec) -> UnitSpec:
@@ -521,7 +524,11 @@ class Wiring:
                 await self.multi_host.wait_for_partners_to_end(spec.id)
 
     def _why_not_restart(self, restart: Restart) -> str | None:
-        """Returns why a failed safeguard, the engine's other parts or a joining rank defer a restart, or ``None``."""
+        """Returns why a failed safeguard, the engine's other parts or a joining rank defer a restart, or ``None``.
+
+        A failed safeguard defers no crashed or frozen unit. The first wait for a rank starts a time limit and adds an
+        event.
+        """
         view = self.node.view(restart.unit)
         # A unit that has crashed or is frozen serves nobody, so a safeguard has nothing to protect.
         is_planned_stop = view is not None and view.pid is not None and restart.requester != "watchdog"
@@ -530,7 +537,10 @@ class Wiring:
         return self.multi_host.why_not_restart(restart) or self.joins.defer_restart_if_joining(restart)
 
     def _why_not_stop(self, unit_id: str) -> str | None:
-        """Returns why the gateway or the engine's other parts defer the unit's stop, or ``None``."""
+        """Returns why the gateway or the engine's other parts defer the unit's stop, or ``None``.
+
+        Begins the drain of an engine that a gateway routes to.
+        """
         return self.gateway.drain_before_stop(unit_id) or self.multi_host.why_not_stop(unit_id)
 
     def _why_unfit(self, unit_id: str) -> str:

@@ -76,7 +76,10 @@ class AttemptTracker:
         self._last_compared: object = None  # what ``_disprove_failures`` has last looked at
 
     def run_round(self, plan: NodePlan) -> None:
-        """Records which units serve or have failed and what the peers have reported, then calls ``publish``."""
+        """Records which units serve or have failed and what the peers have reported, then calls ``publish``.
+
+        A failure whose values a unit here serves with is marked as disproved, which ends its halt.
+        """
         node = self._node
         specs = [spec for spec in plan.units if spec.kind in KINDS_WITH_REVISIONS]
         self.record.keep_only({spec.id for spec in specs} | node.supervisor.running_digests().keys())
@@ -88,11 +91,11 @@ class AttemptTracker:
         self.publish()
 
     def record_heartbeats(self) -> None:
-        """Takes the peers' attempts from their last heartbeats."""
+        """Stores the peers' attempts and disproved failures from their last heartbeats, however old."""
         self._record_peer_facts(self._node.membership.peer_facts(math.inf))
 
     def record_start(self, unit: str) -> None:
-        """Records that this daemon is about to start the unit."""
+        """Notes in memory that this daemon is about to start the unit, and drops the unit from ``stopped_units``."""
         self.stopped_units.discard(unit)
         self._started_units.add(unit)
 
@@ -142,7 +145,7 @@ class AttemptTracker:
             self._record_peer_facts(await self._node.membership.network.heartbeat.ask_facts())
 
     def is_only_engine(self, unit: str) -> bool:
-        """Returns whether there is no other engine, and no removed engine has left an open failure.
+        """Returns whether an unclustered node has no other engine, and no removed engine has left an open failure.
 
         The change of such an engine needs no check.
         """
@@ -375,7 +378,10 @@ class AttemptTracker:
         return [a for a in attempts if a.stage in FAILED_STAGES and a.id not in self.record.disproved]
 
     def _disprove_failures(self) -> None:
-        """Marks a failure as disproved if a unit here serves with the failed values, which ends the halt."""
+        """Marks a failure as disproved if a replica here serves with the failed values, which ends the halt.
+
+        If the failure has turned clients away, the replica must also have served clients.
+        """
         failures = [failure for failure in self.open_failures() if failure.values]
         if not failures:
             return
@@ -482,7 +488,10 @@ class AttemptTracker:
 
 
 def _why_attempt_failed(view: UnitView, *, has_started: bool) -> str:
-    """Returns why a unit that holds the turn will not serve soon, or ""."""
+    """Returns why a unit that holds the turn will not serve soon, or "".
+
+    A held port and too long a wait for the start always count. A crash or a stop counts only with ``has_started``.
+    """
     has_waited_too_long = unix_seconds() - view.since_unix_seconds > RESTART_SECONDS
     cannot_start = view.port_held or (view.state is UnitState.PLANNED and has_waited_too_long)
     has_crashed = has_started and view.state in DOWN_STATES

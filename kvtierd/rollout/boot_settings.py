@@ -135,7 +135,8 @@ def _guarded_changes(entry: GoodSettings, settings: Settings, history: SettingsH
 def _refuse_other_node(main_file: Path, settings: Settings, *, has_network: bool) -> None:
     """Raises ``SettingsError`` if the stored state belongs to a node of another name.
 
-    This node's name comes from the invalid file, or else from the host.
+    This node's name comes from the invalid file, or else from the host. Without ``has_network``, a node that is named
+    by its address is not checked.
     """
     written = {key: find_node_value(main_file, key, os.environ) for key in ("name", "address")}
     is_named_by_address = not written["name"] and bool(settings.cluster.peers)

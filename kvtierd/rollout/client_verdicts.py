@@ -30,7 +30,10 @@ class ClientVerdicts:
         self._traffic = traffic
 
     def run_round(self) -> None:
-        """Marks each engine's last change as failed if clients are turned away, or as good once they are served."""
+        """Marks each engine's last change as failed if clients are turned away, or as good once they are served.
+
+        A change is not marked as failed if undoing the change could bring back an old API key.
+        """
         for unit, unit_record in self._record.engines.items():
             source = self._traffic.engine_of(unit)
             view = self._node.view(unit)
@@ -75,7 +78,10 @@ class ClientVerdicts:
         return not responses[SERVED] and now - watch.ready_seconds < FIRST_REQUEST_SECONDS
 
     def bad_change_unix_seconds(self) -> float | None:
-        """Returns when this node made the change since which clients are turned away; ``None`` if it made none."""
+        """Returns when this node made the change since which clients are turned away; ``None`` if it made none.
+
+        An outage does not count if undoing the change could bring back an old API key.
+        """
         outages = [outage for outage in self._traffic.outages() if self._node.name in outage.changed_nodes]
         ages = [
             outage.change_age_seconds for outage in outages if not self._may_restore_api_key(outage.failure)

@@ -55,7 +55,7 @@ class LegacyTurns:
         self._gateway = gateway
 
     def run_round(self) -> None:
-        """Sets this node's claim to the gateway's turn."""
+        """Sets this node's claim to the gateway's turn, or clears the claim if no peer runs a release before 0.5.0."""
         self._gateway.claim = self._current_claim() if self._has_legacy_peer() else ""
 
     def why_wait(self, restart: Restart) -> str | None:

@@ -289,7 +289,11 @@ def halting_failures(rollout: RolloutInputs) -> list[Attempt]:
 
 
 def _is_halted_by(failure: Attempt, rollout: RolloutInputs) -> bool:
-    """Returns whether the failure halts the unit's change, which repeats or resembles the failed change."""
+    """Returns whether the failure halts the unit's change, which repeats or resembles the failed change.
+
+    A unit that is down by the failed values may repeat them. Mere resemblance does not halt a correction, a revision
+    that has served before or a unit that is down by a change, and does not count if the failed node is silent.
+    """
     change = rollout.change
     if change is None:
         return False
@@ -338,7 +342,10 @@ def _why_not_allowed(restart: Restart, node: NodeConditions) -> str:
 
 
 def _why_unit_is_needed(restart: Restart, node: NodeConditions) -> str:
-    """Returns why the unit must go on serving for now, or ""."""
+    """Returns why the unit must go on serving for an earlier restart, its group or the gateway, or "".
+
+    Only an earlier restart can hold back a healing.
+    """
     unit = node.units[restart.unit]
     if unit.serving and (why := _why_earlier_restart_blocks(restart, node)):
         return why
@@ -352,7 +359,8 @@ def _why_unit_is_needed(restart: Restart, node: NodeConditions) -> str:
 def _why_earlier_restart_blocks(restart: Restart, node: NodeConditions) -> str:
     """Returns why an earlier restart for the same cause, which has not helped yet, blocks this one, or "".
 
-    For one cause, engines restart one at a time. So do pool holders, unless they have dropped out of the pool.
+    For one cause, engines restart one at a time. So do pool holders, unless they have dropped out of the pool. A
+    healing does not wait for a pending restart, and an engine's restart for new settings is never blocked.
     """
     kind = node.units[restart.unit].kind
     if kind == "engine" and restart.requester == "settings":
@@ -378,7 +386,10 @@ def others_in_group(unit: str, units: Units) -> dict[str, UnitView]:
 
 
 def _why_last_of_group(restart: Restart, units: Units) -> str:
-    """Returns a reason to wait if no other engine of the group serves and one is awaited, else ""."""
+    """Returns a reason to wait if no other engine of the group serves and one is awaited, else "".
+
+    Only an automatic restart awaits a stopped engine, and an operator's restart does not await a failed engine.
+    """
     not_awaited: set[UnitState] = set()  # recovery and the policy leave no group without an engine
     if not restart.is_automatic:
         not_awaited.add(UnitState.STOPPED)
@@ -431,7 +442,7 @@ def _own_attempt_stage(rollout: RolloutInputs) -> str | None:
 def _needs_turn(unit: UnitView, rollout: RolloutInputs, stage: Stage) -> bool:
     """Returns whether the unit has yet to get the turn for a restart at this stage.
 
-    A unit that has never served, or is down by a change, needs no turn.
+    A unit that has never served, or is down by a change, needs no turn. A hung unit needs the turn only for a change.
     """
     record = rollout.record
     held = _own_attempt_stage(rollout)

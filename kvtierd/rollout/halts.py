@@ -84,6 +84,9 @@ def suspect_values(change: Change, failure: Attempt) -> Values:
 def resembles_failure(change: Change, failure: Attempt, first_values: Values | None) -> bool:
     """Returns whether the change may be the failed change with this host's own values.
 
+    The first change counts if it has suspect values while the failed unit is down. A later change counts if it still
+    has the first values, until the failed unit serves with a correction.
+
     Args:
         first_values: ``suspect_values`` of the first change that met the failure here; ``None`` if this is the first.
     """

@@ -83,7 +83,10 @@ def _lacks_change(restart: Restart, progress: UnitProgress) -> bool:
 
 
 def is_unproven(restart: Restart, progress: UnitProgress | None) -> bool:
-    """Returns whether a restart that has begun has yet to help: no new run serves with the cause gone."""
+    """Returns whether a restart that has begun has yet to help: no new run serves with the cause gone.
+
+    False if the unit is stopped or gone, or if the request waits again or is ``flushed``.
+    """
     if progress is None or progress.view.state is UnitState.STOPPED:
         return False
     if restart.state == "waiting" or restart.flushed:

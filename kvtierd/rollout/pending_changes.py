@@ -109,7 +109,10 @@ class PendingChanges:
         return edited
 
     def _revision_to_read(self, restart: Restart) -> Revision | None:
-        """Returns the planned revision, if the restart may bring a change that other units must be spared."""
+        """Returns the planned revision, if the restart may bring a change that other units must be spared.
+
+        Returns ``None`` for a unit that has never served, an unchanged unit of the pool, and the only engine.
+        """
         planned = self._attempts.planned_revision(restart.successor or restart.unit)
         good = self._attempts.record.get_or_empty(restart.unit).good
         if planned is None or good is None:

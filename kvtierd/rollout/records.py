@@ -192,7 +192,7 @@ class UnitRolloutRecord(BaseModel):
         self._add_failure(attempt, cause)
 
     def record_turned_away(self, cause: str) -> None:
-        """Records that the last change has failed although the unit is ready."""
+        """Moves ``last_change``, if there is one, to the failed attempts: the unit is ready but turns clients away."""
         if self.last_change is not None:
             self._add_failure(dataclasses.replace(self.last_change, turns_clients_away=True), cause)
             self.last_change = None
@@ -366,7 +366,10 @@ class RolloutRecord(BaseModel):
         self.engines[unit] = UnitRolloutRecord(failed=old.failed)
 
     def keep_only(self, units: set[str]) -> None:
-        """Forgets other units, except for the failed attempts of the last few."""
+        """Forgets other units, except for the failed attempts of the last few.
+
+        A removed unit's begun change counts as failed, and all its failures as taken back.
+        """
         removed = [unit for unit in self.engines if unit not in units]
         for unit in removed:
             self.engines[unit] = self.engines[unit].record_removal()

@@ -27,7 +27,7 @@ class EngineRenames:
         node.extend_plan = self._extend_plan
 
     def run_round(self) -> None:
-        """Brings the plan up to date, and queues a request for each rename."""
+        """Keeps the plan's old units up to date, queues a restart for each rename, and drops cancelled renames."""
         self._node.set_plan(self._node.plan)
         self._queue_requests()
 
@@ -103,7 +103,10 @@ class EngineRenames:
         return removed
 
     def _find_successors(self, removed: Mapping[str, Revision], plan: NodePlan) -> dict[str, str]:
-        """Returns the successor of each removed engine that can run on beside the rest of the plan."""
+        """Returns the successor of each removed engine that can run on beside the rest of the plan.
+
+        Returns none if a running pool member does not fit the plan, or the engines' pool memory shrinks.
+        """
         node = self._node
         # The successors could not join the pool before all old units have left it.
         if node.incompatible_members(plan) or self._does_memory_shrink(plan):

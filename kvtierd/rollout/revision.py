@@ -138,7 +138,10 @@ class Change:
 
 
 def change_between(old: Revision, new: Revision) -> Change | None:
-    """Returns what differs, or ``None`` if nothing does that could be tried on one unit alone."""
+    """Returns what differs, or ``None`` if nothing does that could be tried on one unit alone.
+
+    A unit of the pool gets ``None`` also if no setting differs, or if the pool's units must all change together.
+    """
     if new.spec.kind in POOL_KINDS and old.pool != new.pool:
         return None  # the first of the pool's units could not work with the others
     differing = differing_values(old, new)

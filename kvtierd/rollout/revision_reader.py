@@ -23,7 +23,10 @@ READ_AGAIN_SECONDS = 5.0  # while a restart waits, or may have to
 
 
 async def with_contents(revision: Revision, identities: IdentityStore) -> Revision:
-    """Returns the revision with its contents read from the host: real paths, weights, image and options."""
+    """Returns the revision with its contents read from the host: real paths, weights, image and options.
+
+    A failed read raises nothing: weights or image are then ``UNREADABLE``, and the options ``None``.
+    """
     real_paths: dict[str, str] = {}
     weights = UNREADABLE if revision.weights.weights else ""
     if revision.weights.weights:
@@ -52,7 +55,7 @@ async def can_start_again(revision: Revision, plan: NodePlan, identities: Identi
 
 
 async def prepare_old_start(revision: Revision, plan: NodePlan, identities: IdentityStore) -> OldStart:
-    """Checks that all of an old revision is still there, and writes its files.
+    """Writes the files of an old revision if all of the revision is still there, and returns how to start it.
 
     Raises:
         KvtierError: something is gone, or a file cannot be written.
@@ -63,7 +66,11 @@ async def prepare_old_start(revision: Revision, plan: NodePlan, identities: Iden
 
 
 async def _find_old_start(revision: Revision, plan: NodePlan, identities: IdentityStore) -> OldStart:
-    """Returns how to start an old revision, without writing files. Raises ``HostError`` if a part is gone."""
+    """Returns how to start an old revision, without writing files.
+
+    Raises ``HostError`` if a part is gone or unrecorded, the unit's name or the cluster's mode has changed, or a moved
+    path cannot be redirected.
+    """
     contents = revision.contents
     planned = plan.unit(revision.spec.id)
     if planned is None:

@@ -130,7 +130,10 @@ class RestartScheduler:
         return False
 
     def why_wait(self, restart: Restart) -> str | None:
-        """Returns why a request, which need not be queued, could not begin soon. Changes nothing."""
+        """Returns why a request, which need not be queued, could not begin soon; else ``None``.
+
+        Changes nothing. A halted change and the turns of nodes before 0.5.0 are not considered.
+        """
         if self._node.view(restart.unit) is None:
             return None
         step = next_step(restart, self._attempts.collect_inputs(restart.unit, None), self._conditions())
@@ -193,7 +196,8 @@ class RestartScheduler:
     def _begin(self, restart: Restart, stage: Stage | None, rollout: RolloutInputs | None) -> bool:
         """Records the turn and marks the request as running; returns whether there is a restart to carry out.
 
-        A rename returns False: its request ends at once, and the old unit leaves the plan.
+        An engine that a gateway lists is always set to drain. A rename returns False: its request ends at once, and the
+        old unit leaves the plan.
         """
         self._record_turn(restart.unit, stage, rollout)
         if restart.successor:

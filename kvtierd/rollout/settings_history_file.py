@@ -19,7 +19,10 @@ EDIT_BY_HAND_HINT = "edit the settings by hand, and run kvtierctl apply"
 
 
 def find_state_directory(main_file: Path) -> Path:
-    """Returns the state directory that the settings intend. Raises ``SettingsError``."""
+    """Returns the state directory that the settings intend, even if the settings are invalid.
+
+    Raises ``SettingsError`` if that cannot be told and the file is not the default settings file.
+    """
     settings, _ = check_settings(main_file)
     if settings is not None:
         return Path(settings.paths.state)

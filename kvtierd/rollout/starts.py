@@ -221,7 +221,10 @@ class RevisionSelector:
         )
 
     def _ask_for_change(self, unit: str) -> None:
-        """Queues a restart for the change that a boot or an operator's start should have brought."""
+        """Queues a restart for the change that a boot or an operator's start should have brought.
+
+        Does nothing after a crash, or if a pending restart already asks for the change.
+        """
         if not self._has_crashed(unit) and not self._is_change_asked_for(unit):
             self._node.queue_restart(Restart(unit, "settings", LEFT_OUT_REASON))
 

@@ -12,7 +12,10 @@ _WEIGHTS_KEYS = (".engine.model", ".engine.weights_id", ".engine.image")
 
 
 def pair_renamed(removed: Mapping[str, Revision], new: Sequence[Revision]) -> dict[str, str]:
-    """Returns the successor of each removed engine that may wait for its turn. The others stop at once."""
+    """Returns the successor of each removed engine that may wait for its turn. The others stop at once.
+
+    A successor has the same model and role. An engine cannot wait if another new engine needs its ports or cards.
+    """
     candidates = [
         (old, other) for old, other in itertools.product(removed.values(), new) if _can_replace(other, old)
     ]

@@ -45,7 +45,10 @@ class UnappliedEdits:
         self._started_again: dict[str, UnappliedEdit] = {}
 
     def run_round(self) -> None:
-        """Records operators' requests and failed edits, and starts at once an engine that must go back."""
+        """Records operators' requests and failed edits, and starts at once an engine that must go back.
+
+        Also saves and publishes the rollout record.
+        """
         for unit, record, planned in self._planned_engines():
             self._record_requests(unit, record, planned)
             view = self._node.view(unit)
@@ -55,7 +58,7 @@ class UnappliedEdits:
         self._attempts.publish()
 
     def record_apply(self) -> None:
-        """Records that an operator has applied the settings in force."""
+        """Marks the settings in force as applied, forgets all unapplied edits, and saves the rollout record."""
         for _, record, planned in self._planned_engines():
             is_changed = record.good is not None and not planned.spec.accepts(record.good.spec.digest)
             record.record_applied(settings_id(planned) if is_changed else "")
@@ -72,7 +75,11 @@ class UnappliedEdits:
         return record.applied == settings_id(planned)
 
     def record_start(self, revision: Revision, change: Change | None) -> None:
-        """Records the edit that a start would bring, unless it was applied. The peers have just been asked."""
+        """Records the unapplied edit that a start would bring, or clears the recorded edit if there is none.
+
+        The edit counts as failed at once if another part of the engine has failed with it. The peers have just been
+        asked.
+        """
         unit = revision.spec.id
         record = self._attempts.record.get_or_add(unit)
         good = record.good
@@ -93,7 +100,7 @@ class UnappliedEdits:
         return {unit for unit, record, _ in self._failed_edits() if record.runs_old}
 
     def problems(self) -> list[str]:
-        """Names each edit that has failed, with its file and the ways out."""
+        """Returns a line with the file and the ways out for each failed edit, unless the engine's restart is halted."""
         halted = {
             restart.unit for restart in self._node.restarts.halted_requests()
         }  # these are problems already

@@ -74,7 +74,7 @@ class NodeBundle(BaseModel):
         StateFile(file, NODE_BUNDLE).write(self.model_dump())
 
     def add_settings(self, file: Path, address: str, *, of_this_machine: bool) -> list[str]:
-        """Adds valid settings and their drop-ins, unless they name another node or address.
+        """Adds the settings file and its drop-ins, which must be valid. Adds none if they name another node or address.
 
         A drop-in with engines or ``[node]``, and without ``[cluster]``, is meant for this machine only.
 
@@ -104,7 +104,7 @@ class NodeBundle(BaseModel):
         return left_out
 
     def check(self, settings: Settings, *, ask_peers: bool) -> list[str]:
-        """Checks that the bundle is valid for this node and, with ``ask_peers``, that running peers trust it.
+        """Raises unless the bundle is valid for this node and, with ``ask_peers``, every peer that answers trusts it.
 
         Changes nothing.
 

@@ -150,7 +150,7 @@ class PeerTls:
         return api.secure_channel(target, credentials, options=arguments)
 
     def identify(self, auth_context: Mapping[str, Iterable[bytes]], claimed: str = "") -> str:
-        """Authenticates a caller and returns its peer name.
+        """Authenticates a caller and returns its peer name. With ``insecure``, any listed name is believed.
 
         Args:
             auth_context: Of the call.

@@ -196,7 +196,7 @@ def find_file_problem(path: str) -> CertificateProblem | None:
 
 
 def _key_permission_problems(path: str) -> list[CertificateProblem]:
-    """Returns a problem if the private key file's mode gives the group or others any access."""
+    """Returns a fatal problem if the private key file's mode gives the group or others any access."""
     mode = stat.S_IMODE(Path(path).stat().st_mode)
     if not mode & 0o077:
         return []
@@ -283,7 +283,7 @@ def _handshake_error(error: ssl.SSLError, tls: TlsSettings) -> ClusterError:
 def _certificate_date_problems(
     path: str, certificate: dict[str, Any], now: float
 ) -> list[CertificateProblem]:
-    """Returns a problem if the certificate is not valid yet, has expired or expires within 30 days."""
+    """Returns a fatal problem if the certificate is not valid now, a non-fatal one in its last 30 days, else none."""
     begins, ends = validity_period(certificate)
     if now < begins:
         message = f"{path} is not valid yet, by this node's clock, for {(begins - now) / 3600:.1f} h"
@@ -301,7 +301,7 @@ def _certificate_date_problems(
 
 
 def _authority_date_problems(path: str, own: OwnCertificate, now: float) -> list[CertificateProblem]:
-    """Returns a problem if the issuing CA has expired or expires within 30 days."""
+    """Returns a fatal problem if the issuing CA has expired, a non-fatal one in its last 30 days, else none."""
     ends = own.authority_ends_unix_seconds
     hint = "make a new CA with kvtierctl certs init, and move to it as recipes.md describes under Renew certificates"
     if now >= ends:
@@ -315,7 +315,7 @@ def _authority_date_problems(path: str, own: OwnCertificate, now: float) -> list
 
 
 def _name_problems(path: str, own: OwnCertificate, node: str, cluster: str) -> list[CertificateProblem]:
-    """Returns a problem unless the certificate's DNS names match this node and cluster."""
+    """Returns a fatal problem unless the certificate's DNS names match this node and cluster."""
     try:
         # The second name is the full one, ``<node>.<cluster>.kvtierd``.
         wanted = certificate_names(node, cluster)[1]

@@ -211,7 +211,9 @@ class LeaseCoordinator:
         )
 
     async def hand_over(self, to: str) -> None:
-        """Releases the lease in favour of another voter; returns when the voters have been told.
+        """Releases the lease in favour of another voter, and waits up to ``HAND_OVER_SECONDS`` to tell the voters.
+
+        Does not wait for that voter's election.
 
         Raises:
             ClusterError: ``cluster.not-master``, ``cluster.no-such-node``, ``cluster.unreachable``; nothing was given up.
@@ -266,7 +268,7 @@ class LeaseCoordinator:
         await asyncio.sleep(0)
 
     async def receive(self, message: AnyMessage) -> Sequence[AnyMessage]:
-        """Handles a peer's message and returns the replies.
+        """Queues a peer's message for the elector, and returns the replies once any vote is on disk.
 
         Raises:
             ClusterError: This node does not vote at present.
@@ -386,7 +388,10 @@ class LeaseCoordinator:
     async def _execute_effects(
         self, effects: Sequence[Effect], sender: str = "", answers: list[AnyMessage] | None = None
     ) -> None:
-        """Executes the effects in order. Messages to the waiting ``sender`` are appended to ``answers``."""
+        """Sends messages, writes the epoch file, and records a gained or lost lease, in the order of the effects.
+
+        Messages to the waiting ``sender`` are appended to ``answers`` instead.
+        """
         for effect in effects:
             if isinstance(effect, Send):
                 if answers is not None and effect.to == sender:

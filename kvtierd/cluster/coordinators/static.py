@@ -169,6 +169,8 @@ class StaticCoordinator:
     async def promote(self) -> None:
         """Makes this node the master, by an epoch higher than any that this node and those it can reach have seen.
 
+        Does nothing if this node is the master already.
+
         Raises:
             ClusterError: ``cluster.unfit``, ``cluster.superseded``.
             KvtierError: the record is damaged or cannot be written; nothing has changed.
@@ -338,7 +340,10 @@ class StaticCoordinator:
             self._wake.set()
 
     async def _announce_epoch(self, epoch: int) -> None:
-        """Announces the epoch until every peer has received it, including a replaced master that returns later."""
+        """Announces the epoch until every peer has received it, including a replaced master that returns later.
+
+        Ends early once this node is no longer the master of that epoch.
+        """
         pending = set(self._network.links)
         pause = MIN_ANNOUNCE_SECONDS
         while pending and self._serving and self._record is not None and self._record.epoch == epoch:

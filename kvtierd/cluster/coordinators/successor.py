@@ -14,7 +14,9 @@ MAX_ELECTABLE_WAIT_SECONDS = 10.0  # enough after a start with the default lease
 async def check_successor(
     network: PeerNetwork, others: tuple[str, ...], to: str, promise_seconds: float
 ) -> None:
-    """Checks that a voter can become the master now, before the lease is released.
+    """Raises unless ``to`` is another voter, no witness, reachable, and up for ``promise_seconds``.
+
+    Call it before the lease is released. Sends a heartbeat if the voter's facts are not fresh.
 
     Args:
         network: This node's peer network.

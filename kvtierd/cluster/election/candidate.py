@@ -158,7 +158,7 @@ class Candidate:
     # -- what others do
 
     def on_vote_granted(self, *, new_term: bool) -> None:
-        """Postpones this node's campaign after it voted for another node."""
+        """Postpones this node's campaign after it voted for another node. A new term also makes it a follower."""
         if new_term:
             self.become_follower()
             self._jitter = next(self._random_source)
@@ -187,7 +187,11 @@ class Candidate:
         self.campaign_at_seconds = max(self.campaign_at_seconds, first_seconds)
 
     def on_release(self, successor: str, now_seconds: float) -> None:
-        """Schedules a campaign after this node's voter was released from its promise."""
+        """Schedules a campaign after this node's voter was released from its promise, and ends a pre-vote.
+
+        The named successor campaigns at once, and other nodes later. Does nothing while this node requests or holds the
+        lease.
+        """
         if self.role == ElectionRole.PROBING:
             self.become_follower()
         if self.role != ElectionRole.FOLLOWER:
@@ -295,7 +299,10 @@ class Candidate:
         self._due_at_seconds = now_seconds + self.config.round_seconds * timeout_factor
 
     def on_grant(self, grant: Grant, now_seconds: float, effects: list[Effect]) -> None:
-        """Counts a vote for the round that it answers; a majority acquires or renews the lease."""
+        """Counts a vote for the round that it answers; a majority acquires or renews the lease.
+
+        A late vote for an abandoned campaign is answered with a release.
+        """
         config = self.config
         vote_round = self._rounds.get(grant.number)
         if vote_round is None or vote_round.epoch != grant.epoch:

@@ -30,7 +30,7 @@ class ElectorConfig:
         kill_margin_seconds: By then after the end of its lease the guard has killed the MetaService.
 
     Raises:
-        ClusterError: ``cluster.check_voters``, ``cluster.check_lease`` (also for drift and margin).
+        ClusterError: ``cluster.voters``, ``cluster.lease`` (also for drift and margin).
     """
 
     cluster: str
@@ -89,7 +89,7 @@ class ElectorConfig:
             )
 
     def _check_voters(self) -> None:
-        """Raises ``cluster.check_voters`` unless there are 3 or 5 distinct voters, including this node."""
+        """Raises ``cluster.voters`` unless there are 3 or 5 distinct voters, including this node."""
         count = len(self.voters)
         listed = ", ".join(self.voters) or "none"
         if len(set(self.voters)) != count:

@@ -105,7 +105,11 @@ class Elector:
         return effects
 
     def step(self, message: AnyMessage, now_seconds: float) -> list[Effect]:
-        """Handles a message and returns the effects. The message may be late, duplicated or for another cluster."""
+        """Answers a request, counts an answer or takes a release, and returns the effects.
+
+        A lease that has run out ends first. The message may be late or duplicated. A request with another configuration
+        is refused, and this node's own messages are ignored.
+        """
         effects = self._collect_pending_effects(now_seconds)
         config = self.config
         if message.sender == config.node:

@@ -100,7 +100,7 @@ class EpochStore:
         is silent for the longest possible one after its start.
 
         Raises:
-            ClusterError: ``cluster.epoch-exists``; the file is damaged or another node's.
+            ClusterError: ``cluster.epoch-exists``: the file has a higher epoch; or it is damaged or another node's.
         """
         granted = self.granted_epoch()
         if epoch < granted:
@@ -116,7 +116,10 @@ class EpochStore:
         return state
 
     def accept_voters(self, names: Collection[str] = ()) -> tuple[str, ...]:
-        """Adopts a changed list of voters and keeps the epoch. All old and new voters must be stopped.
+        """Rewrites the epoch file for a changed list of voters. All old and new voters must be stopped.
+
+        The epoch is kept. On a former voter the file is removed instead. A missing file raises
+        ``cluster.epoch-missing``.
 
         Args:
             names: Nodes that may have been voters, beside those that are now.
@@ -241,6 +244,8 @@ class SeenEpochStore:
 
     def try_follow(self, epoch: int, master: str) -> bool:
         """Returns whether the fence lets this node follow the master, and first persists a higher epoch.
+
+        The fence refuses a lower epoch, and another master in the same epoch.
 
         Call ``load`` first: this compares with the epoch in memory, not with the file.
 

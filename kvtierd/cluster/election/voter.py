@@ -56,7 +56,8 @@ class Voter:
     def refusal(self, message: Probe | LeaseRequest, now_seconds: float) -> LeaseRefusal | None:
         """Returns the refusal of a request, or ``None`` if it can be granted.
 
-        The caller has compared cluster and digest.
+        Reasons are a missing epoch file, a sender that is no voter, a lease out of range, a vote promised to or
+        reserved for another node and, except for a probe, a used epoch. The caller has compared cluster and digest.
         """
         state = self.state
         sender = message.sender

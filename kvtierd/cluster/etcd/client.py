@@ -118,7 +118,7 @@ class EtcdClient:
         return answer
 
     async def revoke(self, lease: int) -> None:
-        """Revokes an unused lease; if that fails, it expires by itself."""
+        """Revokes an unused lease. A failure raises nothing, and the lease then expires by itself."""
         request = pb.LeaseRevokeRequest(ID=lease)
         with suppress_and_log("revoking a lease in etcd", EtcdError):
             await self._call(lambda channel: stubs.LeaseStub(channel).LeaseRevoke, request)

@@ -206,7 +206,10 @@ class EtcdCoordinator:
     # -- the main loop
 
     async def _renew_or_poll(self) -> float:
-        """Renews a held term or else polls etcd, records any failure, and returns the seconds until the next call."""
+        """Renews a held term or else polls etcd, records any failure, and returns the seconds until the next call.
+
+        First steps down from a term that has expired or is fenced off. A poll may make this node the master.
+        """
         async with self._lock:
             self._step_down_if_expired()
             self._apply_fence()
@@ -295,7 +298,10 @@ class EtcdCoordinator:
         return self._start_term(await self._terms.resume(holder, last, serve_after))
 
     async def _renew_term(self, term: Term, sent: float) -> bool:
-        """Renews the term and publishes its new end. Returns true, to poll again at once, if the term is lost."""
+        """Renews the term and publishes its new end.
+
+        If the term is lost, steps down and returns true, to poll at once.
+        """
         try:
             proof = await self._terms.renew(term, sent)
         except TermOverError as over:

@@ -182,7 +182,10 @@ class TermOperations:
         return TermRenewal(sent_seconds + self._config.term_seconds(renewal.TTL))
 
     async def confirm_held(self, term: Term) -> None:
-        """Changes ``last`` from ``unsure`` to ``held`` after the wait. A failure is harmless and is retried."""
+        """Changes ``last`` from ``unsure`` to ``held`` once the wait is over; does nothing before.
+
+        A failure may raise ``EtcdError``, but is harmless: the next renewal calls this again.
+        """
         if term.unsure and self._clock() >= term.serve_after_seconds:
             settled = await self._client.transact(self._keys.confirm_held_txn(term.holder))
             term.unsure = not settled.succeeded
@@ -204,11 +207,14 @@ class TermOperations:
         return answer.succeeded
 
     async def depose(self, holder: LeaderKeyHolder) -> None:
-        """Ends somebody else's term whose epoch is older than one that was followed already."""
+        """Deletes the holder's leader key, unless it has changed, and sets ``last`` to ``unsure``.
+
+        This is for a term whose epoch is older than one that was followed already.
+        """
         await self._client.transact(self._keys.depose_txn(holder))
 
     async def _attach_new_lease(self, term: Term) -> bool:
-        """Attaches a new lease to the leader key and extends ``term`` in place, unless the term has expired.
+        """Attaches a new lease to the leader key, and updates ``term`` in place. An expired term is not extended.
 
         Returns false, and revokes the new lease, if the leader key has changed.
         """

@@ -274,7 +274,9 @@ class NodeFacts:
 
 
 def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:
-    """Describes the mismatches between two nodes, worst first. Unknown values are not compared.
+    """Returns a line for each mismatch between two nodes, worst first. Unknown values are not compared.
+
+    The pool's ceilings count only if neither node can still adopt the other's.
 
     ``in_version``: whether different versions of kvtierd count as one.
     """

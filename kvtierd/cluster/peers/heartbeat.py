@@ -97,7 +97,10 @@ class HeartbeatSender:
         *,
         wants_summary: bool = False,
     ) -> dict[str, HeartbeatReply]:
-        """Sends heartbeats concurrently and returns the replies by peer; failed and late calls are left out."""
+        """Sends heartbeats concurrently and returns the replies by peer; failed and late calls are left out.
+
+        Each reply also updates the link's facts and the leader cache.
+        """
         semaphore = asyncio.Semaphore(MAX_CONCURRENT)
         replies: dict[str, HeartbeatReply] = {}
 

@@ -124,7 +124,10 @@ class LeaderCache:
             self._store_and_notify(ClusterView(epoch, master, why=why), BARE_REVISION)
 
     def offer(self, view: ClusterView | None, revision: int, age_seconds: float, source: str) -> bool:
-        """Stores a peer's view if it is newer, and returns whether it was. An equal view refreshes the age.
+        """Stores a peer's view and notifies the listeners if the view is newer, and returns whether it was stored.
+
+        An equal view refreshes the age. Only a higher epoch replaces this node's own view; a higher revision makes this
+        node publish its own view again.
 
         A view with an unlisted master is recorded as a refusal. So is a view with another master for the cached epoch,
         which also goes to ``on_conflict``.
@@ -173,7 +176,7 @@ class LeaderCache:
         return self.entry
 
     def _report_stale_view(self, view: ClusterView, revision: int, source: str, current_epoch: int) -> None:
-        """Logs a stale view only if the peer claims to be the master or has reported a higher epoch before."""
+        """Records a refusal of a stale view, only if the peer claims to be the master or once reported a higher epoch."""
         claims_to_be_master = view.master == source and revision > BARE_REVISION
         if claims_to_be_master or view.epoch < self._highest_epoch_by_peer.get(source, 0):
             why = f"it offers epoch {view.epoch} with {view.master} as the master; epoch {current_epoch} is known here"

@@ -133,7 +133,7 @@ class PeerLink:
         return self.problem == _SHUTDOWN_TEXTS[ShutdownNotice.HOST]
 
     def record_contact(self, facts: NodeFacts | None = None) -> None:
-        """Records a reply or a call from the peer."""
+        """Records the time of a reply or a call from the peer, and the peer's facts if given."""
         self.last_contact_seconds = self._now()
         if facts is not None:
             self.facts = facts
@@ -188,7 +188,10 @@ class PeerLink:
             raise _error_from_reply(reply)
 
     async def switchover_step(self, under_epoch: int, step: str, to: str, timeout_seconds: float) -> None:
-        """Has the peer take one step of a switchover; returns when it is complete."""
+        """Has the peer take one step of a switchover; returns when it is complete.
+
+        Raises the peer's ``ClusterError``, or ``cluster.not-fit`` if the peer is too old for the call.
+        """
         request = pb.SwitchoverStepRequest(
             cluster=self._cluster, sender=self._node, epoch=under_epoch, step=step, successor=to
         )
@@ -200,7 +203,10 @@ class PeerLink:
             raise _error_from_reply(reply)
 
     async def drain_pool(self, step: str, drain: PoolDrain, timeout_seconds: float) -> None:
-        """Has the peer take one step of a drain; returns when it is complete."""
+        """Has the peer take one step of a drain; returns when it is complete.
+
+        Raises the peer's ``ClusterError``, or ``cluster.not-fit`` if the peer is too old for the call.
+        """
         request = pb.DrainPoolRequest(
             cluster=self._cluster,
             sender=self._node,
@@ -227,7 +233,7 @@ class PeerLink:
         remove_unit: str = "",
         resize_unit: str = "",
     ) -> tuple[str, int]:
-        """Sends a ``HolderChange``. Returns the unit and its memory in bytes, when that is done."""
+        """Has the peer add or remove a pool holder, or resize an engine; then returns the unit and its memory in bytes."""
         request = pb.ChangeHoldersRequest(
             cluster=self._cluster,
             sender=self._node,

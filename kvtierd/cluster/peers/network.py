@@ -239,8 +239,10 @@ class PeerNetwork:
     ) -> tuple[str, int]:
         """Has a peer add or remove a pool holder, or resize an engine; returns the unit and its memory in bytes.
 
+        After a timeout or a lost connection, the peer may still complete the change.
+
         Raises:
-            ClusterError: it refuses, cannot be reached, or it did not work out there; then nothing has changed.
+            ClusterError: it cannot be reached; or it refuses or fails, and then nothing has changed.
         """
         return await self.link(to).change_holders(
             epoch,

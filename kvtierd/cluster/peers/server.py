@@ -312,7 +312,10 @@ class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
     async def ChangeHolders(  # noqa: N802
         self, request: pb.ChangeHoldersRequest, context: Context
     ) -> pb.ChangeHoldersReply:
-        """Carries out a ``HolderChange``; the reply has the unit and its memory, or the error."""
+        """Adds or removes a pool holder, or resizes an engine; the reply has the unit and its memory, or the error.
+
+        The change goes on if the caller disconnects.
+        """
         peer = await self._admit_caller(context, request.sender, request.cluster)
         if self._handlers.change_holders is None:
             await self._refuse_call(context, peer, "no-holders", "this node holds nothing of the pool")
@@ -375,7 +378,7 @@ class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
         try:
             # A reload that removes the peer, or gives its name to another address, takes its link away.
             while not superseded.is_set() and self._links.get(peer) is link:
-                # Read before the write, so that ``changed`` returns at once for a view that comes during it.
+                # Read before the write, so that ``wait_for_change`` returns at once for a view that comes meanwhile.
                 entry = self._leader_cache.entry
                 try:
                     async with asyncio.timeout(SLOW_WATCHER_SECONDS):
@@ -403,7 +406,11 @@ class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
     # -- admission
 
     async def _admit_caller(self, context: Context, claimed: str, cluster: str | None = None) -> str:
-        """Authenticates and rate-limits the caller, and records the contact. Returns its name or aborts the call."""
+        """Records the contact, and returns the caller's peer name.
+
+        Records a refusal and aborts the call if the caller is not authenticated, is no other listed node, names another
+        cluster or calls too often.
+        """
         self._handshakes.record_call(context.peer())
         try:
             peer = self._security.identify(context.auth_context(), claimed)

@@ -127,7 +127,7 @@ class ClusterVerbs:
         return shown
 
     def events(self) -> ClusterEvents:
-        """Returns the latest events of all nodes. Raises ``ClusterError`` if this node is in no cluster."""
+        """Returns a reader of all nodes' events, and fetches none yet. Raises ``ClusterError`` outside a cluster."""
         membership = self._require_membership()
         return ClusterEvents(membership.network, self._node.events)
 
@@ -225,7 +225,10 @@ class ClusterVerbs:
         return ""
 
     async def _check_target(self, to: str) -> None:
-        """Raises ``ClusterError`` unless this is the master, and the target is fit and answers a heartbeat."""
+        """Raises ``ClusterError`` unless this is the master, and the target is fit and answers a heartbeat.
+
+        A fit target is another node, no witness, a voter in mode lease, and has no mismatch with this node's facts.
+        """
         membership = self._require_membership()
         peers = {p.name: p for p in membership.network.settings.peers}
         if not membership.is_master:

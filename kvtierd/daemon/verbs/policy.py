@@ -67,7 +67,7 @@ class PolicyVerbs:
     async def why(self, unit: str, last: int) -> pb.WhyReply:
         """Returns the restarts, rule evaluations, changes of settings and recent actions of one unit, or of all.
 
-        Raises ``UnitError`` or ``ActionError``.
+        Raises ``UsageError`` for an unknown unit, and ``ActionError`` before the policy controller has started.
         """
         controller = self._require_controller()
         node = self._node
@@ -123,7 +123,10 @@ class PolicyVerbs:
     @verb("ResetPolicy")
     @shielded
     async def reset(self) -> pb.PolicyReply:
-        """Reverts all adjustments. Raises ``ActionError`` while an action is in progress."""
+        """Reverts all adjustments, and returns the policy with what was undone.
+
+        Raises ``ActionError`` while an action is in progress, or before the policy controller has started.
+        """
         controller = self._require_controller()
         if controller.is_acting:
             raise ActionError(
@@ -138,7 +141,10 @@ class PolicyVerbs:
 
     @verb("Pictures")
     async def snapshots(self) -> AsyncIterator[pb.Picture]:
-        """Returns the recorded snapshots as lines of JSON, oldest first. Raises ``ActionError``."""
+        """Yields the recorded snapshots as lines of JSON, oldest first.
+
+        Raises ``ActionError`` before the policy controller has started.
+        """
         # A copy, because the controller appends to the deque while this stream waits for its client.
         for snapshot in list(self._require_controller().snapshots):
             yield pb.Picture(line=zlib.decompress(snapshot).decode())

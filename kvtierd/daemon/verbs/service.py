@@ -54,9 +54,10 @@ Reload = Callable[[bool], Awaitable[pb.ReloadReply]]
 
 
 def _is_outcome(action: _UnitAction, before: UnitView | None, view: UnitView) -> bool:
-    """Returns whether the unit reached its state after the request; always True for a stop.
+    """Returns whether the unit's state counts as the request's outcome; always True for a stop.
 
-    An older state says nothing about the outcome.
+    A failed or stopped state counts only if reached after the request. Any other state counts for a start, and for a
+    restart only with a new run.
     """
     if before is None or action == _UnitAction.STOP:
         return True
@@ -147,7 +148,7 @@ class NodeVerbs:
     ) -> pb.ControlUnitReply:
         """Starts, stops, restarts or drains a unit, waits for the outcome, and returns the unit with any notes.
 
-        ``force`` implies ``now`` and ``ignore_halt``.
+        A drain also stops the engine. ``force`` implies ``now`` and ``ignore_halt``.
         """
         if action == pb.ControlUnitRequest.ACTION_DRAIN:
             return await self._drain_and_stop(unit, wait_seconds)
@@ -183,7 +184,9 @@ class NodeVerbs:
         now: bool = False,
         ignore_halt: bool = False,
     ) -> pb.Unit:
-        """Starts, stops or restarts a unit, and waits until it has settled.
+        """Starts, stops or restarts a unit, waits until it has settled, and returns the unit, even a failed one.
+
+        The wait also ends at the time limit, if only an operator can help, or if only the master runs the unit.
 
         Raises:
             UnitError: ``unit.restart-waits``: the restart's turn has not come within the time; it stays queued.

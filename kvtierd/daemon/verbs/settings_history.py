@@ -38,7 +38,10 @@ class SettingsHistoryVerbs:
     async def report_verdict(
         self, change: int, *, bad: bool, refusing_engines: Sequence[str] = ()
     ) -> pb.HistoryReply:
-        """Saves a verdict on the latest change of settings. A bad verdict also fails the refusing engines' changes."""
+        """Saves a verdict on the latest change of settings. A verdict on an earlier change is ignored.
+
+        A bad verdict also fails the refusing engines' changes, which halts those changes for other units.
+        """
         if bad and change == self._recorder.history.change:
             self._verdicts.record_turned_away(refusing_engines, "nearly all of its clients were turned away")
         await self._recorder.update(lambda history: history.with_verdict(change, is_bad=bad))
