@@ -17,7 +17,7 @@ INTERRUPTED = 130  # the exit code after Ctrl-C
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Runs kvtierctl and exits: 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable."""
+    """Runs kvtierctl and exits: 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable, 130 Ctrl-C."""
     if arguments is None:
         # Imports make many objects and little garbage: collect less often, and not at exit.
         gc.set_threshold(GC_THRESHOLD_OBJECTS)
@@ -64,6 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _print_error(error: KvtierError, *, as_json: bool) -> None:
+    """Prints the error as JSON on stdout, or else as text on stderr."""
     from kvtierd.cli.common import print_raw, print_text
 
     if as_json:

@@ -284,10 +284,15 @@ def rollback(
 
 
 def _wait_limit(context: typer.Context, timeout_seconds: float) -> WaitLimit:
+    """Returns the limit for --wait, which counts from the end of the last start unless --timeout is given."""
     return WaitLimit(timeout_seconds, follows_starts=not was_given(context, "timeout"))
 
 
 def _check_usage(context: typer.Context) -> None:
+    """Raises ``UsageError`` for --wait with --dry-run, or for an option of --wait without --wait.
+
+    Also raises for the value "nan", and for a --window between 0 and 1.
+    """
     # The keys are the names of the parameters of ``apply``.
     given = context.params
     if given["wait"] and given["dry_run"]:
@@ -352,7 +357,7 @@ def _apply_and_wait(
     """Measures the traffic, applies the settings, waits for the verdict and returns the fields for --json.
 
     Prints the changes and the checks unless ``as_json``. With ``record``, sends the verdict to the daemon, for the
-    history of good settings.
+    history of good settings, unless nothing has changed.
     """
     from kvtierd.cli.progress import ProgressLine
     from kvtierd.cli.rollout.record import fetch_change_number, record_verdict
@@ -522,9 +527,13 @@ def _is_interactive() -> bool:
 
 
 def _print_cost_and_confirm(client: ControlClient, retired_names: list[str], *, may_ask: bool) -> list[str]:
-    """Prints what apply costs, asks for confirmation if needed, and returns the printed lines.
+    """Prints what apply costs, and returns the printed lines.
 
-    Adds the names whose loss the operator confirms to ``retired_names``. Raises ``KvtierError`` if the answer is no.
+    With ``may_ask``, asks before the pool is emptied or a name in use is lost, and adds the confirmed names to
+    ``retired_names``. Raises ``KvtierError`` if the answer is no.
+
+    A failed preview is raised with ``may_ask`` or if the daemon is unreachable, and otherwise gives no lines. A daemon
+    too old for a preview causes only a warning.
     """
     try:
         preview = client.preview_apply()
@@ -547,7 +556,7 @@ def _print_cost_and_confirm(client: ControlClient, retired_names: list[str], *, 
 def _confirm_lost_names(preview: pb.ReloadReply, retired_names: list[str]) -> None:
     """Asks about each name in use that would lose its last engine, and adds the name to ``retired_names``.
 
-    Raises ``KvtierError`` if the answer is no.
+    Skips names that are already in the list. Raises ``KvtierError`` if the answer is no.
     """
     for name in preview.lost_names:
         if name in retired_names:

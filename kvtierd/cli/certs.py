@@ -247,7 +247,7 @@ def install(
     loaded = load_selected_settings(settings)
     trusted_by = new.check(loaded, ask_peers=not force)
     new.install_certificates(loaded.cluster.tls)
-    # ``describe`` raises for a file without a certificate, and the node's own is the first in its file.
+    # ``describe_certificates`` raises for a file without a certificate, and the node's own is the first in its file.
     until = certs.describe_certificates(Path(loaded.cluster.tls.cert))[0].not_after
     if as_json:
         print_json({"node": new.node, "not_after": until, "trusted_by": trusted_by})
@@ -322,7 +322,11 @@ def _load_cluster_settings(option: Path | None, *, needed: bool) -> ClusterSetti
 def _addresses_by_node(
     name: str | None, addresses: list[str] | None, cluster_settings: ClusterSettings | None
 ) -> dict[str, tuple[str, ...]]:
-    """Returns the addresses of each node that needs a certificate: ``name``, or all peers if that is ``None``."""
+    """Returns the addresses of each node that needs a certificate: ``name``, or all peers if that is ``None``.
+
+    Raises ``UsageError`` if all peers are wanted and there are none, or if ``name`` has no ``addresses`` and the
+    settings list only other peers.
+    """
     peers: dict[str, tuple[str, ...]] = (
         {p.name: (p.address,) for p in cluster_settings.peers} if cluster_settings else {}
     )
@@ -352,7 +356,11 @@ def _issue_certificates(
     force: bool,
     keep: bool,
 ) -> list[dict[str, Any]]:
-    """Writes a certificate and a private key for each node, and returns the entries for --json."""
+    """Writes a certificate and a private key for each node, and returns the entries for --json.
+
+    Without ``force``, an existing file raises before anything is written; but with ``keep``, a node that has both files
+    from this authority keeps them.
+    """
     from kvtierd.cluster.certificates import authority as certs
     from kvtierd.endpoint.peers.names import certificate_names
 

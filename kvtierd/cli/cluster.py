@@ -140,6 +140,7 @@ def resume(settings: SettingsOption = None, socket: SocketOption = None, as_json
 
 
 def _print_pause_state(reply: pb.PeersReply, as_json: bool) -> None:
+    """Prints the peers, in a cluster or with ``as_json``; then, unless ``as_json``, whether the node is paused."""
     clustered = reply.mode != "standalone"
     if as_json or clustered:
         _print_peers(reply, as_json)

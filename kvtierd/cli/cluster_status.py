@@ -25,7 +25,10 @@ _STYLES = {"ok": "green", "too-old": "yellow", "stopped": "yellow"}
 
 
 def show_cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, as_json: bool) -> None:
-    """Prints the status of all nodes, and exits with 1 unless every node is known to be healthy."""
+    """Prints the status of all nodes, and exits with 1 unless every node is known to be healthy.
+
+    With ``watch`` and without ``as_json``, refreshes the status until Ctrl-C.
+    """
     with connect(settings, socket) as client:
         if watch and not as_json:
             from kvtierd.cli.console import refresh_until_interrupted
@@ -149,10 +152,12 @@ def _is_shut_down(node: pb.ClusterNode) -> bool:
 
 
 def _problems_to_show(node: pb.ClusterNode) -> Sequence[str]:
+    """Returns the node's problems; none for a node that was shut down on purpose."""
     return () if _is_shut_down(node) else node.problems
 
 
 def _notes_to_show(node: pb.ClusterNode) -> Sequence[str]:
+    """Returns the node's notes; for a node that was shut down on purpose, its problems instead."""
     return node.problems if _is_shut_down(node) else node.notes
 
 

@@ -57,6 +57,7 @@ def _read_path_option(ctx: typer.Context, name: str) -> Path | None:
 
 
 def _connect_quietly(ctx: typer.Context) -> ControlClient:
+    """Returns a client with a short timeout, and drops the pending warnings about invalid settings."""
     from kvtierd.control.client import ControlClient
 
     path = socket_path(_read_path_option(ctx, "settings"), _read_path_option(ctx, "socket"))

@@ -78,6 +78,7 @@ def check(
 
 
 def _detect_file_kind(file: Path) -> str:
+    """Returns the file's ``ConfKind``; settings in conf.d are a drop-in. Raises ``UsageError`` if unknown."""
     from kvtierd.memcache.conf_files import detect_file_kind
     from kvtierd.settings.sources import DROP_IN_DIRECTORY
 
@@ -118,6 +119,10 @@ def _classify_incomplete_settings(
 
 
 def _check_drop_in_file(file: Path) -> list[dict[str, Any]]:
+    """Returns the drop-in's errors, or else the findings for its main file, if any; empty if all is well.
+
+    Adds a warning for a file name that kvtierd ignores.
+    """
     from kvtierd.settings.load import check_drop_in
 
     main, problems = check_drop_in(file, environment={})
@@ -129,6 +134,7 @@ def _check_drop_in_file(file: Path) -> list[dict[str, Any]]:
 
 
 def _check_settings_file(file: Path) -> list[dict[str, Any]]:
+    """Returns the settings' errors, or else the findings about the engines' options; empty if all is well."""
     from kvtierd.settings import check_settings
 
     # The file alone: the environment of this shell is not what the daemon will have.
@@ -138,7 +144,10 @@ def _check_settings_file(file: Path) -> list[dict[str, Any]]:
 
 
 def _check_engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
-    """Returns what the drivers and the recorded profiles find in the engines' options, without probing a host."""
+    """Returns what the drivers and the recorded profiles find in the engines' options, without probing a host.
+
+    Refusals become errors, and notes become warnings. Skips a node that cannot be planned without its host.
+    """
     from kvtierd.node.planning.inputs import plan_for
     from kvtierd.plan.engines.launch import ARGUMENT_CODES
     from kvtierd.plan.inventory import Inventory
@@ -164,6 +173,7 @@ def _check_engine_arguments(file: Path, settings: Settings) -> list[dict[str, An
 
 
 def _check_memcache_file(file: Path, kind: str, version: str) -> list[dict[str, Any]]:
+    """Returns a finding, with its severity, for each problem of the file; empty if all is well."""
     from kvtierd.memcache.conf_files import check_conf_file
 
     return [

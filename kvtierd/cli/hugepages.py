@@ -105,7 +105,11 @@ def _describe_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
 
 
 def _reserve_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
-    """Plans this host, reserves the planned hugepages, and returns the outcome as JSON fields and as text."""
+    """Plans this host, reserves the planned hugepages, and returns the outcome as JSON fields and as text.
+
+    Reserves nothing on a witness. If a refusal concerns the pages, goes by the last plan while NPUs of that plan are
+    missing, and otherwise raises ``PlanError``.
+    """
     import asyncio
 
     from kvtierd.errors import PlanError

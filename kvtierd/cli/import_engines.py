@@ -104,7 +104,10 @@ def _find_and_convert_engines(
     *,
     keep_store: bool,
 ) -> ImportResult:
-    """Converts the engines that the files start, or without files the running engines, to settings in memory."""
+    """Converts the engines that the files start, or without files the running engines, to settings in memory.
+
+    Without ``inventory``, probes this host and the engines' interpreters or images, and raises if that is not safe.
+    """
     from kvtierd.command_lines.imported import EngineCommand
     from kvtierd.importing.importer import import_engines as convert
     from kvtierd.importing.rights import check_safe_to_probe
@@ -185,7 +188,10 @@ def _find_running_engines(
 
 
 def _write_settings_and_secrets(output: Path, text: str, result: ImportResult) -> list[str]:
-    """Writes the settings and the secrets, all or none, and returns their paths."""
+    """Writes the settings and the secrets, all or none, and returns their paths.
+
+    Overwrites nothing: raises ``KvtierError`` if a file exists or cannot be written.
+    """
     from kvtierd.importing.rights import has_private_source as is_private
     from kvtierd.importing.toml_text import format_settings_toml
     from kvtierd.settings.sources import DROP_IN_DIRECTORY

@@ -42,6 +42,7 @@ def inventory(
 
 
 async def _take_host_inventory(settings: Path | None, pythons: list[str]) -> Inventory:
+    """Probes this host for the settings; without the settings if ``pythons`` are given or there is no file."""
     import sys
 
     from kvtierd.host.inventory import take_inventory

@@ -131,7 +131,10 @@ def _preview_settings(target: Path, files: dict[str, str]) -> Settings:
 
 
 def _check_settings_replaceable(target: Path, bundle: NodeBundle, wanted: Settings) -> None:
-    """Raises ``ClusterError`` if the host has settings of its own, unlike the file that the package brings."""
+    """Raises ``ClusterError`` if the host's settings differ from the bundle's and have engines, peers or mistakes.
+
+    Also raises if a drop-in differs from the bundle's of that name. The file that the package brings passes.
+    """
     present, problems = check_settings(target)
     if present is None:
         # A join that was interrupted leaves the bundle's own file, perhaps without the drop-ins that make it valid.

@@ -103,6 +103,7 @@ def plan(
 
 
 def _read_recorded_inventory(inventory: Path, loaded: Settings) -> Inventory:
+    """Reads the inventory file, and adds the engines' option files from this host."""
     import asyncio
 
     from kvtierd.node.planning.inputs import read_inventory
@@ -131,7 +132,7 @@ def _print_export_summary(written: ScriptDirectory, *, has_pool: bool, as_json: 
 
 
 def _engine_pool_waits(node_plan: NodePlan, loaded: Settings, plugins: PluginSet) -> list[dict[str, Any]]:
-    """Returns, for each engine, how long a start waits for the pool and what happens afterwards."""
+    """Returns, for each engine, how long a start waits for the pool and what follows; empty without a pool."""
     from kvtierd.plan.engines.pool_wait import action_after_wait, pool_wait_seconds
 
     endpoint = loaded.meta.endpoint == "relay"
@@ -173,6 +174,10 @@ def _daemon_ports(node_plan: NodePlan, loaded: Settings) -> list[PortUse]:
 
 
 def _make_plan(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: str | None) -> NodePlan:
+    """Plans for the recorded ``inventory``, or else probes and plans this host.
+
+    Without ``inventory`` and ``node``, adds what apply would refuse on this host.
+    """
     import asyncio
 
     from kvtierd.node.planning.inputs import plan_for

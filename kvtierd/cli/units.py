@@ -333,7 +333,10 @@ def _control_unit(
     follows_starts: bool = False,
     **options: bool,
 ) -> None:
-    """Starts, stops or restarts one unit and prints its state. Exits with 1 if a wait ends in the wrong state."""
+    """Starts, stops or restarts one unit and prints its state. Exits with 1 if a wait ends in the wrong state.
+
+    First waits for the daemon's first plan. A unit on standby counts as a success.
+    """
     with connect(settings, socket) as client:
         _wait_for_first_plan(client, wait)  # waits until the daemon knows its units
         if action == "start":

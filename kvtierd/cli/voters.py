@@ -168,6 +168,7 @@ def _require_voters_stopped(settings: Settings, node: str) -> Iterator[Path]:
 
 
 def _is_peer_listening(cluster: ClusterSettings, peer: PeerSettings) -> bool:
+    """Returns whether the peer answers a health probe, or only accepts a TCP connection on the cluster's port."""
     if PeerTls(cluster).probe_health(peer.name, CONNECT_SECONDS):
         return True
     # A daemon that is frozen, or does not trust this node, still counts.

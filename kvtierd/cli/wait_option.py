@@ -31,7 +31,8 @@ def with_wait_seconds(arguments: Sequence[str], options_with_value: Collection[s
 def with_wait_switch(arguments: Sequence[str], options_with_value: Collection[str]) -> list[str]:
     """Turns ``--wait SECONDS`` into ``--wait --timeout SECONDS``, for a verb that declares the switch.
 
-    ``--wait 0`` is left out, since 0 means "do not wait" to the other verbs.
+    ``--wait 0`` is left out, since 0 means "do not wait" to the other verbs. Raises ``UsageError`` if both ``--wait
+    SECONDS`` and ``--timeout`` are given.
     """
     words = list(arguments)
     positions = _option_positions(words, options_with_value)

@@ -99,7 +99,7 @@ class DemoNode:
         self._ready_seconds = ready_seconds
         self._engine_name = engine_name
         self._orphans = OrphanReaper() if reap else None
-        ports = free_ports(7)  # the indexes below must agree with those in _settings
+        ports = free_ports(7)  # the indexes below must agree with those in _render_settings
         # Short, since a unix socket's path must be; private, since it holds the control socket.
         self.directory = Path(tempfile.mkdtemp(prefix="kvtierd-demo-"))
         self.settings = self.directory / "kvtierd.toml"
@@ -153,7 +153,10 @@ class DemoNode:
             )
 
     def stop_daemon(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Stops the daemon but not its units. Returns the exit status, negative for a signal."""
+        """Stops the daemon but not its units. Returns the exit status, negative for a signal.
+
+        Kills a daemon that has not ended after 15 seconds.
+        """
         assert self._daemon is not None
         if self._daemon.poll() is None:
             self._daemon.send_signal(number)
@@ -240,7 +243,7 @@ class DemoNode:
             return None
 
     def _raise_if_plan_failed(self, reply: pb.StatusReply) -> None:
-        """Raises the planner's error if the first plan failed; a reload returns that error with its hint."""
+        """If the first plan failed, reloads the daemon, which raises the planner's error with its hint."""
         if reply.units or not reply.problems:
             return
         if any(event.kind == NO_PLAN_EVENT for event in self.client.events()):
@@ -290,7 +293,7 @@ class DemoNode:
 
 
 async def _kill_leftovers(directory: Path, kind: str) -> None:
-    """Kills the units that the daemon did not stop."""
+    """Kills the units that the daemon did not stop, and has the backend forget all units."""
     backend: UnitBackend = ShimBackend(directory / "run", directory / "logs" / "units")
     if kind == "systemd":
         backend = SystemdBackend(directory / "run")

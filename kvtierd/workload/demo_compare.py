@@ -31,7 +31,7 @@ KEPT_REPORTS: Final = 10
 def run_demo_comparison(node: DemoNode, say: Say) -> Report:
     """Sends four documents twice in each cache mode and writes the report to the user's cache directory.
 
-    Shrinks the engine's L1 with a drop-in, which stays in place.
+    Restarts the engine and purges the pool. Shrinks the engine's L1 with a drop-in, which stays in place.
 
     Raises:
         KvtierError: a mode could not be set or measured, or the report cannot be written.

@@ -43,7 +43,7 @@ def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
 def stage_format(
     root: Path, source: Path, *, package: str, form: str, full_version: str, maintainer: str, epoch: int
 ) -> None:
-    """Stages the format-specific files: settings, licence, changelog and zsh completion."""
+    """Stages the format-specific files: licence and changelog; for kvtierd also settings and zsh completion."""
     if package == "kvtierd":
         zsh = "vendor-completions" if form == DEBIAN_ONLY else "site-functions"
         write_text(root / f"usr/share/zsh/{zsh}/_kvtierctl", completion.render_zsh_script())
@@ -74,7 +74,7 @@ def stage_format(
 
 
 def stage_components(root: Path, source: Path, package: str) -> None:
-    """Lists what is linked into the staged wheels, from their CycloneDX SBOMs, and adds the text of each licence.
+    """Writes components.txt from the staged wheels' CycloneDX SBOMs, and stages the text of each licence.
 
     Raises:
         MissingLicenceError: packaging/licences lacks a text.

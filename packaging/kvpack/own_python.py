@@ -82,7 +82,8 @@ def read_pins(arch: str) -> list[list[str]]:
 def _ensure_pinned_environment(arch: str, cache: Path) -> Path:
     """Returns a directory in ``cache`` with the pinned packages, unpacked for their final path.
 
-    Downloads the packages and checks their hashes, unless a directory for the same pins is complete.
+    Downloads the packages, unless a directory for the same pins is complete. Raises ``ValueError`` if a downloaded
+    package's hash differs from the pin.
     """
     pinned = read_pins(arch)
     prefix = cache.resolve() / f"python-{arch}-{hashlib.sha256(str(pinned).encode()).hexdigest()[:16]}"

@@ -67,7 +67,10 @@ def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
 
 
 def stage_distributions(root: Path, files: Sequence[Path], arch: str, *, directory: str = "") -> None:
-    """Unpacks, cleans and compiles wheels, and adds missing licences; ``directory`` is one below site-packages."""
+    """Unpacks, cleans and compiles wheels, and adds missing licences.
+
+    A ``directory`` is one below site-packages, and gets a .pth file that puts it on the import path.
+    """
     site = root / SITE / directory
     if directory:
         write_text(root / SITE / f"{directory}.pth", f"{directory}\n")
@@ -95,6 +98,7 @@ def _remove_unneeded_files(site: Path) -> None:
 
 
 def _normalize_file_modes(site: Path) -> None:
+    """Sets mode 0755 on directories and ELF executables, and 0644 on all other files, including scripts."""
     for path in sorted(site.rglob("*")):
         if path.is_symlink():
             continue

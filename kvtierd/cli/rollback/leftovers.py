@@ -47,7 +47,10 @@ def is_moved_back(newer: GoodSettings, older: GoodSettings) -> bool:
 
 
 def refuse_wrong_weights_id(entry: GoodSettings, settings: Settings) -> None:
-    """Raises ``SettingsError`` if an engine would start with the entry's ``weights_id`` and other weights."""
+    """Raises ``SettingsError`` if an engine would start with the entry's ``weights_id`` and other weights.
+
+    Weights count as other if their path leads elsewhere now, or does not answer in time.
+    """
     for engine in settings.engine:
         loaded = entry.engines.get(engine_id(engine.name))
         if loaded is None or not engine.weights_id:
@@ -63,7 +66,10 @@ def refuse_wrong_weights_id(entry: GoodSettings, settings: Settings) -> None:
 
 
 def describe_changed_voters(history: SettingsHistory, settings: Settings) -> list[str]:
-    """Returns one sentence, with the remedy, if the daemon uses other voters than these settings; else none."""
+    """Returns one sentence, with the remedy, if the daemon uses other voters than these settings.
+
+    The list is empty if the voters are the same, or either side has none.
+    """
     earlier = voters_of(settings)
     if not earlier or not history.voters or earlier == history.voters:
         return []

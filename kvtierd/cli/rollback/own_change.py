@@ -58,7 +58,10 @@ class OwnChangeTracker:
         return f"kvtierctl rollback --to {self._earlier_id}" if self._earlier_id else "kvtierctl rollback"
 
     def plan_rollback(self, store: SettingsHistoryAccess) -> Rollback:
-        """Returns the rollback of this change. Raises ``KvtierError`` if there is none, or it would take back another."""
+        """Returns the rollback of this change. Raises ``KvtierError`` if there is none, or it would take back another.
+
+        With a daemon before 0.5, returns a rollback to the last good settings.
+        """
         history = store.history
         if not history.recent:  # a daemon before 0.5 keeps only the settings that proved good
             return Rollback(store, last_good=True)
@@ -79,7 +82,10 @@ class OwnChangeTracker:
         return Rollback(store, to=earlier.id)
 
     def check_still_in_force(self, store: SettingsHistoryAccess) -> None:
-        """Raises ``SettingsError`` unless the settings in force are known to be those that this command applied."""
+        """Raises ``SettingsError`` unless the settings in force are known to be those that this command applied.
+
+        Checks nothing if the history has no recent settings, as with a daemon before 0.5.
+        """
         if not store.history.recent:
             return
         if self._change_number is None:

@@ -39,6 +39,8 @@ def plan_file_changes(main_file: Path, copies: Sequence[FileCopy]) -> list[FileC
 def restore(main_file: Path, copies: Sequence[FileCopy]) -> list[FileChange]:
     """Makes the settings files equal to the copies, and returns what it did. A link is replaced, never written through.
 
+    Removes drop-ins that have no copy. Every replaced or removed file stays under another name.
+
     Raises:
         SettingsError: ``rollback.not-written``.
     """

@@ -129,7 +129,10 @@ class Rollback:
         return None
 
     def restore_files(self) -> list[str]:
-        """Records the rollback's target, restores the files, and returns lines that name the replaced files' backups."""
+        """Records the rollback's target, restores the files, and returns lines that name the replaced files' backups.
+
+        The target is not recorded if the settings do not change and there are no leftovers.
+        """
         if (
             self.has_settings_changes or self.leftovers
         ):  # else the last change is still there to be taken back
@@ -184,6 +187,11 @@ def _describe_differences(store: SettingsHistoryAccess, old: GoodSettings, new: 
 
 
 def _choose_target_settings(store: SettingsHistoryAccess, to: int | None, *, last_good: bool) -> GoodSettings:
+    """Returns the settings with the id ``to``, the newest good settings, or those before the last change.
+
+    Without ``to`` and ``last_good``, an earlier rollback's target wins, and the newest settings are returned if weights
+    or an image have changed since. Raises ``SettingsError`` if no such settings are kept.
+    """
     history = store.history
     if to is not None:
         if entry := history.entry(to):

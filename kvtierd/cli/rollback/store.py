@@ -25,6 +25,7 @@ class SettingsHistoryAccess:
     """
 
     def __init__(self, main_file: Path, state: Path, client: ControlClient | None) -> None:
+        """Reads the history. Raises ``SettingsError`` if the history belongs to another settings file."""
         self.main_file = main_file
         self.client = client
         self._state = state
@@ -44,7 +45,11 @@ class SettingsHistoryAccess:
         return self.client.save_history().change if self.client is not None else self.history.change
 
     def record_rollback_target(self, entry_id: int) -> None:
-        """Records where a rollback goes, so that the next one goes there too if this one is interrupted."""
+        """Records where a rollback goes, so that the next one goes there too if this one is interrupted.
+
+        Without a client, writes the history file itself, and raises ``DaemonUnreachableError`` if a daemon holds the
+        state directory.
+        """
         if self.client is not None:
             self.client.save_history(returning_to=entry_id)
             return

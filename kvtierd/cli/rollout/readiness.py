@@ -15,6 +15,7 @@ MAX_STARTS: Final = 3
 
 
 def changed_units(change: pb.ReloadReply) -> set[str]:
+    """Returns the ids of the units that the change adds or alters; not of the units that the change removes."""
     return {*change.new_units, *change.stale_units, *change.changed_down_units}
 
 
@@ -65,6 +66,7 @@ def check_units(
 
 
 def _needs_restart(unit: pb.Unit, old: pb.Unit, change: pb.ReloadReply) -> bool:
+    """Returns whether the unit is stale or, unless a gateway, still has the process that the change replaces."""
     # A gateway is replaced in place and keeps its pid.
     is_old_process = unit.id in change.stale_units and unit.pid == old.pid and unit.kind != "gateway"
     return unit.stale or is_old_process
@@ -153,7 +155,10 @@ def _has_lost_gateway(before: pb.StatusReply, change: pb.ReloadReply, now: pb.St
 
 
 def check_lost_names(change: pb.ReloadReply, retired_names: Collection[str]) -> RolloutCheck | None:
-    """Returns a failed check if a name in use loses its last engine without being retired; else ``None``."""
+    """Returns a failed check if a name in use loses its last engine without being retired; else ``None``.
+
+    Also returns ``None`` if taking the change back could restore an API key.
+    """
     names = [name for name in change.lost_names if name not in retired_names]
     if not names or could_restore_api_key(change.changed_settings, ""):
         return None
@@ -165,7 +170,10 @@ def check_lost_names(change: pb.ReloadReply, retired_names: Collection[str]) -> 
 def check_new_outage(
     before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply
 ) -> RolloutCheck | None:
-    """Returns a failed check for an outage that has begun with this node's change; else ``None``."""
+    """Returns a failed check for an outage that has begun with this node's change; else ``None``.
+
+    An outage does not count if taking the change back could restore an API key.
+    """
     earlier = {outage.model for outage in before.outages}
     for outage in now.outages:
         is_own = now.node in outage.changed_nodes and outage.model not in earlier

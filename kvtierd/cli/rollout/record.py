@@ -36,5 +36,6 @@ def record_verdict(
 
 
 def _queue_not_recorded_warning(error: KvtierError) -> None:
+    """Adds to ``final_warnings``, unless the daemon is too old to keep a history."""
     if error.stable_code != "control.unsupported":  # an older daemon keeps no history
         final_warnings.add(f"the verdict was not recorded for kvtierctl rollback: {error.message}")

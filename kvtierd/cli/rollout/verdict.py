@@ -155,7 +155,11 @@ def sum_traffic(parts: Sequence[WindowTraffic]) -> WindowTraffic:
 def check_failures(
     name: str, before: WindowTraffic, after: WindowTraffic, limits: Thresholds
 ) -> RolloutCheck:
-    """Returns a check of the rise in the failure rate, which can fail on few requests and without a baseline."""
+    """Returns a check of the rise in the failure rate, which can fail on few requests and without a baseline.
+
+    FAIL needs a rate over the limit and ``MIN_FAILURES`` more failures than expected. Otherwise the result is UNKNOWN
+    without a rate, without a served request, or over the limit on too few requests; else PASS.
+    """
     if after.failure_rate is None:
         return RolloutCheck(
             name, RolloutResult.UNKNOWN, "not in the metrics" if after.requests else "no requests"
@@ -246,6 +250,7 @@ def _why_cold(
 def _check_ttft(
     percentile: int, before: WindowTraffic, after: WindowTraffic, limits: Thresholds
 ) -> RolloutCheck:
+    """Returns FAIL if the TTFT rose beyond both the allowed ratio and the noise, UNKNOWN without data, else PASS."""
     name = f"ttft_p{percentile}_seconds"
     old = quantile(before.ttft_buckets, percentile / 100)
     new = quantile(after.ttft_buckets, percentile / 100)
@@ -259,6 +264,7 @@ def _check_ttft(
 
 
 def _check_hit_rate(before: WindowTraffic, after: WindowTraffic, limits: Thresholds) -> RolloutCheck:
+    """Returns FAIL if the hit rate fell by more than allowed, UNKNOWN if either rate is missing, else PASS."""
     old = before.hit_rate
     new = after.hit_rate
     if old is None or new is None:

@@ -98,7 +98,10 @@ class RolloutWatch:
         self._gateway_baseline = WindowTraffic()
 
     def measure_baseline(self) -> None:
-        """Measures the traffic before the change, if there is something to compare later."""
+        """Waits for one window, and stores the traffic before the change.
+
+        Does nothing if the window is 0, no engine or gateway runs, or apply will change nothing or be refused.
+        """
         serving = any(u.kind in {"engine", "gateway"} and u.pid for u in self._status_before.units)
         plan = self._fetch_plan_if_changing() if self._limits.window_seconds and serving else None
         if plan is not None:
@@ -125,7 +128,11 @@ class RolloutWatch:
         return _has_unit_or_file_changes(self._change)
 
     def wait_for_verdict(self) -> tuple[RolloutVerdict, list[RolloutCheck]]:
-        """Waits for the units, compares the traffic with the baseline, and returns the verdict and its checks."""
+        """Waits for the units, compares the traffic with the baseline, and returns the verdict and its checks.
+
+        A lost name in use is BAD at once. Ready units give UNCHANGED if nothing changed, and READY, without a
+        comparison, if the window is 0 or a name is retired. Otherwise a changed engine that is stopped gives UNPROVEN.
+        """
         if loss := check_lost_names(self._change, self._retired_names):
             return RolloutVerdict.BAD, [loss]
         plan = self._fetch_plan()
@@ -191,7 +198,8 @@ class RolloutWatch:
     def _compare_traffic(self, plan: NodePlan, ready: list[pb.Unit]) -> list[RolloutCheck]:
         """Measures windows until the traffic checks are final, and returns the checks.
 
-        If a unit ends or an outage begins meanwhile, returns only that failed check.
+        If a unit ends or an outage begins meanwhile, returns only that failed check. Returns no checks if ``ready`` has
+        neither a serving engine nor a changed gateway.
         """
         limits = self._limits
         changed = changed_units(self._change)
@@ -293,6 +301,7 @@ class RolloutWatch:
         return self._client.status()
 
     def _scrape_metrics(self, plan: NodePlan) -> _Scrape:
+        """Returns the engines' and the gateway's metrics, without those that cannot be scraped."""
         scraper = self._scraper
         plugins = self._plugins
         targets = {

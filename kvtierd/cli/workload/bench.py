@@ -198,7 +198,7 @@ def run(
 
 
 def _exit_if_run_failed(result: dict[str, Any], max_error_share: float) -> None:
-    """Exits with 130 if the run was interrupted, and with 1 if it gave up or too many requests failed."""
+    """Exits with 130 if the run was interrupted; with 1 if it gave up, no request succeeded, or too many failed."""
     summary = result["summary"]
     if result["ended"] == "interrupted":
         raise typer.Exit(130)
@@ -224,6 +224,10 @@ def _build_load_settings(
     timeout: float = 600.0,
     deadline: float | None = None,
 ) -> LoadSettings:
+    """Returns the load for these options. The default arrival is poisson with a ``rate``, and closed without.
+
+    Raises ``UsageError`` for an unknown arrival or API, and for a rate that the arrival lacks or does not take.
+    """
     from kvtierd.workload.load.runner import Arrival, LoadSettings
 
     arrival_kind = arrival or ("poisson" if rate is not None else "closed")
@@ -257,6 +261,7 @@ def _build_load_settings(
 
 
 def _parse_extra_fields(text: str) -> dict[str, Any]:
+    """Parses --extra. Raises ``UsageError`` unless the text is a JSON object without the load generator's fields."""
     try:
         value = json.loads(text)
     except ValueError as error:
@@ -277,6 +282,10 @@ def _resolve_load_target(
     settings: Path | None,
     socket: Path | None,
 ) -> LoadTarget:
+    """Returns the target for ``url``, or asks the daemon for ``engine``; ``UsageError`` unless just one is given.
+
+    With ``url``, a daemon that the operator has named is asked whether the server is emulated; a failure is ignored.
+    """
     from kvtierd.workload.load.target import address_target, engine_target, is_emulated_at
 
     if (url is None) == (engine is None):

@@ -192,6 +192,7 @@ def demo(
 
 
 def _run_cache_comparison(node: DemoNode, say: _StepPrinter) -> Report:
+    """Restarts and measures the engine without a cache, with L1, and with the pool; returns the written report."""
     from kvtierd.workload.demo_compare import run_demo_comparison
 
     say.begin_step("Comparing no cache, L1 alone, and L1 with the pool, on more text than L1 holds")

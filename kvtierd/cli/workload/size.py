@@ -325,6 +325,7 @@ def size(
 
 
 def _check_version_syntax(text: str) -> None:
+    """Raises ``UsageError`` unless the text is a PEP 440 version."""
     from packaging.version import InvalidVersion, Version
 
     try:
@@ -342,6 +343,10 @@ def _parse_ssd_options(
     evict_high: int | None,
     evict_low: int | None,
 ) -> SsdSetup | None:
+    """Returns the setup for sizing an SSD; ``None`` if neither ``dram`` nor ``ssd`` is given.
+
+    Otherwise raises ``UsageError`` if ``trace`` or ``dram`` is missing, or a size is invalid.
+    """
     if dram is None and ssd is None:
         return None
     if trace is None or dram is None:
@@ -367,6 +372,7 @@ def _parse_ssd_options(
 
 
 def _parse_size_option(option: str, text: str, min_bytes: int) -> int:
+    """Returns the size in bytes. Raises ``UsageError`` unless it is from ``min_bytes`` to ``_MAX_HOST_BYTES``."""
     try:
         size_bytes = parse_size(text)
         if not min_bytes <= size_bytes <= _MAX_HOST_BYTES:
@@ -383,6 +389,10 @@ def _check_demand_options(
     output_tokens: int | None,
     plot: Path | None,
 ) -> None:
+    """Raises ``UsageError`` for two demands, an incomplete demand, or a plot without a trace.
+
+    Also raises if the plot could not be drawn. Giving no demand is valid.
+    """
     if trace is not None and requests is not None:
         raise UsageError("--trace and --requests are two demands", hint="size for one of them at a time")
     if (requests is None) != (input_tokens is None) or (output_tokens is not None and requests is None):

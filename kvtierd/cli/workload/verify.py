@@ -216,7 +216,10 @@ def _fit_defaults(options: ProofOptions, subject: EngineUnderTest, context: type
 def _verify_handover(
     options: ProofOptions, key_file: Path | None, settings: Path | None, socket: Path | None, *, as_json: bool
 ) -> None:
-    """Tests the KV handover through this node's gateway, prints the result, and exits with 1 unless proved."""
+    """Tests the KV handover through this node's gateway, prints the result, and exits with 1 unless proved.
+
+    Raises ``WorkloadError`` if this node has no gateway, or no decode engine's plugin is installed.
+    """
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify.handover import prove_handover
@@ -254,7 +257,7 @@ def _verify_handover(
 
 
 def _wait_for_start(name: str, settings: Path | None, socket: Path | None, limit: WaitLimit) -> None:
-    """Polls until the engine serves, has ended or will not start, or until the time is over."""
+    """Polls until the engine serves, has ended or will not start. Returns without an error at the timeout too."""
     from kvtierd.cli.rollout.readiness import is_start_pending
     from kvtierd.workload.verify.engine_under_test import find_engine
 
@@ -278,7 +281,10 @@ def _wait_for_start(name: str, settings: Path | None, socket: Path | None, limit
 
 
 def _wait_for_saves(settings: Path | None, socket: Path | None) -> None:
-    """Waits out a pause of the pool's saves, in which the prompt would not reach L3."""
+    """Waits out a pause of the pool's saves, in which the prompt would not reach L3.
+
+    Returns without an error after ``SAVE_PAUSE_SECONDS``.
+    """
     deadline = time.monotonic() + SAVE_PAUSE_SECONDS
     with connect(settings, socket) as client:
         while client.status().saves_paused and time.monotonic() < deadline:

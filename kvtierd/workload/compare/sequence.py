@@ -1,4 +1,4 @@
-"""Runs a comparison. For each mode: restart the engine, purge the pool, send the load. Then restore the settings."""
+"""Restarts and measures the engine in each mode, purging the pool for the last. Then restores the settings."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def compare(
     The settings are restored on return and on any error.
 
     Raises:
-        KvtierError: a mode could not be set or measured.
+        KvtierError: a mode could not be set or measured; or no pool, a leftover drop-in, or results in the output.
     """
     unit = fetch_engine_unit(client, comparison.engine)
     modes = modes_for(unit.get("plugin") or "")
@@ -120,7 +120,8 @@ def _measure_mode(
 ) -> bool:
     """Runs a mode's cold and warm pass with one salt, and adds the run directories to ``outcome``.
 
-    Returns whether both passes finished. Raises the error of a failed pass.
+    Between the passes, waits for an engine with a pool to forget its misses. Returns whether both passes finished, and
+    sets ``outcome.ended`` if not. Raises the error of a failed pass.
     """
     target = engine_target(client, comparison.engine)
     salt = secrets.token_hex(4)

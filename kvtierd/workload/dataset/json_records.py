@@ -116,6 +116,7 @@ class _JsonStreamParser:
         self.expect("]")
 
     def read_value(self) -> Any:
+        """Consumes and returns the next JSON value. Raises ``WorkloadError`` if invalid, cut off or too long."""
         if not self.peek():
             raise self.syntax_error("the file ends inside the document")
         while True:

@@ -162,7 +162,10 @@ def _matches_block_size(requests: Sequence[TraceRequest], size: int) -> bool:
 
 
 def _is_incremental_turn(earlier: TraceRequest, turn: TraceRequest, block_tokens: int) -> bool:
-    """Returns whether a session's turn gives only its new tokens. Other traces repeat the chat history each turn."""
+    """Returns whether a session's turn gives only its new tokens. Other traces repeat the chat history each turn.
+
+    Such a turn has no timestamp, and either has no ids or does not begin with the earlier turn's first full block.
+    """
     if turn.timestamp_seconds is not None:
         return False
     # The id of a partial block changes when the block grows.

@@ -45,7 +45,10 @@ def parse_timestamp(value: Any, unit: TimeUnit) -> float | None:
 
 
 def detect_time_unit(records: Sequence[dict[str, Any]]) -> TimeUnit | None:
-    """Returns the unit of the records' timestamps; ``None`` if seconds and milliseconds are both plausible."""
+    """Returns the unit of the records' timestamps; ``None`` if seconds and milliseconds are both plausible.
+
+    Without numeric timestamps, returns "ms".
+    """
     times = [time for record in records if (time := parse_number(record.get("timestamp"))) is not None]
     if not times:
         return "ms"

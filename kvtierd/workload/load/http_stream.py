@@ -230,6 +230,10 @@ class _HttpConnection(asyncio.Protocol):
                 tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def data_received(self, data: bytes) -> None:
+        """Feeds the response to the sink, and wakes ``exchange`` at the end or on an error.
+
+        Data outside a request is dropped, and makes the connection unusable.
+        """
         if self._response_parser is None or self._done is None or self._done.done():
             self._closed = True  # unsolicited data: do not reuse the connection
             return
@@ -243,6 +247,7 @@ class _HttpConnection(asyncio.Protocol):
         return False
 
     def connection_lost(self, error: Exception | None) -> None:
+        """Fails a running request with ``HttpFaultError``, unless a clean close marks the end of the body."""
         self._closed = True
         if self._response_parser is None or self._done is None or self._done.done():
             return
@@ -277,7 +282,10 @@ class _ResponseParser:
         return self._in_body and self._headers.keys().isdisjoint({"content-length", "transfer-encoding"})
 
     def feed(self, data: bytes) -> bool:
-        """Parses more bytes into the sink, and returns whether the response is complete."""
+        """Parses more bytes into the sink, and returns whether the response is complete.
+
+        Raises ``HttpFaultError`` for invalid HTTP or an oversized head, and passes the sink's errors on.
+        """
         self.begun = True
         try:
             self._parser.feed_data(data)
@@ -297,6 +305,7 @@ class _ResponseParser:
         self._headers[name.decode("latin-1").lower()] = value.decode("latin-1").strip()
 
     def on_headers_complete(self) -> None:
+        """Passes the head to the sink, unless the status is 1xx."""
         status = self._parser.get_status_code()
         if status < 200:  # 100 Continue and the like: the real head follows
             self._headers = {}

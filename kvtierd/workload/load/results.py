@@ -53,7 +53,7 @@ class RunFiles:
             ) from error
 
     def add(self, record: RequestRecord) -> None:
-        """Appends a finished request (buffered)."""
+        """Appends a finished request (buffered). A write error goes to ``problem``, and later requests are dropped."""
         if self._requests is None:
             return
         try:
@@ -62,7 +62,7 @@ class RunFiles:
             self._record_write_error(REQUESTS_FILE, error)
 
     def flush(self) -> None:
-        """Flushes the buffer, so that a killed run loses few records."""
+        """Flushes the buffer, so that a killed run loses few records. An error goes to ``problem``."""
         if self._requests is None:
             return
         try:
@@ -141,7 +141,7 @@ def read_result(directory: Path) -> dict[str, Any]:
 
 
 def read_requests(directory: Path) -> list[RequestRecord]:
-    """Reads requests.jsonl, skipping a truncated line; a missing file gives an empty list.
+    """Reads requests.jsonl, skipping truncated and invalid lines; a missing file gives an empty list.
 
     Raises:
         WorkloadError: ``report.no-run``: it cannot be read as UTF-8 text.

@@ -118,6 +118,8 @@ class LoadRun:
     async def execute(self, stop: asyncio.Event) -> dict[str, Any]:
         """Runs the load, then writes and returns the result. Setting ``stop`` gives a partial result.
 
+        Before the measurement begins, ``stop`` raises ``KeyboardInterrupt``, and any failure removes the run's files.
+
         Raises:
             WorkloadError: nothing could be measured: the server does not answer, or nothing can be written.
         """
@@ -170,7 +172,11 @@ class LoadRun:
         return result
 
     async def _prepare(self) -> None:
-        """Checks or picks the model, detects the server's dialect, warms up, and reads the initial hit counters."""
+        """Checks or picks the model, detects the server's dialect, warms up, and reads the initial hit counters.
+
+        Raises ``WorkloadError`` if the named model is not served, or none is named and the server does not list exactly
+        one.
+        """
         self._say("asking the server what it serves")
         served = await self._client.list_models()
         if not self._settings.model and served is not None and len(served) == 1:
@@ -312,7 +318,10 @@ class LoadRun:
         return self._failed_in_a_row >= max(20, 2 * (self._settings.concurrency or 1))
 
     async def _run_session(self, session: LoadSession, lag: float) -> None:
-        """Sends a session's questions in turn with the chat history, and records each. Stops at the first failure."""
+        """Sends a session's questions in turn with the chat history, and records each. Stops at the first failure.
+
+        Waits out the delays between turns only for the arrival "trace".
+        """
         settings = self._settings
         messages: list[dict[str, str]] = []
         if session.system:

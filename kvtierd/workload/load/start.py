@@ -182,7 +182,9 @@ def _replay_notes(request: RunRequest, sessions: list[LoadSession], unit: TimeUn
 def run_load(
     request: RunRequest, target: LoadTarget, *, api_key: str | None = None, say: Say = lambda _: None
 ) -> tuple[dict[str, Any], KvtierError | None]:
-    """Runs the load on a new event loop. SIGINT and SIGTERM end it with a partial result.
+    """Runs the load on a new event loop, and writes the run's files into ``request.output``.
+
+    SIGINT and SIGTERM end the measurement with a partial result.
 
     Returns:
         The result, as in result.json, and the error from writing it, if any.

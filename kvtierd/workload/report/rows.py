@@ -32,7 +32,8 @@ def build_comparison_rows(results: Sequence[Mapping[str, Any]]) -> list[Row]:
 def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> str:
     """Returns why a speed-up of ``other`` over ``base`` would mislead; "" if the runs are comparable.
 
-    A speed-up is attributed to the cache, so ``other`` must have had more hits.
+    Both runs must be complete, have a success and the same load, and not be known to differ in emulation. A speed-up is
+    attributed to the cache, so ``other`` must have had more hits.
     """
     for name, run in (("this run", other), ("the first run", base)):
         summary = run["summary"]
@@ -56,7 +57,10 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
 
 
 def was_emulated(result: Mapping[str, Any]) -> bool | None:
-    """Returns whether a run was emulated; ``None`` if unknown, as for a foreign server or a run up to 0.3.0."""
+    """Returns whether a run was emulated; ``None`` if unknown, as for a foreign server or a run up to 0.3.0.
+
+    Without a record, a run on the reference engine counts as emulated.
+    """
     recorded: bool | None = result.get("emulated")
     source = (result.get("tiers") or {}).get("source", "")
     if recorded is None and source.endswith("read as refengine"):

@@ -30,10 +30,8 @@ def query_pool_support(
 ) -> SizingSupport:
     """Returns the block size and caveats with which the driver's engine can use the pool for this model.
 
-    The result is empty if the driver cannot tell. Without a version, the caveats name versions with other block sizes.
-
-    Raises:
-        PluginError: ``plugin`` is not installed.
+    The result is empty if the driver cannot tell, or if no ``plugin`` is named and the model is not hybrid. Without a
+    version, the caveats name versions with other block sizes. Raises ``PluginError`` if ``plugin`` is not installed.
     """
     if plugin is None and not model.is_hybrid:
         return SizingSupport()  # spares loading the plugins

@@ -209,7 +209,10 @@ def _with_conditions(figure: TokenFigure, conditions: tuple[str, ...]) -> TokenF
 
 
 def _size_for_workload(request: SizeRequest, bytes_per_token: float, result: Estimate) -> None:
-    """Stores in ``result`` the sizing for the request count or the trace, and writes a trace's plot if requested."""
+    """Stores in ``result`` the sizing for the request count or the trace, and writes a trace's plot if requested.
+
+    With ``request.ssd``, a trace gets the SSD curve and no pool.
+    """
     block_tokens = _choose_block_tokens(request.block_tokens, result)
     if request.requests is not None:
         _size_for_requests(request, request.requests, block_tokens, bytes_per_token, result)

@@ -71,7 +71,10 @@ class LoggedStart:
             self.capacity_writers.add(writer)
 
     def is_past(self, line: StartLine) -> bool:
-        """Returns whether this start has already passed the step that the line reports."""
+        """Returns whether this start has already passed the step that the line reports.
+
+        False for a line that reports neither a beginning nor a memory size.
+        """
         writer = line.writer
         if line.facts.begins:
             has_begun_before = (line.facts.begins, writer.replica or writer.name) in self._begun
@@ -183,6 +186,8 @@ def group_starts(lines: Sequence[StartLine]) -> list[LoggedStart]:
 
 def join_hosts(sources: dict[str, list[LoggedStart]]) -> None:
     """Moves the workers on an engine's other hosts, which log memory only, to the one source with a capacity.
+
+    Removes the joined sources. Does nothing unless exactly one source has a capacity.
 
     Changes ``sources`` in place. Each needs at least one start, oldest first; only its newest start is looked at.
     """

@@ -19,7 +19,7 @@ _TB: Final = 1000 * GB
 
 
 def check_plot(path: Path) -> None:
-    """Checks, before a long computation, that the plot can be written.
+    """Raises, before a long computation, unless the suffix is .png or .svg and directory and matplotlib exist.
 
     Raises:
         WorkloadError: ``sizing.plot``, ``workload.missing-package``.

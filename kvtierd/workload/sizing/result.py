@@ -32,7 +32,7 @@ class TraceResult:
 
     def hit_rate(self, blocks: float) -> float:
         """Returns the share of prompt tokens that hit in a pool of ``blocks`` blocks."""
-        # ``hit_rates`` has refused a trace without prompt tokens.
+        # ``compute_hit_rates`` has refused a trace without prompt tokens.
         return float(self.curve.hits(blocks)) * self.facts.block_tokens / self.rates.prompt_tokens
 
 

@@ -97,7 +97,7 @@ class Proof:
 
 
 async def verify_engine(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Proof:
-    """Runs the verification's steps, which may empty the engine's L1 and L2, and returns the result.
+    """Runs the verification's steps, which may empty L1 and L2 or restart the engine, and returns the result.
 
     A missed deadline is returned as a fault.
 
@@ -151,7 +151,10 @@ class _Verification:
             await self._prove_tiers()
 
     async def _probe(self) -> None:
-        """Sends a probe if the engine may embed or only an answer is wanted, and sets ``answered`` if that suffices."""
+        """Sends a probe if the engine may embed or only an answer is wanted, and sets ``answered`` if that suffices.
+
+        Does nothing for an engine without a planned generation request.
+        """
         spec = self._subject.spec
         driver = self._subject.driver
         generation = spec.talk.generation if spec.talk else None
@@ -210,6 +213,8 @@ class _Verification:
 
     async def _run_cold_step(self) -> VerifyStep:
         """Runs the cold step. If the engine refuses the prompt, shortens it for all steps and retries, or raises.
+
+        A retry needs status 400 or 413, and a known token limit that leaves at least ``MIN_LENGTH`` characters.
 
         The prompt is shortened only after a refusal, since only the engine knows its number of tokens.
         """
@@ -317,7 +322,10 @@ class _Verification:
             return False
 
     async def _check_flush_allowed(self, sample: EngineObservation | None) -> None:
-        """Raises ``verify.in-use`` without --yes if the engine may be in use, since a flush drops others' blocks."""
+        """Raises ``verify.in-use`` without --yes if the engine may be in use, since a flush drops others' blocks.
+
+        Unknown counters count as use. May send one probe to the engine.
+        """
         if self._options.yes:
             return
         query_tokens = None if sample is None else sample.l1_query_tokens
@@ -340,7 +348,10 @@ class _Verification:
         )
 
     async def _empty_l1_and_l2(self) -> bool:
-        """Empties L1 and L2 by a restart, a flush or filler prompts. Records a fault and returns False if impossible."""
+        """Empties L1 and L2 by a restart, a flush or filler prompts. Records a fault and returns False if impossible.
+
+        If L1 is off and no restart is wanted, does nothing and returns True.
+        """
         subject = self._subject
         if self._options.restart:
             if subject.restart is None:
@@ -409,7 +420,10 @@ class _Verification:
         return True
 
     async def _wait_for_l3_writes(self, wanted_tokens: int) -> None:
-        """Waits until the L3 write counter is high enough and stable, or for a fixed time without such a counter."""
+        """Waits until the L3 write counter is high enough and stable, or for a fixed time without such a counter.
+
+        Stops polling without an error after a third of the deadline.
+        """
         self.current_step = "writing to L3"
         sample = await self._scrape()
         if sample is None or sample.l3_written_tokens is None:
