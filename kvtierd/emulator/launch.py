@@ -58,7 +58,7 @@ def prepare(root: Path, ascend_home: Path) -> None:
     Each launch does so. Where units run as other users, who may not write to ``root``, its owner has to do it first.
 
     Raises:
-        EmulatorError: ``root`` or its shared memory cannot be used.
+        EmulatorError: ``ascend_home`` has no driver, or ``root`` or its shared memory cannot be used.
     """
     root = root.resolve()
     if not (ascend_home / "driver" / "version.info").is_file():
@@ -162,7 +162,10 @@ def _with_redirection(env: Mapping[str, str], root: Path, library: Path) -> dict
 
 
 def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
-    """Enters the emulation and executes ``argv``. Raises ``EmulatorError`` on failure."""
+    """Prepares ``root``, and replaces this process with ``argv`` in the emulation.
+
+    Raises ``EmulatorError`` if ``env`` has no ASCEND_HOME_PATH, or if the preparation or the exec fails.
+    """
     home = env.get("ASCEND_HOME_PATH", "")
     if not home:
         raise EmulatorError(

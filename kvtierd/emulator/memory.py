@@ -43,7 +43,10 @@ def short_link_for(root: Path) -> Path:
 
 
 def share_memory(root: Path, cluster: str) -> None:
-    """Links ``root`` to the memory that this user's hosts of that cluster share, unless it has a link already."""
+    """Links ``root`` to the memory that this user's hosts of that cluster share, unless it has a link already.
+
+    Creates ``root`` if it is missing, and ignores errors.
+    """
     with contextlib.suppress(OSError):  # ``prepare`` reports a root that cannot be used
         root.mkdir(parents=True, exist_ok=True)
         (root / MEMORY_OF).symlink_to(_CLUSTERS / str(os.geteuid()) / cluster)
@@ -112,7 +115,10 @@ def _remove_memory_dir(name: Path) -> None:
 
 
 def make_shared_directory(directory: Path) -> None:
-    """Creates a directory that all users may write. Its path is predictable, so another user's is refused."""
+    """Creates a directory that all users may write.
+
+    The path is predictable, so a link, or a directory of neither this user nor root, raises ``EmulatorError``.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     status = directory.lstat()
     if not stat.S_ISDIR(status.st_mode) or not _is_owned_by_user_or_root(status):

@@ -37,7 +37,7 @@ _NO_INIT = re.compile(r"docker-init|catatonit|container-init")
 
 
 def main() -> int:
-    """Runs the container and returns its exit status."""
+    """Runs the container and returns its exit status; ``EXIT_FATAL`` or ``EXIT_TRY_AGAIN`` if docker fails."""
     options = _parse_options()
     try:
         return _ContainerRun(options).run()
@@ -132,7 +132,10 @@ class _ContainerRun:
         return [f"--label={OWNER_LABEL}={self._options.owner}", *options, image, *command]
 
     def _create_and_run(self, arguments: list[str]) -> int:
-        """Creates, runs and removes the container, and returns its exit status."""
+        """Creates, runs and removes the container, and returns its exit status.
+
+        If a stop signal came before the start, the container never runs and the status is that of SIGTERM.
+        """
         created = self._docker.call("create", *arguments, seconds=CHANGE_SECONDS)
         sys.stderr.write(created.stderr)
         self._id = created.stdout.strip()
@@ -224,7 +227,10 @@ def find_shell_preload(docker: DockerClient, image: str, shell: str) -> str:
 
 
 def _report_exit(state: ContainerState) -> int:
-    """Returns the exit status of a container that has ended, and prints any cause that its own output cannot show."""
+    """Returns the exit status of a container that has ended, and prints any cause that its own output cannot show.
+
+    Raises ``HostError`` if docker has no init program. A container that never ran does not give 0.
+    """
     if _NO_INIT.search(state.error):
         # ``_ContainerRun.run`` recognises this message, and tries again without --init.
         raise HostError(state.error)

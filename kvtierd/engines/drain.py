@@ -1,7 +1,7 @@
 """Waits until an engine has no requests, up to a deadline, and reports how many are left.
 
 kvtierd is not in the request path, so it cannot reject requests: the engine must be taken out of the gateway
-(``node.gateway`` does that) or load balancer first.
+(``gateway.membership`` does that) or load balancer first.
 """
 
 from __future__ import annotations

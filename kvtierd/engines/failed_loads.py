@@ -109,7 +109,10 @@ class FailedLoads:
     def record_genuine(
         self, unit: str, instance: str, line: str, report: EngineObservation, now_seconds: float
     ) -> int:
-        """Records a genuine report of failed loads, and returns how many of the loads are new."""
+        """Records a genuine report of failed loads, and returns how many of the loads are new.
+
+        Marks the run as failed and drops the unit's unconfirmed reports, unless the last daemon has read the line.
+        """
         output = self._register_line(unit, instance, line)
         if output is None:
             return 0
@@ -131,7 +134,10 @@ class FailedLoads:
             self._record_unconfirmed(unit, instance, now_seconds, may_be_real=False)
 
     def confirm(self, unit: str, sign_seconds: float) -> int:
-        """Accepts the deferred reports near the time of a sign outside the log, and returns their new loads."""
+        """Accepts the deferred reports near the time of a sign outside the log, and returns their new loads.
+
+        If any report is accepted, the run is marked as failed and the unit's other unconfirmed reports are dropped.
+        """
         output = self._outputs.get(unit)
         if output is None:
             return 0

@@ -77,10 +77,11 @@ class IdentityController:
         return list(self._problems)
 
     async def prepare(self, spec: UnitSpec) -> UnitSpec:
-        """Reads the engine's weights, and returns the specification with their identity filled in.
+        """Reads the engine's weights, stores their identity, and returns the specification with that filled in.
 
-        It also concludes the load check of the previous run, exchanges heartbeats with the partners, and begins the
-        load check of the new run.
+        First concludes the load check of the previous run, which raises ``UnitError`` if the weights keep changing. A
+        unit without weights is then returned unchanged. For other units, also exchanges heartbeats with the partners
+        and begins the load check of the new run.
         """
         key_plan = spec.kv_keys
         if key_plan is None or not key_plan.weights:
@@ -108,12 +109,15 @@ class IdentityController:
             problem=sampled[version].problem,
             by_name=sampled[version].by_name,
         )
-        # Before ``fill``, which saves both records at once.
+        # Before ``record_start_and_fill``, which saves both records at once.
         self._begin_load_check(spec, key_plan, sampled[VERSION], self._shared_id(spec, version))
         return self._identities.record_start_and_fill(spec, key_plan, started, sampled[version].options)
 
     def run_round(self, plan: NodePlan) -> None:
-        """Updates ``local_keys``, ``notes`` and the problems, and starts due checks of weights in the background."""
+        """Updates ``local_keys``, ``notes`` and the problems, and starts due checks of weights in the background.
+
+        A check queues the restart of an engine whose keys no longer fit its partners'.
+        """
         engines = [unit for unit in plan.units if unit.kind == "engine"]
         previous_keys = self.local_keys
         self.local_keys = tuple(self._keys_of(spec) for spec in engines)
@@ -176,7 +180,10 @@ class IdentityController:
             await self._node.membership.network.send_heartbeats(partner_nodes)
 
     async def _recheck_weights(self, spec: UnitSpec, key_plan: KeyPlan) -> None:
-        """Reads the engine's weights again, and queues its restart if its keys no longer fit them."""
+        """Reads the engine's weights again, exchanges heartbeats with its partners, and queues ``_needed_restart``.
+
+        Queues nothing if the weights are unreadable, the engine has restarted meanwhile, or this run was asked before.
+        """
         node = self._node
         instance = node.supervisor.instance(spec.id)
         sampled = await self._sample_weights(spec, key_plan)
@@ -204,7 +211,11 @@ class IdentityController:
             node.queue_restart(restart)
 
     def _needed_restart(self, spec: UnitSpec, *, weights_changed: bool) -> Restart | None:
-        """Returns the restart that gives the engine the right keys, or ``None`` if it needs none."""
+        """Returns the restart that gives the engine the right keys, or ``None`` if it needs none.
+
+        A restart is needed if a partner has other keys and this engine's would change, or if another part has version
+        1. The restart is urgent, unless a single-host engine only has an earlier release's keys for unchanged weights.
+        """
         keys = self._keys_of(spec)
         # Of partners that differ, only those restart that would get another id by it.
         if any(

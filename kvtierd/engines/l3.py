@@ -48,6 +48,9 @@ class L3Control:
     ) -> pb.SwitchL3Reply:
         """Attaches or detaches L3, waiting up to ``wait_seconds`` for the engine to be idle.
 
+        Stores the new state and adds an event; a detach may drain the pool. A second switch at the same time, or an
+        attach after the weights were replaced, is refused with ``UnitError``.
+
         Raises:
             UnitError: the engine does not support it, is not running, stayed busy, refused, or restarted meanwhile.
         """
@@ -72,9 +75,10 @@ class L3Control:
     async def _switch_and_record(
         self, spec: UnitSpec, calls: tuple[HttpCall, ...], *, on: bool, wait_seconds: float, by: str
     ) -> pb.SwitchL3Reply:
-        """Sends the calls that attach or detach L3, stores the new state, and adds an event, also on a failure.
+        """Sends the calls that attach or detach L3, stores the new state, and adds an event.
 
-        The pool is drained during a detach. The caller holds the engine's lock.
+        An attach first refuses replaced weights and releases unused ranks; a detach drains the pool if needed. A
+        failure adds a warning event and raises ``UnitError``. The caller holds the engine's lock.
         """
         node = self._node
         result = "attached" if on else "detached"

@@ -64,7 +64,10 @@ class LoadCheck:
         self._changes: dict[str, list[str]] = collections.defaultdict(list)
 
     async def finish_last_run(self, unit: str) -> None:
-        """Concludes a run that ended before its proof. Raises ``UnitError`` if the files keep changing."""
+        """Ends the check of a run that exited before its proof, and reports if the run may have stored wrong blocks.
+
+        Raises ``UnitError`` if the files have changed during ``MAX_CHANGED_STARTS`` starts in a row.
+        """
         if unit in self._identities.unproven_loads:
             await self._starts[unit].reading.close()
         if unit in self._identities.unproven_loads:  # the work that was just closed may have concluded it
@@ -94,6 +97,8 @@ class LoadCheck:
     def check_readiness(self, spec: UnitSpec, instance: str, other_parts: PartRunsByNode) -> str | None:
         """Returns why the engine is not ready, or ``None``, and starts the final comparison once it has loaded.
 
+        An engine is ready once its load is proven. A follower part is ready unless a file has changed.
+
         This is the last readiness check. Call it only once the engine has generated a token, or need not.
         """
         load = self._identities.unproven_loads.get(spec.id)
@@ -113,7 +118,10 @@ class LoadCheck:
         return None if start.is_follower else f"{format_identity_paths(load.keys)} must be read once more"
 
     def run_round(self) -> None:
-        """Starts the due comparisons of unproven loads, restarts engines whose files changed, and concludes ended runs."""
+        """Starts the due comparisons of unproven loads, and queues the restart of engines whose files changed.
+
+        For a run that has ended unproven, reports in the background if the run may have stored wrong blocks.
+        """
         for unit, load in self._identities.unproven_loads.items():
             start = self._starts[unit]
             view = self._node.view(unit)

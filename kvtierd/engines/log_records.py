@@ -23,7 +23,10 @@ class LogRecord(NamedTuple):
 
 
 def split_records(line: str, tag: str) -> list[LogRecord]:
-    """Splits a line before each tag. A record follows other text if that text's process has not ended its line."""
+    """Splits a line before each tag. A record follows other text if that text's process has not ended its line.
+
+    The untagged start of a ``Continuation`` is dropped.
+    """
     pieces = line.split(tag) if tag else [line]
     for index in range(1, len(pieces)):
         # Older vLLMs write the name of the process before the tag.
@@ -58,7 +61,8 @@ class ReportChecker:
     def check_record(self, text: str, *, has_report: bool, may_lack_beginning: bool) -> ReportOrigin:
         """Returns the origin of any report in a tagged record, and remembers that origin for the record's header.
 
-        Call it for each tagged record.
+        The origin is ``CLIENT`` unless the first line under a warning's or error's header has a report. It is then
+        ``ENGINE``, or ``UNKNOWN`` with ``may_lack_beginning``. Call this for each tagged record.
         """
         header = _problem_header(text)
         if not header:

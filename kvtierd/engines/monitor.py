@@ -61,6 +61,8 @@ class EngineMonitor:
     def run_round(self, plan: NodePlan) -> None:
         """Updates the watches for hangs, handovers, failed loads and output, and starts a scrape if one is due.
 
+        The watches send probes, degrade engines, and report fatal lines to the supervisor; they queue no restart.
+
         New runs are followed at once. Scrapes run in the background, every ``[observe] interval``.
         """
         node = self._node
@@ -92,7 +94,10 @@ class EngineMonitor:
         return [f"{unit}: {text}" for problems in sources for unit, text in sorted(problems.items())]
 
     def _record_sample(self, unit_id: str, sample: TimedObservation) -> None:
-        """Passes a scrape to the watches for benefit, handovers and failed loads."""
+        """Passes a scrape to the watches for benefit, handovers and failed loads.
+
+        That can degrade a decode engine, and confirm failed loads that were only logged so far.
+        """
         self.benefits.record_sample(unit_id, sample)
         self.handovers.record_sample(unit_id, sample)
         self._evidence.record_metrics(unit_id, sample.observation.l3_failed_tokens, monotonic_seconds())

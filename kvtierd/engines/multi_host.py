@@ -118,11 +118,14 @@ class MultiHostEngines:
             pairing.order = order
 
     def why_not_start(self, unit: str) -> str | None:
-        """Returns why this node's part must wait for the others before it starts."""
+        """Returns a reason while another part has stopped or failed, or is paired with the last run; else ``None``."""
         return why_not_start(self._node.name, self.other_parts(unit))
 
     def why_not_stop(self, unit: str) -> str | None:
-        """Returns why a follower may not stop yet: its head needs it to finish the engine's requests."""
+        """Returns a reason for a follower whose head still runs after an operator's stop; else ``None``.
+
+        The head needs its followers to finish the engine's requests.
+        """
         head_node = self._remote_head_node(unit)
         head = self.other_parts(unit).get(head_node)
         if head is not None and head.running and self._pairings[unit].order == OperatorOrder.STOP:
@@ -199,7 +202,10 @@ class MultiHostEngines:
         )
 
     def _waiting_requester(self, unit: str) -> str:
-        """Returns who has asked for the unit's oldest waiting restart, or "". A follower passes that on to its head."""
+        """Returns who has asked for the unit's oldest waiting restart, or "". A follower passes that on to its head.
+
+        Restarts that may be halted, or that have a successor, do not count.
+        """
         for restart in self._node.restarts.requests:
             # A request that has not been judged yet may be halted.
             may_be_halted = restart.waits_for in {None, WaitReason.READING, WaitReason.HALT}
@@ -218,7 +224,7 @@ class MultiHostEngines:
         return restart if restart.before.instance == view.instance else None
 
     def _end_broken_run(self, view: UnitView, reason: str) -> None:
-        """Restarts a run that has lost a partner, and kills it if it does not stop soon."""
+        """Queues an urgent restart of a run that has lost a partner, or kills it after ``STOP_SECONDS`` of stopping."""
         if view.state is UnitState.STOPPING:
             if unix_seconds() - view.since_unix_seconds >= STOP_SECONDS:
                 self._tasks.start(f"end {view.id}", self._kill(view.id))
@@ -234,7 +240,10 @@ class MultiHostEngines:
             await self._node.supervisor.kill_now(unit)
 
     def _restart_if_asked(self, view: UnitView, others: PartRunsByNode) -> None:
-        """Queues the head's restart while a follower asks for one, under the usual constraints."""
+        """Queues the head's restart while a follower asks for one, under the usual constraints.
+
+        Drops the waiting request once no follower asks any more.
+        """
         partners = self._pairings[view.id].partners
         requesters = {}
         for name, run in others.items():

@@ -87,7 +87,10 @@ class OutputObserver:
         self.failed_loads = FailedLoads(LINES_BEFORE)
 
     def watch(self, engines: Mapping[str, tuple[str, EngineDriver]]) -> None:
-        """Follows exactly these engines: unit id -> (instance id, driver). Returns at once."""
+        """Follows exactly these engines: unit id -> (instance id, driver). Returns at once.
+
+        The readings and problems of all other runs are discarded.
+        """
         for unit_id, run in list(self._runs.items()):
             current_instance, _ = engines.get(unit_id, ("", None))
             if current_instance != run.instance:
@@ -125,7 +128,10 @@ class OutputObserver:
         return error.describe()
 
     def forget_survived_crash(self, unit_id: str, *, is_serving: bool, now_seconds: float) -> None:
-        """Forgets a fatal error after which the engine has served for longer than a crash takes."""
+        """Times how long the engine serves after a fatal line, and forgets the crash after ``CRASH_SECONDS``.
+
+        Applies only to engines into whose log clients can write.
+        """
         run = self._runs[unit_id]
         if not (is_serving and run.parser.logs_client_text and run.parser.crash):
             run.serves_despite_crash_seconds = None

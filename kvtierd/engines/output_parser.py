@@ -170,6 +170,7 @@ class OutputParser:
         return parsed
 
     def _why_disable_driver(self) -> str | None:
+        """Returns "fails" or "is too slow" at the limits, else ``None``; always ``None`` with ``logs_client_text``."""
         if self.logs_client_text:
             return None  # or a few awkward requests would hide all later failed loads
         if self._errors >= MAX_ERRORS:

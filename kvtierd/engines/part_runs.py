@@ -128,7 +128,11 @@ class Pairing:
     def why_not_restart(
         self, local_run: PartRun, others: PartRunsByNode, head: str, *, for_settings: bool
     ) -> str | None:
-        """Returns why a working part may not be restarted now. ``head`` is the head's node, or "" if it is this one."""
+        """Returns why this part may not be restarted now, or ``None``. A broken or ended part always may.
+
+        A paired follower leaves the restart to its head. A ready part waits for a silent partner, and a restart
+        ``for_settings`` for partners with the old settings. ``head`` is the head's node, or "" if that is this node.
+        """
         paired = {name: others.get(name) for name in self.partners}
         if self.broken or not local_run.running:
             return None
@@ -145,7 +149,7 @@ class Pairing:
 
 
 def why_not_start(local_node: str, others: PartRunsByNode) -> str | None:
-    """Returns why this node's part must wait before it starts."""
+    """Returns a reason while another part has stopped or failed, or is still paired with this node; else ``None``."""
     for name, other in others.items():
         # This part has ended, but its partner has not followed yet. Parts connect only at their start,
         # so a new run here could not work with that one.

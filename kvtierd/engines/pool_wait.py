@@ -119,7 +119,11 @@ class PoolWait:
         self.parts = EngineParts(node)
 
     def begin_or_check_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Returns why the engine must still wait for the pool, or ``None``. The first reason starts the wait's timer."""
+        """Returns why the engine must still wait for the pool, or ``None``. The first reason starts the wait's timer.
+
+        After the time limit, an engine that has no L3 or joins by itself gets ``None``. Any other engine waits until
+        ``update_units`` turns its L3 off, or without limit if it needs the pool.
+        """
         why = self._why_no_pool(spec, views) or self._why_no_pool_elsewhere(spec)
         plan = self._node.plan
         # ``awaits_pool`` marks the variant with L3 off that ``without_pool`` makes. Its wait is already over.
@@ -170,7 +174,10 @@ class PoolWait:
         return PoolUse.USUAL if wait.since is None else PoolUse.WAITING
 
     def _update_engine(self, spec: UnitSpec, plan: NodePlan) -> UnitSpec:
-        """Updates the engine's timers, problem and restart. Returns the specification with which it should run now."""
+        """Returns the specification with which the engine should run now, with L3 on or off.
+
+        Updates the engine's timers and pool problem, and queues or drops the restart that would switch its L3.
+        """
         node = self._node
         # Both read ``since``, so they come before it is reset below.
         self._update_join_timer(spec)
@@ -216,7 +223,10 @@ class PoolWait:
         return any(part and part.state == PartState.WAITING for part in self._other_parts(spec).values())
 
     def _should_start_with_l3_off(self, spec: UnitSpec, view: UnitView, plan: NodePlan) -> bool:
-        """Returns whether the engine, or another part of it, has waited long enough to start with L3 off."""
+        """Returns whether the wait is over, the action after it is "restart", and no other part is stopped or silent.
+
+        Returns false for a running engine, unless another of its parts is waiting.
+        """
         if view.pid is not None and not self._is_another_part_waiting(spec):
             return False
         return (

@@ -1,7 +1,7 @@
 """The engines' readiness check: an engine is ready once it has generated a token, or an embedding if that is its work.
 
 An open port is not enough: vLLM answers /health before it can generate, and an engine whose worker died keeps
-answering. The check runs once per instance, after the probes pass; then ``node.hangs`` watches the engine.
+answering. The check runs once per instance, after the probes pass; then ``engines.hangs`` watches the engine.
 """
 
 from __future__ import annotations

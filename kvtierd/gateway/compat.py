@@ -9,7 +9,10 @@ RestartClaim = Literal["", "waiting", "running"]
 
 
 def restart_turn(claims: Mapping[str, RestartClaim], holder: str) -> str:
-    """Returns the node that may restart an engine, among nodes before 0.5.0. It keeps the turn while it claims it."""
+    """Returns the node that may restart an engine, among nodes before 0.5.0; "" if none claims the turn.
+
+    ``holder`` keeps the turn while it claims it. Otherwise running restarts go first, and then the lowest name.
+    """
     if claims.get(holder):
         return holder
     restarting = [node for node, claim in claims.items() if claim == "running"]

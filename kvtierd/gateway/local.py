@@ -122,7 +122,7 @@ class LocalGateway:
         return view.pid if view else None
 
     def why_not_start(self) -> str | None:
-        """Returns why the gateway may not start yet."""
+        """Returns a reason while the list of workers is unwritten or has the last launcher's ports; else ``None``."""
         if self._write_problem:
             return self._write_problem
         if self._lists_launchers_ports:
@@ -137,7 +137,9 @@ class LocalGateway:
     async def accept_report(self, sender: str, report: WorkerReport) -> Confirmation:
         """Stores a node's report, rewrites the worker file, and returns which of its workers the gateway routes to.
 
-        It also decides which node has the turn to restart.
+        Also decides which node has the turn to restart, and removes workers that kvtierd did not list. A peer's
+        unchanged, confirmed report gets the last answer. A node without a gateway stores only its own report, and
+        answers "not running".
         """
         plan = self._plan
         if plan is None and sender != self.name:
@@ -284,7 +286,7 @@ class LocalGateway:
             routed = self.placeholders.record_routable(
                 {name for name, state in states.items() if state.routable}
             )
-            # ``observe`` returns a subset of the ids that it was given, so each is in ``states``.
+            # ``record_routable`` returns a subset of the ids that it was given, so each is in ``states``.
             in_flight = {name: max(0, states[name].in_flight or 0) for name in routed}
             self.routed = in_flight.keys()
             self._last_answer = Confirmation(
@@ -298,7 +300,9 @@ class LocalGateway:
             await self._remove_unlisted(plan, states)
 
     async def _remove_unlisted(self, plan: GatewayPlan, states: dict[str, WorkerState]) -> None:
-        """Removes the gateway's workers that kvtierd did not list, and adds an error event for each.
+        """Removes up to ``MAX_REMOVALS`` workers that kvtierd did not list, and adds one error event for each.
+
+        Does nothing while the list cannot be written, or within ``UNLISTED_SECONDS`` of the daemon's start.
 
         Whoever has the admin key can add one, and it would get prompts and the clients' key.
         """

@@ -317,9 +317,9 @@ class GatewayMembership:
         )
 
     def why_not_our_turn(self) -> str | None:
-        """Returns why this node may not restart an engine now.
+        """Returns a reason while another node has the turn to restart, or no answer is as new as this node's claim.
 
-        The first gateway's node that answers decides; if none answers, the restart goes ahead.
+        The first gateway's node that answers decides; if none answers, or outside a cluster, returns ``None``.
         """
         if not self._node.membership.is_clustered:
             return None

@@ -55,6 +55,8 @@ class Placeholders:
     ) -> list[Worker]:
         """Returns a placeholder worker for each name in ``known`` that no engine serves yet, opening servers as needed.
 
+        Returns no placeholders after ``close``, or if any engine's served name is unknown.
+
         ``launcher`` is the gateway's unit if ``run_smg.py`` is its command, whether it runs or not.
         """
         # Calls must not overlap, or a name could get two servers. ``LocalGateway`` calls this under its write lock.
@@ -131,7 +133,7 @@ class Placeholders:
     async def _open_servers(self, names: list[str], launcher: UnitView | None) -> dict[str, int]:
         """Opens placeholder servers in the launcher, or in the daemon if the gateway cannot.
 
-        Returns the ports by name.
+        Returns the ports by name; empty while the launcher is down or does not listen yet.
         """
         if launcher is None:
             return await self._own_servers.open(names)

@@ -170,7 +170,10 @@ class Launcher:
         self._child, self._channel = self._start_child(argv)
 
     def run(self) -> NoReturn:
-        """Serves restart requests until SIGTERM or the end of the current child."""
+        """Serves restart requests until SIGTERM or the end of the current child, which exits with status 1.
+
+        In both cases, closes the ports and terminates all children.
+        """
         try:
             while True:
                 readable = _wait_readable([self._channel, self._control], 1 if self._draining else None)
@@ -250,7 +253,10 @@ class Launcher:
 
 
 def _read_key_file(path: str) -> str:
-    """Reads a key from its file, by the same rules as ``kvtierd.base.secrets.files``."""
+    """Returns the last word of a key file, by the same rules as ``kvtierd.base.secrets.files``.
+
+    Raises ``StartError`` if the file is unreadable, a link, open to other users, or has no valid key.
+    """
     try:
         with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             mode = os.fstat(file.fileno()).st_mode

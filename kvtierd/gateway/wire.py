@@ -30,6 +30,7 @@ MAX_COUNTS = 64  # models and roles in one confirmation
 
 
 def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
+    """Converts a report, with only its first ``MAX_ENGINES`` engines."""
     request = pb.ReportWorkersRequest(
         restart=report.restart, retired_names=map(sanitize_line, report.retired_names)
     )

@@ -104,7 +104,10 @@ class Confirmation:
     traffic: Traffic | None = None
 
     def confirms(self, entry: EngineEntry) -> bool:
-        """Returns whether the gateway is known to route to the engine if it should, and not to if it should not."""
+        """Returns whether the gateway is known to route to the engine if it should, and not to if it should not.
+
+        An entry without a worker is always confirmed.
+        """
         if entry.worker is None:
             return True
         wanted = self.running and entry.listing != "out" and entry.worker.id not in self.excluded
@@ -154,7 +157,11 @@ def next_engine_entry(
 def _next_listing(
     view: UnitView, before: EngineEntry, now_unix_seconds: float, *, unfit: str, suspect: str
 ) -> tuple[Listing, str]:
-    """Returns the listing for this run of an engine, and why that is not "in". The first case that applies decides."""
+    """Returns the listing for this run of an engine, and why that is not "in".
+
+    A run that is down, stopping or ``unfit`` is "out". A ``suspect`` or unhealthy run is "fallback" if it was listed,
+    else "out". An adopted run keeps its listing for ``ADOPTED_SECONDS``, and then becomes "fallback".
+    """
     if view.pid is None or view.state is UnitState.STOPPING:
         return "out", f"it is {_STATE_PHRASES.get(view.state, view.state)}"
     if unfit:
@@ -206,6 +213,9 @@ def choose_workers(
     mixed_weights: bool = False,
 ) -> tuple[list[Worker], dict[str, str]]:
     """Returns the workers to list for the gateway on node ``here``, and by id why other offered workers are left out.
+
+    A worker is left out for an unfit or duplicate address, the wrong role or other weights, and as a fallback beside a
+    healthy engine.
 
     Each served name stands for one model, normally the one in the settings. While no engine runs that model, one of
     the models that do run under the name takes its place.

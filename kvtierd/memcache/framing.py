@@ -175,7 +175,10 @@ class FrameDecoder:
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[Frame]:
-        """Returns the frames that ``data`` completes, oldest first, and buffers the rest. Raises ``FramingError``."""
+        """Returns the frames that ``data`` completes, oldest first, and buffers the rest.
+
+        A bad header raises ``FramingError``, but only in the next call if good frames precede the header.
+        """
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed_bytes:
@@ -357,7 +360,7 @@ def finishes_read(opcode: int, raw: bytes) -> bool:
 
 
 def is_part_of_load(opcode: int, raw: bytes, *, has_rank: bool) -> bool:
-    """Returns whether a request may be a round trip of a load.
+    """Returns whether a request begins or finishes a read, or is a BATCH_QUERY of a client with a rank.
 
     A layer-wise worker asks for addresses with BATCH_QUERY.
     """

@@ -4,7 +4,7 @@ Each provider keeps a *list* of the keys in its memory. The MetaService changes 
 replays it with REGISTER whenever it connects. An *entry* of such a list is kept here as one ``bytes``, to save memory:
 MemCache's description of the blob, and then the key.
 
-Every function takes a whole frame, and raises ``FramingError`` if that has another layout.
+The parsers take a whole frame. Unless their docstring says otherwise, another layout raises ``FramingError``.
 """
 
 from __future__ import annotations

@@ -93,7 +93,10 @@ def unshare_mount_namespace() -> None:
 
 
 def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
-    """Joins the pool and prints the ready line. Returns ``None`` on success, else the exit status."""
+    """Joins the pool and prints the ready line. Returns ``None`` on success, else the exit status.
+
+    The status is 0 after a stop signal, ``EXIT_TRY_LATER`` after the deadline, or ``EXIT_REFUSED``.
+    """
     started = time.monotonic()
     call = LibraryCallThread(store.init, device)
     call.start()

@@ -60,7 +60,10 @@ class _RunningTotal:
     before: _CounterReading | None = None
 
     def record_value(self, raw: float, *, restarted: bool) -> str:
-        """Adds a raw value's increase to the total, allowing for restarts. Returns what is odd about the value, or ""."""
+        """Adds a raw value's increase to the total, allowing for restarts. Returns what is odd about the value, or "".
+
+        A fall to half or less counts as a restart, unless the next value is back up. A smaller fall is ignored.
+        """
         if restarted:
             self.total += raw
             self.raw = raw

@@ -438,7 +438,10 @@ def _tokens_since_start(observation: EngineObservation) -> dict[Tier, TierWindow
 
 
 def _tokens_by_tier(change: CounterIncrease, unit: str, problems: list[str]) -> dict[Tier, TierWindow]:
-    """Returns the token counts of the tiers that have any; implausible hits are dropped and added to ``problems``."""
+    """Returns the token counts of the tiers that have any; implausible hits are dropped and added to ``problems``.
+
+    Hits that exceed the lookups within ``MAX_HITS_PER_LOOKUP`` are cut to the lookups instead.
+    """
     by_tier: dict[Tier, TierWindow] = {}
     for tier in TIERS:
         queries = change.rounded_increase(f"{tier}_query")

@@ -115,7 +115,10 @@ class NpuWatch:
         await self._job.close()
 
     async def _poll(self, now_seconds: float) -> None:
-        """Runs npu-smi, stores the listing or the problem, and schedules the next poll, later after a failure."""
+        """Runs npu-smi, stores the listing or the problem, and schedules the next poll, later after a failure.
+
+        A missing npu-smi is no problem. An error other than ``KvtierError`` is raised again.
+        """
         try:
             npus, problems, _, fault = await read_npus(self._view, timeout_seconds=self._timeout_seconds)
         except Exception as error:

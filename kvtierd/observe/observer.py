@@ -171,7 +171,10 @@ class Observer:
         return self.snapshot
 
     def build_snapshot(self) -> Snapshot:
-        """Returns a new snapshot of the latest samples, without I/O. It works between steps and before the first."""
+        """Records the sources' latest samples, and returns a new snapshot without I/O.
+
+        Works between steps and before the first, and leaves ``snapshot`` as it is.
+        """
         now = self._clock()
         master, is_master = self._read_source("cluster", self._sources.cluster, ("", False))
         return self._builder.record_sample(

@@ -188,7 +188,11 @@ class PoolController:
         return self.pool
 
     async def step(self, sample: PoolInputs) -> None:
-        """Passes one sample to the state machine, executes the actions, reports a change and saves the state."""
+        """Passes one sample to the state machine, executes the actions, reports a change and saves the state.
+
+        The actions open or close the endpoint, cut its connections, unmount lost ranks or start a purge. A failed
+        unmount skips the remaining actions.
+        """
         for action in self._machine.step(sample):
             has_succeeded = await self._execute_action(action, sample)
             if action == PoolAction.UNMOUNT and not has_succeeded:
@@ -252,6 +256,8 @@ class PoolController:
     async def quiesce(self, removals: dict[str, str] | None = None) -> bool:
         """Lets loads and saves end and holds new requests, before a planned action. Returns whether that worked.
 
+        Returns false without an endpoint. A failure adds a warning event.
+
         A provider that has not heard of a removal would replay a key whose memory was reused, so replication is
         waited for in full unless ``removals``, from ``wait_for_no_removals``, are unchanged afterwards.
         """
@@ -271,12 +277,15 @@ class PoolController:
         return True
 
     async def purge(self, *, keys_can_return: bool = True) -> float:
-        """Empties the pool when the loads and saves under way have ended. Returns how long the removal took.
+        """Empties the pool, and returns the seconds that the removal took.
+
+        Only a serving pool with an endpoint first waits for loads, saves and writes to SSDs. Its endpoint serves again
+        afterwards, unless another action needs it closed.
 
         ``keys_can_return``: an endpoint that has missed the purge would let the providers replay their keys.
 
         Raises:
-            MemcacheError: the MetaService refused, or it or the endpoint did not answer in time.
+            MemcacheError: the MetaService refused, it or the endpoint did not answer, or writes to SSDs did not end.
         """
         async with self._purge_lock:
             if self._endpoint is None or self.view.phase != "serving":
@@ -370,7 +379,7 @@ class PoolController:
         return self.purged_seconds - started
 
     async def _is_endpoint_closed(self) -> bool:
-        """Asks the endpoint, and returns whether its mode is "recover" or "quiesce"."""
+        """Returns whether the endpoint's mode is "recover" or "quiesce"; false if no endpoint answers."""
         return self._endpoint is not None and await _fetch_endpoint_mode(self._endpoint) in {
             "recover",
             "quiesce",
@@ -402,14 +411,14 @@ class PoolController:
                 await self._purge_task
 
     async def _execute_action(self, action: PoolAction, sample: PoolInputs) -> bool:
-        """Executes an action of the state machine, a purge in the background.
+        """Starts a purge in the background, adds the event for kept blocks, or sends the endpoint a command.
 
         A failure adds a warning event and returns false.
         """
         try:
             if action == PoolAction.PURGE:
-                # This replaces no running task: the machine asks for no other purge until ``purge_ended``. ``close``
-                # cancels the task.
+                # This replaces no running task: the machine asks for no other purge until ``record_purge_end``.
+                # ``close`` cancels the task.
                 self._purge_task = spawn("purge the pool", self._purge_and_report(sample.why_purge))
             elif action == PoolAction.KEEP:
                 self._events.add(

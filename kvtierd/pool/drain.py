@@ -110,6 +110,9 @@ class PoolDrains:
     async def drain_while_leaving(self, spec: UnitSpec, unattended_seconds: float) -> AsyncIterator[bool]:
         """Keeps the pool drained while a unit leaves it, if a load could fail. Yields whether a drain was needed.
 
+        On exit, waits until the MetaService has dropped the unit's ranks. An endpoint instead waits for other drains on
+        entry, and its drain ends in the background.
+
         ``unattended_seconds`` is how long the action can go on after this daemon's death, as a stop does.
         """
         if spec.kind == "endpoint":
@@ -246,7 +249,11 @@ class PoolDrains:
                     await asyncio.sleep(POLL_SECONDS)
 
     async def _find_leaving_ranks(self, spec: UnitSpec) -> tuple[int, ...] | None:
-        """Returns the ranks whose memory leaves with the unit: empty if unknown, ``None`` if no drain is needed."""
+        """Returns the ranks whose memory leaves with the unit: empty if unknown, ``None`` if no drain is needed.
+
+        Only a unit with connected providers, or a follower's endpoint with clients, needs a drain, and only while the
+        endpoint answers.
+        """
         if spec.kind in {"meta", "gateway"} or self._endpoint() is None:
             return None
         status = await self._fetch_endpoint_status()
@@ -288,9 +295,10 @@ class PoolDrains:
     # -- every node's part
 
     async def take_step(self, step: str, drain: PoolDrain, pid: int | None = None) -> None:
-        """Takes one ``DrainStep`` on this node.
+        """Takes one ``DrainStep`` here: begins or ends the endpoint's drain, or waits for loads or leaving ranks.
 
-        ``pid`` is the process that leaves, if it is on this node. Raises ``KvtierError``.
+        ``pid`` is the process that leaves, if it is on this node. Raises ``KvtierError`` if the endpoint is missing or
+        fails, or the step is unknown.
         """
         endpoint = self._endpoint()
         if endpoint is None:

@@ -62,7 +62,10 @@ class JoinWait:
         return why if now < self._deferred_since_seconds[restart] + MAX_JOIN_SECONDS else None
 
     async def wait_before_switchover(self, limit_seconds: float) -> bool:
-        """Waits until no rank is joining, or the time is over. Returns whether any rank was joining."""
+        """Waits until no rank is joining, or the time is over. Returns whether any rank was joining at first.
+
+        A wait adds an event, and lasts ``MAX_JOIN_SECONDS`` at most.
+        """
         if self._pool.controller is not None:
             await self._pool.controller.fetch_pool()  # a rank may have come since the last sample
         why = self._why_wait()
@@ -83,7 +86,10 @@ class JoinWait:
         return f"it would break off the join of {join_names(joiners)} to the pool" if joiners else None
 
     def _joiner_names(self, *, is_endpoint: bool) -> list[str]:
-        """Returns the ranks or processes whose join a stop of the local MetaService or endpoint would break off."""
+        """Returns the ranks or processes whose join a stop of the local MetaService or endpoint would break off.
+
+        The list is empty for a follower's MetaService, and on the master while a rank's role is unknown.
+        """
         membership = self._node.membership
         if membership.is_clustered and not membership.is_master:
             # A follower's endpoint carries only this node's clients, and its MetaService none.

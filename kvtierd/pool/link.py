@@ -64,7 +64,11 @@ class PoolLink:
         self.clean_stop_instance: str | None = None
 
     async def follow_plan(self) -> None:
-        """Creates the controller and the endpoint's client for the plan in force, unless the present ones still fit."""
+        """Creates the controller and the endpoint's client for the plan in force, unless the present ones still fit.
+
+        A controller that stays gets the new pool size. A replaced controller is closed, and the new one restores the
+        saved state. A plan without a MetaService leaves both ``None``.
+        """
         node = self._node
         plan = self._node.plan
         settings = self._node.settings
@@ -187,10 +191,10 @@ class PoolLink:
             self.clean_stop_instance = view.instance
 
     async def purge(self, by: str) -> float:
-        """Removes every block, and returns the seconds that it took. ``by`` names who asked, for the event.
+        """Drains the pool, removes every block, and returns the removal's seconds. A warning event names ``by``.
 
         Raises:
-            KvtierError: no MetaService runs on this node, or the purge failed.
+            KvtierError: no MetaService runs on this node, another node is the master, or the purge failed.
         """
         if self.controller is None:
             raise UnitError("no MetaService runs on this node", code="unit.missing")
@@ -211,7 +215,7 @@ class PoolLink:
     def _keys_outlive_endpoint(self) -> bool:
         """Returns whether a new endpoint accepts the providers' lists of keys.
 
-        Without the reuse gate it normally discards them.
+        That is so with the reuse gate or without ``purge_on_unclean``, and is assumed without a plan.
         """
         plan = self._node.plan
         settings = self._node.settings
@@ -259,7 +263,7 @@ class PoolLink:
 
     @property
     def may_block_calls(self) -> bool:
-        """Whether an engine may be waiting for the pool now, which is no hang of its own."""
+        """Whether loads wait at the endpoint, or the pool is down or closed. An engine's stall is no hang then."""
         loads_wait = self.status is not None and self.status.waiting_loads > 0
         return loads_wait or self.pool_view.state == "down" or not self.recovery.meta.open
 

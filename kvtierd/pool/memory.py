@@ -41,6 +41,8 @@ class PoolMemory:
     def compact_before_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         """Starts to compact memory if a pool holder needs that, and returns why the holder must wait, or ``None``.
 
+        Only real fabric memory needs a compaction. The holder waits for ``COMPACT_SECONDS`` at most.
+
         One compaction serves all holders that are down when it begins. Engines get none: it empties the page cache,
         which has their weights.
         """

@@ -46,7 +46,11 @@ class PoolMonitor:
         )
 
     async def run_round(self, *, steady: bool) -> None:
-        """Samples the pool and steps its controller; with ``steady``, only every ``STEADY_SECONDS``."""
+        """Samples the pool and steps its controller; with ``steady``, only every ``STEADY_SECONDS``.
+
+        A round can open or close the endpoint, start a purge, release vacant ranks, unmount lost segments or queue a
+        restart of the MetaService. A follower refreshes the endpoint's status instead.
+        """
         if steady and monotonic_seconds() < self._next_seconds:
             return
         self._next_seconds = next_tick(monotonic_seconds(), STEADY_SECONDS)
@@ -89,7 +93,10 @@ class PoolMonitor:
             self._pool.stuck_segments.update(ranks_without_provider(pool, gate.ranks), monotonic_seconds())
 
     async def _sample_and_step(self) -> None:
-        """Queries the MetaService and the endpoint, steps the controller, and deals with lost ranks and segments.
+        """Queries the MetaService and the endpoint, and steps the controller, if there is one.
+
+        Also releases vacant ranks, unmounts lost segments, may queue a restart of the MetaService, excuses a busy
+        MetaService from probes, and sends heartbeats during a recovery.
 
         A follower only refreshes the endpoint's status, and forgets its doubt once the master has opened the pool.
         """

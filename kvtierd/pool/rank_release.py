@@ -47,7 +47,10 @@ class RankRelease:
         self._error = ""
 
     def release_before_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Starts to release unused ranks if that is due, and returns why the unit may not start yet, or ``None``."""
+        """Starts to release unused ranks if that is due, and returns why the unit may not start yet, or ``None``.
+
+        Only a provider without an endpoint waits, and only if the pool has known ranks.
+        """
         plan = self._node.plan
         if plan is None or not _needs_release(self._pool, plan, spec):
             return None
@@ -144,7 +147,10 @@ class RankWatch:
 
 
 async def release_before_attach(pool: PoolLink, plan: NodePlan, spec: UnitSpec) -> None:
-    """Releases unused ranks before a running engine joins the pool again. Raises ``UnitError``."""
+    """Releases unused ranks before a running engine joins the pool again. Raises ``UnitError``.
+
+    Does nothing unless the engine provides memory and connects to MemCache 1.3 or later without an endpoint.
+    """
     if _needs_release(pool, plan, spec) and (error := await _try_release(plan)):
         raise UnitError(
             f"the pool's clients could not be told to release the former memory of {spec.id}",

@@ -55,7 +55,7 @@ class KeyRemoval:
         self.keys_left: int | None = None
 
     async def run(self, *, replays_may_go_on: bool) -> None:
-        """Removes all keys, and returns when the pool is empty. Raises ``MemcacheError``.
+        """Removes all keys. Raises ``MemcacheError`` after a failure or timeout, or if a closed pool still has keys.
 
         ``replays_may_go_on``: providers are reconnecting, and no endpoint keeps their keys out.
         """

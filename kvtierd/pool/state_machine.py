@@ -245,7 +245,11 @@ class PoolStateMachine:
     # -- transitions
 
     def step(self, sample: PoolInputs) -> tuple[PoolAction, ...]:
-        """Processes one sample, updates ``view``, and returns the actions to execute, in order."""
+        """Begins or advances a recovery from one sample, updates ``view``, and returns the actions, in order.
+
+        A new MetaService, a doubt or a recovering endpoint begins a recovery. There are no actions while the
+        MetaService is down or silent, or during a long purge.
+        """
         self._replay.update(sample)
         self.doubt = sample.doubt or self.doubt
         self._purge_due |= bool(self.doubt)
@@ -284,7 +288,10 @@ class PoolStateMachine:
         return actions
 
     def record_purge_end(self, *, ok: bool, now_seconds: float) -> None:
-        """Records the outcome of the purge that ``step`` asked for. A failed purge is asked for again after a pause."""
+        """Records the outcome of the purge that ``step`` asked for. A failed purge is asked for again after a pause.
+
+        A success clears the due purge and the doubt, unless the MetaService was replaced meanwhile.
+        """
         purged = self._purging_instance
         self._purging_instance = None
         # If the MetaService was replaced during the purge, its survivors may replay wrong keys after it.
@@ -296,7 +303,10 @@ class PoolStateMachine:
             self._next_purge_seconds = now_seconds + PURGE_PAUSE_SECONDS
 
     def _handle_new_instance(self, sample: PoolInputs) -> None:
-        """Records a new instance of the MetaService, and begins a recovery unless this is a plain first start."""
+        """Records a new instance of the MetaService, and begins a recovery unless this is a plain first start.
+
+        The recovery is unclean except after a quiesced stop, a clean switchover or the cluster's first start.
+        """
         first = self._instance is None and self._phase == "fresh"
         # Only now: ``first`` depends on the previous instance.
         self._instance = sample.instance

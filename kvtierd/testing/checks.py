@@ -34,7 +34,7 @@ def conformance_problems(subject: Subject) -> list[Problem]:
 
 
 def shape_problems(subject: Subject) -> list[Problem]:
-    """Runs only the checks that call no method of the driver."""
+    """Runs only the checks that call no method of the driver, and returns the failures."""
     return _run_checks(subject, tuple(check for check in CHECKS if check.name in _SHAPE_CHECK_NAMES))
 
 

@@ -49,7 +49,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Adds the conformance suite to pytest's arguments if ``--kvtierd-plugin`` is given and the suite is not named."""
+    """Adds the conformance suite to pytest's arguments if ``--kvtierd-plugin`` is given and the suite is not named.
+
+    Raises ``pytest.UsageError`` for ``--kvtierd-plugin-module`` without that option.
+    """
     if not config.getoption("kvtierd_plugin"):
         if config.getoption("kvtierd_plugin_module"):
             raise pytest.UsageError("--kvtierd-plugin-module needs --kvtierd-plugin NAME")

@@ -29,7 +29,7 @@ def count_in_classes(responses: Mapping[str, int], classes: Iterable[str]) -> in
 
 
 def classify(by_status: Mapping[str, int]) -> Responses:
-    """Sums the counts of HTTP statuses, such as "404" or "2xx", by class."""
+    """Sums the counts of HTTP statuses, such as "404" or "2xx", by class. Drops 1xx, 3xx and 499."""
     responses = Responses()
     for status, count in by_status.items():
         if status in FAILURES:
@@ -75,7 +75,10 @@ def gateway_responses(observation: GatewayObservation) -> Responses:
 def responses_by_model(
     old: GatewayObservation, new: GatewayObservation, models: Collection[str]
 ) -> dict[str, Responses]:
-    """Returns a gateway's responses between two scrapes, for each of ``models`` and for ``NO_MODEL``."""
+    """Returns a gateway's responses between two scrapes, for each of ``models`` and for ``NO_MODEL``.
+
+    If the gateway does not count by model, the only row is ``NO_MODEL``.
+    """
     rest = counter_increase(gateway_responses(old), gateway_responses(new))
     if new.model_responses is None:
         return {NO_MODEL: rest}
@@ -95,7 +98,10 @@ def responses_by_model(
 
 
 def _assign_server_errors(errors: int, rows: Mapping[str, Responses], received: Mapping[str, int]) -> int:
-    """Adds server errors without a model to the models whose requests lack a response. Returns how many are left."""
+    """Adds server errors without a model to the models whose requests lack a response. Returns how many are left.
+
+    A single model gets all errors.
+    """
     unanswered = {model: received.get(model, 0) - responses.total() for model, responses in rows.items()}
     for model in sorted(rows, key=lambda model: -unanswered[model]):
         share = errors if len(rows) == 1 else min(errors, unanswered[model])

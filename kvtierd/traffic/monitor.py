@@ -89,7 +89,7 @@ class TrafficMonitor:
     def run_round(self, plan: NodePlan) -> None:
         """Updates the outage watches from the latest scrapes, adds outage events, and saves changes in the background.
 
-        It does so at most every ``UPDATE_SECONDS``.
+        Also puts the retired names and the gateway's figures into the reports. Runs at most every ``UPDATE_SECONDS``.
         """
         now = monotonic_seconds()
         if now < self._next_update_seconds:
@@ -346,6 +346,7 @@ class TrafficMonitor:
         return sorted(lost)
 
     def _names_in_use(self) -> set[str]:
+        """Returns the models with ``MIN_REQUESTS_IN_USE`` in the last minute at one source, not counting refusals."""
         sources = [self.engine_figures(), *self._gateway.traffic().values()]
         rows = [row for traffic in sources for row in traffic.models]
         # Refusals may be a scanner's.
@@ -353,7 +354,11 @@ class TrafficMonitor:
         return {row.model for row in rows if count_in_classes(row.responses, wanted) >= MIN_REQUESTS_IN_USE}
 
     def _roles_elsewhere(self, name: str, *, only_serving: bool = False) -> set[str]:
-        """Returns the roles in which engines of other nodes serve this name, or load in order to serve it."""
+        """Returns the roles in which engines of other nodes serve this name.
+
+        With a gateway, only routed engines count. Without one, loading engines count too unless ``only_serving`` is
+        set, and a peer before 0.5.0 that has engines counts for all roles.
+        """
         node = self._node
         if node.plan is not None and node.plan.gateway is not None:
             workers = [worker for worker in self._gateway.all_workers() if worker.node != node.name]

@@ -76,7 +76,11 @@ def find_failure(
     min_failures: int = MIN_FAILURES,
     share: float = SERVED_SHARE,
 ) -> str:
-    """Returns the commonest class of failure if nearly all clients were turned away in this window, else ""."""
+    """Returns the commonest class of failure if nearly all clients were turned away in this window, else "".
+
+    That takes ``min_failures``, and successes of at most ``share`` of both the requests and the usual rate. Refusals
+    count only after a change, and only if they are well above their usual rate.
+    """
     classes: tuple[str, ...] = SERVER_FAILURES
     if is_after_change and usual is not None:
         expected_refusals = REFUSAL_MARGIN * usual.refused * seconds
@@ -207,7 +211,10 @@ class OutageWatch:
                 self._update_record(failure="")
 
     def _have_clients_left(self, now_seconds: float) -> bool:
-        """Returns whether nothing has failed or changed for ``QUIET_SECONDS``, or ``FORGET_SECONDS`` in an outage."""
+        """Returns whether nothing has failed or changed for ``QUIET_SECONDS``, or ``FORGET_SECONDS`` in an outage.
+
+        Outside an outage, an engine must also have been ready for that long.
+        """
         quiet_seconds = now_seconds - max(self._failed_seconds, self._changed_seconds)
         if self.record.failure:
             return quiet_seconds >= FORGET_SECONDS

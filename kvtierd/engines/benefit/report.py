@@ -165,9 +165,9 @@ def _size_advice(hit_rates: Mapping[float, float]) -> str:
 
 
 def _bytes_per_saved_hour(snapshot: Snapshot) -> int | None:
-    """Returns what an hour of saved time costs in pool memory.
+    """Returns the bytes of pool that save an hour of engine time in each hour, or ``None``.
 
-    It is known only if all engines that share the pool are on this node and have a verdict.
+    The figure is known only if all engines that share the pool are on this node, have a verdict, and save time in sum.
     """
     ratios = [engine.benefit.saved_ratio for engine in snapshot.engines if engine.benefit]
     saved = sum(ratio or 0.0 for ratio in ratios)

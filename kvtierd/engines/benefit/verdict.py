@@ -35,7 +35,10 @@ def judge_benefit(
     intervals_on: Sequence[Interval],
     intervals_off: Sequence[Interval],
 ) -> Benefit:
-    """Decides whether the pool saves this engine time. ``singles`` are the samples with L3 that hold one request each."""
+    """Returns the verdict of the most trusted clear estimate, or "unknown" with the reason.
+
+    ``singles`` are the samples with L3 that hold one request each.
+    """
     if not intervals_on:
         return Benefit(reason=BenefitReason.FEW_REQUESTS)
     # The tracker keeps only intervals that have seconds and requests, so both are safe to divide by.

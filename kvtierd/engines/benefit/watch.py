@@ -31,7 +31,10 @@ class BenefitWatch:
         return dataclasses.replace(benefit, min_load_setting=str(setting))
 
     def record_sample(self, unit_id: str, sample: TimedObservation) -> None:
-        """Passes a new observation to the engine's tracker, which is created at the engine's first real request."""
+        """Passes a new observation to the engine's tracker, which is created at the engine's first real request.
+
+        Does nothing without a pool.
+        """
         node = self._node
         observation = sample.observation
         if node.plan is None or (

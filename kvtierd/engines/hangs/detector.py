@@ -77,7 +77,11 @@ class HangDetector:
         return ""
 
     def is_probe_due(self, now_seconds: float, limits: HangLimits) -> bool:
-        """Returns whether to send a probe now. In a stall, that is early enough for an answer within the short limit."""
+        """Returns whether the engine has been quiet long enough for a probe.
+
+        Returns false if probes are off, a probe is pending or the engine is paused. In a stall, the probe is due early
+        enough for an answer within the short limit.
+        """
         if not limits.probe_seconds or self._is_probe_pending or self._paused:
             return False
         wait_seconds = min(limits.probe_seconds, limits.short_seconds / 2 if self.is_stalled else math.inf)
@@ -107,6 +111,9 @@ class HangDetector:
         pool_away: bool = False,
     ) -> str:
         """Updates the stall timer from an observation, and returns why the engine counts as hung, or "".
+
+        A stall is a hang after the short limit if a process is stopped, or if the processes idle while a probe waits.
+        Otherwise it takes the long limit and a progress counter. An absent pool excuses all but a stopped process.
 
         Args:
             now_seconds: A monotonic clock.

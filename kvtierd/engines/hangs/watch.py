@@ -49,7 +49,10 @@ class HangWatch:
         self._watches: dict[tuple[str, str | None], _InstanceWatch] = {}  # by unit and instance
 
     def run_round(self, plan: NodePlan) -> None:
-        """Starts watching engines that became ready, and stops watching instances that ended."""
+        """Starts watching engines that became ready, and stops watching instances that ended.
+
+        A watch runs in the background: it sends probes, and degrades a hung engine and dumps its stacks.
+        """
         # Each watch that is still needed moves to the new table. Those left in ``before`` are cancelled with their tasks.
         before = self._watches
         self._watches = {}
@@ -132,7 +135,10 @@ class _InstanceWatch:
                 await self._check_and_report()
 
     async def _check_and_report(self) -> None:
-        """Checks for a hang and publishes the verdict, or withdraws it if the rule is off or the check raises."""
+        """Checks for a hang and publishes the verdict, or withdraws it if the rule is off or the check raises.
+
+        The check may send probes. A hang degrades the unit, dumps its stacks and adds an error event.
+        """
         if "engine-hung" in self._node.settings.policy.off:
             await self._withdraw_verdict()
             return

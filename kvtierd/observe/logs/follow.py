@@ -357,7 +357,10 @@ class PositionStore:
         return Position.from_json(self._saved.get(str(path)))
 
     def save(self, followers: dict[Path, LogFollower], now_seconds: float, *, at_once: bool = False) -> None:
-        """Writes the followers' positions if they have changed: at most every 30 s, unless ``at_once`` is set."""
+        """Writes the followers' positions if they have changed: at most every 30 s, unless ``at_once`` is set.
+
+        A failure only sets ``problem``.
+        """
         if now_seconds < self._next_seconds and not at_once:
             return
         self._next_seconds = now_seconds + SAVE_SECONDS

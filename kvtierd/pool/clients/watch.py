@@ -45,7 +45,10 @@ class ClientWatcher:
         self._error = ""
 
     def run_round(self, plan: NodePlan) -> None:
-        """Starts to sample the pool's clients in the background, if that is due or the MetaService has changed."""
+        """Starts ``sample`` in the background, if that is due or the MetaService has changed.
+
+        The sample can queue restarts of clients. Does nothing while the last sample still runs.
+        """
         if self._sampling.busy:
             return
         recovery = self._pool.recovery

@@ -76,9 +76,10 @@ class CurveFeed:
         return self._curve
 
     def accept_peer_sample(self, request: pb.ReportAccessesRequest) -> int:
-        """Adds a peer's sample and returns the sampling level for its next one.
+        """Queues a peer's sample for the model, and returns the sampling level for the peer's next sample.
 
-        Raises ``ClusterError`` if it is malformed.
+        The sample is dropped if this node is not master, or if the sample's ``asked_level`` is above the present level.
+        Raises ``ClusterError`` if the sample is malformed.
         """
         self._started = True
         if request.level > MAX_LEVEL:
@@ -94,7 +95,10 @@ class CurveFeed:
         return self._level
 
     def poll(self, pool: PoolSnapshot | None) -> None:
-        """Starts the sampling and prediction that are due, in the background."""
+        """Starts the sampling and prediction that are due, in the background.
+
+        Does nothing without an access log, or until the pool has had traffic. A former master drops its model.
+        """
         status = self._link.status
         if status is None or status.access_log_bytes is None:
             return
@@ -188,6 +192,7 @@ class CurveFeed:
             self._level = min(await link.report_accesses(request, REPORT_SECONDS), MAX_LEVEL)
 
     def _is_prediction_due(self) -> bool:
+        """Returns whether the pool is known and the pause has passed, which is longer while nothing changes."""
         if self._pool is None:
             return False
         waiting = self._received or (self._model is not None and self._model.queued)

@@ -198,7 +198,10 @@ class CurveModel:
         self._looked_up = {key: depth for key, depth in self._looked_up.items() if key in self._stack.slots}
 
     def _detect_partial_coverage(self, pool: PoolSnapshot, now_seconds: float) -> bool:
-        """Records the lookup counts, and returns whether the MetaService has lately counted undelivered lookups."""
+        """Records the lookup counts, and returns whether the nodes lately delivered less than ``MIN_COVERAGE``.
+
+        Returns false while the MetaService has counted too few lookups to tell.
+        """
         samples = self._coverage
         if (counted := pool.totals.get("looked_up_keys")) is None:
             return False

@@ -75,6 +75,8 @@ class DirectClients:
     def why_not_start(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
         """Returns why no direct client may start now, or ``None``.
 
+        Direct clients must point at the master of ``epoch``, whose MetaService must be up and open.
+
         A client that starts too early would connect to the wrong MetaService, or take a survivor's rank.
         """
         target = self.target
@@ -88,6 +90,8 @@ class DirectClients:
 
     async def point_at_master(self, epoch: int, master: str) -> None:
         """Points this node's clients at a master: rewrites their files, then the alias, and saves the new plan.
+
+        Adds an event. Does nothing without direct clients, and saves nothing if a reload replaces the plan meanwhile.
 
         Raises:
             KvtierError: it failed and must be retried; completed steps are not undone.

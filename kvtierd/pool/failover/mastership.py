@@ -91,7 +91,10 @@ class Mastership:
         return self._membership.is_master or boottime_seconds() < self.switchover_state.permit_until_seconds
 
     async def run_round(self) -> None:
-        """Brings the MetaService, the endpoint and the clients in line with the cluster's master, by ``reconcile``.
+        """Executes the actions of ``reconcile``, which bring this node in line with the cluster's master.
+
+        The actions arm the guard, allow, suspend or kill the MetaService, redirect the endpoint or the clients, open
+        the endpoint, and publish the master's view.
 
         Also updates whether this node may be elected. A failure becomes an event and is retried in the next round. Does
         nothing outside a cluster.
@@ -129,7 +132,10 @@ class Mastership:
         self._membership.coordinator.set_eligible(not why, why)
 
     def _why_ineligible(self) -> str:
-        """Returns why this node cannot be the master, or ""."""
+        """Returns why this node cannot be the master, or "".
+
+        The reasons are a pause, and a MetaService that is not planned, has failed or finds its port taken.
+        """
         node = self._node
         meta = node.view(META_ID)
         if node.paused is not None:
@@ -214,6 +220,9 @@ class Mastership:
     async def extend_lease(self) -> None:
         """Extends the master's lease before a planned stop, so that the MetaService runs until the next daemon starts.
 
+        Waits for the voters, arms the guard, and adds an event, which is a warning after a failure. Does nothing on a
+        follower or during a switchover.
+
         Not when the MetaService ends too: the other nodes would only wait longer. Not in mode etcd: after etcd has
         lost its keys a successor waits for the usual lease only. Call it while coordinator and network still run.
         """
@@ -276,7 +285,10 @@ class Mastership:
     # -- this node's clients
 
     def meta_service_state(self) -> MetaServiceState:
-        """Returns the state of the master's MetaService: as observed on the master, as published on other nodes."""
+        """Returns the state of the master's MetaService: as observed on the master, as published on other nodes.
+
+        The MetaService counts as down until this node's direct clients point at it.
+        """
         epoch, up, is_open = self._master_state()
         view = self._membership.view
         controller = self._pool.controller
@@ -390,7 +402,7 @@ class Mastership:
     def _track_leadership(self) -> None:
         """Records the present leadership for the heartbeat, and adds an event if role, epoch or master has changed.
 
-        It ends a new master's permit and resets a former master's deadline, so it comes before ``reconcile``.
+        Ends a new master's permit and withdraws a former master's deadline and view, so it comes before ``reconcile``.
         """
         leadership = self._membership.leadership
         view = self._membership.view
@@ -430,6 +442,10 @@ class Mastership:
     # -- reconcile actions
 
     async def _execute_action(self, action: ReconcileAction) -> None:
+        """Executes one ``ReconcileAction`` on the guard, MetaService, endpoint, clients or published view.
+
+        A master that arms the guard also saves its epoch. A kill adds a warning event.
+        """
         node = self._node
         match action:
             case ArmGuard(until_seconds):
@@ -474,7 +490,7 @@ class Mastership:
             self._epoch_written = epoch
 
     async def kill_meta(self, why: str) -> None:
-        """Suspends the MetaService and kills it with SIGKILL. Raises ``UnitError``."""
+        """Expires the guard's deadline, suspends the MetaService and kills it with SIGKILL. Raises ``UnitError``."""
         self._expire_guard_deadline()
         # Suspended before the kill, or the supervisor could start it again.
         self._node.supervisor.set_suspended(META_ID, why)

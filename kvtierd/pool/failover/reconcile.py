@@ -250,7 +250,7 @@ def _served_instance_id(inputs: ReconcileInput) -> str:
 def _follower_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
     """Returns a follower's due actions: stop its MetaService, point clients and endpoint, open the endpoint.
 
-    Under a switchover's permit, the MetaService runs instead.
+    Under a switchover's permit, the MetaService runs instead. With the role "unknown", a running MetaService stays.
     """
     leadership = inputs.leadership
     view = inputs.view

@@ -59,7 +59,7 @@ class RemoteClients:
     def why_crash_purges(self) -> str | None:
         """Returns why another node keeps the pool's blocks from outliving a crash, or ``None``.
 
-        What a lost node has last said still counts.
+        A node that was never heard from, or runs a release before 0.4.0, is a reason. A lost node's last word counts.
         """
         if not self._membership.is_clustered:
             return None

@@ -74,7 +74,10 @@ class Switchover:
         self._all_steps_succeeded = False  # every node has taken every step so far
 
     async def run(self) -> None:
-        """Hands mastership over to the successor, and returns when that is done. Raises ``KvtierError``."""
+        """Quiesces the pool, kills the MetaService, hands mastership over and points the endpoints at the successor.
+
+        A failed quiesce or step does not stop the switchover. Raises ``KvtierError``, after releasing the held calls.
+        """
         state = self._mastership.switchover_state
         moving: asyncio.Task[None] | None = None
         try:
@@ -96,7 +99,10 @@ class Switchover:
             state.end()
 
     async def _prepare_clean_end(self) -> bool:
-        """Quiesces the pool, and returns whether the switchover is clean."""
+        """Quiesces the pool, and returns whether that worked and the same MetaService still runs.
+
+        Returns false without a quiesce if the MetaService is down or a purge is due.
+        """
         instance = await self._fetch_clean_instance_id()
         if instance is None:
             return False
@@ -107,7 +113,10 @@ class Switchover:
         return await self._fetch_clean_instance_id() == instance
 
     async def _move_clients(self, *, clean: bool) -> None:
-        """Points all endpoints at the successor, and ends their hold; held calls are served only if all was clean."""
+        """Points all endpoints at the successor, and ends their hold; held calls are served only if all was clean.
+
+        After an earlier failed step, only ends the hold.
+        """
         await self._try_step(Step.FOLLOW, self._participants)
         if clean and self._all_steps_succeeded:
             await self._try_step(Step.SERVE, self._participants)
@@ -144,7 +153,10 @@ class Switchover:
         return None
 
     async def _quiesce(self) -> bool:
-        """Lets the calls in flight end, and holds new ones if all nodes can. Returns whether the pool got quiet."""
+        """Lets the calls in flight end, and holds new ones if all nodes can. Returns whether the pool got quiet.
+
+        Before a hold, begins a drain that ``run`` ends, and has the endpoints preconnect to the successor.
+        """
         controller = self._pool.controller
         endpoint = self._pool.endpoint
         if controller is None:
@@ -195,7 +207,7 @@ class Switchover:
         return await asyncio.to_thread(_process_if_listening, meta.pid, plan.meta.server_meta_url)
 
     async def _kill_meta(self) -> None:
-        """Kills the MetaService, and returns as soon as it cannot serve any more."""
+        """Kills the MetaService, if one runs, and waits until it cannot serve any more. A timeout is no error."""
         meta = self._node.view(META_ID)
         if meta is None or meta.pid is None:
             return
@@ -288,7 +300,11 @@ class SwitchoverSteps:
                     await self._hold_ended.wait()
 
     async def take_step(self, sender: str, epoch: int, step: str, to: str) -> None:
-        """Takes one step for ``sender``, which hands ``epoch`` over to ``to``. Raises ``KvtierError``."""
+        """Takes one ``Step`` at the local endpoint for ``sender``, which hands ``epoch`` over to ``to``.
+
+        The steps prepare the endpoint, hold its calls, point it at the new master and end the hold. Raises
+        ``KvtierError`` without an endpoint, if ``sender`` may not ask for the step, or if the step fails.
+        """
         endpoint = self._pool.endpoint
         if endpoint is None:
             raise ClusterError("it has no endpoint", code="cluster.not-fit")
@@ -328,7 +344,7 @@ class SwitchoverSteps:
     async def _prepare_for_hold(self, endpoint: EndpointControl, *, runs_meta: bool) -> None:
         """Ends any earlier hold, and starts the endpoint's relay processes if a MetaService runs here.
 
-        Raises ``KvtierError`` unless this node's calls can be held.
+        Raises ``KvtierError`` if calls cannot be held: the endpoint is too old, or a layer-wise engine is connected.
         """
         await endpoint.release(serve=False)  # an older endpoint refuses the command
         status = await self._pool.fetch_status()
@@ -347,7 +363,10 @@ class SwitchoverSteps:
         return view is not None and view.epoch > old_epoch and view.master != membership.network.node
 
     async def _follow_new_master(self, endpoint: EndpointControl, old_epoch: int) -> None:
-        """Waits for the new master, turns the endpoint to it, and waits until the providers have registered."""
+        """Waits for the new master, turns the endpoint to it, and waits until the providers have registered.
+
+        The new master also arms its guard. Raises ``ClusterError`` if no master is known within ``HOLD_SECONDS``.
+        """
         membership = self._node.membership
 
         cache = membership.network.leader_cache

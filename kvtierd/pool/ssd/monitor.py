@@ -64,7 +64,7 @@ class SsdMonitor:
     def request_check_before_start(self, spec: UnitSpec) -> str | None:
         """Requests a check of the unit's disks if one is due, and returns why the unit must wait, or ``None``.
 
-        The disks are checked just before every start, since UBS IO overwrites them.
+        UBS IO overwrites the disks, so each start needs a check. A unit with a failed disk waits for a new plan.
         """
         if not spec.disks:
             return None
@@ -81,7 +81,10 @@ class SsdMonitor:
         return f"waits for the check of {', '.join(spec.disks)}"
 
     def run_round(self) -> None:
-        """Counts the holders' crashes, and starts the due check of disks or SSD thresholds in the background."""
+        """Counts the holders' crashes, and starts the due check of disks or SSD thresholds in the background.
+
+        Either check can change the plan: it turns off failed disks, or switches the thresholds.
+        """
         node = self._node
         now = self._now()
         disks = self._active_disks()
@@ -114,7 +117,10 @@ class SsdMonitor:
         return self._active_disks(unit), view and (view.instance, view.restarts)
 
     def _count_crash(self, unit: str) -> None:
-        """Records the crash of a unit that is in backoff, and marks its disks as failed at ``MAX_CRASHES`` in an hour."""
+        """Records the crash of a unit that is in backoff, and marks its disks as failed at ``MAX_CRASHES`` in an hour.
+
+        Does nothing while the pool is down.
+        """
         view = self._node.view(unit)
         now = self._now()
         # Without a MetaService it would fail without its disks too.
@@ -131,7 +137,10 @@ class SsdMonitor:
         self._poll_at = now
 
     async def _check_disks(self) -> None:
-        """Checks that starting units may overwrite their disks and no disk has vanished, and turns off failed disks."""
+        """Turns off disks that have failed or vanished, or that a starting unit must not overwrite.
+
+        Starting units whose disks pass may start within ``CHECK_VALID_SECONDS``.
+        """
         for unit in tuple(self._starting_units):
             # Taken before the awaits: if the unit's disks or its run change meanwhile, this check does not count.
             start = self._next_start_token(unit)

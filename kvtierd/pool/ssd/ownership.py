@@ -20,7 +20,8 @@ async def prepare(
 ) -> Disk:
     """Erases a disk's signatures and records it as ours. Returns the disk as it was before.
 
-    ``identity`` is that of the disk which the operator has seen under this name.
+    ``identity`` is that of the disk which the operator has seen under this name. Raises ``HostError`` without
+    ``confirmed``, for an unsuitable disk or another identity, and if the erasure fails.
     """
     disk = _with_openers(view, await disks.inspect_disk(view, name, state_dir))
     if refused := why_not_preparable(disk):
@@ -64,7 +65,10 @@ async def prepare(
 
 
 def release(view: HostView, name: str, state_dir: str, configured: tuple[str, ...]) -> str:
-    """Removes a disk, given by path or identity, from the ledger and returns its identity. Writes nothing to it."""
+    """Removes a disk, given by path or identity, from the ledger and returns its identity. Writes nothing to it.
+
+    Raises ``HostError`` if the disk is not prepared, is among ``configured``, or is open in a process.
+    """
     ledger = DiskLedger(state_dir)
     with ledger.locked() as entries:
         identity = name if name in entries else disks.describe_disk(view, name).identity
