@@ -33,7 +33,10 @@ class JoinedOptions(NamedTuple):
 
 
 def join_config_file(line: EngineLine, command: EngineCommand, profile: EngineProfile) -> JoinedOptions:
-    """Reads the line's options, and those of its ``--config`` file if ``command.files`` has it. Raises ``ValueError``."""
+    """Returns the line's options, joined with those of its ``--config`` file if ``command.files`` has that file.
+
+    Raises ``ValueError`` for an invalid or empty file, or unless the option is written once as ``--config FILE``.
+    """
     own = split_options(line.words, profile)
     remarks = [f"--{name} is given more than once; the last one is kept" for name in own.repeated]
     if "config" not in own.values:
@@ -67,9 +70,10 @@ def join_config_file(line: EngineLine, command: EngineCommand, profile: EnginePr
 
 
 def _entry_to_words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
-    """Returns the command-line words that the engine makes of one entry of the file; may add to ``remarks``.
+    """Returns the command-line words that the engine makes of one entry of the file.
 
-    Raises ``ValueError`` for an invalid name, or a value of the wrong kind.
+    An entry that the engine takes as not set gives no words and a remark. Raises ``ValueError`` for an invalid name, or
+    a value of the wrong kind.
     """
     if not re.fullmatch(r"[a-z][a-z0-9_-]*(\.[^=\s]+)?", key):
         raise ValueError(

@@ -45,7 +45,10 @@ class DockerLine:
 
     @property
     def has_npus(self) -> bool:
-        """Whether the container gets Ascend devices: by file, from Ascend's runtime, or by being privileged."""
+        """Whether the container gets Ascend devices: by file, from Ascend's runtime, or by being privileged.
+
+        A privileged container counts only if its image or an option contains "ascend".
+        """
         text = " ".join(f"{name}={value}" for name, value in self.options)
         if re.search(r"/dev/davinci|ASCEND_VISIBLE_DEVICES|runtime=ascend", text):
             return True

@@ -11,7 +11,10 @@ from kvtierd.command_lines.unknown_parts import as_written, find_unknown_parts
 
 
 def normalize_command_words(argv: Sequence[str]) -> tuple[str, ...]:
-    """Removes the quotes and line continuations that ``$(cat FILE)`` leaves, and splits the script of ``sh -c``."""
+    """Removes the quotes and line continuations that ``$(cat FILE)`` leaves, and splits the script of ``sh -c``.
+
+    A single word is split as a whole script or compose file. Text that cannot be parsed stays as it is.
+    """
     words = [word.removeprefix("\ufeff").removesuffix("\r") for word in argv]
     has_blanks = any(re.search(r"[ \t\n]", word) for word in words)
     has_shell_syntax = any(re.match(r"""\\$|([\w.-]+=)?['"]""", word) for word in words)

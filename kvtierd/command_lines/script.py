@@ -398,6 +398,10 @@ class _ScriptSimulator:
     def _simulate_simple_command(
         self, node: tree.SimpleCommand, expander: WordExpander, place: _CommandContext
     ) -> CommandOutcome:
+        """Applies the command's assignments, simulates its function or program, and returns the outcome.
+
+        Adds the node to ``reached``. Raises ``ValueError`` if a bare assignment sets a read-only variable.
+        """
         self.reached.add(node)
         line = node.line
         self._budget.spend(line, steps=STEPS_PER_COMMAND)
@@ -469,7 +473,10 @@ class _ScriptSimulator:
         state: ShellState,
         place: _CommandContext,
     ) -> CommandOutcome:
-        """Simulates a command that is no function: a jump, ``source``, ``eval``, a builtin or an external program."""
+        """Simulates a command that is no function: a jump, ``source``, ``eval``, a builtin or an external program.
+
+        Builtins (without their arguments) and programs are appended to ``commands``. ``exec PROGRAM`` ends the script.
+        """
         line = node.line
         if words[0] in {"builtin", "command", "time"} and words[1:] and words[1] in BUILTINS:
             words = words[1:]

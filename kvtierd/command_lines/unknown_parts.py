@@ -16,7 +16,7 @@ NOT_READ: Final = "is an expansion that is not read"
 PASTE_ARTIFACT: Final = re.compile(r"[\xa0\u200b\u202f\u3000\x1b]|^[\u2013\u2014\u2018\u2019\u201c\u201d]")
 """What a word processor or web page makes of blanks, hyphens and quotes."""
 _MAX_FIELD_CHARS: Final = 200
-# A mark is the fields of an Unknown, with separators between them and an edge on either side.
+# A mark is the fields of an UnknownPart, with separators between them and an edge on either side.
 MARK_EDGE: Final = "\0"
 _SEPARATOR: Final = "\1"
 _ESCAPE: Final = "\4"
@@ -25,7 +25,7 @@ _ESCAPES: Final = {code: f"{_ESCAPE}{code:02x}" for code in range(128) if not re
 
 
 class UnknownPart(NamedTuple):
-    """A part of a file whose value cannot be known, such as ``Unknown(4, "$1", "is an argument of the script")``."""
+    """A part of a file whose value cannot be known, such as ``UnknownPart(4, "$1", IS_ARGUMENT)``."""
 
     line: int
     text: str

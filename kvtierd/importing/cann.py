@@ -15,8 +15,9 @@ _USUAL_HOMES: Final = (f"{DEFAULT_HOME}/cann", f"{DEFAULT_HOME}/ascend-toolkit/l
 
 
 def preserve_cann_home(engine: EngineTable, default_home: str | None) -> None:
-    """Sets ``cann_home`` unless the engine would get its toolkit anyway, or remarks that the toolkit is lost.
+    """Sets ``cann_home`` in the engine's table, with a remark, unless the engine would get its toolkit anyway.
 
+    A toolkit in a container, or one whose path is decided when the script runs, gets only a remark that it may be lost.
     ``default_home`` is the home of the host's default toolkit.
     """
     found = engine.found

@@ -37,7 +37,10 @@ _RELATIVE_SOURCES: Final = {
 
 
 def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
-    """Returns the ``[[engine]]`` settings for a container, and adds what is lost or changed to ``remarks``."""
+    """Returns the ``[[engine]]`` settings for a container, and adds what is lost or changed to ``remarks``.
+
+    Raises ``ValueError`` for a mount with a relative source.
+    """
     settings: dict[str, Any] = {"runner": "docker", "image": line.image}
     lists: dict[str, list[str]] = {"mounts": [], "extra_devices": [], "docker_args": []}
     dropped = []

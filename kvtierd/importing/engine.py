@@ -227,7 +227,10 @@ def _address_settings(engine: FoundEngine, settings: Mapping[str, Any]) -> dict[
 def _with_absolute_paths(
     imported: ImportedEngine, driver: BoundedDriver, paths: RelativePathResolver
 ) -> ImportedEngine:
-    """Returns a copy with absolute paths in the model and options, still served under the name that clients use."""
+    """Returns a copy with absolute paths in the model and options, still served under the name that clients use.
+
+    Raises ``ValueError`` if the model or an input would be lost because its directory is unknown.
+    """
     old_model = str(imported.settings["model"])
     old_args = imported.settings.get("args") or {}
     model = paths.resolve_model(old_model)

@@ -60,7 +60,9 @@ def import_engines(
     meta_conf: str = "",
     keep_store: bool = False,
 ) -> ImportResult:
-    """Converts the found engines to settings with a pool, plans them, and compares the plan with the old commands.
+    """Converts the found engines to settings, plans them, and compares the plan with the old commands.
+
+    The settings have a pool only if an engine would use it.
 
     Args:
         take_inventory: Asks the host, also about the images and interpreters that the settings name.
@@ -236,7 +238,7 @@ def _add_pool(
 def _read_local_conf(engine: EngineTable) -> dict[str, str]:
     """Returns the mmc-local.conf values that the engine has run with, those in its command included.
 
-    Adds a remark to the engine if the file cannot be read.
+    The file is read only if the old command used MemCache. Adds a remark to the engine if the file cannot be read.
     """
     path = engine.found.env.get(LOCAL_CONF_VARIABLE) if engine.imported.uses_pool else None
     # "" if the engine names no file; None if it names one that cannot be read.

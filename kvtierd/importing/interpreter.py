@@ -16,8 +16,9 @@ def find_interpreter(
 ) -> str:
     """Returns the engine's interpreter; "" for the default one.
 
-    ``from_driver`` is the interpreter in the command. For a program such as ``/opt/bin/vllm`` that is only a guess, so
-    the program's shebang decides. If the guess must do, a remark is added.
+    ``from_driver`` is the interpreter in the command; unless that is an absolute path, returns ``engine.python``. For a
+    program such as ``/opt/bin/vllm`` it is only a guess, so the program's shebang decides. If the guess must do, a
+    remark is added.
     """
     if not from_driver.startswith("/"):
         return engine.python

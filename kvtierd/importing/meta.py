@@ -18,7 +18,8 @@ _RIGHTS_OPTIONS: Final = ("--user=", "--group-add=", "--userns=", "--cap-drop=",
 def choose_meta_runner(engines: Sequence[Table], *, has_pool: bool) -> dict[str, Any]:
     """Returns the ``[meta]`` settings (runner, image, python, user) that give it an engine's MemCache and rights.
 
-    The result is empty if there is no pool and all engines have one user.
+    If all engines have one user, these are the first engine's settings, or empty without a pool. With several users,
+    only an engine of root is copied; without a suitable one, or without a pool, the interpreter is kvtierd's own.
     """
     if len(_distinct_users(engines)) == 1:
         return _runner_settings(engines[0]) if has_pool else {}
@@ -37,7 +38,7 @@ def choose_meta_runner(engines: Sequence[Table], *, has_pool: bool) -> dict[str,
 
 
 def meta_user_remarks(meta: Table, engines: Sequence[Table]) -> Iterator[str]:
-    """Yields what the operator must do about user accounts before the pool works."""
+    """Yields a remark if the engines have different users, and one if MemCache's containers do not run as root."""
     users = _distinct_users(engines)
     if len(users) > 1:
         yield (

@@ -119,7 +119,7 @@ def meta_port(local: Mapping[str, str]) -> int:
 
 
 def describe_ssd(local: Mapping[str, str]) -> list[str]:
-    """Returns a remark if the file turns the SSD tier on."""
+    """Returns a remark that the old SSD tier is not taken over; empty unless the tier is on and has disks."""
     disks = local.get("ubsio.disk.path", "").replace(":", ", ")
     is_enabled = local.get("ock.mmc.local_service.storage.enabled", "").lower() in {"true", "1"}
     if not (disks and is_enabled):

@@ -66,6 +66,8 @@ def find_running_engines(
 ) -> tuple[list[FoundEngine], str]:
     """Returns the running engines that are not kvtierd's, and their containers' client (docker or podman).
 
+    An engine's child processes and setuid or setgid programs are left out.
+
     Raises:
         KvtierError: ``import.unknown``: an engine's environment or container cannot be read.
     """
@@ -135,7 +137,10 @@ def read_running_meta_conf(
 def with_possible_holders(
     engines: Sequence[FoundEngine], processes: Iterable[Process], view: HostView
 ) -> list[FoundEngine]:
-    """Returns the engines with the processes that name a mmc-local.conf, if root or the engines' one user runs them."""
+    """Returns all engines with ``possible_holders`` set to the processes that name a mmc-local.conf.
+
+    Only processes of root or of the engines' one user count.
+    """
     engine_uids = {engine.process_ids[0] for engine in engines}
     by_file: dict[tuple[str, str, int], FoundEngine] = {}
     for process in processes:
@@ -267,7 +272,10 @@ def _user_name_or_uid(uid: int) -> str:
 
 
 def _read_scheduling_settings(engine: FoundEngine) -> dict[str, Any]:
-    """Returns the ``cpus`` and ``nice`` settings for what ``taskset``, ``nice`` and their like did to a process."""
+    """Returns the ``cpus`` and ``nice`` settings for what ``taskset``, ``nice`` and their like did to a process.
+
+    Default values are left out, and so is ``nice`` in a container.
+    """
     live = psutil.Process(engine.pid)
     settings: dict[str, Any] = {}
     cpus = set(live.cpu_affinity() or ())

@@ -59,7 +59,10 @@ class RelativePathResolver:
         return absolute
 
     def resolve_model(self, model: str) -> str:
-        """Returns the model with a relative path made absolute; a name on a hub is returned unchanged."""
+        """Returns the model with a relative path made absolute; a name on a hub is returned unchanged.
+
+        Raises ``ValueError`` if the model would be lost because its directory is unknown.
+        """
         if model.startswith("."):
             return self.require_absolute("the model", model)
         return self._resolve_text("model", model)

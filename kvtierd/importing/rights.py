@@ -42,7 +42,10 @@ def find_engine_account(engine: FoundEngine | EngineSettings) -> Account | None:
 
 
 def find_reading_account(engine: FoundEngine) -> Account | None:
-    """Returns the account with whose rights the files named by a script's engine are read; ``None``: the caller."""
+    """Returns the account with whose rights the files named by a script's engine are read; ``None``: the caller.
+
+    That is the other user who can change the script, or else, if the caller is root, the engine's user.
+    """
     if author := find_other_author(engine):
         return author[0]
     return find_engine_account(engine) if os.geteuid() == 0 else None
@@ -78,7 +81,10 @@ def restrict_to_author(engine: FoundEngine) -> FoundEngine:
 
 
 def check_safe_to_probe(engine: FoundEngine) -> None:
-    """Raises ``KvtierError`` (``import.rights``) if another user's interpreter or image would run as the caller."""
+    """Raises ``KvtierError`` (``import.rights``) if another user's interpreter or image would run as the caller.
+
+    That is so if the caller is not root, and another user can change a source of the engine.
+    """
     if os.geteuid() != 0 and (author := find_other_author(engine)):
         owner, file = author
         raise rights_error(

@@ -208,7 +208,10 @@ class _EngineSearch:
         self._deferred_execs: list[Invocation] = []  # "docker exec" into containers that are not known yet
 
     def read_files(self, paths: Sequence[Path]) -> _EngineSearch:
-        """Searches the files and their deferred ``docker exec`` lines, records errors as faults, and returns ``self``."""
+        """Searches the files and their deferred ``docker exec`` lines, records errors as faults, and returns ``self``.
+
+        A conditional engine among several is a fault too, and so is an engine on the host beside a container's shell.
+        """
         for path in paths:
             try:
                 self.read_file(path)
@@ -385,7 +388,7 @@ class _EngineSearch:
         self.engines.append(resolve_program_on_path(engine))
 
     def _record_possible_holder(self, command: Invocation) -> None:
-        """Adds the command to ``possible_holders`` if its variables name a mmc-local.conf."""
+        """Adds the command to ``possible_holders`` if its variables name a mmc-local.conf and there is room."""
         path = as_written(command.env.get(LOCAL_CONF_VARIABLE, ""))
         if path and len(self.possible_holders) < MAX_POSSIBLE_HOLDERS:
             holder = dataclasses.replace(
@@ -549,7 +552,11 @@ class _EngineSearch:
                 self.dead_ends.append(f"the script never reaches the command at {place}")
 
     def _follow_script_command(self, command: Command, context: Invocation) -> Invocation:
-        """Follows one command of a script, and returns the context for the next command."""
+        """Records the engines and faults of one command of a script, and returns the context for the next command.
+
+        The context carries the activated Python, the sourced CANN and the dropped commands. An engine in a loop or in
+        an executed here-document is a fault.
+        """
         invocation = dataclasses.replace(
             context,
             argv=command.words,
@@ -588,7 +595,10 @@ class _EngineSearch:
         return context_after_command(context, other, command.redirections)
 
     def _follow_docker(self, command: Invocation) -> Invocation | None:
-        """Follows a command that makes or enters a container, and returns ``None``; returns any other command."""
+        """Follows a command that makes or enters a container, and returns ``None``; returns any other command.
+
+        An engine behind ``docker compose run`` or ``exec`` is recorded as a fault.
+        """
         if container := read_docker_line(command.argv):
             self._follow_docker_run(command, container)
             return None

@@ -62,7 +62,10 @@ class ImportedService(NamedTuple):
 
 
 def read_service(path: Path, files: GivenFiles, budget: ExpansionBudget) -> ImportedService:
-    """Reads one of the given files. Raises ``KvtierError`` (``import.unknown``) with the lines that stop the import."""
+    """Returns the commands that a given unit file runs, with its drop-ins and environment files applied.
+
+    Raises ``KvtierError`` (``import.unknown``) with the lines that stop the import.
+    """
     try:
         service = load_service(path, {given: files.texts[given] for given in files.paths})
         if faults := list(directive_faults(service.unit)):
@@ -235,7 +238,10 @@ class _ServiceReader:
         return {name: variable.value for name, variable in effective.items()}
 
     def _glob_environment_files(self, line: Assignment) -> list[Path]:
-        """Returns the files that an ``EnvironmentFile`` pattern matches, or else the path itself."""
+        """Returns the files that an ``EnvironmentFile`` pattern matches, or else the path itself.
+
+        Raises ``ValueError`` for a relative path, or a pattern in a directory's name.
+        """
         path = Path(self._parse_path(line))
         if re.search(r"[*?[]", str(path.parent)):
             raise ValueError(f"{line.where}: a pattern for directories is not read; name each file")

@@ -138,6 +138,8 @@ def _split_options(
 ) -> tuple[list[tuple[str, str]], list[str]]:
     """Splits words as getopt does, into (name, value) of each option and the other words.
 
+    Raises ``ValueError`` for an unknown option, a missing value, or too many options.
+
     Args:
         known: As ``_WrapperSyntax.options``.
         anywhere: Options may also follow plain words.
@@ -227,7 +229,7 @@ def _unwrap_flock(command: Invocation) -> Invocation:
 
 
 def _unwrap_exec(command: Invocation) -> Invocation:
-    """Returns the command behind the shell's ``exec`` or ``command``."""
+    """Returns the command behind the shell's ``exec`` or ``command``; ``-c`` removes all its variables."""
     options, inner = _split_options(command.argv[1:], "-c -l -a= -p")
     if "-c" in dict(options):
         command = command.without_variables(command.env)
@@ -238,6 +240,7 @@ def _unwrap_exec(command: Invocation) -> Invocation:
 
 
 def _unwrap_env(command: Invocation) -> Invocation:
+    """Returns the command behind ``env``, with the variables and directory that ``env`` gives it."""
     known = "-|-i|--ignore-environment -u|--unset= -C|--chdir= -S|--split-string= -v|--debug"
     options, inner = _split_options(command.argv[1:], known, last={"--split-string"})
     if directory := dict(options).get("--chdir"):
@@ -334,6 +337,7 @@ def _with_unread_profile_remark(command: Invocation) -> Invocation:
 
 
 def _unwrap_gosu(command: Invocation) -> Invocation:
+    """Returns the command behind ``gosu``, with its new user. On the host, a group is dropped."""
     if len(command.argv) < 2:
         return command.with_argv(())
     user = _parse_user(command.argv[1])
@@ -344,6 +348,7 @@ def _unwrap_gosu(command: Invocation) -> Invocation:
 
 
 def _unwrap_taskset(command: Invocation) -> Invocation:
+    """Returns the command behind ``taskset``, with its ``cpus`` setting. Raises ``ValueError`` for invalid CPUs."""
     options, rest = _split_options(command.argv[1:], "-c|--cpu-list -a|--all-tasks")
     if not rest:
         return command.with_argv(())
@@ -408,6 +413,10 @@ def _unwrap_nice(command: Invocation) -> Invocation:
 
 
 def _unwrap_conda_run(command: Invocation) -> Invocation | None:
+    """Returns the command behind ``conda run``; ``None`` for another subcommand.
+
+    Only ``--prefix`` tells the interpreter; without it, the command gets none and a remark.
+    """
     if command.argv[1:2] != ("run",):
         return None
     known = (
@@ -424,6 +433,10 @@ def _unwrap_conda_run(command: Invocation) -> Invocation | None:
 
 
 def _unwrap_uv_run(command: Invocation) -> Invocation | None:
+    """Returns the command behind ``uv run``; ``None`` for another subcommand.
+
+    The command loses its interpreter and gets a remark, unless ``--active`` keeps an activated one.
+    """
     if command.argv[1:2] != ("run",):
         return None
     known = (
@@ -456,6 +469,10 @@ def _with_python_of_prefix(command: Invocation, prefix: str) -> Invocation:
 
 
 def _without_interpreter_options(command: Invocation) -> Invocation:
+    """Returns the command with Python's options, except ``-m``, listed as dropped.
+
+    ``-E`` and ``-I`` also remove the ``PYTHON*`` variables. Raises ``ValueError`` for an unknown option.
+    """
     known = "-b -B -d -E -I -O -P -q -s -S -u -v -W= -X= -m="
     options, arguments = _split_options(command.argv[1:], known, last={"-m"})
     for name, value in options:

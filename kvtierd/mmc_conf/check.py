@@ -150,7 +150,10 @@ def _check_key(
 def _unknown_key_problem(
     entry: ConfEntry, spec: KeySpec | None, kind: FileKind, version: MmcVersion
 ) -> ConfProblem:
-    """Returns the problem that says why a conf key is unknown: too new, removed, in the wrong file or misspelt."""
+    """Returns the error that says why a conf key is unknown: too new, removed, in the wrong file or misspelt.
+
+    A comment that does not begin with ``#`` is only a warning from MemCache 1.2 on.
+    """
 
     def make_problem(code: str, message: str, hint: str) -> ConfProblem:
         return ConfProblem(entry.line, entry.shown, code, message, hint, column=entry.column)

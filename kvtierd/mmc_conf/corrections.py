@@ -107,7 +107,8 @@ def _attach_corrections(
 ) -> tuple[ConfProblem, ...]:
     """Returns the problems with each changed line that passes ``check`` as their hint and replacement.
 
-    The problems are returned unchanged if the corrections cause an error in another line.
+    A corrected line that had no error gets one. A line that may have a private key is never shown. The problems are
+    returned unchanged if the corrections cause an error in another line.
     """
     changes = {
         number: after.strip()

@@ -49,7 +49,10 @@ _FOREIGN_KEYS = {
 
 
 def kind_by_name(name: str) -> str | None:
-    """Guesses the kind from the file's name alone; ``None`` for a .conf whose name does not tell."""
+    """Returns "meta" or "local" for a .conf so named, "sglang-meta" for a .json, and otherwise "settings".
+
+    Returns ``None`` for a .conf whose name does not tell.
+    """
     name = name.lower()
     if name.endswith(".json"):
         return "sglang-meta"

@@ -38,7 +38,10 @@ _FOREIGN_FILE_MESSAGES = {
 def check_content(
     data: bytes, path: str, kind: str, version: str, *, path_info: PathLookup | None = None, a3: bool = False
 ) -> tuple[ConfProblem, ...]:
-    """Returns the problems of a file, with corrected lines and commands as hints. ``path`` is not opened."""
+    """Returns the problems of a file, with corrected lines and commands as hints. ``path`` is not opened.
+
+    A kind that is not MemCache's, "settings" included, gives one error and is not checked.
+    """
     if kind in _FOREIGN_FILE_MESSAGES:
         return (ConfProblem(None, None, "foreign-file", *_FOREIGN_FILE_MESSAGES[kind]),)
     release = resolve_version(version)

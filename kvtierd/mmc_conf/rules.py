@@ -291,7 +291,10 @@ def _check_https(view: ConfView) -> None:
 
 
 def _check_tls_file(view: ConfView, name: str) -> None:
-    """Adds an error to the view if the conf key's path is relative, a symbolic link or missing."""
+    """Adds an error to the view if the conf key's path is relative, a symbolic link or missing.
+
+    An empty value is fine. Without ``path_info``, only a relative path is found.
+    """
     path = view.get_text(name)
     if path and not path.startswith("/"):
         message = "TLS is on, so MemCache starts only in a working directory where it finds this path"
@@ -316,7 +319,10 @@ def _check_tls_file(view: ConfView, name: str) -> None:
 
 
 def _check_meta_details(view: ConfView) -> None:
-    """Adds problems for a bad shard count or rewarm watermark, KV events without an address, and MemCache's HA."""
+    """Adds errors to the view for a bad shard count or rewarm watermark.
+
+    KV events without an address, and MemCache's own election, each add a warning.
+    """
     shards = view.get_int("ock.mmc.meta_service.lru_shard_count")
     if shards is not None and 1 <= shards <= 1024 and shards & (shards - 1):
         view.add_problem(
@@ -353,7 +359,10 @@ def _check_meta_details(view: ConfView) -> None:
 
 
 def _check_memory(view: ConfView, *, a3: bool) -> None:
-    """Adds problems for sizes that are unaligned, above their ceiling, unusably 0, or HBM with ``host_shm``."""
+    """Adds errors to the view for sizes that are above their ceiling, unusably 0, or HBM with ``host_shm``.
+
+    An unaligned size adds a warning, or on A3 an error.
+    """
     protocol = (view.get_text(PROTOCOL) or "").lower()
     dram = view.get_size(DRAM_SIZE)
     hbm = view.get_size(HBM_SIZE)

@@ -99,7 +99,10 @@ class _ValueCheck:
         return "the value" if self.spec.secret else repr(escape_for_message(self.value))
 
     def run(self) -> None:
-        """Applies the general checks and then the one for the value's type, and adds what they find to ``problems``."""
+        """Applies the general checks and then the one for the value's type, and adds what they find to ``problems``.
+
+        The first general error ends the checks. A secret that is set always adds a warning.
+        """
         if self.spec.secret and self.value:
             self.add_problem(
                 "secret-inline",
@@ -284,7 +287,7 @@ class _ValueCheck:
         self._check_canonical(url)
 
     def _check_canonical(self, url: MmcUrl) -> None:
-        """Warns about non-canonical URLs, which releases interpret differently."""
+        """Adds a warning unless the value is the URL's canonical form, since releases read other forms differently."""
         if self.value != str(url):
             self.add_problem(
                 "url-form", f"{self.display_value} is an unusual form of {url}", f"write {url}", "warning"
@@ -325,7 +328,10 @@ class _ValueCheck:
             )
 
     def _check_path(self) -> None:
-        """Adds a problem for PEM text or a relative path; an absolute log path gets its own further checks."""
+        """Adds an error for PEM text or a relative log path, and a warning for any other relative path.
+
+        An absolute log path gets the problems of ``_check_log_path``.
+        """
         if "-----BEGIN" in self.value:
             self.add_problem(
                 "secret-inline", "the value is a certificate or key, not a path", "write the path of a file"

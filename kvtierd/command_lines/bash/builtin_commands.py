@@ -236,6 +236,7 @@ def _target_directory(call: BuiltinCall, state: ShellState) -> str | None:
 
 
 def _simulate_cd(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    """Returns both outcomes of ``cd``, which may always fail and leave the directory unchanged."""
     return CommandOutcome(call.line, _with_directory(_target_directory(call, state), call, state), state)
 
 

@@ -49,7 +49,7 @@ def evaluate_test(arguments: Sequence[str]) -> bool | None:
 
 
 def evaluate_double_brackets(words: Sequence[ShellWord], expander: WordExpander) -> bool | None:
-    """Returns the result of ``[[ ... ]]``; ``None`` if it cannot be decided."""
+    """Returns the result of ``[[ ... ]]``; ``None`` if it cannot be decided, or has ``=~`` or parentheses."""
     expander.budget.spend(words[0].line if words else 1, steps=len(words))
     if any(word.written in {"(", "=~"} for word in words):
         return None

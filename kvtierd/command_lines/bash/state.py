@@ -161,7 +161,11 @@ class ShellState(NamedTuple):
         return self._replace(hidden=hidden)._with_assigned(name, unknown)
 
     def assign(self, new: ExpandedAssignment, line: int, budget: ExpansionBudget) -> ShellState:
-        """Returns the state after ``NAME=value`` or ``NAME+=value``."""
+        """Returns the state after ``NAME=value`` or ``NAME+=value``.
+
+        An untracked variable stays unknown. A changed read-only variable becomes unknown, and so does an integer
+        variable unless it is set to a plain number.
+        """
         name, value, appends = new
         old = self.get(name)
         items = old.items or ()

@@ -279,6 +279,7 @@ class ScriptParser(WordParser):
         return command
 
     def _parse_assignment(self) -> tree.ShellAssignment | None:
+        """Parses ``NAME=value`` or ``NAME=(items)``; returns ``None`` and consumes nothing if neither comes next."""
         if not (head := self._take(_ASSIGNMENT)):
             return None
         name, subscript, plus = head.groups()

@@ -89,7 +89,10 @@ class EngineServer:
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Builds the model and joins the pool; returns when requests are served. Raises ValueError or MemoryError."""
+        """Builds the model, starts the core and begins to serve. Raises ValueError or MemoryError.
+
+        With L3, waits for the first attempt to join the pool, and serves even if that fails or passes its deadline.
+        """
         core = await asyncio.to_thread(self._build_core)
         stats = EngineStats(self._options.served_model_name, load=core.load)
         stats.describe_cache(block_size=self._options.block_size, blocks=core.pool.total)
@@ -218,7 +221,10 @@ class EngineServer:
         return web.json_response(body, status=200 if self._status == Status.OK else 503)
 
     async def _attach_l3(self, _request: web.Request) -> web.Response:
-        """Attaches L3 and responds once that has succeeded or failed."""
+        """Attaches L3 and responds once it has joined.
+
+        Raises ``ApiError``: 409 while the old client is closing, and 503 if the first attempt fails or hangs.
+        """
         tier = self._require_switchable_l3()
         try:
             await asyncio.to_thread(tier.attach)
@@ -232,7 +238,7 @@ class EngineServer:
         return web.json_response({"l3": tier.state})
 
     async def _detach_l3(self, _request: web.Request) -> web.Response:
-        """Detaches L3 by closing the MemCache client."""
+        """Detaches L3 by closing the MemCache client. Raises ``ApiError`` 409 if a MemCache call has not returned."""
         tier = self._require_switchable_l3()
         try:
             await asyncio.to_thread(tier.detach)
@@ -272,7 +278,10 @@ class EngineServer:
         return web.json_response({"object": "list", "data": [model]})
 
     async def _reset_prefix_cache(self, request: web.Request) -> web.Response:
-        """Empties L1 and responds with the number of forgotten blocks. Refuses a request to empty L3 too, with 501."""
+        """Empties L1 and responds with the number of forgotten blocks.
+
+        If the engine has L3, a request to empty that too gets 501 and empties nothing.
+        """
         core = self.core
         if request.query.get("reset_external", "").lower() in {"1", "true"} and self._tier is not None:
             raise ApiError(
@@ -347,7 +356,10 @@ class EngineServer:
 async def _submit_request(
     core: EngineCore, prompt: list[int], max_tokens: int, *, ignore_eos: bool
 ) -> AsyncIterator[asyncio.Queue[Event]]:
-    """Submits a request and yields its event queue. Cancels it on exit, including a client disconnect."""
+    """Submits a request and yields its event queue. Cancels it on exit, including a client disconnect.
+
+    Raises ``ApiError``: 429 if the queue is full, and 503 if the engine is stopping.
+    """
     loop = asyncio.get_running_loop()
     # Not bounded by itself, but by max_tokens: the engine never waits for a slow reader.
     events: asyncio.Queue[Event] = asyncio.Queue()

@@ -92,7 +92,10 @@ class BlockPool:
             return slots
 
     def publish(self, slot: int, block_hash: bytes) -> None:
-        """Makes an owned, finished block findable. When another slot already has this hash, that one stays."""
+        """Makes an owned, finished block findable. When another slot already has this hash, that one stays.
+
+        Raises ``ValueError`` for a block that is not owned.
+        """
         with self._lock:
             if self._references[slot] < 1:
                 raise ValueError(f"block {slot} is not owned")
@@ -109,7 +112,10 @@ class BlockPool:
                 self._references[slot] += 1
 
     def release(self, slots: Iterable[int]) -> None:
-        """Drops one reference each. Pass a sequence's blocks in reverse, so that tails are evicted before heads."""
+        """Drops one reference each. Pass a sequence's blocks in reverse, so that tails are evicted before heads.
+
+        After its last reference, a block with a hash stays cached. Raises ``ValueError`` for a block that is not owned.
+        """
         with self._lock:
             for slot in slots:
                 if self._references[slot] < 1:

@@ -239,9 +239,10 @@ class EngineCore:
             self._start_running(sequence, blocks)
 
     def _admit(self) -> list[_Sequence]:
-        """Gives blocks to waiting sequences in their order, and returns those admitted.
+        """Gives blocks, with their L1 hits, to waiting sequences in their order, and returns those admitted.
 
-        They count as loading until they run.
+        Stops at ``max_sequences``, or at the first sequence that does not fit. The admitted count as loading until they
+        run.
         """
         admitted: list[_Sequence] = []
         while self._waiting and self._count_running() < self._max_sequences:
@@ -263,7 +264,10 @@ class EngineCore:
         return admitted
 
     def _start_l3_load(self, sequence: _Sequence) -> None:
-        """Asks L3 for what L1 does not have. Runs without the lock: the tier calls back with it."""
+        """Asks L3 for what L1 does not have. Runs without the lock: the tier calls back with it.
+
+        If there is no L3 or it takes no job, the load ends at once with no blocks.
+        """
         usable = (len(sequence.prompt) - 1) // self.model.block_size
         job = LoadJob(
             sequence.hashes[sequence.l1_blocks : usable],
@@ -280,7 +284,7 @@ class EngineCore:
             self._changed.notify_all()
 
     def _start_running(self, sequence: _Sequence, loaded_blocks: int) -> None:
-        """Records the cache hits and moves the sequence to *running*."""
+        """Makes the loaded blocks findable in L1, records the cache hits and moves the sequence to *running*."""
         assert self._stats is not None
         size = self.model.block_size
         sequence.l3_blocks = loaded_blocks
@@ -307,7 +311,7 @@ class EngineCore:
             return False
 
     def _prefill_chunk(self, sequence: _Sequence) -> bool:
-        """Computes the prompt's next block. Returns False if the sequence has ended.
+        """Computes the prompt's next block, and publishes it in L1 if full. Returns False if the sequence has ended.
 
         After the last block, offers the prompt to L3 and emits the first token.
         """
@@ -357,7 +361,10 @@ class EngineCore:
         return True
 
     def _save(self, sequence: _Sequence) -> None:
-        """Offers the prompt's full blocks to L3, also those found in L1: the pool may have lost them since."""
+        """Offers the prompt's full blocks to L3, also those found in L1: the pool may have lost them since.
+
+        Blocks that were just loaded from L3 are left out. Does nothing without L3.
+        """
         if self._tier is None:
             return
         came_from_l3 = range(sequence.l1_blocks, sequence.l1_blocks + sequence.l3_blocks)

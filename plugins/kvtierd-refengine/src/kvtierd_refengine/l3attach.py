@@ -89,7 +89,7 @@ class Attachment:
         return self._settled.is_set() or self.state == AttachState.HUNG
 
     def close(self, timeout_seconds: float) -> bool:
-        """Leaves the pool. True if the client closed within the timeout or never joined."""
+        """Stops joining and leaves the pool. True if the client closed within the timeout or never joined."""
         self._closing.set()
         with self._lock:
             previous_state = self._state
@@ -145,7 +145,10 @@ class Attachment:
             delay_seconds = min(2 * delay_seconds, _MAX_RETRY_SECONDS)
 
     def _try_attach(self) -> tuple[str, bool]:
-        """Tries to join once. Returns the error ("" on success) and whether a retry can help."""
+        """Opens the store once and registers the spans. Returns the error ("" on success) and whether to retry.
+
+        A missing library or a failed registration is not retried.
+        """
         try:
             code = self._store.open()
         except ImportError as error:

@@ -205,7 +205,7 @@ class L3Tier:
             _log.info("L3 detached: requests are computed without the pool")
 
     def attach(self) -> None:
-        """Begins to join the pool again; ``state`` shows the outcome. Idempotent.
+        """Begins to join the pool again; ``state`` shows the outcome. Does nothing unless detached, or after ``close``.
 
         Raises:
             TierBusyError: MemCache has not finished closing the client that was detached.
@@ -230,7 +230,10 @@ class L3Tier:
         return True
 
     def submit_save(self, job: SaveJob) -> None:
-        """Queues a save. What does not fit, or is under way already, is released at once."""
+        """Queues a save. What does not fit, or is under way already, is released at once.
+
+        Nothing fits while the pool is not usable. Blocks that do not fit are counted as not saved.
+        """
         room = self._options.max_pending_saves if self.usable else 0
         taken: list[int] = []
         dropped: list[int] = []
@@ -278,7 +281,10 @@ class L3Tier:
             job.done(usable)
 
     def _load(self, job: LoadJob) -> int:
-        """Looks the job's blocks up, loads the prefix that the pool has, and returns the number of loaded blocks."""
+        """Looks the job's blocks up, loads the prefix that the pool has, and returns the number of loaded blocks.
+
+        Stops at the first bad block, or after twice the call limit. A failed call raises ``TierUnavailableError``.
+        """
         keys = [object_key(self._options.namespace, self._identity, h) for h in job.hashes]
         try:
             present = self._look_up_keys(keys)
@@ -312,7 +318,11 @@ class L3Tier:
         return [code == 1 for code in codes]
 
     def _load_batch(self, keys: Sequence[str], hashes: Sequence[bytes], blocks: Sequence[FloatArray]) -> int:
-        """Loads up to one lane of blocks; returns how many from the first on are good."""
+        """Loads up to one lane of blocks; returns how many from the first on are good.
+
+        Counts a failed load, removes a wrong object from the pool, and opens the breaker at an unexpected code. Raises
+        ``TierUnavailableError`` if no lane is free or the call fails.
+        """
         lane = self._take_lane()
         spans = self._lane_object_spans(lane, len(keys))
         try:

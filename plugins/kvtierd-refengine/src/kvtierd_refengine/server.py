@@ -48,7 +48,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 async def _serve(options: EngineOptions) -> int:
-    """Listens, loads the engine and serves until a stop signal, then drains. Returns the exit status."""
+    """Listens, loads the engine and serves until a stop signal, then drains and returns 0.
+
+    Returns 1 if it cannot listen or build the engine. A stop that takes too long ends the process with status 0.
+    """
     from aiohttp import web
 
     from kvtierd_refengine.app import EngineServer

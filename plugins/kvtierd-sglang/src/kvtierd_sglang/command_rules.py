@@ -32,7 +32,10 @@ _L2: Final = "enable-hierarchical-cache"
 
 
 async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that the radix cache is on."""
+    """Checks that the radix cache is on.
+
+    Yields a failure for each line that turns it off (a note if the line is planned), and nothing for the others.
+    """
     for line in lines:
         if "disable-radix-cache" not in line.flags:
             continue
@@ -43,7 +46,10 @@ async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIter
 
 
 async def check_reporting(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that ``--enable-metrics`` and ``--enable-cache-report`` are set."""
+    """Checks that ``--enable-metrics`` and ``--enable-cache-report`` are set.
+
+    Yields for each line ok, or a note that names the missing flags.
+    """
     for line in lines:
         missing = [
             f"--{flag}" for flag in ("enable-metrics", "enable-cache-report") if flag not in line.flags
@@ -56,7 +62,11 @@ async def check_reporting(lines: Sequence[EngineLine], _: CheckContext) -> Async
 
 
 async def check_storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that the storage back end has L2 enabled and valid JSON options."""
+    """Checks that the storage back end has L2 enabled and valid JSON options.
+
+    Yields ok for each line with a back end, then a failure without L2, and a warning for MemCache's old name or missing
+    options. Only MemCache's inline JSON is checked, and yields its failures and warnings.
+    """
     for line in (line for line in lines if _BACKEND in line.flags):
         backend = line.flags[_BACKEND]
         text = line.flags.get(_EXTRA)
@@ -77,6 +87,7 @@ async def check_storage(lines: Sequence[EngineLine], context: CheckContext) -> A
 
 
 def _check_storage_json(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
+    """Returns a failure for each error in MemCache's JSON options and a warning for each warning; empty if fine."""
     newest = KNOWN_VERSIONS[-1]
     try:
         problems = check_sglang_storage(
@@ -88,7 +99,11 @@ def _check_storage_json(line: EngineLine, text: str, *, a3: bool) -> list[Outcom
 
 
 async def check_storage_policies(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that SGLang writes through to L3 and waits for prefetches."""
+    """Checks that SGLang writes through to L3 and waits for prefetches.
+
+    Yields ok for each line with a back end, then a warning for ``write_back``, and a note for
+    ``write_through_selective`` or ``best_effort``.
+    """
     for line in (line for line in lines if _BACKEND in line.flags):
         yield ok("writes through and waits for prefetches")
         write = line.flags.get("hicache-write-policy")
@@ -101,7 +116,11 @@ async def check_storage_policies(lines: Sequence[EngineLine], _: CheckContext) -
 
 
 async def check_l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that L2 of all ranks, the pool and SGLang's reserve fit in host memory."""
+    """Checks that L2 of all ranks, the pool and SGLang's reserve fit in host memory.
+
+    Yields for each line with L2 a note without ``--hicache-size``, a failure above the total memory, a warning above
+    the available memory (only for a given line), or ok.
+    """
     for line in (line for line in lines if _L2 in line.flags):
         size_gb = line.number("hicache-size", 0)
         if not size_gb:

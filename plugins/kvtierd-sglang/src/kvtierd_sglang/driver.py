@@ -245,7 +245,9 @@ class SglangDriver:
     ) -> EnabledTiers:
         """Returns whether the engine has L2 and L3. Adds notes and refusals to ``remarks`` if that is given.
 
-        A decode engine receives its KV from prefill, so it has L1 only.
+        By default, L3 follows ``_has_l3_by_default`` unless the engine cannot use the pool, and L2 is on with L3, a
+        size or a store of its own. There is no L3 without L2. A decode engine receives its KV from prefill, so it has
+        L1 only.
         """
         if context.role == "decode":
             if remarks is not None:
@@ -309,9 +311,10 @@ class SglangDriver:
     def _plan_multi_host(
         self, context: EngineContext, options: SglangOptions, ports: dict[str, int], remarks: Remarks
     ) -> list[str]:
-        """Returns the rank and rendezvous arguments that a multi-host engine lacks. Adds the head's port to ``ports``.
+        """Returns the rank and rendezvous arguments that a multi-host engine lacks; empty on one host.
 
-        Refuses an ``nnodes`` that does not fit the engine's nodes.
+        Unless the operator names the head's address, adds the rendezvous port to ``ports`` on the head, and refuses an
+        ``nnodes`` that does not fit the engine's nodes.
         """
         hosts = count_hosts(options)
         if hosts == 1:

@@ -94,7 +94,7 @@ def flush_calls(
     Emptying L3 is MemCache's ``remove_all``: it empties the whole pool, for all engines that share it.
 
     Raises:
-        ValueError: L1 and L2 are emptied by one call; or there is no L3 to empty.
+        ValueError: The engine has L2 and only one of L1 and L2 is named; or there is no L3 to empty.
     """
     local_tiers = tiers & {"L1", "L2"}
     if has_l2 and len(local_tiers) == 1:

@@ -147,7 +147,10 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
 
 
 def _kept_store_args(backend: str, storage_option: Any, command: EngineCommand) -> dict[str, Any]:
-    """Returns the ``args`` that give the engine its storage back end as it was, and no pool."""
+    """Returns the ``args`` that give the engine its storage back end as it was, and no pool.
+
+    A relative ``@FILE`` is replaced by its options, and raises ``ValueError`` if it cannot be read.
+    """
     is_relative_file = isinstance(storage_option, str) and re.match(r"@[^/]", storage_option)
     if is_relative_file:  # the engine will run in another directory
         if storage_option not in command.files:

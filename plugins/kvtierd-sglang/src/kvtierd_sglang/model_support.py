@@ -22,7 +22,9 @@ _EARLY_SPLIT_FAMILIES: Final = frozenset(
 
 
 def judge_model(model: ModelCache, version: str | None, *, has_single_cache: bool = False) -> PoolSupport:
-    """Returns the model's obstacle to using the pool, if any.
+    """Returns an obstacle to the pool for compressed KV, or for sliding-window layers in a cache of their own.
+
+    From SGLang 1.1 on, no obstacle is known. An unknown version counts as 1.0.
 
     ``has_single_cache``: the engine has ``SINGLE_CACHE_FLAG``.
     """

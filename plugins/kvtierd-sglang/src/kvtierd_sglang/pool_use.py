@@ -12,7 +12,7 @@ _FIRST_WITH_BACKEND: Final = (0, 5, 23)
 
 
 def why_not_pool(context: EngineContext, options: SglangOptions) -> str | None:
-    """Returns why the engine cannot use the pool, or ``None`` if it can."""
+    """Returns why the engine cannot use the pool: L1 is off, it embeds, or it lacks the back end; else ``None``."""
     if options.is_l1_off:
         return f"{L1_OFF} turns off the prefix cache, which L2 and L3 depend on"
     if options.is_on("is-embedding"):

@@ -61,7 +61,11 @@ class L2Size:
 
 
 def size_l2(context: EngineContext, options: SglangOptions, ranks_here: int) -> L2Size:
-    """Divides the engine's L2 budget among its ranks on this host."""
+    """Divides the engine's L2 budget among its ranks on this host, rounded down to whole GB.
+
+    Without a budget, the result has no size. It has a refusal for a budget beside ``hicache-ratio``, for DeepSeek-V4,
+    below 1 GB a rank, or if L2, the pool and the reserve exceed the host's memory.
+    """
     budget_bytes = context.l2_bytes
     has_ratio = "hicache-ratio" in options.flags
     if budget_bytes is None:

@@ -61,6 +61,8 @@ def memcache_version(context: EngineContext) -> tuple[MmcVersion, tuple[Note, ..
 def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> RenderedStorage:
     """Renders the value of ``--hicache-storage-backend-extra-config``, or returns the refusals that prevent that.
 
+    MemCache's own TLS and invalid options are refused. The identity's mark is appended to ``extra_backend_tag``.
+
     Every rank of the engine is one MemCache rank. With a pool holder of its own (placement standalone) it brings no
     memory; ``max_dram_size`` must be the largest of all ranks on every rank all the same.
 

@@ -16,6 +16,8 @@ def transfer_env(
 ) -> dict[str, str]:
     """Returns the transfer backend's variables, which the operator's own override.
 
+    Does nothing for role "both", or a backend other than ``ascend``.
+
     Adds the store's port to ``ports`` where it listens. Refuses a decode engine that knows no store.
 
     SGLang wants the address of one store of MemFabric, which the first prefill engine runs. Restarts need no order for

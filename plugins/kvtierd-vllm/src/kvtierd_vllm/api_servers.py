@@ -33,7 +33,8 @@ def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str])
 def decide_vllm_serve(args_by_name: Mapping[str, Any], env: Mapping[str, str], remarks: Remarks) -> bool:
     """Returns whether the engine must start as ``vllm serve``, because its options ask for several API servers.
 
-    Adds a note if the engine gets fewer servers than one might expect.
+    A count above one gives False if adapters may be loaded at run time. Adds a note if the engine gets fewer servers
+    than one might expect.
     """
     wants_several = read_count(args_by_name, API_SERVERS_OPTION, Remarks()) > 1
     if wants_several and loads_adapters_at_run_time(env):

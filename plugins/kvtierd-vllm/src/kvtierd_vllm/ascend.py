@@ -130,6 +130,10 @@ class VllmAscendDriver(VllmServer):
         return 30.0 if not argv or any(_LAYERWISE.search(word) for word in argv) else 0.0
 
     def launch(self, context: EngineContext) -> EngineLaunch:
+        """Returns the engine's command, environment and files, with notes and refusals. Starts nothing.
+
+        An engine that uses the pool may also get the load guard, the logprobs patch and a link in place of its model.
+        """
         remarks = Remarks()
         args_by_name = with_canonical_names(context.args)
         form = choose_form(context.version, remarks)
@@ -302,7 +306,7 @@ def _is_switch_off(value: object) -> bool:
 def _check_pool(
     context: EngineContext, args_by_name: Mapping[str, Any], form: AscendForm, remarks: Remarks
 ) -> None:
-    """Refuses settings that this version cannot combine with the pool."""
+    """Adds a refusal for pipeline parallelism before 0.31, and from 0.31 on for pool memory in an engine on A3."""
     pipeline = read_count(args_by_name, _PIPELINE, Remarks())
     if pipeline > 1 and not form.is_since_0_31:
         remarks.refuse(
@@ -319,7 +323,9 @@ def _check_pool(
 
 
 def _check_devices(context: EngineContext, placement: PartPlacement, remarks: Remarks) -> int:
-    """Checks the devices against the workers, adding notes and refusals, and returns this node's worker count.
+    """Returns this node's worker count, and adds a refusal if the engine has no or too few devices.
+
+    Idle devices, and ``device-ids`` beyond the engine's devices, each add a note.
 
     Each worker process has a device and a MemCache rank of its own.
     """

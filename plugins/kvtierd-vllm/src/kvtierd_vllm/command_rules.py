@@ -31,7 +31,11 @@ SMALLEST_REUSED_BLOCK: Final = 128
 
 
 async def check_transfer_config(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that ``--kv-transfer-config`` is valid, selects MemCache, and has piecewise graphs if layer-wise."""
+    """Checks that ``--kv-transfer-config`` is valid, selects MemCache, and has piecewise graphs if layer-wise.
+
+    Yields a failure for bad JSON, connector, role or graphs, and a warning for another store (a note if planned). A
+    missing option yields a note, an unexpanded variable "unknown", and a good line nothing.
+    """
     for line in lines:
         try:
             transfer = line.transfer
@@ -69,7 +73,11 @@ def _cudagraph_mode(line: EngineLine) -> str:
 
 
 async def check_versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that vLLM, vllm-ascend and the connector's option names fit each other."""
+    """Checks that vLLM, vllm-ascend and the connector's option names fit each other.
+
+    Yields a failure if the two differ in major or minor version, and the outcomes of ``_check_store_options``; nothing
+    if all is well.
+    """
     for line in lines:
         ascend = version_of(line.versions.get("vllm-ascend"))
         plain = version_of(line.versions.get("vllm"))
@@ -83,7 +91,11 @@ async def check_versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncI
 
 
 def _check_store_options(line: EngineLine, ascend_version: tuple[int, ...] | None) -> Iterator[Outcome]:
-    """Yields findings where the pool connector's options or libraries do not fit this version of vllm-ascend."""
+    """Yields a warning for each option of the pool connector that does not fit this version of vllm-ascend.
+
+    A version that needs Mooncake's libraries yields a note, and an unknown version "unknown". A line without MemCache's
+    connector yields nothing.
+    """
     if (store := line.store) is None:
         return
     if ascend_version is None:
@@ -106,7 +118,11 @@ def _check_store_options(line: EngineLine, ascend_version: tuple[int, ...] | Non
 
 
 async def check_pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that a given engine with the pool has one pipeline stage, or a version that supports more."""
+    """Checks that a given engine with the pool has one pipeline stage, or a version that supports more.
+
+    Yields ok or a failure for the first such engine; an unknown version supports only one stage. Yields ok if only
+    planned or running engines use the pool, and nothing if none does.
+    """
     users = [line for line in lines if line.store is not None]
     line = next((line for line in users if line.source == "given"), None)
     if line is None:
@@ -123,7 +139,11 @@ async def check_pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncI
 
 
 async def check_failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that ``kv_load_failure_policy`` is on the outermost connector and safe to use."""
+    """Checks that ``kv_load_failure_policy`` is on the outermost connector and safe to use.
+
+    Yields ok for each line with a connector, and a warning for a policy on an inner one. Unless the line is planned,
+    "recompute" yields a failure for a hybrid model, or a warning for synchronous loads with asynchronous scheduling.
+    """
     for line in (line for line in lines if line.connectors):
         outer, *inner = line.connectors
         policy = outer.get("kv_load_failure_policy", "fail")
@@ -144,7 +164,10 @@ async def check_failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> 
 
 
 async def check_lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that each engine has its own ``lookup_rpc_port``."""
+    """Checks that each engine has its own ``lookup_rpc_port``.
+
+    Yields a failure for each number shared on the host or within one container, and then always ok.
+    """
     # Planned engines may be the very ones that run: those two are not compared with each other.
     users: dict[tuple[str, str, str], list[str]] = {}
     for line in lines:
@@ -160,7 +183,10 @@ async def check_lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> Asy
 
 
 async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that prefix caching is on, and that blocks are large enough to be reused."""
+    """Checks that prefix caching is on, and that blocks are large enough to be reused.
+
+    Yields a warning for small blocks on vllm-ascend, a note if prefix caching is off, and nothing if all is well.
+    """
     for line in lines:
         block = line.number("block-size", 0)
         if 0 < block < SMALLEST_REUSED_BLOCK and "vllm-ascend" in line.versions:
@@ -173,7 +199,10 @@ async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIter
 
 
 async def check_advisories(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that vLLM has the fixes for the advisories about its Mooncake connector."""
+    """Checks that vLLM has the fixes for the advisories about its Mooncake connector.
+
+    Yields for each line ok, "unknown" without a version, or for an old vLLM a failure (a note without any connector).
+    """
     for line in lines:
         # vllm-ascend has the same version number as the vLLM that it supports.
         text = line.versions.get("vllm") or line.versions.get("vllm-ascend")

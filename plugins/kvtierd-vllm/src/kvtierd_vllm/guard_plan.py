@@ -37,7 +37,8 @@ def decide_load_guard(
 ) -> bool:
     """Returns whether an engine with the pool gets the load guard: only if its args ask for it and it can work.
 
-    May add a note that recommends the guard or leaves it out, or a refusal. ``options`` are from ``with_safe_loads``.
+    If the args are silent and the guard can work, a note recommends it. A wanted guard that cannot work adds a refusal,
+    or only a note if the engine recomputes failed loads by itself. ``options`` are from ``with_safe_loads``.
     """
     wanted = args_by_name.get(GUARD_KEY)
     if wanted is False:

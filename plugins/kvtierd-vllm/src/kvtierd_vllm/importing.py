@@ -142,7 +142,11 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
 
 
 def _choose_l3_of_embedding(args: dict[str, Any], line: EngineLine, model: str) -> list[str]:
-    """Sets ``l3`` in the args of an embedding engine if the plan would change how it runs. Returns remarks."""
+    """Sets ``l3`` in the args of an embedding engine if the plan would change how it runs. Returns remarks.
+
+    An engine that embeds by its options and has used MemCache gets "on". An engine without a connector that embeds only
+    by its model's name gets "off", and a remark.
+    """
     if embedding_sign(args):
         if line.uses_memcache:
             args[L3_KEY] = "on"
@@ -181,9 +185,9 @@ def _keep_one_api_server(args: dict[str, Any]) -> None:
 
 
 def _keep_api_servers(args: dict[str, Any], env: Mapping[str, str]) -> list[str]:
-    """Writes the default server count of ``vllm serve`` into the args if it is above 1. Returns remarks.
+    """Writes the default server count of ``vllm serve`` into the args if it is above 1, and returns a remark.
 
-    kvtierd may plan the API server's own module instead.
+    kvtierd may plan the API server's own module instead. Args that have a count or are headless stay unchanged.
     """
     count = default_api_servers(args, env)
     if count == 1 or API_SERVERS_OPTION in args or args.get("headless"):

@@ -73,7 +73,10 @@ def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInp
 
 
 def note_runtime_adapters(context: EngineContext, remarks: Remarks) -> None:
-    """Warns of adapters that come through the API: the identity is made before, and vLLM hashes only their names."""
+    """Adds a note if the engine may load adapters through the API.
+
+    The identity is made before, and vLLM hashes only their names.
+    """
     if loads_adapters_at_run_time(context.env):
         remarks.note(
             "engine.runtime-adapters",

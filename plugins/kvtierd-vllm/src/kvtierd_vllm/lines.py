@@ -169,7 +169,10 @@ def parse_stats(text: str) -> LoggedStats | None:
 
 
 def fatal_message(text: str) -> str | None:
-    """Returns the fatal error message in a line, or ``None``. These messages also appear during a normal stop."""
+    """Returns the fatal error message in a line; ``None`` if it has none, or its level is DEBUG or INFO.
+
+    These messages also appear during a normal stop.
+    """
     for sign in _FATAL:
         at = text.find(sign)
         if at >= 0 and not _is_debug_or_info(text):

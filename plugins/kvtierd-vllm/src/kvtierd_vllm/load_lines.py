@@ -65,7 +65,7 @@ def read_failed_load(text: str) -> EngineObservation | None:
 def _read_custom_format(text: str) -> EngineObservation | None:
     """Returns the failed loads that a line in the operator's own log format reports, or ``None``.
 
-    Such a report counts only with a sign outside the log.
+    Text that may be a client's gives ``None``. kvtierd later counts such a report only with a sign outside the log.
     """
     match = _OTHER_KEY_LIST.search(text) or _WORKER.search(text) or _SCHEDULER.search(text)
     if match is None:

@@ -25,7 +25,8 @@ def find_link_obstacle(
 ) -> str | None:
     """Returns why the engine must get the model's own path, or ``None`` if it can have the link.
 
-    Refuses a ``keep-model-path`` that is no boolean.
+    A boolean ``keep-model-path`` decides alone, and another value is refused. Otherwise, Ray over several hosts and a
+    LoRA resolver need the path.
     """
     keeps_path = args_by_name.get(KEEP_PATH_KEY)
     if isinstance(keeps_path, bool):
@@ -52,7 +53,11 @@ def note_kept_path(context: EngineContext, why: str, remarks: Remarks) -> None:
 
 
 def args_for_linked_model(context: EngineContext, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the arguments with which an engine that gets the link behaves as it would with the path."""
+    """Returns the arguments with which an engine that gets the link behaves as it would with the path.
+
+    ``served-model-name`` and, without a ``config`` file, ``tokenizer`` default to the real path. A draft at the model's
+    path gets the link.
+    """
     given = with_canonical_names(args)
     linked_args = {
         key: _with_linked_draft(context, canonical_name(key), value) for key, value in args.items()

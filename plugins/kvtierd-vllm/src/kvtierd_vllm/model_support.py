@@ -56,7 +56,10 @@ def judge_model(
 
 
 def judge_engine(context: EngineContext, transfer: TransferOptions) -> PoolSupport:
-    """Applies ``judge_model`` to an engine's settings."""
+    """Returns the result of ``judge_model`` for an engine's settings.
+
+    The block size is left out if the version is unknown, or an option changes the layers' sizes.
+    """
     options = options_in_effect(context)
     support = judge_model(
         _effective_model_cache(context, transfer),
@@ -71,7 +74,10 @@ def judge_engine(context: EngineContext, transfer: TransferOptions) -> PoolSuppo
 
 
 def needs_hybrid_manager(context: EngineContext, transfer: TransferOptions) -> bool:
-    """Returns whether the engine starts with the pool only if kvtierd turns on vLLM's hybrid KV cache manager."""
+    """Returns whether the engine starts with the pool only if kvtierd turns on vLLM's hybrid KV cache manager.
+
+    Returns False if the version is unknown, or the operator has written a switch for that manager.
+    """
     release = _parse_release(context.version)
     if release is None or not _MANAGER_SWITCHES.isdisjoint(options_in_effect(context)):
         return False

@@ -29,7 +29,11 @@ _SOURCE: Final = resources.files("kvtierd_vllm").joinpath("logprobs_patch.py").r
 
 
 def plan_patch(context: EngineContext, remarks: Remarks) -> EnginePatch | None:
-    """Returns the patch for an engine with the pool, if it needs one. Notes the harm if a setting keeps the patch out."""
+    """Returns the patch for an engine with the pool; ``None`` if it needs none, or ``patch_engines`` is off.
+
+    Adds a note on the harm if that setting or ``VLLM_PLUGINS`` keeps a needed patch out. With ``VLLM_PLUGINS``, the
+    patch is returned all the same.
+    """
     if not _may_have_logprobs_fault(context):
         return None
     if not context.allows_patches:

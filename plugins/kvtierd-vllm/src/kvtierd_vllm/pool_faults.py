@@ -52,7 +52,9 @@ def with_safe_loads(
 ) -> TransferOptions:
     """Returns the options with safe values for ``load_async`` and ``kv_load_failure_policy`` where they are unset.
 
-    Refuses a policy that this version or model cannot follow.
+    The policy becomes "recompute" where that is known to give right answers, and otherwise, as on a decode engine,
+    "fail". Version 0.13 and releases without the connector get neither value. Refuses a policy that this version or
+    model cannot follow.
     """
     if predates_connector(context.version):
         return options  # its vLLM would exit on a failure policy
@@ -120,6 +122,8 @@ def failed_load_outcome(
 ) -> FailedLoad:
     """Returns the worst effect of a failed load on an engine without the guard.
 
+    That is "recomputes" if there is no harm, and always "unknown" for an unknown version.
+
     ``options`` are from ``with_safe_loads``.
     """
     if _engine_version(context) == _UNKNOWN_VERSION:
@@ -145,7 +149,7 @@ def note_faults(
 def note_skipped_saves(context: EngineContext, options: TransferOptions, remarks: Remarks) -> None:
     """Adds a note if synchronous loads cost a dialogue its later hits.
 
-    The connector saves nothing in a step that loads.
+    From 0.28 on, the connector saves nothing in a step that loads. Decode and layer-wise engines get no note.
     """
     loads_in_step = not options.load_async and not options.use_layerwise
     if not loads_in_step or context.role == "decode" or _engine_version(context) < _SKIPS_SAVES_AFTER_HIT:
@@ -331,7 +335,10 @@ def _loads_asynchronously(options: TransferOptions) -> bool:
 def _can_recompute_correctly(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
 ) -> bool:
-    """Returns whether vLLM computes the right answer after a failed load."""
+    """Returns whether vLLM computes the right answer after a failed load.
+
+    That needs asynchronous loads that are not layer-wise, or the V1 runner with asynchronous scheduling turned off.
+    """
     in_order = (
         args_by_name.get("async-scheduling") is False or args_by_name.get("no-async-scheduling") is True
     )

@@ -25,7 +25,8 @@ def decide_pool_use(
 ) -> bool:
     """Returns whether the engine uses the pool: as ``args.l3`` says, or else if the node has one that it can use.
 
-    Adds a note on why the engine cannot. Refuses ``l3 = "on"`` for a version without the connector.
+    An engine that embeds, has an obstacle in ``support`` or lacks the connector cannot, and gets a note. ``l3 = "on"``
+    overrides the first two, and is refused without the connector.
     """
     if not read_l3_option(args_by_name, remarks, has_pool=bool(context.local_conf_path)):
         return False
@@ -45,7 +46,10 @@ def decide_pool_use(
 
 
 def find_option_obstacle(context: EngineContext) -> PoolSupport | None:
-    """Returns the obstacle if an option keeps the engine from the pool, whatever its model is; else ``None``."""
+    """Returns an obstacle to the pool for ``kv-offloading-size``, or Ray over several hosts without a cluster.
+
+    Returns ``None`` otherwise. The model plays no part.
+    """
     options = options_in_effect(context)
     if options.get("kv-offloading-size") is not None:
         return PoolSupport(

@@ -263,6 +263,8 @@ def plan_graceful_stop(
 ) -> tuple[tuple[str, ...], StopPolicy]:
     """Returns the option that lets running requests finish after SIGTERM, and the stop policy that goes with it.
 
+    The option is left out if the operator has written it, or the engine is not known to have it.
+
     The signal is for the API server alone: it passes it on to the EngineCore, and kills that after --shutdown-timeout.
     The API server itself may then wait for ever for the requests that were cut off, so SIGKILL follows soon.
 

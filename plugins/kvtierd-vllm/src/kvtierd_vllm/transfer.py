@@ -121,7 +121,10 @@ class TransferOptions(BaseModel):
 
 
 def read_options(table: object, context: EngineContext, remarks: Remarks) -> TransferOptions:
-    """Parses the operator's ``kv-transfer`` table, refusing wrong options by name. Invalid values give the defaults."""
+    """Parses the operator's ``kv-transfer`` table. An invalid value adds a refusal, and all options get defaults.
+
+    An unknown name adds a refusal if the profile lists this version's options, and otherwise a note.
+    """
     try:
         options = TransferOptions.model_validate({} if table is None else table)
     except ValidationError as error:
@@ -149,7 +152,10 @@ def read_options(table: object, context: EngineContext, remarks: Remarks) -> Tra
 def _translate_store_options(
     context: EngineContext, options: TransferOptions, profile: EngineProfile, remarks: Remarks
 ) -> dict[str, Any]:
-    """Returns the store's options under the names of this version, and adds a note for each outdated name."""
+    """Returns the store's options under the names of this version, and adds a note for each outdated name.
+
+    Only a decode engine gets the new name; other engines lose the outdated option.
+    """
     store_options = options.store_options()
     store_table = profile.tables.get(STORE_OPTIONS)
     for old, new in _RENAMED.items():
@@ -192,7 +198,11 @@ def build_ascend_transfer(
     *,
     with_pool: bool = True,
 ) -> KvTransferConfig | None:
-    """Returns ``--kv-transfer-config``: the store, another connector, both under a MultiConnector, or ``None``."""
+    """Returns ``--kv-transfer-config``: the store, another connector, both under a MultiConnector, or ``None``.
+
+    The store is left out unless ``with_pool``. A decode engine that cannot open the pool loses it too, with a note, or
+    a refusal if its options need the pool.
+    """
     role = ROLES[context.role]
     store_options = _translate_store_options(context, options, context.profile, remarks)
     policy = options.kv_load_failure_policy

@@ -110,7 +110,9 @@ class TierGuard:
         limit_seconds: float | None = None,
         on_late: Callable[[], None] = lambda: None,
     ) -> _Result:
-        """Runs the function within the timeout and returns its result.
+        """Runs the function within the timeout and returns its result. A timeout or error opens the breaker.
+
+        A result of ``None`` raises too, without opening the breaker.
 
         Raises:
             TierUnavailableError: The pool is being skipped, the limit has passed or the function raised. With ``late``
@@ -219,7 +221,10 @@ class TierGuard:
                 return
 
     def _probe_once(self) -> bool:
-        """Runs the probe and returns whether it succeeded in time. Returns True if there is no probe."""
+        """Runs the probe and returns whether it succeeded in time. Returns True if there is no probe.
+
+        Returns False without probing while ``MAX_LATE`` abandoned calls still run.
+        """
         if self._probe is None:
             return True
         with self._lock:

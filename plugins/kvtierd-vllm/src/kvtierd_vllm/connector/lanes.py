@@ -99,7 +99,10 @@ def lane_blocks(lane_bytes: int, block_bytes: int) -> int:
 def cut_lanes(
     memory: memoryview, address: int, block_bytes: int, blocks: int, counts: tuple[int, ...]
 ) -> list[Lanes]:
-    """Divides flat memory at ``address`` into one group of lanes for each of ``counts``."""
+    """Divides flat memory at ``address`` into one group of lanes for each of ``counts``.
+
+    Raises ``ValueError`` unless the lanes fill the memory exactly.
+    """
     size = blocks * (block_bytes + SEALS_BYTES)
     if memory.nbytes != size * sum(counts):
         raise ValueError(f"{sum(counts)} lanes of {size} bytes do not make {memory.nbytes}")

@@ -81,9 +81,9 @@ class Lookups:
         self._pending.clear()
 
     def _start_lookup(self, request_id: str, prompt_tokens: int) -> PendingCall[list[int]] | None:
-        """Starts a lookup of the prompt's blocks.
+        """Starts a lookup of the prompt's blocks. Raises ``TierUnavailableError`` while the guard refuses calls.
 
-        Returns ``None`` if the request cannot load or has no block to look up.
+        Returns ``None`` if the pool is not joined, or the request cannot load or has no block to look up.
         """
         if not self._joined() or not self._planner.may_load(request_id):
             return None

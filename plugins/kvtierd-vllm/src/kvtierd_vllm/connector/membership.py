@@ -81,7 +81,10 @@ class Membership:
         ).start()
 
     def leave(self, timeout_seconds: float) -> bool:
-        """Leaves the pool. Returns False if the client did not close within the timeout."""
+        """Stops joining for good, and closes the store if it has joined.
+
+        Returns False only if the close has not ended within the timeout.
+        """
         self._leaving.set()
         self._settled.set()
         with self._lock:
@@ -131,7 +134,10 @@ class Membership:
                 self._state = state
 
     def _try_join(self) -> tuple[str, bool]:
-        """Tries to join once. Returns the error ("" on success) and whether a retry can help."""
+        """Opens the store once and registers the spans. Returns the error ("" on success) and whether to retry.
+
+        A missing library or a failed registration is not retried.
+        """
         try:
             with self._around_open():
                 code = self._store.open()

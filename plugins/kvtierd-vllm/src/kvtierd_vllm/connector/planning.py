@@ -81,7 +81,7 @@ class Planner:
         self._request_states.setdefault(request_id, _RequestState(hashes))
 
     def may_load(self, request_id: str) -> bool:
-        """Returns whether the request may load from the pool; False after one of its loads has failed."""
+        """Returns whether loads are on, the request is tracked, and none of its loads has failed."""
         track = self._request_states.get(request_id)
         return self._loads and track is not None and track.may_load
 

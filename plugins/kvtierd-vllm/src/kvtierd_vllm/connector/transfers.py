@@ -96,7 +96,11 @@ class Transfers:
         return finished
 
     def save(self, blocks: Sequence[BlockRef]) -> int:
-        """Copies blocks to lanes and queues them for the pool. Returns how many were dropped."""
+        """Copies blocks to lanes and queues them for the pool. Returns how many were dropped.
+
+        Drops all while the pool is not joined or is skipped, or saving is paused. Waits up to ``_SAVE_WAIT_SECONDS`` in
+        all for free lanes, and then drops the rest.
+        """
         if not self._joined() or self._guard.skipping or self._clock() < self._save_pause_ends:
             return len(blocks)
         deadline = self._clock() + _SAVE_WAIT_SECONDS
@@ -163,7 +167,9 @@ class Transfers:
         return good, ""
 
     def _load_batch(self, lane: Lane, batch: Sequence[BlockRef], limit_seconds: float) -> tuple[int, str]:
-        """Loads blocks through the lane into the KV cache, up to the first bad one. Always releases the lane.
+        """Loads blocks through the lane into the KV cache, up to the first bad one, and releases the lane.
+
+        Raises ``TierUnavailableError`` if the call fails; a hung call keeps the lane until it returns.
 
         Returns the number of loaded blocks, and the reason if that is not all. Removes a wrong object from the pool,
         and opens the breaker at an unexpected code.

@@ -78,7 +78,7 @@ class _ConnectorClient:
         return self._membership is not None and self._membership.state == State.JOINED
 
     def leave(self) -> None:
-        """Leaves the pool within a few seconds.
+        """Refuses all further calls, and leaves the pool within a few seconds.
 
         Closing a client during a call can crash, so it is left open if a call is stuck.
         """
@@ -228,6 +228,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         self._tier.join((memory.span,))
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+        """Queues this step's loads without waiting for them. Does nothing before ``register_kv_caches``."""
         if self._transfers is not None:
             for job in self._get_connector_metadata().plan.loads:
                 self._transfers.submit_load(job)
@@ -239,7 +240,10 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         """No-op: blocks are saved whole, after the step."""
 
     def wait_for_save(self) -> None:
-        """Copies the blocks that the step has completed to lanes. The pool gets them in the background."""
+        """Copies the blocks that the step has completed to lanes. The pool gets them in the background.
+
+        Blocks are dropped if the pool is unavailable or no lane gets free in time.
+        """
         blocks = self._get_connector_metadata().plan.saves
         if blocks and self._transfers is not None:
             dropped = self._transfers.save(blocks)
@@ -307,7 +311,11 @@ def _build_model_identity(vllm_config: Any, kv_cache_config: Any, weights: str) 
 
 
 def _require_supported_config(vllm_config: Any, kv_cache_config: Any) -> None:
-    """Raises ValueError for settings under which the connector would be useless or wrong."""
+    """Raises ValueError for settings under which the connector would be useless or wrong.
+
+    The connector needs ``MMC_LOCAL_CONFIG_PATH``, the policy "recompute", no pipeline or context parallelism, and one
+    group of full attention layers with one block size.
+    """
     if not os.environ.get(CONF_VARIABLE):
         raise ValueError(
             f"KvtierConnector needs {CONF_VARIABLE} in the environment: the path of mmc-local.conf"
