@@ -66,7 +66,7 @@ def file_owner(user: str | None) -> Account | None:
 def account_for_program(program: str, user: str | None = None) -> Account | None:
     """Returns the account to run a program as: ``user``, else the first non-root owner along the program's path.
 
-    ``None`` means the current user.
+    ``None`` means the current user, and is always the result unless this process runs as root.
 
     Programs without a directory are found on root's own PATH, and the interpreter that we run in is trusted already.
 

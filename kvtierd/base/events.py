@@ -92,7 +92,7 @@ class EventLog:
             self._followers.discard(queue)
 
     def flush(self) -> None:
-        """Appends the events that are not in the file yet, all or none of them; never raises."""
+        """Appends the events that are not in the file yet, all or none, after rotating a full file; never raises."""
         if not self.unwritten:
             return
         # The unwritten events are the newest. ``add`` caps their count at the number that ``_events`` keeps.

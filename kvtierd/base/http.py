@@ -83,7 +83,7 @@ async def http_request(
     keep: bool = False,
     headers: Mapping[str, str] | None = None,
 ) -> HttpAnswer:
-    """Sends one request, by default a GET, and returns the response.
+    """Sends one request, by default a GET, and returns the response with any status. Follows no redirect.
 
     Args:
         url: ``http://HOST:PORT/PATH``, already quoted; ``https://`` with ``tls``, and only with it.

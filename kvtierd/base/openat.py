@@ -54,7 +54,9 @@ def stat_components(path: str) -> list[os.stat_result]:
 
 
 def make_directory(path: str, owner: tuple[int, int] | None = None, mode: int | None = None) -> None:
-    """Creates a directory with its parents, and sets owner and mode. An existing directory keeps its content.
+    """Creates a directory with its parents, and sets the mode and, if run as root, the owner.
+
+    An existing directory keeps its content, but gets that mode and owner too.
 
     Args:
         path: The directory.
@@ -78,7 +80,7 @@ def make_directory(path: str, owner: tuple[int, int] | None = None, mode: int | 
 
 
 def chown_to_user(path: str, owner: tuple[int, int]) -> None:
-    """Chowns a root-owned directory inside a user's directory to that user, if it exists.
+    """Gives a root-owned directory to a user. Meant for one inside that user's directory; errors are ignored.
 
     Only if it is world-readable: the user could rename a private directory to this name to gain access to it.
     """
@@ -135,7 +137,11 @@ def remove_tree(path: str, dir_fd: int | None = None) -> None:
 def _resolve_path(
     path: str, visited: list[os.stat_result], *, follow: bool = True, make: bool = False
 ) -> int:
-    """Resolves a path to an ``O_PATH`` descriptor and appends the ``stat`` of each component to ``visited``."""
+    """Resolves a path to an ``O_PATH`` descriptor and appends the ``stat`` of each component to ``visited``.
+
+    ``make`` creates missing components as directories. As root, raises ``OSError`` if a user's link leads to a target
+    of another owner.
+    """
     with contextlib.suppress(OSError):
         os.stat(path)  # triggers automounts
     procfs_device = os.stat("/proc").st_dev

@@ -81,7 +81,7 @@ class StateFormat:
         """Returns the content without the version number, migrated to the present version unless it is newer.
 
         Raises:
-            ValueError: it is no such file; the text says why.
+            ValueError: the data is invalid, or a sealed file has a wrong checksum or a newer version.
         """
         text = data.decode()
         if self.sealed:

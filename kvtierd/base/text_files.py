@@ -66,7 +66,10 @@ def reraise_file_errors(
 
 
 def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES, content: bytes | None = None) -> str:
-    """Returns the whole text, with CRLF as LF. Zero bytes are an error here: a part of the document may be lost.
+    """Returns the whole text, decompressed and with CRLF as LF.
+
+    Raises ``TextFileError`` if the file is unreadable, too large or not UTF-8. Zero bytes are an error here too: a part
+    of the document may be lost.
 
     ``content`` is read in place of the file.
     """

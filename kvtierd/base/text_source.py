@@ -91,7 +91,10 @@ class TextSource:
         self.has_utf8 = False  # some text was clearly UTF-8, which changes the advice for a bad line
 
     def read_blocks(self) -> Iterator[bytes]:
-        """Yields the decompressed blocks of the file, read once, after checking that the start is text."""
+        """Yields the decompressed blocks of the file, read once.
+
+        Raises ``TextFileError`` if the file is unreadable or damaged, or does not begin as text.
+        """
         blocks = self._read_raw_blocks()
         head = next(blocks, b"")
         self._compression = _detect_compression(head)

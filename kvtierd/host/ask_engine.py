@@ -29,7 +29,10 @@ SAMPLES = {"word": "kvtierd", "whole": "1", "number": "1.5", "size": "1K", "obje
 
 
 def accepted_forms(action: argparse.Action) -> list[str]:
-    """Returns the forms of value that an option accepts, found by calling its type function with samples."""
+    """Returns the forms of value that an option accepts, found by calling its type function with samples.
+
+    Returns ``["word"]`` for an option without a type, with choices, or that accepts no sample.
+    """
     kind: Any = action.type
     if kind is None or action.choices is not None:
         return ["word"]

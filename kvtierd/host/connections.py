@@ -12,7 +12,7 @@ Address = tuple[str, int]
 def connections_to(pid: int, targets: Iterable[Address]) -> frozenset[Address] | None:
     """Returns the targets with which the process, or a descendant, has an established TCP connection.
 
-    ``None`` means unknown, because a process belongs to another user. A process that has ended has no connections.
+    ``None`` means unknown: a target was not seen, and a process belongs to another user. An ended process has none.
     """
     wanted = frozenset(targets)
     try:

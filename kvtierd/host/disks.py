@@ -54,7 +54,10 @@ async def inspect_disk(view: HostView, name: str, state_dir: str) -> Disk:
 
 
 def describe_disk(view: HostView, name: str) -> Disk:
-    """Returns a disk's path, identity, size, model and uses without opening it; a ``problem`` if it is not found."""
+    """Returns a disk's path, identity, size, model and uses without opening it; a ``problem`` if it is not found.
+
+    The identity is ``None`` unless exactly one device has it.
+    """
     try:
         path, sysfs = _locate_device(view, name)
     except OSError as error:

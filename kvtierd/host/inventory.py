@@ -158,7 +158,10 @@ class NpuReading(NamedTuple):
 
 
 async def read_npus(view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_SECONDS) -> NpuReading:
-    """Reads the NPUs from ``npu-smi info`` and ``-m``; else from ``-l``, or else from /dev."""
+    """Reads the NPUs from ``npu-smi info`` and ``-m``; else from ``-l``, or else from /dev.
+
+    A failing npu-smi shows in the result's ``problems`` and ``fault``, and raises no error.
+    """
     program = "npu-smi"
     if view.live and shutil.which(program) is None:
         program = _NPU_SMI_HOME

@@ -150,7 +150,9 @@ class SettingsApplier:
         return self.node.plan_state not in {PlanState.COMPLETE, PlanState.NEEDS_APPLY}
 
     async def retry(self, *, restart_changed: bool) -> bool:
-        """Plans again without reading the settings file, which may be half edited; returns whether it applied a plan.
+        """Makes and applies a plan, starts failed units if more NPUs have appeared, and returns whether it applied one.
+
+        Does not read the settings file, which may be half edited.
 
         An accepted plan is replaced only by one for the same settings with more NPUs or fewer gaps.
 
@@ -184,7 +186,10 @@ class SettingsApplier:
         return new.inventory_gaps < self._inventory_gaps
 
     async def reload(self, restart_changed: bool, *, is_first: bool = False) -> pb.ReloadReply:
-        """Reads the settings, makes a plan and applies it; a refused plan changes nothing.
+        """Reloads plugins and settings, makes and applies a plan, and returns the changes.
+
+        ``restart_changed`` queues restarts of the changed units. A refusal is recorded as the plan problem, and leaves
+        the old plan in force. A witness only takes the new settings.
 
         ``is_first``: the daemon has just started, so its fallback, if any, is read in place of the file.
 
@@ -261,7 +266,7 @@ class SettingsApplier:
         reply.halted_restarts.extend(f"{unit}: {why}" for unit, why in reasons.items())
 
     async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> NodePlan:
-        """Applies a change to the policy's adjustments and returns the new plan.
+        """Applies and returns a plan with changed policy adjustments, without restarting the changed units.
 
         The settings file is not read again. The adjustments are saved before the host is changed.
 
@@ -286,7 +291,7 @@ class SettingsApplier:
     def _track_plan_problem(self) -> Iterator[None]:
         """Records the block's ``KvtierError`` as the plan problem and re-raises it; success clears the problem.
 
-        The status shows the problem. The current plan stays in force.
+        The status shows the problem. The current plan stays in force. Invalid settings are not recorded under a fallback.
         """
         try:
             yield
@@ -307,7 +312,9 @@ class SettingsApplier:
             self.node.plan_state = PlanState.NEEDS_APPLY if needs_apply else PlanState.REFUSED
 
     async def _check_and_apply(self, new: _CandidatePlan, *, restart_changed: bool) -> pb.ReloadReply:
-        """Checks and applies the plan, updates the plan state and ``seen_dies``, and returns the changes.
+        """Checks and applies the plan, and returns the changes.
+
+        Claims the state directory if a cluster is to be joined. Updates the plan state and, even on error, ``seen_dies``.
 
         A refused plan raises, but before the first accepted plan it may still have hugepages reserved early.
         """
@@ -345,7 +352,10 @@ class SettingsApplier:
         return [unit for unit in rebound if unit in stale]
 
     async def _reserve_early(self, new: _CandidatePlan) -> None:
-        """Reserves hugepages before all cards have appeared, once, if the number of pages is already known."""
+        """Reserves hugepages before all cards have appeared, once, if the number of pages is already known.
+
+        Does nothing after an accepted plan, in emulation, if the new plan has dies, or while a pool member runs.
+        """
         if (
             self.has_accepted_plan
             or self._reserved_early
@@ -364,7 +374,11 @@ class SettingsApplier:
             await self._reserve_hugepages(new.settings, plan)
 
     async def _reserve_for_stored_plan(self, new: _CandidatePlan) -> None:
-        """Reserves the hugepages of the stored plan, whose units start after a boot although ``new`` is refused."""
+        """Reserves the hugepages of the stored plan, whose units start after a boot although ``new`` is refused.
+
+        Acts once. Does nothing after an accepted plan, while a pool member runs, while all expected cards are missing,
+        or if the host cannot spare the pages.
+        """
         stored = self.node.plan
         if self.has_accepted_plan or self._reserved_for_stored_plan or stored is None or self._running_pool():
             return
@@ -382,7 +396,10 @@ class SettingsApplier:
             await asyncio.to_thread(prepare_emulation, self.node.settings)
 
     async def _reserve_hugepages(self, settings: Settings, plan: NodePlan) -> None:
-        """Reserves the plan's hugepages, stores the result in ``node.hugepages``, and adds an event for a shortage."""
+        """Reserves the plan's hugepages, stores the result in ``node.hugepages``, and adds an event for a shortage.
+
+        A plan without hugepages releases kvtierd's pages.
+        """
         node = self.node
         reported = node.hugepages.problem and not self.has_accepted_plan  # by an earlier attempt
         node.hugepages = await reserve_hugepages(
@@ -430,11 +447,11 @@ class SettingsApplier:
             )
 
     def _refuse_breakage(self, settings: Settings, plan: NodePlan, *, restart_changed: bool) -> None:
-        """Refuses a plan that would break running units.
+        """Raises ``PlanError`` if the plan would break running units.
 
-        Raises:
-            PlanError: an engine would be stopped because its plugin is broken; or, without ``restart_changed``, the
-                MetaService or endpoint would run beside files that no longer fit it.
+        It would if it leaves out a running engine that the settings still place here, or a running gateway for a fault
+        of its plugin. Without ``restart_changed``, it also would if it removes the running MetaService, or leaves the
+        MetaService or endpoint running beside files that no longer fit.
         """
         running = {v.id for v in self.node.supervisor.views() if v.pid}
         for engine in settings.engine:
@@ -484,7 +501,7 @@ class SettingsApplier:
     ) -> tuple[Settings, tuple[FileCopy, ...]]:
         """Returns the settings from ``copies``, else from disk, with copies of their files.
 
-        Refuses changed ``[paths]``.
+        Raises ``PlanError`` for changed ``[paths]``.
         """
         if copies:
             settings = await asyncio.to_thread(load_copies, self.node.settings_file, copies)
@@ -506,7 +523,10 @@ class SettingsApplier:
     ) -> _CandidatePlan:
         """Takes the inventory and returns a plan that is neither checked nor applied yet.
 
-        With ``adjustments`` of ``None``, the stored ones are used.
+        An unusable disk that the settings in force name is turned off in the candidate's adjustments.
+        ``restart_changed`` also refreshes the gateways' view of the engines.
+
+        With ``adjustments`` of ``None``, the stored ones are used, and ``restart_changed`` tries failed disks again.
         """
         node = self.node
         master = node.plan.direct.master if node.plan is not None and node.plan.direct is not None else None
@@ -583,7 +603,10 @@ class SettingsApplier:
         return accept_pre_upgrade_digests(plan, before, up_to_date, same_settings=same_settings)
 
     async def _check_candidate(self, new: _CandidatePlan, *, restart_changed: bool) -> None:
-        """Raises if the plan has refusals, does not fit the host or the cluster, or would break running units."""
+        """Raises if the plan has refusals, does not fit the host or the cluster, or would break running units.
+
+        Once a plan is accepted, doctor's refusals and a gateway left without engines raise too.
+        """
         plan = new.plan
         refusals = list(plan.refusals)
         # Not for the first plan: at a boot the other units must start, and each unit reports what it lacks.
@@ -668,7 +691,9 @@ class SettingsApplier:
     async def _apply_plan(self, new: _CandidatePlan, *, restart_changed: bool) -> pb.ReloadReply:
         """Sets up hugepages, directories and files, stores the plan, puts it in force, and returns the changes.
 
-        With ``restart_changed``, restarts of the changed units are queued.
+        Also awaits ``on_plan``, adds events, and ends the backoff of changed units. With ``restart_changed``, restarts
+        of all changed units are queued; without, only those for a new ``[cluster]`` or name, or for a disk that has
+        another use. Raises ``PlanError`` if a running pool would grow without enough hugepages.
         """
         node = self.node
         settings = new.settings
@@ -747,6 +772,9 @@ class SettingsApplier:
 
     def queue_changed_restarts(self, plan: NodePlan, edited: Collection[str] = ()) -> None:
         """Queues a restart of each unit that runs, or was last started, with other settings than the plan's.
+
+        The ``edited`` engines count too. Restarts are urgent for members that the new pool cannot join, and for an
+        engine whose new group needs its memory.
 
         The waiting restart of a unit whose change was reverted is withdrawn.
         """

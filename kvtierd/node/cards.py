@@ -78,6 +78,10 @@ class CardPrecondition:
     def check_start(self, spec: UnitSpec, view: UnitView | None, *, due: bool) -> str | None:
         """Returns why the unit's cards block its start, or ``None``; starts a reading in the background if needed.
 
+        Returns ``None`` without a plan or view, in emulation, and for a unit without devices or with ``wait_for_cards``
+        off. A due start waits only a few seconds for npu-smi. A unit that has failed, or is early in a backoff, always
+        waits.
+
         Faults are recorded for ``problems``. ``due`` means that nothing else blocks the start, so the cards must be
         read afresh.
         """

@@ -30,6 +30,9 @@ class LocalPool:
 def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: Set[str]) -> Ceilings | None:
     """Returns the ceilings that this node must plan with, or ``None`` if it is known that nothing of the pool runs.
 
+    Members here decide first, then peers with members or before 0.3, then a running MetaService. Failing those, the
+    local ceilings hold until all expected peers have been heard.
+
     Args:
         local: This node.
         peers: The last facts of the other nodes, however old: units outlive a daemon that has gone silent.

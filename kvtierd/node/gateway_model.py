@@ -16,6 +16,8 @@ from kvtierd.settings import Settings
 def refuse_gateway_without_engines(node: Node, new: Settings) -> None:
     """Raises ``PlanError`` if the new settings name a model for the gateway that no engine of the cluster would have.
 
+    Passes outside a cluster, if a peer's models are unknown, or if there is no engine at all.
+
     Only a change is refused, so a node always starts, and settings that are in force can be applied again.
     """
     model = _model_without_engine(new)

@@ -37,6 +37,8 @@ CACHES = (
 def prepare_home(state_dir: str, unit: UnitSpec, max_cache_bytes: int = MAX_CACHE_BYTES) -> None:
     """Makes the unit's home before a start if it is missing, and empties its compile caches if they are too large.
 
+    Does nothing for a kind of unit outside ``HOME_KINDS``. Errors are ignored.
+
     A cache is removed as a whole and only now, since its files refer to each other.
     """
     if unit.kind not in HOME_KINDS:

@@ -1,4 +1,4 @@
-"""Applies a plan's files, directories and hugepages to this host, and stores the plan."""
+"""Writes a plan's files, makes its directories, reserves its hugepages, and stores the plan."""
 
 from __future__ import annotations
 

@@ -47,7 +47,11 @@ class PoolFit:
         return dataclasses.replace(facts, members_run=local.members_run, meta_runs=local.meta_runs)
 
     def run_round(self) -> None:
-        """Tells the peers when this node's part of the pool starts or stops, and plans again if that is due."""
+        """Tells the peers when this node's part of the pool starts or stops. Does nothing without a planned pool.
+
+        Makes and applies a plan in the background if the pool's ceilings differ from the accepted plan's, or the last
+        oversized member has left its hugepages.
+        """
         node = self._node
         plan = self._node.plan
         if plan is None or plan.meta is None:
@@ -64,7 +68,11 @@ class PoolFit:
             self.job.start(self._plan_again, plan.pool.ceilings)
 
     def why_wait(self, spec: UnitSpec, view: UnitView | None) -> str | None:
-        """Returns why the MetaService or a pool member may not start with the plan in force, or ``None``."""
+        """Returns why the MetaService or a pool member may not start with the plan in force, or ``None``.
+
+        Both wait for a plan with the pool's ceilings. A member also waits for incompatible members to leave, and a new
+        provider for oversized members to give memory back.
+        """
         node = self._node
         plan = self._node.plan
         if plan is None or not (spec.kind in {"meta", "pool"} or spec.uses_pool):
@@ -84,7 +92,10 @@ class PoolFit:
         return None
 
     def why_ceilings_unknown(self) -> str | None:
-        """Returns a reason for a member to wait while no node of the cluster has told the pool's ceilings, or ``None``."""
+        """Returns a reason for a member to wait while no node of the cluster runs a member or the MetaService.
+
+        Returns ``None`` otherwise, and also outside a cluster or with a pool peer before 0.3.
+        """
         node = self._node
         local = local_pool(node)
         peers = node.membership.peer_facts(math.inf).values()

@@ -75,14 +75,17 @@ class Replanner:
         await self._try_to_plan(first=True)
 
     async def run(self) -> None:
-        """Polls for new cards and due retries until cancelled."""
+        """Makes and applies a plan whenever ``step`` finds a new card or a due retry, until cancelled."""
         while True:
             await sleep_to_tick(POLL_SECONDS)
             with survive_errors("look for new cards"):
                 await self.step()
 
     async def step(self) -> None:
-        """Plans again if a card has appeared, or a retry is due."""
+        """Tries to make and apply a plan if a card has appeared, or a retry is due.
+
+        A retry needs an expired delay, and too few dies or a plan that is untried, refused or incomplete.
+        """
         before = self._devices
         self._devices = self._list_devices()
         if self._devices - before:
@@ -99,6 +102,8 @@ class Replanner:
     def why_wait(self) -> str | None:
         """Returns why pool holders and engines still wait for cards after a boot, or ``None``.
 
+        They wait while npu-smi lists fewer dies than the last plan had, or none, for at most ``CARD_WAIT_SECONDS``.
+
         Without cards they would use up their restarts.
         """
         if self._now() >= self._wait_until or not self._has_too_few_dies():
@@ -112,7 +117,11 @@ class Replanner:
         return dies is not None and dies < self._expected_dies
 
     async def _try_to_plan(self, *, first: bool) -> None:
-        """Makes and applies a plan, turns an error into an event, and schedules the next try with backoff."""
+        """Makes and applies a plan, turns an error into an event, and schedules the next try with backoff.
+
+        An applied plan is followed by ``on_plan``. A retry restarts changed units only during the wait for cards, which
+        ends once enough dies are seen.
+        """
         node = self._node
         try:
             if first:

@@ -138,7 +138,7 @@ class RestartQueue:
     def enqueue(self, restart: Restart) -> Restart:
         """Queues a request for the unit's current instance, calls ``on_request``, and returns the request.
 
-        It replaces the unit's finished requests, and a waiting request of the same requester.
+        It replaces the unit's finished requests and the same requester's waiting one. Only an engine's keeps ``drain``.
         """
         restart.before = self._view(restart.unit)
         restart.drain &= restart.before is not None and restart.before.kind == "engine"
@@ -148,7 +148,7 @@ class RestartQueue:
         return restart
 
     def withdraw(self, unit: str, requester: Requester, why: str) -> None:
-        """Drops the requester's waiting request for the unit; a restart that has begun goes on."""
+        """Drops the requester's waiting request for the unit. A rename, and a restart that has begun, go on."""
         for restart in self.find_waiting(unit, requester):
             restart.mark_ended("dropped", why)
 

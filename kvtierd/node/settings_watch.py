@@ -56,7 +56,10 @@ class SettingsWatch:
         )
 
     async def refresh(self) -> None:
-        """Rereads the settings files in the background, and waits at most ``READ_SECONDS``, since a mount may hang."""
+        """Rereads the settings files in the background, and waits at most ``READ_SECONDS``, since a mount may hang.
+
+        Clears the node's plan problem if a refused edit has been taken back.
+        """
         self._job.start(self._update_from_disk)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(READ_SECONDS):

@@ -167,7 +167,10 @@ class Node:
         return spanned_nodes(spec, self.settings, self.plugins.drivers.get(spec.plugin or ""))
 
     def set_paused(self, reason: str | None) -> None:
-        """Pauses the node, or resumes it with ``None``. It lasts over restarts of the daemon. Raises ``StateError``."""
+        """Pauses the node, or resumes it with ``None``. It lasts over restarts of the daemon.
+
+        On a full disk the pause holds in memory only, with a warning event. Other write errors raise ``StateError``.
+        """
         file = self.state_dir / PAUSE_FILE
         try:
             if reason is None:
@@ -188,7 +191,7 @@ class Node:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether an operator has stopped all units. A MetaService on standby is stopped without one."""
+        """Whether there are units and all are stopped. Suspended ones, such as a MetaService on standby, do not count."""
         views = [
             view for view in self.supervisor.views() if view.pid or not self.supervisor.is_suspended(view.id)
         ]
@@ -224,7 +227,7 @@ class Node:
         ]
 
     def oversized_members(self, plan: NodePlan) -> list[str]:
-        """Returns the running providers that have more memory than ``plan`` gives them."""
+        """Returns the running providers that have more memory than ``plan`` gives them, and need a restart for it."""
         oversized = []
         for (unit, _), pool in self.pool_members().items():
             spec = plan.unit(unit)

@@ -213,6 +213,10 @@ def _choose_docker_options(command: PlainCommand, planned: Sequence[str], node: 
 
 
 def _needs_mount(command: PlainCommand, mount: str, node: PlainNode) -> bool:
+    """Returns False for an unused source in the scripts' directory, or an optional source that the host lacks.
+
+    The operator's and the emulation's mounts are always needed.
+    """
     source, _, _ = mount.partition(":")
     emulation = node.toolchain.emulation
     if mount in node.unit_settings(command.unit).mounts or (emulation and mount in emulation.mounts):

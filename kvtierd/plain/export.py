@@ -40,7 +40,9 @@ _SEPARATORS: Final = ':,#"\\'  # in mounts, search paths, JSON or MemCache's fil
 def export_scripts(
     settings: Settings, plugins: PluginSet, target: Path, recorded: Inventory | None, node_name: str | None
 ) -> ScriptDirectory:
-    """Writes the scripts of this host, or of the recorded one, into a new directory.
+    """Writes the scripts of this host, or of the recorded one, into a new directory, and returns its contents.
+
+    For this host, also runs images to probe them, and builds the emulated driver if that is needed.
 
     Raises:
         KvtierError: ``scripts.*``; nothing is left behind.

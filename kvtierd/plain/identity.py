@@ -23,7 +23,10 @@ def make_fixed_identity(keys: KeyPlan | None) -> str:
 
 
 def may_have_namesake(engine: EngineSettings, settings: Settings, plan: NodePlan) -> bool:
-    """Returns whether the pool may have an engine with other KV whose model's path ends in the same name."""
+    """Returns whether the pool may have an engine with other KV whose model's path ends in the same name.
+
+    Always True in a cluster.
+    """
     if settings.cluster.mode != "standalone":
         return True  # other hosts can have engines that these settings lack
     name = PurePosixPath(engine.model).name

@@ -49,5 +49,8 @@ def name_dropped_settings(settings: Settings) -> Iterator[str]:
 
 
 def _choose_master(settings: Settings) -> str:
-    """Returns the MetaService's node. Only shared settings decide, so that the scripts of all hosts agree."""
+    """Returns the MetaService's node: ``[cluster] master``, or else the first node by name.
+
+    Only shared settings decide, so that the scripts of all hosts agree.
+    """
     return settings.cluster.master or min(peer.name for peer in settings.cluster.nodes)

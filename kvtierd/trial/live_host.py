@@ -38,7 +38,10 @@ def check_no_pool_runs(settings: Settings, view: HostView) -> None:
 
 
 def check_no_pool_is_due(settings: Settings) -> None:
-    """Raises ``HostError`` while a daemon may start a MetaService or a rank at any moment."""
+    """Raises ``HostError`` while a running daemon may start a MetaService or a rank at any moment.
+
+    Passes if an operator has stopped those units. Outside emulation, the daemon with the default paths counts too.
+    """
     nodes = [settings]
     if settings.node.series != "emulated" and settings.paths != PathsSettings():
         nodes.append(settings.model_copy(update={"paths": PathsSettings()}))  # the installed service
@@ -98,7 +101,7 @@ def _list_due_units(settings: Settings) -> list[str]:
 
 
 def _is_daemon_running(runtime: Path) -> bool:
-    """Returns whether a daemon has this directory's lock file open, or listens on its socket.
+    """Returns whether a daemon has this directory's lock file open, or accepts a connection on its socket.
 
     The lock is not tried, since that would fail a daemon that starts at that moment.
     """

@@ -18,6 +18,8 @@ PROCESS_BYTES: Final = 128 * MIB  # an allowance for each rank and the MetaServi
 def check_cards(settings: Settings, plan: NodePlan, inventory: Inventory) -> str:
     """Returns a line on the trial's cards. Raises ``HostError`` unless all are known to be healthy and idle.
 
+    In emulation, returns "emulated" without a check.
+
     Neither device-share nor ``wait_for_cards = false`` lets a trial join somebody on a card.
     """
     if plan.emulated:

@@ -42,10 +42,12 @@ class _TrialPool(NamedTuple):
 
 
 def run_trial(settings: Settings, plugins: PluginSet, report: TrialReport, *, full: bool) -> None:
-    """Runs a trial and fills the report. It takes over the process's stop signals and umask.
+    """Starts private pools, writes and reads blocks in each, removes the pools again, and fills the report.
+
+    Takes over the process's stop signals and umask.
 
     Raises:
-        KvtierError: The trial cannot begin. A later failure is a step of the report.
+        KvtierError: no ``[pool]``, not root outside emulation, or no lock. A later failure is a step of the report.
     """
     if not settings.has_pool:
         raise PlanError(
@@ -109,7 +111,10 @@ class _Trial:
                 step.detail = detail
 
     async def _try_while_host_is_free(self) -> None:
-        """Tries the pools, but gives way at a stop signal, and as soon as a daemon wants to start the real pool."""
+        """Tries the pools, and cancels that work at a stop signal.
+
+        Cancels it too, and raises ``HostError``, as soon as a daemon wants to start the real pool.
+        """
         work = asyncio.ensure_future(self._try_pools())
         try:
             while not work.done() and not self._report.interrupted:
@@ -152,7 +157,11 @@ class _Trial:
                 await finish_despite_cancellation(self._workspace.remove_pool())
 
     def _plan_pools(self, node_plan: NodePlan, inventory: Inventory) -> list[_TrialPool]:
-        """Plans a pool for each route. Only the planned route gets the full size, which takes long to allocate."""
+        """Plans a direct pool, and a relayed one too if the settings use the relay; claims ports for each.
+
+        With ``full``, only the planned route gets the full size, which takes long to allocate. Raises ``PlanError`` if
+        a plan is refused or leaves an engine out.
+        """
         planned_route = self._settings.meta.endpoint
         routes: list[planning.Route] = ["direct", "relay"] if planned_route == "relay" else ["direct"]
         pools = []
@@ -170,7 +179,10 @@ class _Trial:
         return pools
 
     def _prepare_memory(self, plan: NodePlan, inventory: Inventory) -> str:
-        """Reserves hugepages or compacts memory, as the daemon would. Returns a remark for the operator."""
+        """Reserves the plan's hugepages, or else compacts memory for a real fabric pool, as the daemon would.
+
+        Returns a remark for the operator; "" if neither applies. Raises ``HugepageError`` for too few pages.
+        """
         files = CacheKeepingFiles(lambda: live_host.is_engine_running(HostView(), inventory))
         if plan.hugepages.pages:
             added_pages = TrialHugepages(self._settings.paths, files).reserve(plan.hugepages, self._cancelled)
@@ -195,6 +207,7 @@ class _Trial:
 
 
 def _check_not_refused(plan: NodePlan) -> None:
+    """Raises the plan's first refusal, if any, as a ``PlanError``."""
     if plan.refusals:
         first, *others = plan.shown().refusals
         more = f" (kvtierctl plan shows {pluralize(len(others), 'more refusal')})" if others else ""

@@ -150,6 +150,7 @@ class RankProcesses:
         return True
 
     def wait_for_exits(self) -> None:
+        """Reaps the children until none is left or ``CLOSE_SECONDS`` have passed."""
         deadline = time.monotonic() + CLOSE_SECONDS
         while self._pids and time.monotonic() < deadline:
             if not self._reap_one_child():
@@ -165,7 +166,10 @@ class RankProcesses:
 
 
 def main() -> int:
-    """Runs the ranks until a stop signal; returns the exit status."""
+    """Runs the ranks, prints ``PASSED``, and returns 0 after a stop signal. No rank is left running.
+
+    Returns 1 if a rank dies, or a stop signal comes, before all blocks have been read.
+    """
     parser = argparse.ArgumentParser(description="Write blocks to the MemCache pool and read them back.")
     parser.add_argument("--write", nargs="+", required=True, metavar="KEY", help="one for each rank")
     parser.add_argument("--read", nargs="*", default=[], metavar="KEY", help="what others have written")

@@ -46,7 +46,11 @@ async def finish_despite_cancellation(work: Awaitable[_Result]) -> _Result:
 
 
 async def start_unit(backend: UnitBackend, unit: UnitSpec, earlier: Sequence[UnitSpec]) -> None:
-    """Starts the unit and waits for its probes. Raises ``UnitError``, also if an ``earlier`` unit ends meanwhile."""
+    """Starts the unit under its trial name, and waits until its probes pass.
+
+    Raises ``UnitError`` if the start fails or times out, MemCache's versions are unequal, or this or an ``earlier``
+    unit ends. Stops nothing.
+    """
     renamed = with_trial_name(unit)
     await finish_despite_cancellation(backend.start(renamed))
     readiness = unit.readiness

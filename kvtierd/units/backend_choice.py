@@ -44,6 +44,8 @@ def select_backend_kind(
 ) -> tuple[BackendKind, str]:
     """Returns the backend to use, and a note if running units keep the wanted backend from use. Pure.
 
+    Without running units, ``auto`` means systemd if that is usable.
+
     Args:
         wanted: The setting ``[daemon] backend``.
         systemd_problem: Why systemd cannot be used, or ``None``.

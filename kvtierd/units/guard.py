@@ -93,7 +93,10 @@ def enforce_lease(path: str, unit_pid: int, until: float, notify_socket: str) ->
 
 
 def feed_watchdog(notify_socket: str, until: float) -> None:
-    """Sets systemd's watchdog to expire shortly after the deadline."""
+    """Sets systemd's watchdog to expire shortly after the deadline.
+
+    Does nothing without a socket, and ignores send errors.
+    """
     if not notify_socket:
         return
     microseconds = max(1, int((until - boottime_seconds() + WATCHDOG_SLACK_SECONDS) * 1_000_000))

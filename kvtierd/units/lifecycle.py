@@ -106,7 +106,7 @@ class _LifecyclePass:
         return self.handle_ready()
 
     def track_run(self, process: UnitProcess) -> None:
-        """Starts tracking a new run, started by this daemon or adopted from an earlier one."""
+        """Enters STARTING for a new run, and emits ``started``, or ``adopted`` if this daemon issued no start."""
         started_by_us = self.status.state is UnitState.STARTING
         self.update_status(
             instance=process.instance,
@@ -272,7 +272,11 @@ class _LifecyclePass:
         return self.handle_stopping()
 
     def handle_stopping(self) -> Transition:
-        """Issues the stop once nothing blocks it, and then kills the tree at intervals while the process lives."""
+        """Issues the stop, and then kills the tree at intervals while the process lives.
+
+        A unit that is no longer wanted first waits for its dependents, up to ``STOP_ORDER_LIMIT_SECONDS``. A hung unit
+        with ``kill_when_hung`` is killed at once. A failed stop becomes the reason and an error event.
+        """
         now = self.sample.now
         status = self.status
         if self.sample.desired == "stop" and status.cause is not StopCause.WANTED:
@@ -357,7 +361,10 @@ class _LifecyclePass:
         return end.describe() + (f" ({process.note})" if process.note else "")
 
     def fail_with_exit(self, end: ProcessExit, reason: str) -> None:
-        """Records the failure of a run that crashed or was stopped as unhealthy, diagnosed from exit status and output."""
+        """Records the failure of a run that crashed or was stopped as unhealthy, diagnosed from exit status and output.
+
+        A port conflict during the start replaces the diagnosis, and is never fatal.
+        """
         if self.sample.port_conflict is not None and self.status.in_start:
             self.record_failure(self.sample.port_conflict)  # never fatal: the port may become free
             return
@@ -417,7 +424,10 @@ class _LifecyclePass:
         return self.build_transition()
 
     def apply_start_requests(self) -> None:
-        """Enters PLANNED from STOPPED, from FAILED or BACKOFF on request, and from FAILED after changed settings."""
+        """Enters PLANNED from STOPPED, from FAILED or BACKOFF on request, and from FAILED after changed settings.
+
+        Leaving FAILED or BACKOFF clears the failure count.
+        """
         state = self.status.state
         start_requested = self.sample.start_requested or self.sample.restart_requested is not None
         if (
@@ -434,7 +444,10 @@ class _LifecyclePass:
             self.enter_state(UnitState.PLANNED, "wanted again")
 
     def start_if_allowed(self) -> Transition:
-        """Issues a start unless the unit has failed, is in backoff, or is blocked by a precondition or a port."""
+        """Enters STARTING and issues a start, unless the unit has failed or its backoff has not expired.
+
+        A unit that a precondition or a port blocks enters PLANNED instead, with a ``waiting`` event for a new blocker.
+        """
         status = self.status
         if status.state is UnitState.FAILED:
             return self.build_transition()

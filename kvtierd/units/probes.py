@@ -98,6 +98,7 @@ async def _probe_tcp(probe: TcpProbe) -> ProbeResult:
 
 
 async def _probe_http(probe: HttpProbe, *, keep: bool) -> ProbeResult:
+    """Requests the URL; returns a failed result for a request error, another status or a missing body text."""
     try:
         answer = await http_request(
             probe.url,

@@ -153,7 +153,7 @@ class Supervisor:
         return tuple(process for process in processes if process.running)
 
     async def step(self, desired: Sequence[UnitSpec] | None) -> None:
-        """Runs one pass: samples all units, starts due probes and actions, and drops stopped units outside the plan.
+        """Samples all units, begins due probes, starts, stops and restarts, and drops stopped units outside the plan.
 
         Returns within about a second, whatever the units do. ``desired`` is ``None`` while there is no plan.
         """
@@ -204,7 +204,7 @@ class Supervisor:
         self._wake.clear()
 
     async def _wake_on_change(self) -> None:
-        """Waits until the backend reports a change, and then wakes the supervisor.
+        """Wakes the supervisor once the backend reports a change or fails, or after ``WATCH_SECONDS``.
 
         The task outlasts a ``wait`` that times out, so that an idle round starts and cancels no task.
         """
@@ -282,6 +282,8 @@ class Supervisor:
 
     def request_restart(self, unit_id: str, reason: str, *, automatic: bool = False) -> None:
         """Stops and starts the unit in the next pass; a stopped or failed one is just started.
+
+        Withdraws an operator's stop. A start for the current plan that has no process yet counts as the restart.
 
         A working unit that can restart in place does that instead. ``automatic``: no operator asked for it.
         """
@@ -507,6 +509,7 @@ class Supervisor:
         return managed.planned and not stopped
 
     def _why_not_start(self, spec: UnitSpec) -> str | None:
+        """Returns why the unit must wait, for a plan or for the start precondition; ``None`` if it may start."""
         views = {view.id: view for view in self.views()}
         return (
             self._start_precondition(spec, views)
@@ -550,7 +553,7 @@ class Supervisor:
             managed.action = spawn(f"forget {managed.spec.id}", forget())
 
     def _seconds_until_due(self) -> float:
-        """Returns the time until any unit's next retry, probe or deadline; infinite if nothing is scheduled."""
+        """Returns the time until the next retry, probe or deadline of a unit that is not busy; infinite if none."""
         now = self._clock()
         due: list[float] = [float("inf")]
         for managed in self._units.values():

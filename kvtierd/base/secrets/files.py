@@ -41,7 +41,7 @@ def read_secret(path: str) -> str:
 
 
 def existing_secret(path: str, before: str, after: str) -> str | None:
-    """Returns the secret of a file that consists of exactly ``before``, a secret and ``after``; else ``None``."""
+    """Returns the secret of a private file that holds exactly ``before``, a secret and ``after``; else ``None``."""
     try:
         text = _read_private_file(path)
     except (OSError, ValueError):

@@ -68,6 +68,8 @@ class HugepageManager:
     ) -> ReserveReport:
         """Makes the plan's pages available to kvtierd's units, as far as the kernel can give them.
 
+        If the kernel grants too few, drops the host's clean caches, compacts memory and tries again.
+
         Pools that an earlier plan used and this one does not are given back first; a plan that wants fewer pages
         than the last one gives the difference back.
 
@@ -80,7 +82,7 @@ class HugepageManager:
                 ``default_deadline_seconds(plan)``.
 
         Returns:
-            What was asked for and what is there now. Fewer pages than asked is not an exception: see ``complete``.
+            What was asked for and what is there now. Fewer pages than asked is not an exception: see ``is_complete``.
 
         Raises:
             HugepageError: the kernel refuses outright (read-only, not root, no such size or node).
@@ -199,7 +201,10 @@ class HugepageManager:
         )
 
     def _grow(self, entry: LedgerEntry, target: int, deadline: float) -> tuple[LedgerEntry, str]:
-        """Raises the count towards ``target``. Returns the settled entry and, when it fell short, why."""
+        """Raises the kernel's count towards ``target``, and records that in the ledger.
+
+        Returns the settled entry, and why the count fell short or "".
+        """
         size, node = entry.key
         start = self._read_counts(size, node).persistent
         return self._run_with_intent(
@@ -209,7 +214,7 @@ class HugepageManager:
     def _grow_by_steps(self, size: int, node: int | None, target: int, deadline: float) -> str:
         """Raises the kernel's count to ``target`` in steps, compacting memory as needed; returns why it gave up, or "".
 
-        Run it within ``_run_with_intent``.
+        It gives up at the deadline, when available memory is low, or when growth stalls. Run it within ``_run_with_intent``.
         """
         step = max(1, STEP_BYTES // size)
         stalled_rounds = 0
@@ -247,7 +252,10 @@ class HugepageManager:
             self._sleep(max(0.0, min(_PAUSE_SECONDS, deadline - self._clock())))
 
     def _release_pool(self, entry: LedgerEntry) -> tuple[int, int]:
-        """Lowers one pool by kvtierd's share and updates the ledger. Returns (pages given back, pages kept as in use)."""
+        """Lowers one pool by kvtierd's share, never below what is in use, and updates the ledger.
+
+        Returns (pages given back, pages kept as in use). A pool that is gone only loses its entry.
+        """
         size, node = entry.key
         try:
             counts = self._read_counts(size, node)

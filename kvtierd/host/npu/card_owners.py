@@ -38,7 +38,7 @@ def with_owners(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]:
 
 
 def _read_die_owners(view: HostView) -> dict[int, NpuOwner]:
-    """Returns the live, unprivileged container that owns each die, by physical id.
+    """Returns the unprivileged container, live or the caller's own, that owns each die, by physical id.
 
     The driver's entry can outlast its container, but then the next container takes the dies over.
     """

@@ -49,6 +49,8 @@ class ChipMapping(Record):
 def parse_info(text: str) -> NpuReport:
     """Parses the output of ``npu-smi info`` into its version, dies, processes and problems.
 
+    An unknown layout gives a problem and no dies. If the processes cannot all be read, no die has ``hbm_used_bytes``.
+
     ``Npu.device`` is the ``Phy-ID`` or ``Device`` column where there is one, else the position in the table
     (card numbers may have gaps); ``apply_mapping`` puts in the driver's own numbers.
     """

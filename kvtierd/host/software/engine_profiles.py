@@ -59,7 +59,9 @@ async def ask_engines(
     seconds: float = QUERY_TIMEOUT_SECONDS,
     failed: dict[str, tuple[float, dict[str, Any]]] | None = None,
 ) -> tuple[EngineProfile, ...]:
-    """Returns each installation's profile, cached in ``cache``. A failed query gives a profile with a ``problem``.
+    """Returns each installation's profile from ``cache``, or runs the engine to ask and caches the answer.
+
+    A failed query, or an unreachable image without a cached answer, gives a profile with a ``problem``.
 
     A frequent caller passes the same ``failed`` each time, so that failed queries are not retried at once.
     """

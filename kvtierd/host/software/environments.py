@@ -104,7 +104,10 @@ class EnvironmentProber:
     ) -> tuple[StartEnvironment, ...]:
         """Probes and returns each distinct start environment of the units, and caches the answers in ``cache``.
 
-        A recorded host has none. ``packages`` are the distributions whose version is wanted.
+        Runs CANN's scripts, and a container for each new or changed image. A failed probe gives the last answer with a
+        ``problem``.
+
+        A recorded host has no environments. ``packages`` are the distributions whose version is wanted.
         """
         if not self.view.live:
             return ()

@@ -193,7 +193,10 @@ def _expand_variables(text: str, values: Mapping[str, str]) -> str:
 
 
 def parse_probe(stdout: str) -> ProbeAnswer | None:
-    """Parses the probe's result line; site customisation and entrypoints may print other lines around it."""
+    """Parses the probe's result line; ``None`` if the line is missing or invalid.
+
+    Site customisation and entrypoints may print other lines around it.
+    """
     line = next((line for line in reversed(stdout.splitlines()) if line.startswith(_MARK)), "")
     try:
         return ProbeAnswer.from_stored(json.loads(line.removeprefix(_MARK)))
@@ -204,6 +207,7 @@ def parse_probe(stdout: str) -> ProbeAnswer | None:
 def _wheel_problem(
     python: str, python_version: str, versions: Mapping[str, str], dirs: tuple[str, ...]
 ) -> str | None:
+    """Returns the fault and remedy if either wheel or MemCache's library directory is missing; else ``None``."""
     missing = [name for name in ("memcache_hybrid", "memfabric_hybrid") if name not in versions]
     if missing:
         pip_names = " ".join(name.replace("_", "-") for name in missing)

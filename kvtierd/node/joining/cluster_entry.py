@@ -125,7 +125,10 @@ class ClusterEntry:
         return (settings.cluster, settings.node.name) != (before.cluster, before.node.name)
 
     def settings_to_plan(self, settings: Settings) -> Settings:
-        """Returns the settings with the ``[cluster]`` that the daemon runs with. Raises ``PlanError``."""
+        """Returns the settings with the ``[cluster]`` that the daemon runs with.
+
+        Raises ``PlanError`` if they place an engine or the gateway on a node that becomes a peer only after a restart.
+        """
         cluster = self._node.membership.effective_cluster(settings)
         if cluster is settings.cluster:
             return settings
@@ -141,9 +144,11 @@ class ClusterEntry:
         return settings.model_copy(update={"cluster": cluster})
 
     async def check_change(self, settings: Settings, plan: NodePlan | None) -> None:
-        """Refuses a change of ``[cluster]`` or of the name with which the node could not join. Changes nothing.
+        """Raises if the node could not join with a changed ``[cluster]`` or name. Changes nothing.
 
-        What is no change is never refused, so that engines start after a boot without the cluster's network.
+        Standalone settings always pass. The host is also checked while the state directory is still another node's.
+
+        Otherwise only a change is refused, so that engines start after a boot without the cluster's network.
 
         Raises:
             ClusterError: as ``cluster.preflight`` does.

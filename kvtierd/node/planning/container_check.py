@@ -81,7 +81,10 @@ def _ask_docker_for_problem(
 async def _find_missing_mount_source(
     section: MetaSettings | EngineSettings, view: HostView
 ) -> HostError | None:
-    """Returns an error for the first mount source or extra device that the host lacks; ``None`` also on a hang."""
+    """Returns an error for the first mount source or extra device that the host lacks; ``None`` also on a hang.
+
+    Sources in ``PRIVATE_DIRECTORIES`` never count as missing.
+    """
     for key in ("mounts", "extra_devices"):
         for source in (entry.partition(":")[0] for entry in getattr(section, key)):
             try:

@@ -32,7 +32,9 @@ async def plan_this_host(
     resize: bool = False,
     earlier: NodePlan | None = None,
 ) -> tuple[NodePlan, Inventory]:
-    """Takes this host's inventory and plans for it; returns both. Changes nothing.
+    """Takes this host's inventory and plans for it; returns both. Changes nothing but the inventory's caches.
+
+    Docker's problems are added to the plan's refusals, which are not raised.
 
     Args:
         settings: The settings.
@@ -68,7 +70,7 @@ async def plan_this_host(
 
 
 def waive_refusals_in_force(plan: NodePlan, settings: Settings, inventory: Inventory) -> NodePlan:
-    """Returns the plan without the refusals of what this host already runs under its stored plan."""
+    """Returns the plan without the card refusals of what this host already runs under its stored plan."""
     if not plan.refusals:
         return plan
     return tolerate_known_card_refusals(plan, load_stored_plan(settings, lambda _: None), inventory.npus)

@@ -98,7 +98,8 @@ def make_toolchain(settings: Settings) -> Toolchain:
 def default_gateway_user(settings: Settings) -> str | None:
     """Returns the user that the system packages create for the gateway, or ``None`` if that user does not apply.
 
-    That includes a gateway that has run as another user here, or whose files this user could not read.
+    It needs a gateway, a packaged kvtierd and that account. An existing admin key must belong to the user. Without that
+    key, kvtierd must be root, the gateway must name no ``python``, and the user must own the gateway's key files.
     """
     gateway = settings.gateway
     if gateway is None or not is_packaged():
@@ -162,6 +163,9 @@ async def inventory_of_this_host(
     command_seconds: float | None = None,
 ) -> Inventory:
     """Takes the inventory of this host (or of ``view``), including the interpreters in the settings.
+
+    Also probes images and CANN's scripts, asks engines for their options, caches those answers, and reads the engines'
+    model and ``config`` files.
 
     ``command_seconds``: how long npu-smi and each interpreter may take; default: as ``take_inventory`` says.
     """

@@ -6,7 +6,9 @@ from kvtierd.plan.model import KeyPlan, UnitSpec
 
 
 def describe_key_change(old: UnitSpec, new: UnitSpec, *, has_other_model: bool) -> str | None:
-    """Returns a sentence on why the engine gets, or may get, new keys; ``None`` if the keys stay the same.
+    """Returns a sentence on why the engine gets, or may get, new keys.
+
+    Returns ``None`` if the keys stay the same, or either specification does not use the pool.
 
     Args:
         old: What the engine runs with, or has last been planned with.

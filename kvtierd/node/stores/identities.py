@@ -189,7 +189,7 @@ class IdentityStore:
         return spec.model_copy(update={"argv": argv, "env": env, "planned_digest": spec.digest})
 
     def fill_call(self, spec: UnitSpec, call: HttpCall) -> HttpCall:
-        """Returns the HTTP call with the running engine's identity filled in.
+        """Returns the HTTP call with the running engine's identity filled into the body.
 
         Raises ``UnitError`` if that identity is needed and lost.
         """

@@ -90,6 +90,9 @@ def diagnose(
 ) -> Diagnosis:
     """Returns the cause of a run's end and whether a retry is useless, from exit status and output.
 
+    A retry is useless after a fatal pattern, a fatal exit code, or a permanent launch error during the start. A kill
+    from outside has no cause, unless a fatal pattern matches.
+
     Args:
         during_start: The run was never ready.
         crash: The first error of the crash, if the engine has announced one. SGLang kills itself after a crash,

@@ -57,7 +57,10 @@ class FirstErrorFinder:
         self._sign: _FatalSign | None = None
 
     def read(self, line: str, fatal: str | None) -> None:
-        """Updates the suspected errors from the next line. ``fatal`` is the fatal sign that the driver found there."""
+        """Updates the suspected errors from the next line; does nothing once ``is_complete``.
+
+        ``fatal`` is the fatal sign that the driver found in the line. The first sign makes ``crash`` available.
+        """
         if self.is_complete:
             return
         if self._sign and self._oldest_suspect(ErrorRole.EXCEPTION, ErrorRole.ABORT):
@@ -116,7 +119,11 @@ class FirstErrorFinder:
         return next((error for error, _ in self._suspects.values() if error.role in roles), None)
 
     def _add_suspect(self, process: str, error: LoggedError) -> None:
-        """Stores the error as the suspect of its process and role, unless the earlier suspect must stay."""
+        """Stores the error as the suspect of its process and role, up to ``MAX_PROCESSES`` suspects.
+
+        An earlier suspect of another chain stays if the end has been announced, or the new error is an abort or has the
+        same log header.
+        """
         key = (process, error.role)
         if key in self._suspects:
             earlier = self._suspects[key].error

@@ -53,7 +53,7 @@ class StartProgress:
         self._usage_at = float("-inf")
 
     def record_output(self, instance: str, lines: Sequence[str], now: float) -> None:
-        """Records progress if the output has a new informative line."""
+        """Records progress if the output has a new informative line. A new run resets the line and usage sample."""
         if instance != self._instance:
             self._instance = instance
             self.line = ""
@@ -65,7 +65,7 @@ class StartProgress:
             self.at = now
 
     async def sample_usage(self, pid: int, now: float) -> None:
-        """Samples the CPU and memory usage of a process tree at intervals, and records progress if either has grown."""
+        """Samples the CPU and memory usage of a process tree at intervals, and records progress if ``has_worked``."""
         since = now - self._usage_at
         if since < USAGE_SECONDS:
             return

@@ -112,7 +112,10 @@ class ContainerWatch:
         self.problem = None
 
     async def _try_removal(self, end: ProcessExit) -> bool:
-        """Stops and removes the container. Returns False, and sets ``problem``, if another try is needed."""
+        """Stops and removes the container. Returns False, and sets ``problem``, if another try is needed.
+
+        An error counts as success if the container is known to have ended, or there is no docker client.
+        """
         try:
             await asyncio.to_thread(self._stop_and_remove, drain=not end.requested)
         except HostError as error:

@@ -122,7 +122,7 @@ class UnitExecutor:
             managed.preparing = None
 
     def cancel_needless_start(self, managed: ManagedUnit) -> None:
-        """Cancels a start that is still being prepared if the unit is to stop, or to load other weights.
+        """Cancels a start in preparation, and sets PLANNED, if the unit is to stop or to load other weights.
 
         Preparing may wait minutes for a mount. No process exists yet, so nothing is left behind.
         """
@@ -137,7 +137,10 @@ class UnitExecutor:
         managed.set_status(planned, self._wall_clock())
 
     def apply_live_changes(self, managed: ManagedUnit) -> None:
-        """Updates ``started_spec`` with the plan's changes that need no restart, such as timeouts."""
+        """Updates and saves ``started_spec`` with the plan's changes that need no restart, such as timeouts.
+
+        Does nothing during an action, without a process, or if any other change needs a restart.
+        """
         spec = managed.spec
         process = managed.process
         # During an action ``process`` may still be the previous run, while ``started_spec`` is the next one's.

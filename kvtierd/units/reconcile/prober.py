@@ -82,7 +82,7 @@ class Prober:
     async def _probe(self, managed: ManagedUnit, process: UnitProcess) -> None:
         """Runs the probes, a due port check and the extra check, stores the results and schedules the next probe.
 
-        Wakes the supervisor if the outcome has changed or the unit is starting.
+        Wakes the supervisor if the outcome has changed or the unit is starting. Drops the results of an ended run.
         """
         spec = managed.spec_to_probe()
         readiness = spec.readiness

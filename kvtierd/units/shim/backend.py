@@ -121,6 +121,8 @@ class ShimBackend:
     ) -> UnitProcess:
         """Stops the whole tree; see ``UnitBackend.stop``. An ended unit is returned as it is.
 
+        A hung shim is killed and replaced first; if none answers, the error is ``unit.no-answer``.
+
         Raises:
             UnitError: ``unit.unknown``; ``unit.stuck`` when a process does not even end by SIGKILL.
         """
@@ -150,7 +152,10 @@ class ShimBackend:
         raise UnitError(f"the shim of {unit_id} does not answer", code="unit.no-answer")
 
     async def kill(self, unit_id: str, signal: str = "SIGKILL") -> None:
-        """Signals every process of the unit; nothing happens to a unit that has ended."""
+        """Signals every process of the unit; nothing happens to an ended or unknown unit.
+
+        A hung shim is killed and replaced first. Raises ``UnitError`` if no shim answers.
+        """
         request = {"do": "kill", "signal": signal_number(signal)}
         for _ in range(3):
             process = await self.find(unit_id)
@@ -165,7 +170,7 @@ class ShimBackend:
     async def find(self, unit_id: str) -> UnitProcess | None:
         """Returns the unit's current or last run, or ``None``. Cheap while the shim is followed.
 
-        Otherwise subscribes to the shim, replaces a dead shim, or records an exit that nobody saw.
+        Otherwise subscribes to the shim, replaces a dead shim, or records an unseen exit and kills leftover processes.
         """
         live = self._live_records.get(unit_id)
         if live is None:
@@ -296,7 +301,10 @@ class ShimBackend:
         return self._live_records.get(unit_id) or shim_record.read_record(str(self._unit_directory(unit_id)))
 
     async def _refresh_record(self, unit_id: str) -> Record | None:
-        """Returns the unit's verified record, after following its shim, replacing a dead shim or recording a lost run."""
+        """Returns the unit's verified record, after following its shim, replacing a dead shim or recording a lost run.
+
+        Returns ``None`` for an unknown unit. A shim that hangs or cannot be replaced adds a note, and raises no error.
+        """
         directory = str(self._unit_directory(unit_id))
         deadline = time.monotonic() + 2 * ANSWER_LIMIT_SECONDS
         while True:

@@ -28,7 +28,7 @@ class NoAnswerError(Exception):
 
 
 async def connect(directory: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connects to the shim of the unit with this directory. The caller closes the writer.
+    """Connects to the shim of the unit with this directory, or raises ``NoAnswerError``. The caller closes the writer.
 
     By way of the directory's descriptor, since a socket address holds only 107 bytes.
     """

@@ -113,7 +113,7 @@ class Shim:
     # --- the loop ---
 
     def run(self) -> None:
-        """Runs until the unit has ended and its exit is recorded."""
+        """Copies output, serves clients and enforces stops and the lease, until the unit's exit is recorded."""
         wake_read, wake_write = os.pipe()
         os.set_blocking(wake_read, False)
         os.set_blocking(wake_write, False)
@@ -171,7 +171,10 @@ class Shim:
             self.kill_all(now)
 
     def enforce_lease(self, now: float) -> None:
-        """Kills the unit when its lease has expired. Done here so that it also works when the daemon is gone."""
+        """Rereads the deadline and kills the unit if the lease has expired. That exit counts as requested.
+
+        Done here so that it also works when the daemon is gone.
+        """
         new_deadline = guard_file.read_deadline(self.guard_file)
         if new_deadline is not None:
             self.guard_until = new_deadline
@@ -186,7 +189,10 @@ class Shim:
             self.requested = True
 
     def begin_killing(self, now: float, grace: float) -> None:
-        """Enters the phase in which SIGKILL is sent until no process is left."""
+        """Enters the phase in which SIGKILL is sent until no process is left, and notifies the followers.
+
+        The group of a main process that is an unreaped child is killed at once, whatever ``grace`` is.
+        """
         self.phase = _Phase.KILLING
         self.killing_since = self.next_kill_at = now + grace
         if self.is_parent and self.main_exit is None:  # not reaped, so the id is still the unit's
@@ -199,7 +205,11 @@ class Shim:
         self.notify_followers()
 
     def kill_all(self, now: float) -> None:
-        """Sends one round of SIGKILL. Processes can fork meanwhile, so rounds repeat until none is left."""
+        """Sends one round of SIGKILL. Processes can fork meanwhile, so rounds repeat until none is left.
+
+        Notes what the main process left behind. After ``KILL_LIMIT_SECONDS``, reports the survivors to clients as
+        stuck.
+        """
         targets = self.scan_unit_processes()
         if self.note_leftovers and targets:
             self.note_leftovers = False
@@ -217,7 +227,10 @@ class Shim:
     # --- the unit's processes ---
 
     def reap_children(self) -> bool:
-        """Reaps ended children. Returns True when none is left, including reparented ones."""
+        """Reaps ended children and records the main process's exit.
+
+        Returns True when no child is left, including reparented ones.
+        """
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -286,7 +299,7 @@ class Shim:
             procfs.send_signal(stat, signal.SIGCONT)
 
     def begin_stop(self, signum: int, timeout_seconds: float) -> None:
-        """Sends the stop signal and schedules SIGKILL. A second call can only shorten the timeout."""
+        """Sends the stop signal and schedules SIGKILL. A second call signals again, and never extends the timeout."""
         deadline = time.monotonic() + timeout_seconds
         if self.phase == _Phase.STOPPING:
             self.stop_deadline = min(self.stop_deadline, deadline)
@@ -319,7 +332,7 @@ class Shim:
                 self.notify_followers()
 
     def add_note(self, text: str) -> None:
-        """Adds a note for the operator to the record of this run."""
+        """Adds a note for the operator to the run's record in memory, unless the record has that text."""
         if text not in self.record["note"]:
             self.record["note"] = "; ".join(filter(None, (self.record["note"], text)))
 
@@ -411,7 +424,11 @@ class Shim:
                 self.send(client, {"ok": False, "error": f"bad request: {error!r}"})
 
     def handle_request(self, client: ShimConnection, request: dict[str, Any]) -> None:
-        """Carries out and answers one request. A ``stop`` is answered only once the unit has ended or is stuck."""
+        """Stops or signals the unit, subscribes the client, or sends the status or recent lines, as requested.
+
+        A ``stop`` is answered only once the unit has ended or is stuck. An unknown verb gets an error answer; a missing
+        or invalid field raises.
+        """
         verb = request["do"]
         if verb == "status":
             self.send(client, {"ok": True, "status": self.status()})

@@ -72,7 +72,10 @@ class OutputLog:
         return os.fstat(self._fd).st_ino, self._size
 
     def write(self, data: bytes) -> bool:
-        """Writes output of any length. Returns True if a watched text appeared for the first time."""
+        """Writes output of any length with secrets masked. Returns True if a watched text appeared for the first time.
+
+        An ending that could begin a secret is held back. Output that the disk refuses is dropped and counted.
+        """
         text_appeared = False
         # Masked first, so that neither the file nor the lines in memory ever hold a secret.
         if self._secrets:
@@ -82,7 +85,7 @@ class OutputLog:
         return text_appeared
 
     def finish(self) -> None:
-        """Ends an unfinished line and closes the file, so that the next run starts on a line of its own."""
+        """Writes held-back output, ends an open line and closes the file, so that the next run starts on a new line."""
         if self._pending_suffix:
             self._write_chunk(self._pending_suffix)
             self._pending_suffix = b""

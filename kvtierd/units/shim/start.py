@@ -121,7 +121,10 @@ def is_running(record: dict[str, Any]) -> bool:
 
 
 def run_detached(request: dict[str, Any], lock: int) -> Answer:
-    """Forks twice and waits for the answer of the process that becomes the shim."""
+    """Forks a detached shim, which starts or adopts the unit, and returns the shim's answer.
+
+    Raises ``StartRefused`` if the shim dies without an answer.
+    """
     read_end, write_end = os.pipe()
     child = os.fork()
     if child:
@@ -209,7 +212,7 @@ def detach_streams() -> None:
 
 
 def reset_signals_and_limits() -> None:
-    """Resets signals and limits inherited from the daemon."""
+    """Resets inherited signal settings, lifts the locked-memory limit, and drops the daemon's OOM protection."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for signum in signal.valid_signals():
         if signal.getsignal(signum) is signal.SIG_IGN and signum not in {signal.SIGPIPE, signal.SIGXFSZ}:
@@ -239,7 +242,7 @@ def open_control_socket() -> int:
 
 
 def open_fifo(*, keep_existing: bool) -> int:
-    """Opens the pipe for the unit's output.
+    """Creates and opens the pipe for the unit's output, replacing an old pipe unless ``keep_existing``.
 
     A named pipe that the unit itself holds open for reading and writing: when the shim is killed the unit gets no
     SIGPIPE, and the next shim can go on reading.
@@ -270,7 +273,10 @@ _STARTED: list[subprocess.Popen[bytes]] = []
 
 
 def start_unit(request: dict[str, Any], fifo: int) -> Answer:
-    """Checks the lease and the secrets, starts the main process, and writes and returns the record."""
+    """Starts the main process, and writes and returns the record. A failed start leaves no new process or record.
+
+    Raises ``StartRefused`` if a required lease is missing, a secret is unreadable, or the command cannot run.
+    """
     log = OutputLog(request["log"], request["log_max_bytes"], request["log_keep"])
     log_inode, log_offset = log.position()
     log.finish()
@@ -326,7 +332,10 @@ def check_secrets_readable(paths: list[str]) -> None:
 
 
 def start_main_process(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
-    """Starts the unit's command in a new session, with exactly the given environment and output to the pipe."""
+    """Starts the unit's command in a new session, with exactly the given environment and output to the pipe.
+
+    Raises ``StartRefused``: ``unit.start`` for a transient error, else ``unit.exec``.
+    """
     # ``ShimBackend.start`` has refused an empty command.
     argv = request["argv"]
     cwd = request["cwd"]
@@ -384,7 +393,10 @@ def inherited_scheduling(cpus: list[int], nice: int) -> Iterator[None]:
 
 
 def user_arguments(user: str | None) -> dict[str, Any]:
-    """Returns Popen's user, group and extra_groups for a user name or number; empty if nothing is to change."""
+    """Returns Popen's user, group and extra_groups for a user name or number; empty for ``None`` or the current user.
+
+    Raises ``StartRefused`` for an unknown user.
+    """
     if user is None:
         return {}
     try:

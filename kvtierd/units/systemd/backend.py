@@ -164,7 +164,10 @@ class SystemdBackend:
         return ended
 
     async def kill(self, unit_id: str, signal: str = "SIGKILL") -> None:
-        """Signals every process of the unit; nothing happens to a unit that has ended."""
+        """Signals every process of the unit; nothing happens to an ended or unknown unit.
+
+        A terminating signal marks the coming exit as requested.
+        """
         signum = signal_number(signal)
         process = await self.find(unit_id)
         if process is None or not process.running:
@@ -174,7 +177,9 @@ class SystemdBackend:
         await self._watch.signal(unit_id, "all", signum)
 
     async def find(self, unit_id: str) -> UnitProcess | None:
-        """Returns the unit's current or last run, or ``None``, and records a new exit.
+        """Returns the unit's current or last run; ``None`` for an unknown or foreign unit.
+
+        Records a new exit. Of a unit that has "exited", kills leftover processes and unloads the service.
 
         Asks systemd only when a signal said that something is new.
         """
@@ -206,7 +211,10 @@ class SystemdBackend:
         return [process for process in processes if process is not None]
 
     async def forget(self, unit_id: str) -> None:
-        """Drops what is known of an ended unit; its output stays. Raises ``UnitError`` (``unit.running``) while it runs."""
+        """Unloads an ended unit's service and deletes the record; the output stays.
+
+        Raises ``UnitError`` (``unit.running``) while the unit runs.
+        """
         process = await self.find(unit_id)
         if process is None:
             return
@@ -326,7 +334,10 @@ class SystemdBackend:
         return process
 
     async def _wait_ended(self, unit_id: str, instance: str, seconds: float) -> UnitProcess | None:
-        """Waits for the run to end or be replaced, and returns the unit's latest run; ``None`` on timeout."""
+        """Waits for the run to end or be replaced, and returns the unit's latest run; ``None`` on timeout.
+
+        Raises ``UnitError`` if the unit disappears.
+        """
         deadline = time.monotonic() + seconds
         while True:
             self._watch.clear_signal()

@@ -160,7 +160,10 @@ class SystemdBus:
     # --- the connection ---
 
     async def _connect(self) -> MessageBus:
-        """Returns the connection. The first caller opens it; reconnection happens only in the background."""
+        """Returns the connection. The first caller opens it and starts the task that reconnects in the background.
+
+        Raises ``UnitError`` (``unit.no-bus``) after ``close`` and while disconnected, without waiting for the bus.
+        """
         if self._bus is not None and self._bus.connected:
             return self._bus
         self._refuse_if_closed()

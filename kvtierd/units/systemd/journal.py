@@ -287,7 +287,7 @@ class TextSearch:
         self._cursors: dict[tuple[str, str], str] = {}
 
     async def search(self, instance: str, text: str) -> bool:
-        """Searches the run's unread lines, and returns whether any line so far contained the text."""
+        """Searches the run's unread lines, and returns whether any line so far contained the text; False on timeout."""
         key = (instance, text)
         if self._found.get(key):
             return True

@@ -266,7 +266,7 @@ def find_own_marker(properties: Mapping[str, Any], owner: str) -> ServiceMarker 
 
 
 def is_loaded(properties: Mapping[str, Any]) -> bool:
-    """Returns whether systemd has anything under this name: a unit, or a file that would define one."""
+    """Returns whether systemd has a unit, or a file that would define one, under this name; False for a leftover."""
     return str(properties.get("LoadState", "not-found")) != "not-found" and not is_leftover(properties)
 
 
@@ -347,8 +347,10 @@ def setup_problem(properties: Mapping[str, Any]) -> tuple[str, bool] | None:
 def resolve_program(spec: UnitSpec) -> str:
     """Returns the absolute path of ``argv[0]``, found as a shell would: in the unit's own PATH.
 
+    A path with a slash is not checked for existence.
+
     Raises:
-        UnitError: ``unit.exec``
+        UnitError: ``unit.exec``: no command, no such program in PATH, or a zero byte in an argument or variable.
     """
     if not spec.argv:
         raise UnitError(f"{spec.id} has no command", code="unit.exec")

@@ -135,7 +135,10 @@ class ServiceWatch:
             # else nothing is left that could be signalled
 
     async def kill_left_behind(self, unit_id: str) -> int:
-        """Kills the processes that outlived the main process and returns their count."""
+        """Kills the processes that outlived the main process, waits for their end, and returns their count.
+
+        Raises ``UnitError`` (``unit.stuck``) if any survives ``KILL_LIMIT_SECONDS``.
+        """
         left = await self.list_processes(unit_id)
         count = len(left)
         deadline = time.monotonic() + KILL_LIMIT_SECONDS
@@ -150,7 +153,10 @@ class ServiceWatch:
     # --- starting and unloading ---
 
     async def wait_job(self, unit_id: str, job: str) -> str:
-        """Waits for the job's result (``done``, ``failed`` ...); empty if its signal was missed."""
+        """Waits for the job's result (``done``, ``failed`` ...); empty if its signal was missed.
+
+        Raises ``UnitError`` after ``START_LIMIT_SECONDS``.
+        """
         deadline = time.monotonic() + START_LIMIT_SECONDS
         while True:
             # Cleared before the check, so that a result that arrives after it ends the wait.
@@ -169,7 +175,9 @@ class ServiceWatch:
                 )
 
     async def unload(self, unit_id: str, *, keep_pinned: bool = False) -> None:
-        """Makes systemd drop an ended unit, so that its name is free again.
+        """Makes systemd drop an ended unit, and waits until the name is free.
+
+        Does nothing for a running or foreign unit. Raises ``UnitError`` after ``UNLOAD_LIMIT_SECONDS``.
 
         A unit that another one names (After=, Wants=) is pinned: dropping it takes a reload of systemd. With
         ``keep_pinned`` it is left inactive.
