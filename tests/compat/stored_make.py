@@ -125,11 +125,11 @@ def make_cluster(to: Path) -> None:
             direct=SimpleNamespace(addresses={"b": "127.0.0.2"}, alias="", clients=())
         )
         node: Any = SimpleNamespace(
-            state=Path(state),
+            state_dir=Path(state),
             plan=plan,
             settings=None,
-            put_plan=lambda _: None,
-            events=SimpleNamespace(add=print, damaged=print),
+            set_plan=lambda _: None,
+            events=SimpleNamespace(add=print, report_damaged_file=print),
         )
         node.plan.for_master = lambda _: SimpleNamespace(files=())
         direct.save_plan = lambda *_: None

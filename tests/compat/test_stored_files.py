@@ -101,7 +101,7 @@ async def test_what_the_policy_has_done_lately(
     monkeypatch.setattr(controller, "boottime_seconds", lambda: 500.0)  # soon after what it remembers
     state = node / "state"
     there: Any = SimpleNamespace(
-        state=state, settings=load_settings(node / "kvtierd.toml"), events=EventLog(state)
+        state_dir=state, settings=load_settings(node / "kvtierd.toml"), events=EventLog(state)
     )
     flown = controller.PolicyController(there, FakeActions(), observe=None)
     assert flown.decider.limits.charged == [
@@ -236,9 +236,9 @@ def test_a_lease_that_the_guard_still_enforces(
 
 def node_of(state: Path) -> Any:
     """As much of a node as these look at."""
-    events = SimpleNamespace(damaged=print)
+    events = SimpleNamespace(report_damaged_file=print)
     return SimpleNamespace(
-        state=state, events=events, plan=SimpleNamespace(direct=SimpleNamespace(master="b"))
+        state_dir=state, events=events, plan=SimpleNamespace(direct=SimpleNamespace(master="b"))
     )
 
 

@@ -45,7 +45,7 @@ class RunningController:
         self.journal = ActionJournal(directory, "a")
         self.taken = [at(NOW + 15 * i, FAILING) for i in range(3)]
         self.snapshots = [zlib.compress(format_snapshot_line(one).encode()) for one in self.taken]
-        self.acting = False
+        self.is_acting = False
         self.undone = ["thresholds 80/70 are as the settings say again"]
 
     async def revert_adjustments(self) -> list[str]:
@@ -159,10 +159,10 @@ async def test_show_has_the_policy_what_it_changed_and_what_is_wrong(
 async def test_reset_waits_for_what_is_being_carried_out(
     controller: RunningController, verbs: PolicyVerbs
 ) -> None:
-    controller.acting = True
+    controller.is_acting = True
     with raises_code(ActionError, "act.busy"):
         await verbs.reset()
-    controller.acting = False
+    controller.is_acting = False
     reply = await verbs.reset()
     assert list(reply.undone) == controller.undone
     assert reply.policy_json

@@ -56,7 +56,7 @@ async def task_problems(daemon):
 
 @pytest.mark.parametrize(
     "work",
-    ["storage.StorageWatch.check", "loop.NodeDaemon._prune_traces", "loop.NodeDaemon._trim_logs"],
+    ["storage.StorageWatch.check", "loop.NodeDaemon._prune_traces", "loop.NodeDaemon._trim_unit_logs"],
 )
 async def test_a_loop_goes_on_and_is_a_problem_while_it_fails(daemon, log_lines, monkeypatch, work):
     rounds = asyncio.Queue()

@@ -117,7 +117,7 @@ def test_l3_is_ready_only_while_the_master_confirms_it(tmp_path, master, age_sec
 async def test_only_a_daemon_that_was_told_to_stop_says_farewell(tmp_path):
     daemon = make_daemon(tmp_path, cluster=CLUSTER)
     say = mock.AsyncMock()
-    join_cluster(daemon.node, LeadershipState("follower", 1, "b"), say_farewell=say)
+    join_cluster(daemon.node, LeadershipState("follower", 1, "b"), announce_shutdown=say)
     await daemon._send_shutdown_notice(host_shuts_down=False)
     say.assert_not_called()
     daemon._request_stop()

@@ -176,7 +176,7 @@ def test_the_boot_service_goes_by_the_last_plan_too(host, monkeypatch):
     asyncio.run(host.boot(WHOLE))
     host.inventory = NO_CARDS
     keeper = mock_of(HugepageManager)
-    keeper.reserve.return_value.text.return_value = ""
+    keeper.reserve.return_value.describe.return_value = ""
     monkeypatch.setattr("kvtierd.node.host_setup.hugepage_manager", lambda *_: keeper)
     hugepages(HugepagesAction.RESERVE, host.file)
     keeper.reserve.assert_called_once_with(host.node.plan.hugepages)

@@ -281,7 +281,7 @@ class LedClients:
     def __init__(self) -> None:
         self.plan: Any = object()
         self.target: Any = ClientsTarget(3, "c")
-        self.instance_id, self.missing = "epoch 3", 2
+        self.instance_id, self.awaited_count = "epoch 3", 2
         self.led: list[tuple[int, str]] = []
 
     async def point_at_master(self, epoch: int, master: str) -> None:

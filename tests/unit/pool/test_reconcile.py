@@ -196,7 +196,7 @@ anything = st.builds(
     view=views,
     meta=st.builds(MetaSample, running=st.booleans(), ready=st.booleans()),
     endpoint=endpoints,
-    tier_serving=st.booleans(),
+    pool_serving=st.booleans(),
     armed_until_seconds=st.floats(0, 20),
     handing_over=st.booleans(),
     permit_until_seconds=st.floats(0, 20),
