@@ -17,7 +17,11 @@ INTERRUPTED = 130  # the exit code after Ctrl-C
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Runs kvtierctl and exits: 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable, 130 Ctrl-C."""
+    """Runs kvtierctl and exits: 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable, 130 Ctrl-C.
+
+    A pipe that its reader has closed counts as ok. Without ``arguments``, reads ``sys.argv`` and makes the process
+    collect garbage less often.
+    """
     if arguments is None:
         # Imports make many objects and little garbage: collect less often, and not at exit.
         gc.set_threshold(GC_THRESHOLD_OBJECTS)

@@ -81,6 +81,7 @@ class _VerbCommand(TyperCommand):
     """A verb with both spellings of --wait, and plain help: description, options by ``rich_help_panel``, JSON fields."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parses the arguments with either spelling of --wait, and records a bare --wait for ``is_wait_bare``."""
         options: dict[str, Any] = {
             name: param for param in self.params if param.param_type_name == "option" for name in param.opts
         }

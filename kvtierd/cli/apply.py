@@ -356,8 +356,9 @@ def _apply_and_wait(
 ) -> dict[str, Any]:
     """Measures the traffic, applies the settings, waits for the verdict and returns the fields for --json.
 
-    Prints the changes and the checks unless ``as_json``. With ``record``, sends the verdict to the daemon, for the
-    history of good settings, unless nothing has changed.
+    Unless ``as_json``, prints the checks, and the changes that are not in ``announced_lines``. With ``record``, sets
+    the Ctrl-C notice and, if anything has changed, sends the verdict to the daemon for the history of good settings.
+    ``own_change`` is only told of the change: nothing is rolled back here.
     """
     from kvtierd.cli.progress import ProgressLine
     from kvtierd.cli.rollout.record import fetch_change_number, record_verdict
@@ -519,6 +520,7 @@ def _describe_rollback_result(verdict: str, settings_id: int) -> str:
 
 
 def _print_applied(reply: pb.ReloadReply, announced_lines: list[str]) -> None:
+    """Prints what apply has done, without repeating the settings, reasons and notes in ``announced_lines``."""
     print_text(*outcome_lines(reply, "unit restarting", announced_lines))
 
 

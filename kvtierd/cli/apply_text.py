@@ -66,9 +66,10 @@ def dry_run_lines(reply: pb.ReloadReply) -> list[str]:
 def outcome_lines(
     reply: pb.ReloadReply, stale_label: str, announced_lines: Collection[str] = ()
 ) -> list[str]:
-    """Returns the lines that say what apply or reload has done.
+    """Returns the lines that say what apply or reload has done. ``stale_label`` precedes each stale unit.
 
-    Leaves out the settings, reasons and notes in ``announced_lines``, which come from ``cost_lines``.
+    Leaves out the settings, reasons and notes in ``announced_lines``, which come from ``cost_lines``. Lists the lost
+    names only if nothing was announced.
     """
     settings = [line for line in setting_lines(reply.changed_settings) if f"  {line}" not in announced_lines]
     lines = [f"setting changed  {line}" for line in settings]

@@ -359,7 +359,7 @@ def _issue_certificates(
     """Writes a certificate and a private key for each node, and returns the entries for --json.
 
     Without ``force``, an existing file raises before anything is written; but with ``keep``, a node that has both files
-    from this authority keeps them.
+    from this authority keeps them. Raises ``UsageError`` for a node whose certificate would be named ca.pem.
     """
     from kvtierd.cluster.certificates import authority as certs
     from kvtierd.endpoint.peers.names import certificate_names

@@ -157,6 +157,7 @@ def _print_pause_state(reply: pb.PeersReply, as_json: bool) -> None:
 
 
 def _print_peers(reply: pb.PeersReply, as_json: bool) -> None:
+    """Prints the master, the nodes and the cluster's problems; with ``as_json``, the whole reply."""
     if as_json:
         print_json(message_dict(reply))
         return

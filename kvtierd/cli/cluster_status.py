@@ -175,7 +175,7 @@ def _problem_lines(nodes: list[pb.ClusterNode]) -> list[str]:
 def _nodes_by_text(
     nodes: list[pb.ClusterNode], texts_of: Callable[[pb.ClusterNode], Sequence[str]]
 ) -> dict[str, str]:
-    """Maps each text to the names of the nodes that have it."""
+    """Maps each text to one phrase that names the nodes with that text."""
     names: dict[str, list[str]] = {}
     for node in nodes:
         for text in texts_of(node):
@@ -184,6 +184,7 @@ def _nodes_by_text(
 
 
 def _truncate_to_max_rows(lines: list[str]) -> list[str]:
+    """Returns the first ``MAX_ROWS`` lines, and a further line that counts the omitted ones, if any."""
     if len(lines) <= MAX_ROWS:
         return lines
     return [*lines[:MAX_ROWS], f"and {len(lines) - MAX_ROWS} more; --json lists all"]

@@ -133,7 +133,10 @@ def is_node_specified(settings: Path | None, socket: Path | None) -> bool:
 
 
 def connect(settings: Path | None, socket: Path | None, *, needs_settings: bool = False) -> ControlClient:
-    """Returns a client for the daemon, which connects at the first call."""
+    """Returns a client for the daemon, which connects at the first call.
+
+    Raises ``InvalidSettingsError`` as ``socket_path`` does; with ``needs_settings``, also where a warning would do.
+    """
     from kvtierd.control.client import ControlClient
 
     return ControlClient(socket_path(settings, socket, needs_settings=needs_settings))
@@ -151,7 +154,10 @@ def warn(text: str) -> None:
 
 
 def print_text(*lines: str, error: bool = False) -> None:
-    """Prints human-readable lines. Control characters and newlines within a line are escaped."""
+    """Prints human-readable lines on stdout, or with ``error`` on stderr.
+
+    Control characters and newlines within a line are escaped, and unit ids are replaced by names.
+    """
     print(*map(format_for_display, lines), sep="\n", file=sys.stderr if error else sys.stdout, flush=True)
 
 

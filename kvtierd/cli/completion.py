@@ -50,6 +50,7 @@ def node_names(ctx: typer.Context) -> list[str]:
 
 
 def _read_path_option(ctx: typer.Context, name: str) -> Path | None:
+    """Returns the verb's option, else the global option of that name, with ``~`` expanded if possible."""
     value = ctx.params.get(name) or ctx.find_root().params.get(name)
     with contextlib.suppress(RuntimeError):  # an unknown ~user
         return Path(value).expanduser() if value else None

@@ -104,7 +104,8 @@ def _classify_incomplete_settings(
 ) -> tuple[str, list[dict[str, Any]]]:
     """Returns the kind of a settings file that lacks a required setting, and the findings for that kind.
 
-    A drop-in and an incomplete main file look alike; only a name such as 90-mine.toml tells them apart.
+    A drop-in and an incomplete main file look alike; only a name such as 90-mine.toml tells them apart. A main file
+    keeps ``problems``, and gains a warning if it would pass as a drop-in and is not named kvtierd.toml.
     """
     as_drop_in = _check_drop_in_file(file)
     if re.match(r"\d+[-_]", file.name):
@@ -134,7 +135,10 @@ def _check_drop_in_file(file: Path) -> list[dict[str, Any]]:
 
 
 def _check_settings_file(file: Path) -> list[dict[str, Any]]:
-    """Returns the settings' errors, or else the findings about the engines' options; empty if all is well."""
+    """Returns the settings' errors, or else the findings about the engines' options; empty if all is well.
+
+    Ignores settings from environment variables.
+    """
     from kvtierd.settings import check_settings
 
     # The file alone: the environment of this shell is not what the daemon will have.

@@ -107,6 +107,8 @@ def _find_and_convert_engines(
     """Converts the engines that the files start, or without files the running engines, to settings in memory.
 
     Without ``inventory``, probes this host and the engines' interpreters or images, and raises if that is not safe.
+    ``output`` only gives the directory for the paths of secret files. Raises for ``script_arguments`` without
+    ``files``.
     """
     from kvtierd.command_lines.imported import EngineCommand
     from kvtierd.importing.importer import import_engines as convert
@@ -258,6 +260,7 @@ def _choose_secrets_owner(engine: EngineTable) -> tuple[int, int] | None:
 
 
 def _result_as_json(result: ImportResult, text: str, written: list[str]) -> dict[str, Any]:
+    """Returns the fields for --json, without the refusals and with secrets not yet redacted."""
     engines = [
         {
             "name": name,
@@ -334,6 +337,7 @@ def _format_differences(differences: Sequence[Difference]) -> Iterator[str]:
 
 
 def _format_difference(difference: Difference) -> str:
+    """Returns one line with long values cut; for a changed search path, only the count of added directories."""
     old = difference.old
     new = difference.new
     if difference.name.endswith("PATH") and old and new and ":" in new:  # too long to compare by eye

@@ -42,7 +42,11 @@ def inventory(
 
 
 async def _take_host_inventory(settings: Path | None, pythons: list[str]) -> Inventory:
-    """Probes this host for the settings; without the settings if ``pythons`` are given or there is no file."""
+    """Probes this host, with the interpreters that the settings name.
+
+    Ignores the settings if ``pythons`` are given, or if no file is named and the default file is missing. Then probes
+    ``pythons``, or else this interpreter.
+    """
     import sys
 
     from kvtierd.host.inventory import take_inventory

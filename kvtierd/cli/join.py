@@ -119,7 +119,10 @@ def join(
 
 
 def _preview_settings(target: Path, files: dict[str, str]) -> Settings:
-    """Returns the settings that this host would have with these files. Raises ``InvalidSettingsError``."""
+    """Returns the settings that this host would have with these files. Raises ``InvalidSettingsError``.
+
+    ``files`` maps paths relative to ``target``'s directory to texts. The host's other drop-ins count too.
+    """
     with tempfile.TemporaryDirectory(prefix="kvtierd-join-") as name:
         directory = Path(name)
         (directory / DROP_IN_DIRECTORY).mkdir()
@@ -208,7 +211,10 @@ def _copy_file(source: Path, destination: Path) -> None:
 
 
 def _write_if_changed(path: Path, text: str, *, private: bool) -> None:
-    """Writes the file unless it already has this text. The mode stays, or becomes 0600 if ``private``."""
+    """Writes the file unless it already has this text.
+
+    Only a written file gets mode 0600 if ``private``. Otherwise the mode stays, and is 0644 for a new file.
+    """
     if _read_if_exists(path) != text.encode():
         mode = path.stat().st_mode & 0o777 if path.exists() else 0o644
         write_atomic(path, text.encode(), mode=0o600 if private else mode)

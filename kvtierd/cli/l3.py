@@ -68,6 +68,7 @@ def attach(
 def _switch_l3_and_print(
     unit: str, settings: Any, socket: Any, deadline: float, as_json: bool, *, on: bool
 ) -> None:
+    """Attaches or detaches the engine's L3. ``deadline`` is the seconds to wait for the engine to be idle."""
     with connect(settings, socket) as client:
         action = "attaching" if on else "detaching"
         set_interrupt_notice(

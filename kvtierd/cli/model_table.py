@@ -33,6 +33,7 @@ def model_table(rows: Sequence[pb.ModelTraffic]) -> FittedTable:
 
 
 def _format_ttft(row: pb.ModelTraffic, seconds: float) -> str:
+    """Formats ``seconds`` if the row has a TTFT. Otherwise returns "-" if no request was served, else "?"."""
     if row.HasField("ttft_p50_seconds"):
         return f"{seconds * 1000:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
     served = row.requests - sum(failures.requests for failures in row.failures)

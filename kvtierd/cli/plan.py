@@ -113,6 +113,7 @@ def _read_recorded_inventory(inventory: Path, loaded: Settings) -> Inventory:
 
 
 def _print_export_summary(written: ScriptDirectory, *, has_pool: bool, as_json: bool) -> None:
+    """Prints what was written and left out. ``has_pool`` only adds a warning about wrong KV to the text."""
     names = [os.path.relpath(file.path, written.path) for file in written.files]
     if as_json:
         print_json(
@@ -217,6 +218,10 @@ def _host_refusals(loaded: Settings, inventory: Inventory, node_plan: NodePlan) 
 def print_plan(
     node_plan: NodePlan, waits: Sequence[dict[str, Any]] = (), daemon_ports: Sequence[PortUse] = ()
 ) -> None:
+    """Prints the plan, with command lines as they would be without emulation.
+
+    Hides no secrets: pass the result of ``NodePlan.shown``.
+    """
     from kvtierd.plan.runner.toolchain import without_emulation
 
     pool = node_plan.pool
@@ -295,4 +300,5 @@ def _port_lines(ports: Sequence[PortUse]) -> list[str]:
 
 
 def _is_next_in_port_range(previous: PortUse, use: PortUse) -> bool:
+    """Returns whether ``use`` has the next port, and the same unit and purpose. The address may differ."""
     return use.port == previous.port + 1 and use.unit == previous.unit and use.purpose == previous.purpose

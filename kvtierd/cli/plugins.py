@@ -52,6 +52,7 @@ def _plugin_as_json(plugin: PluginInfo, installed: PluginSet) -> dict[str, Any]:
 
 
 def _driver_as_json(driver: EngineDriver, bounded: BoundedDriver) -> dict[str, Any]:
+    """Validates the driver, and returns the fields for --json. A profile that fails is listed as a problem."""
     problems = _attribute_problems(driver)
     try:
         known_versions = list(bounded.profile(None).recorded.known)

@@ -100,7 +100,7 @@ class _RepeatShortener:
 
 
 def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
-    """Returns the output of ``kvtierctl why``."""
+    """Returns the output of ``kvtierctl why``; without ``all_rules``, only rules in state "holds" or "between"."""
     lines = []
     repeats = _RepeatShortener()
     if reply.unit:

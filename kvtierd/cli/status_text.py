@@ -27,7 +27,11 @@ _VERDICTS = {
 
 
 def render(reply: pb.StatusReply, *, in_full: bool = False) -> RenderableType:
-    """Returns the status for a terminal. Unless ``in_full``, ready units share a row if the screen is too short."""
+    """Returns the status for a terminal.
+
+    Unless ``in_full``, leaves out details, and ready units share a row if the text exceeds ``SCREEN_LINES``. The
+    terminal's real height does not count.
+    """
     console = Console()
     # Each try sums up more kinds of units. Each kind needs a ``_KIND_NOUNS`` key.
     for collapsed_kinds in ((), ("pool",), ("pool", "engine")):
@@ -192,6 +196,10 @@ def _tier_table(reply: pb.StatusReply, *, in_full: bool) -> FittedTable:
 
 
 def _pool_and_ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
+    """Returns lines about the SSD tier, and about the pool only if the pool's state is unknown.
+
+    Unless ``in_full``, several healthy SSDs share one line.
+    """
     lines = []
     for tier in reply.tiers:
         if tier.name == "L3" and tier.state == "unknown":
@@ -208,6 +216,7 @@ def _pool_and_ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
 
 
 def _unit_table(reply: pb.StatusReply, collapsed_kinds: Collection[str]) -> FittedTable:
+    """Returns the table of units. For each of ``collapsed_kinds``, ready units with nothing to say share a row."""
     table = FittedTable(
         "UNIT",
         "STATE",
@@ -252,6 +261,10 @@ def _is_on_standby(unit: pb.Unit) -> bool:
 
 
 def _format_why_cell(unit: pb.Unit, problems: Sequence[str] = ()) -> str:
+    """Returns the unit's reason and remark, and a note if the unit is stale; "" if there is nothing to say.
+
+    ``problems`` are not shown: a long reason that a problem quotes becomes "see below".
+    """
     stale = "it runs with older settings" if unit.stale else ""
     reason = unit_reason(unit).replace(unit.reason, reason_cell(unit.reason, problems), 1)
     return "; ".join(filter(None, (reason.removeprefix("standby: "), unit.remark, stale)))
@@ -291,6 +304,10 @@ def _gateway_line(gateway: pb.Gateway, node: str) -> str:
 
 
 def _worker_table(workers: Sequence[pb.GatewayWorker], problems: Sequence[str]) -> FittedTable:
+    """Returns the table of the gateway's workers.
+
+    ``problems`` are not shown: a long reason that a problem quotes becomes "see below".
+    """
     table = FittedTable(
         "WORKER",
         "NODE",

@@ -211,6 +211,7 @@ def drain(
 
 
 def _require_either_unit_or_all(unit: str, *, all_units: bool) -> None:
+    """Raises ``UsageError`` unless exactly one of ``unit`` and ``all_units`` is given."""
     if unit and all_units:
         raise UsageError(
             f"--all means every unit, but {unit!r} is named too", hint="leave out one of the two"
@@ -231,6 +232,7 @@ def _set_stop_interrupt_notice(units: list[str]) -> None:
 
 
 def _set_restart_interrupt_notice(unit: str, later_units: list[str], options: dict[str, bool]) -> None:
+    """Sets the Ctrl-C notice. ``options`` only become flags of the command advised for ``later_units``."""
     remains = f"the restart of {unit} goes on"
     hint = f"kvtierctl why {unit} shows how far it is"
     if later_units:
@@ -243,7 +245,10 @@ def _set_restart_interrupt_notice(unit: str, later_units: list[str], options: di
 def _start_units(
     client: ControlClient, ids: list[str], wait_seconds: float, *, follows_starts: bool = False
 ) -> list[pb.Unit]:
-    """Starts the units and returns them, without those that a reload has removed from the plan meanwhile."""
+    """Starts the units and returns them, without those that a reload has removed from the plan meanwhile.
+
+    ``wait_seconds`` applies to each unit in turn.
+    """
     units = []
     for unit_id in ids:
         try:
@@ -256,7 +261,7 @@ def _start_units(
 
 
 def _refetch_units(client: ControlClient, units: list[pb.Unit]) -> list[pb.Unit]:
-    """Returns the units with their present state from the daemon; a unit on standby is returned as given.
+    """Returns the units with their present state; a unit on standby, or no longer listed, is returned as given.
 
     A unit may have crashed, or been started or stopped, while later units were waited for.
     """
@@ -265,7 +270,9 @@ def _refetch_units(client: ControlClient, units: list[pb.Unit]) -> list[pb.Unit]
 
 
 def _wait_for_first_plan(client: ControlClient, wait_seconds: float) -> pb.StatusReply:
-    """Polls until the daemon knows the units, and returns the status. Raises ``PlanError`` at the timeout.
+    """Polls until the daemon has units or has ended planning, and returns the status, which may have no units.
+
+    Raises ``PlanError`` at the timeout.
 
     At its first start, the daemon answers before it has planned the units.
     """
@@ -371,6 +378,7 @@ def unit_reason(unit: pb.Unit) -> str:
 
 
 def _print_unit_state(unit: pb.Unit) -> None:
+    """Prints the unit's state and reason; in state failed or backoff, also the last lines of the unit's output."""
     print_text(state_sentence(unit.id, unit.state, unit_reason(unit)))
     if unit.state in {"failed", "backoff"}:
         for line in unit.last_lines[-5:]:

@@ -16,6 +16,8 @@ OWN_DISTRIBUTIONS = frozenset({"kvtierd", "kvtierd-refengine", "kvtierd-vllm", "
 def dependency_closure(roots: Iterable[str], *, extras: frozenset[str] = frozenset()) -> frozenset[str]:
     """Returns the names of ``roots`` and their transitive dependencies, from the installed metadata.
 
+    ``extras`` apply only to the roots. Leaves out requirements whose markers exclude the running interpreter.
+
     Raises:
         importlib.metadata.PackageNotFoundError: one of them is not installed: run ``make setup`` first.
     """
@@ -39,7 +41,7 @@ def dependency_closure(roots: Iterable[str], *, extras: frozenset[str] = frozens
 def read_lock_entries(lock: Path, names: Iterable[str]) -> dict[str, str]:
     """Returns the lock file's entry, with hashes, for each of these distributions.
 
-    Leaves out kvtierd's own distributions, which are built from the checkout.
+    Leaves out kvtierd's own distributions, which are built from the checkout. Markers are evaluated for this host.
 
     Raises:
         ValueError: a distribution is not in the lock, so what would be built is not what was tested.

@@ -164,6 +164,7 @@ def _file_option_spellings() -> list[str]:
 
 
 def _non_file_value_option_spellings() -> list[str]:
+    """Returns the spellings of the options with a value, except those that take a file in any verb."""
     return sorted(
         set(_value_option_spellings([p for p in _all_options() if not p.is_file]))
         - set(_file_option_spellings())
@@ -171,6 +172,7 @@ def _non_file_value_option_spellings() -> list[str]:
 
 
 def _bash_case_pattern(opts: Sequence[str]) -> str:
+    """Joins the distinct words with "|", without quoting them; returns "--" for no words."""
     return "|".join(dict.fromkeys(opts)) or "--"
 
 

@@ -28,6 +28,7 @@ def render() -> str:
 
 
 def _render_table(table: SettingsTableDoc) -> str:
+    """Returns the table's text, with the header commented out if the header alone would have an effect."""
     lines = [f"# {line}" for line in textwrap.wrap(_capitalize_first(table.description), WIDTH)]
     # Keep headers active where that has no effect, so that an uncommented key lands in the right table.
     lines.append(f"#{table.header}" if table.has_effect_when_empty else table.header)
@@ -36,6 +37,7 @@ def _render_table(table: SettingsTableDoc) -> str:
 
 
 def _render_setting(table: SettingsTableDoc, key: SettingDoc) -> list[str]:
+    """Returns comment lines with the description and the default or an example. Only ``PRESET_VALUES`` are set."""
     text = f"{key.description} ({key.kind})"
     lines = ["", *(f"# {line}" for line in textwrap.wrap(text, WIDTH))]
     value = PRESET_VALUES.get((table.header, key.name))

@@ -27,7 +27,7 @@ SETTINGS_FILE = {DEBIAN_ONLY: "usr/share/kvtierd/kvtierd.toml", RPM_ONLY: "etc/k
 
 
 def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
-    """Stages the files common to the kvtierd .deb and .rpm."""
+    """Stages the files common to the kvtierd .deb and .rpm. ``epoch`` is the man pages' date, in Unix seconds."""
     for name, target in SYSTEMD_FILES.items():
         write_text(root / target, (source / "systemd" / name).read_text(encoding="utf-8"))
     text = (source / "packaging/in-container.sh").read_text(encoding="utf-8")
@@ -43,7 +43,11 @@ def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
 def stage_format(
     root: Path, source: Path, *, package: str, form: str, full_version: str, maintainer: str, epoch: int
 ) -> None:
-    """Stages the format-specific files: licence and changelog; for kvtierd also settings and zsh completion."""
+    """Stages the format-specific files: licence and changelog; for kvtierd also settings and zsh completion.
+
+    A .deb also gets its lintian overrides. ``full_version``, ``maintainer`` and ``epoch`` (Unix seconds) serve only
+    Debian's changelog.
+    """
     if package == "kvtierd":
         zsh = "vendor-completions" if form == DEBIAN_ONLY else "site-functions"
         write_text(root / f"usr/share/zsh/{zsh}/_kvtierctl", completion.render_zsh_script())
@@ -111,6 +115,7 @@ BUNDLED_LICENCE_NOTES = {
 
 
 def render_debian_copyright(package: str, *, bundled: str) -> str:
+    """Returns a copyright file that declares Apache-2.0 for all files. ``bundled``, if any, becomes a comment."""
     text = (
         "Format: https://www.debian.org/doc/packaging-manuals/copyright-format/1.0/\n"
         f"Upstream-Name: {package}\n\n"

@@ -51,6 +51,7 @@ def install(source: Path, documents: Path) -> None:
 
 
 def _installed_path(path: Path) -> Path:
+    """Returns the path below the package's doc directory: the source path without a leading docs/."""
     return path.relative_to("docs") if path.is_relative_to("docs") else path
 
 

@@ -61,7 +61,10 @@ class Package:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Release:
-    """The metadata that all packages of one build share. ``signing_key`` is an OpenPGP secret key file, if any."""
+    """The metadata that all packages of one build share. ``signing_key`` is an OpenPGP secret key file, if any.
+
+    ``epoch`` is the build's time in Unix seconds, not the epoch of a package version.
+    """
 
     version: str
     release: str
@@ -132,7 +135,7 @@ def prepare_config(
 ) -> dict[str, object]:
     """Returns nfpm's configuration, and writes the scripts and the changelog that it names into ``work``.
 
-    nfpm can read the result as JSON, which is YAML too.
+    If several ``roots`` have the same path, the last root wins. nfpm can read the result as JSON, which is YAML too.
     """
     depends = [*(LIBRARIES[form] if package.arch != "noarch" else ())]
     if package.depends_on_base:
@@ -206,7 +209,10 @@ def _write_rpm_changelog(package: Package, release: Release, work: Path) -> Path
 
 
 def _write_maintainer_script(scripts: Path, name: str, form: str, work: Path) -> Path:
-    """Writes a maintainer script with the shared functions that it uses."""
+    """Writes a maintainer script into ``work``, with the shared functions that it uses, and returns the path.
+
+    Only a .deb's script gets a shebang and ``set -e``.
+    """
     own = (scripts / f"{name}.sh").read_text(encoding="utf-8")
     common = (scripts / "common.sh").read_text(encoding="utf-8")
     used = _extract_used_functions(common, own)
@@ -232,6 +238,11 @@ def _extract_used_functions(common: str, script: str) -> str:
 
 
 def _list_content_entries(root: Path, form: str, epoch: int) -> list[dict[str, object]]:
+    """Returns nfpm's entry for each path below ``root``, except ``SHARED_DIRECTORIES``.
+
+    Every entry belongs to root and has ``epoch`` as its mtime. Files in etc/ are marked as configuration. For rpm,
+    documents and licences are marked too, and shared libraries get mode 0755.
+    """
     entries: list[dict[str, object]] = []
     for path in sorted(root.rglob("*")):
         relative = path.relative_to(root).as_posix()

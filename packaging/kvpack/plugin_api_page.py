@@ -81,7 +81,10 @@ def parse_documented_names(thing: Any) -> dict[str, str]:
 
 
 def list_public_fields(kind: type) -> dict[str, tuple[str, str]]:
-    """Maps each public field of the class to the type as written and the default, which is "" if required."""
+    """Maps each public field of the class to the type as written and the default, which is "" if required.
+
+    Includes inherited fields. Leaves out class variables, and fields that are declared outside kvtierd.
+    """
     found = {}
     for home in reversed(kind.__mro__):
         if home.__module__.startswith("kvtierd."):
@@ -99,6 +102,10 @@ def _parse_source_to_ast(thing: Any) -> Any:
 
 
 def _format_field_default(kind: type[Any], name: str, written: ast.expr | None) -> str:
+    """Returns the default as written; for a call of ``field`` or ``Field``, the ``repr`` of the default value.
+
+    Returns "" if nothing is written, or a pydantic field is required.
+    """
     if isinstance(written, ast.Call) and ast.unparse(written.func).lower().endswith("field"):
         if issubclass(kind, BaseModel):
             field = kind.model_fields[name]
@@ -122,6 +129,10 @@ def _render_entry(name: str, thing: Any) -> Iterator[str]:
 
 
 def _render_class(kind: type) -> Iterator[str]:
+    """Yields the class's Markdown.
+
+    Leaves out private members, and methods and properties that are inherited or have no docstring.
+    """
     if inspect.isfunction(made := vars(kind).get("__init__")) and _is_written_in(made, kind):
         yield f"`{_format_signature(kind.__name__, made).removesuffix(' -> None')}`"
     yield from _render_docstring_prose(kind)
@@ -150,6 +161,7 @@ def _is_written_in(function: Callable[..., Any], kind: type) -> bool:
 
 
 def _format_signature(name: str, function: Callable[..., Any]) -> str:
+    """Returns the signature as the source has it, under ``name`` and without ``self`` and ``cls``."""
     node = _parse_source_to_ast(function)
     node.args.args = [argument for argument in node.args.args if argument.arg not in {"self", "cls"}]
     arguments = re.sub(r"(?<=[\w\]])=", " = ", ast.unparse(node.args))
@@ -158,7 +170,10 @@ def _format_signature(name: str, function: Callable[..., Any]) -> str:
 
 
 def _render_constant(name: str) -> Iterator[str]:
-    """Yields a constant's assignment and docstring, found by following the imports of kvtierd.plugin_api."""
+    """Yields a constant's assignment and docstring, found by following the imports of kvtierd.plugin_api.
+
+    Raises ``LookupError`` if the imports lead to no assignment.
+    """
     module = plugin_api.__name__
     while True:
         body = ast.parse(inspect.getsource(sys.modules[module])).body
@@ -186,6 +201,7 @@ def _parse_section_items(body: str) -> Iterator[tuple[str, str]]:
 
 
 def _render_docstring_prose(thing: Any) -> Iterator[str]:
+    """Returns the docstring's paragraphs as Markdown, without the sections Attributes, Args, Raises and Returns."""
     return _render_paragraphs(re.sub(_DOCSTRING_SECTION_PATTERN, "", inspect.getdoc(thing) or ""))
 
 

@@ -41,6 +41,7 @@ def render() -> str:
 
 
 def _escape_markdown(text: str) -> str:
+    """Returns the text on one line, with only ``<``, ``*``, ``|`` and backslashes escaped."""
     return re.sub(r"([<*|\\])", r"\\\1", " ".join(text.split()))
 
 

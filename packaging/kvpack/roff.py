@@ -70,6 +70,7 @@ def _quote_macro_argument(text: str) -> str:
 
 
 def _paragraph_to_roff(text: str) -> str:
+    """Returns the text escaped and wrapped anew. Words between backticks become bold."""
     parts = re.split(r"`([^`]+)`", " ".join(text.split()))
     out = "".join(bold(part) if index % 2 else escape(part) for index, part in enumerate(parts))
     # One sentence per line gives readable diffs and lets roff set the spacing.

@@ -69,6 +69,7 @@ def _describe_table_tree(path: str, field: FieldInfo) -> list[SettingsTableDoc]:
 
 
 def _describe_setting(name: str, field: FieldInfo) -> SettingDoc:
+    """Returns the setting's documentation. Raises ``AssertionError`` if the field has no description."""
     assert field.description, f"{name} has no description"
     default = None if field.is_required() else field.get_default(call_default_factory=True)
     size = _has_validator(field, parse_size)
@@ -84,7 +85,10 @@ def _describe_setting(name: str, field: FieldInfo) -> SettingDoc:
 
 
 def toml_value(value: Any, *, size: bool = False, duration: bool = False) -> str:
-    """Formats a value as TOML, on one line."""
+    """Formats a value as TOML, on one line. A value of an unknown type, even ``None``, becomes a string.
+
+    With ``size`` an int, and with ``duration`` a float, becomes text with a unit; nested values do not.
+    """
     if isinstance(value, bool):
         return "true" if value else "false"
     if size and isinstance(value, int):
@@ -132,6 +136,7 @@ class _TableModel(NamedTuple):
 
 
 def _find_table_model(annotation: Any) -> _TableModel:
+    """Returns the model that the annotation names, alone or in a tuple or union; else ``model`` is ``None``."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return _TableModel(annotation)
     if typing.get_origin(annotation) is tuple:
@@ -156,6 +161,7 @@ def _describe_field_type(field: FieldInfo, *, size: bool, duration: bool) -> str
 
 
 def _with_range(text: str, metadata: list[Any]) -> str:
+    """Appends "from A to B" only if the metadata has both inclusive limits, ``ge`` and ``le``."""
     limits = {name: getattr(part, name) for part in metadata for name in ("ge", "le") if hasattr(part, name)}
     return f"{text} from {limits['ge']} to {limits['le']}" if {"ge", "le"} <= limits.keys() else text
 

@@ -69,6 +69,8 @@ def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
 def stage_distributions(root: Path, files: Sequence[Path], arch: str, *, directory: str = "") -> None:
     """Unpacks, cleans and compiles wheels, and adds missing licences.
 
+    Drops the wheels' programs. Raises ``MissingLicenceError`` if no licence text is found for a wheel.
+
     A ``directory`` is one below site-packages, and gets a .pth file that puts it on the import path.
     """
     site = root / SITE / directory
@@ -85,6 +87,7 @@ def stage_distributions(root: Path, files: Sequence[Path], arch: str, *, directo
 
 
 def _remove_unneeded_files(site: Path) -> None:
+    """Deletes bytecode caches, pip's records and, outside ``KEPT_WHOLE``, tests and files for compiling."""
     for path in sorted(site.rglob("*"), key=lambda p: len(p.parts), reverse=True):
         relative = path.relative_to(site)
         whole = relative.parts[0].startswith(KEPT_WHOLE)
@@ -113,7 +116,10 @@ def _normalize_file_modes(site: Path) -> None:
 
 
 def _compile_bytecode(root: Path, directory: Path) -> None:
-    """Compiles unchecked bytecode, since packaging changes the mtimes of the sources."""
+    """Compiles ``directory`` to unchecked bytecode, since packaging changes the mtimes of the sources.
+
+    ``root`` is only stripped from the source paths that the bytecode records.
+    """
     subprocess.run(
         [sys.executable, "-m", "compileall", "-q", "-f", "--invalidation-mode", "unchecked-hash",
          "-s", str(root), "-p", "/", str(directory)],

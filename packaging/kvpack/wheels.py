@@ -37,6 +37,8 @@ def target_options(arch: str) -> list[str]:
 def download(entries: Mapping[str, str], arch: str, cache: Path) -> list[Path]:
     """Downloads the wheels of these lock entries into ``cache``, unless already there, and returns their paths.
 
+    The wheels of ``SOURCE_ONLY`` are built from source.
+
     Raises:
         subprocess.CalledProcessError: pip says why, for example a hash that differs.
     """
@@ -91,6 +93,7 @@ def _write_requirements(entries: Mapping[str, str], directory: Path) -> list[str
 
 
 def _run_pip(*arguments: str, epoch: int | None = None) -> None:
+    """Runs this interpreter's pip, with ``epoch`` as SOURCE_DATE_EPOCH. Raises ``subprocess.CalledProcessError``."""
     environment = dict(os.environ)
     if epoch is not None:
         environment["SOURCE_DATE_EPOCH"] = str(epoch)

@@ -18,7 +18,11 @@ PATH_TIMEOUT_SECONDS = 10.0
 
 
 def describe_changed_engines(history: SettingsHistory, entry: GoodSettings) -> list[str]:
-    """Returns a sentence, with the remedy, for each weights path or image that has changed since the entry."""
+    """Returns a sentence, with the remedy, for each weights path or image that has changed since the entry.
+
+    A path or image that cannot be checked gets a sentence too. If the entry is in force, so does an engine that
+    ``history`` records with other weights at the same path.
+    """
     sentences = []
     for unit, loaded in entry.engines.items():
         changes = [_describe_link_with_timeout(path, target) for path, target in loaded.paths.items()]
@@ -49,7 +53,7 @@ def is_moved_back(newer: GoodSettings, older: GoodSettings) -> bool:
 def refuse_wrong_weights_id(entry: GoodSettings, settings: Settings) -> None:
     """Raises ``SettingsError`` if an engine would start with the entry's ``weights_id`` and other weights.
 
-    Weights count as other if their path leads elsewhere now, or does not answer in time.
+    Checks only engines that set ``weights_id``. Weights are other if their path leads elsewhere now, or hangs.
     """
     for engine in settings.engine:
         loaded = entry.engines.get(engine_id(engine.name))

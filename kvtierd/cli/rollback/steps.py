@@ -154,7 +154,10 @@ class Rollback:
 
 
 def list_kept_settings(store: SettingsHistoryAccess) -> tuple[dict[str, Any], list[str]]:
-    """Returns the kept settings, newest first, as JSON and as text. Each entry is compared with the newest."""
+    """Returns the settings that proved good, newest first, as JSON and as text.
+
+    Each entry is compared with the newest. Settings that were only applied recently are left out.
+    """
     history = store.history
     in_force = history.entry_in_force
     entries = []
@@ -172,6 +175,10 @@ def list_kept_settings(store: SettingsHistoryAccess) -> tuple[dict[str, Any], li
 
 
 def _describe_differences(store: SettingsHistoryAccess, old: GoodSettings, new: GoodSettings) -> list[str]:
+    """Returns a line for each changed setting, and for each engine with other weights or another image.
+
+    If either side is not valid for this version, returns one line that says so.
+    """
     try:
         found = diff_settings(
             load_copies(store.main_file, old.files), load_copies(store.main_file, new.files)

@@ -77,6 +77,7 @@ def open_settings_history(
     """Yields access to the node's settings history, which a running daemon is first asked to save.
 
     The arguments are kvtierctl's options. ``state`` counts only if the daemon is down. Clears ``final_warnings``.
+    Raises ``SettingsError`` if the history belongs to another settings file.
     """
     main_file = settings_path(settings)[0].absolute()
     try:

@@ -183,7 +183,9 @@ def check_new_outage(
 
 
 def check_crashed_units(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:
-    """Returns a failed check if a unit in ``ready`` has ended since; else ``None``.
+    """Returns a failed check if a unit in ``ready`` has another pid now, or none; else ``None``.
+
+    A stop or restart on purpose counts too, but not a unit that ``now`` no longer lists.
 
     A stopped MetaService does not count, since it may move to another node.
     """

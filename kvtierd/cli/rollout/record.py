@@ -23,7 +23,7 @@ def fetch_change_number(client: ControlClient) -> int | None:
 def record_verdict(
     client: ControlClient, change: int, verdict: RolloutVerdict, refusing_engines: list[str]
 ) -> None:
-    """Sends the verdict to the daemon; a failure only queues a warning.
+    """Tells the daemon whether the verdict is "bad"; a failure only queues a warning.
 
     "unproven" and "unchanged" prove nothing, so they are not sent and an earlier verdict stands.
     """

@@ -77,6 +77,7 @@ class WindowTraffic:
 
     @property
     def hit_rate(self) -> float | None:
+        """The share of queried tokens that were hits; 0 without lookups, and ``None`` if lookups are not reported."""
         if self.query_tokens is None:
             return None
         # An engine whose prefix cache is off counts no lookups.
@@ -96,9 +97,10 @@ class RolloutCheck:
 
 
 def traffic_between(first: EngineObservation, last: EngineObservation, seconds: float) -> WindowTraffic:
-    """Returns an engine's traffic between two scrapes.
+    """Returns an engine's traffic between two scrapes, as counts.
 
-    Counts only failures if the engine has restarted, or if kvtierd's idle probes may be all the traffic.
+    Counts only failures if the engine has restarted, or if kvtierd's idle probes may be all the traffic. ``seconds``,
+    the time between the scrapes, serves only to recognise the probes.
     """
 
     def counter_increase(name: str) -> int | None:
@@ -189,8 +191,10 @@ def judge_traffic(
 ) -> tuple[list[RolloutCheck], bool]:
     """Returns the checks after these consecutive windows, and whether the checks are final.
 
-    Failures count over all windows. TTFT and hit rate are those of the last one: caches are cold after a restart, so they
-    may pass at any time, but fail only in a window that began after the warm-up.
+    Failures count over all windows. TTFT and hit rate are those of the last one: caches are cold after a restart, so
+    they may pass at any time, but fail only in a window that began after the warm-up. Even then they are UNKNOWN
+    instead if a lowered hit rate is still rising or ``blocks_lost`` explains it. With too few requests, neither is
+    compared.
     """
     # ``RolloutWatch._compare_traffic`` adds a window before each call, so there is at least one.
     after = windows[-1]
@@ -277,4 +281,5 @@ def _check_hit_rate(before: WindowTraffic, after: WindowTraffic, limits: Thresho
 
 
 def _with_unknown_result(check: RolloutCheck, why: str) -> RolloutCheck:
+    """Returns a copy of the check that is UNKNOWN, with ``why`` appended to the detail."""
     return dataclasses.replace(check, result=RolloutResult.UNKNOWN, detail=f"{check.detail}: {why}")

@@ -124,7 +124,7 @@ class RolloutWatch:
 
     @property
     def has_changed(self) -> bool:
-        """Whether ``apply`` has changed anything that a verdict could be about."""
+        """Whether ``apply`` has changed a unit or a file. A changed setting alone does not count."""
         return _has_unit_or_file_changes(self._change)
 
     def wait_for_verdict(self) -> tuple[RolloutVerdict, list[RolloutCheck]]:
@@ -292,7 +292,10 @@ class RolloutWatch:
         return NodePlan.from_stored(json.loads(self._client.get_plan().plan_json))
 
     def _fetch_status(self) -> pb.StatusReply:
-        """Returns the daemon's status, retrying through a restart of the daemon, which does not affect the units."""
+        """Returns the daemon's status, retrying through a restart of the daemon, which does not affect the units.
+
+        Raises ``DaemonUnreachableError`` after ``DAEMON_RESTART_SECONDS``.
+        """
         deadline = time.monotonic() + DAEMON_RESTART_SECONDS
         while time.monotonic() < deadline:
             with contextlib.suppress(DaemonUnreachableError):
@@ -319,6 +322,7 @@ class RolloutWatch:
         )
 
     def _traffic_by_engine(self, first: _Scrape, last: _Scrape) -> dict[str, WindowTraffic]:
+        """Returns the traffic of each engine that is in both scrapes."""
         return {
             unit: traffic_between(first.engines[unit], last.engines[unit], self._limits.window_seconds)
             for unit in first.engines.keys() & last.engines.keys()
@@ -326,7 +330,7 @@ class RolloutWatch:
 
 
 def _responses_between(first: _Scrape, last: _Scrape) -> dict[str, Responses]:
-    """Returns the responses of each engine, and those of the gateway under ``GATEWAY``."""
+    """Returns the new responses of each engine that is in both scrapes, and the gateway's under ``GATEWAY``."""
     responses = {
         unit: counter_increase(engine_responses(first.engines[unit]), engine_responses(last.engines[unit]))
         for unit in first.engines.keys() & last.engines.keys()

@@ -226,6 +226,9 @@ def _build_load_settings(
 ) -> LoadSettings:
     """Returns the load for these options. The default arrival is poisson with a ``rate``, and closed without.
 
+    A closed load has a default concurrency of 1. The default warm-up is one request for each concurrent conversation,
+    and at most four.
+
     Raises ``UsageError`` for an unknown arrival or API, and for a rate that the arrival lacks or does not take.
     """
     from kvtierd.workload.load.runner import Arrival, LoadSettings
@@ -284,6 +287,8 @@ def _resolve_load_target(
 ) -> LoadTarget:
     """Returns the target for ``url``, or asks the daemon for ``engine``; ``UsageError`` unless just one is given.
 
+    With ``engine``, ignores ``metrics_url`` and ``kind``.
+
     With ``url``, a daemon that the operator has named is asked whether the server is emulated; a failure is ignored.
     """
     from kvtierd.workload.load.target import address_target, engine_target, is_emulated_at
@@ -302,6 +307,7 @@ def _resolve_load_target(
 
 
 def _print_run_result(request: RunRequest, result: dict[str, Any], *, as_json: bool) -> None:
+    """Prints the result. ``request`` only supplies the output directory that the text names."""
     if as_json:
         print_json(result)
         return

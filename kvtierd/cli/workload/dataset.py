@@ -26,7 +26,7 @@ dataset_app = typer.Typer(
 
 
 class _MultiValueCommand(TyperCommand):
-    """Lets an option take several values, ``--input a b``, as argparse does."""
+    """Lets --input and --source-fields take several values, ``--input a b``, as argparse does."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         # Rewrites "--input a b" as "--input a --input b". ``list_option`` is the option whose values are being read; it

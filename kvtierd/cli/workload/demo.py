@@ -200,7 +200,7 @@ def _run_cache_comparison(node: DemoNode, say: _StepPrinter) -> Report:
 
 
 def _make_demo_node(say: Callable[[str], None], engine: str, python: Path | None, model: str) -> DemoNode:
-    """Returns a node for this engine, not started yet.
+    """Returns a node for this engine, not started yet. The reference engine ignores ``python`` and ``model``.
 
     Raises:
         UsageError: a real engine needs an interpreter, and one for Ascend an environment that was made for a CPU.
@@ -234,6 +234,7 @@ def _make_demo_node(say: Callable[[str], None], engine: str, python: Path | None
 
 
 def _read_prompt_texts(count: int, length: int) -> list[str]:
+    """Returns ``count`` consecutive pieces of the bundled book, of ``length`` characters each."""
     text = resources.files("kvtierd.data").joinpath(PROMPT_TEXT_FILE).read_text(encoding="utf-8")
     return [text[i * length : (i + 1) * length] for i in range(count)]
 
@@ -267,6 +268,10 @@ def _run_passes(node: DemoNode, texts: list[str], say: _StepPrinter) -> list[Dem
 def _send_prompts(
     node: DemoNode, name: str, texts: list[str], model: str, say: Callable[[str], None]
 ) -> DemoPass:
+    """Sends the prompts one after another, and returns the answers as the pass ``name``.
+
+    Waits for the hit counters to settle, unless every answer has the engine's own account; ``counted`` is then zero.
+    """
     from kvtierd.workload.demo_figures import wait_for_settled_status
     from kvtierd.workload.stream import complete
 
@@ -326,6 +331,7 @@ def _print_passes(passes: list[DemoPass]) -> None:
 
 
 def _print_conclusion(passes: list[DemoPass], engine: str) -> None:
+    """Prints the emulation's caveat, and compares the first pass with the third, after the restart. Checks nothing."""
     cold, _, restored = passes[:3]
     what = (
         "the engine is a small reference engine"

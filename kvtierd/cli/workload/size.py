@@ -345,7 +345,8 @@ def _parse_ssd_options(
 ) -> SsdSetup | None:
     """Returns the setup for sizing an SSD; ``None`` if neither ``dram`` nor ``ssd`` is given.
 
-    Otherwise raises ``UsageError`` if ``trace`` or ``dram`` is missing, or a size is invalid.
+    Otherwise raises ``UsageError`` if ``trace`` or ``dram`` is missing, or a size is invalid. The trace is not read.
+    The mean of the eviction thresholds becomes the share of the DRAM that is assumed to be filled.
     """
     if dram is None and ssd is None:
         return None

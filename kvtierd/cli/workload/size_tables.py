@@ -61,6 +61,7 @@ def print_estimate(result: Estimate) -> None:
 
 
 def _source_table(figures: list[TokenFigure]) -> Table:
+    """Returns a table with a row for each figure. A figure that lists engines gets a row for each engine instead."""
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     table.add_column("SOURCE", overflow="fold")
     table.add_column("BYTES/TOKEN", justify="right")
@@ -93,6 +94,7 @@ def _format_trace_summary(traced: TraceResult) -> str:
 
 
 def _hit_rate_curve_table(traced: TraceResult, bytes_per_token: float | None) -> Table:
+    """Returns a table of the pool size for each of ``_SHOWN_SHARES``; in tokens without ``bytes_per_token``."""
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     table.add_column("POOL HOLDS", justify="right")
     table.add_column("HIT RATE", justify="right")

@@ -218,7 +218,8 @@ def _verify_handover(
 ) -> None:
     """Tests the KV handover through this node's gateway, prints the result, and exits with 1 unless proved.
 
-    Raises ``WorkloadError`` if this node has no gateway, or no decode engine's plugin is installed.
+    Without ``key_file``, uses the gateway's API key file from the settings. Raises ``WorkloadError`` if this node has
+    no gateway, the settings have no decode engine, or the first decode engine's plugin is not installed.
     """
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
@@ -257,7 +258,10 @@ def _verify_handover(
 
 
 def _wait_for_start(name: str, settings: Path | None, socket: Path | None, limit: WaitLimit) -> None:
-    """Polls until the engine serves, has ended or will not start. Returns without an error at the timeout too."""
+    """Polls while the engine is planned or starting, or a new daemon has no units yet.
+
+    Returns without an error in any other state, for an unknown engine, and at the timeout.
+    """
     from kvtierd.cli.rollout.readiness import is_start_pending
     from kvtierd.workload.verify.engine_under_test import find_engine
 
@@ -294,7 +298,10 @@ def _wait_for_saves(settings: Path | None, socket: Path | None) -> None:
 def _resolve_managed_engine(
     name: str, settings: Path | None, socket: Path | None, limit: WaitLimit
 ) -> EngineUnderTest:
-    """Returns the named engine of this node as the test's subject. Raises ``WorkloadError`` unless it serves."""
+    """Returns the named engine of this node as the test's subject. Raises ``WorkloadError`` unless it serves.
+
+    Does not wait: ``limit`` is only for a later restart through the subject.
+    """
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify.engine_under_test import describe_managed_engine
@@ -304,6 +311,7 @@ def _resolve_managed_engine(
         status = client.status()
 
     def restart_and_await_ready(unit: str) -> None:
+        """Restarts the unit, and raises ``WorkloadError`` unless the unit is ready after the wait."""
         with connect(settings, socket) as client:
             set_interrupt_notice(
                 f"nothing is proved, and the restart of {unit} goes on",
@@ -337,6 +345,10 @@ def _resolve_managed_engine(
 def _resolve_external_engine(
     url: str, kind: str, env: list[str], api_key_file: Path | None
 ) -> EngineUnderTest:
+    """Returns the server at ``url`` as the test's subject.
+
+    ``env`` describes the server's environment. Raises ``UsageError`` for an entry that is not NAME=VALUE.
+    """
     from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify.engine_under_test import describe_unmanaged_engine
 
