@@ -185,7 +185,7 @@ class ResponseBuilder:
         return {**self._head, "object": kind, "choices": [choice], "usage": usage_body(usage)}
 
     def chunk(self, text: str, *, finish_reason: str | None = None, first: bool = False) -> dict[str, Any]:
-        """Returns one chunk of a stream."""
+        """Returns one chunk of a stream. In a chat, ``first`` adds the assistant's role."""
         choice: dict[str, Any] = {"index": 0, "finish_reason": finish_reason, "logprobs": None}
         if self._chat:
             delta: dict[str, Any] = {"role": "assistant"} if first else {}

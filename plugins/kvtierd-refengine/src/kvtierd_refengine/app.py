@@ -159,6 +159,7 @@ class EngineServer:
 
     @web.middleware
     async def _count_responses(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Runs the handler, and counts completions by status and any POST with a 4xx status as a failed request."""
         response = await handler(request)
         if self._stats and request.method == "POST" and 400 <= response.status < 500:
             self._stats.failed_requests.inc()
@@ -261,6 +262,7 @@ class EngineServer:
         return web.json_response({"version": __version__, "engine": "refengine", "notice": NOTICE})
 
     async def _handle_metrics(self, _request: web.Request) -> web.Response:
+        """Responds with the Prometheus metrics. Raises ``ApiError`` 503 until the model is built."""
         if self._stats is None:
             raise ApiError(503, "The engine is starting.", code="starting")
         return web.Response(
@@ -280,7 +282,7 @@ class EngineServer:
     async def _reset_prefix_cache(self, request: web.Request) -> web.Response:
         """Empties L1 and responds with the number of forgotten blocks.
 
-        If the engine has L3, a request to empty that too gets 501 and empties nothing.
+        Raises ``ApiError`` and empties nothing: 503 without a core, and 501 for ``reset_external`` if there is an L3.
         """
         core = self.core
         if request.query.get("reset_external", "").lower() in {"1", "true"} and self._tier is not None:
@@ -395,7 +397,10 @@ async def _collect_response(answer: ResponseBuilder, events: asyncio.Queue[Event
 async def _stream_response(
     http: web.Request, answer: ResponseBuilder, events: asyncio.Queue[Event], *, wants_usage: bool
 ) -> web.StreamResponse:
-    """Sends the tokens as server-sent events until the request ends or the client disconnects."""
+    """Sends the tokens as server-sent events until the request ends, or the client disconnects or stops reading.
+
+    A failed request ends with an error event, and raises nothing.
+    """
     response = web.StreamResponse(
         headers={"Content-Type": "text/event-stream; charset=utf-8", "Cache-Control": "no-cache"}
     )

@@ -38,6 +38,7 @@ class BlockPool:
     """
 
     def __init__(self, total: int, shape: tuple[int, ...]) -> None:
+        """Reserves ``total`` float32 blocks of this shape. Raises ``ValueError`` if ``total`` is below 1."""
         if total < 1:
             raise ValueError("a block pool needs at least one block")
         self.total = total

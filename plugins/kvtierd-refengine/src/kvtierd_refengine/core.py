@@ -342,7 +342,10 @@ class EngineCore:
         return logits
 
     def _emit_token(self, sequence: _Sequence, logits: FloatArray) -> bool:
-        """Chooses a token from the logits and sends it. After the last token, ends the sequence and returns False."""
+        """Sends the best token that is not among the latest ones. After the last, ends the sequence and returns False.
+
+        The end-of-text token is counted, but not sent.
+        """
         assert self._stats is not None
         sequence.digest.update(logits.tobytes())
         scores = logits[_OUTPUT_TOKENS]
@@ -410,6 +413,7 @@ class EngineCore:
             _log.warning("a request's receiver failed: %s", error)
 
     def _count_running(self) -> int:
+        """Returns the number of admitted sequences, including those that still load from L3."""
         return len(self._running) + len(self._loading) + (self._stepping is not None)
 
     def _blocks_for(self, tokens: int) -> int:

@@ -101,6 +101,7 @@ class Attachment:
         return not thread.is_alive()
 
     def _close_store(self) -> None:
+        """Closes the store, and swallows any error."""
         try:
             self._store.close()
         except Exception as error:  # noqa: BLE001 - leaving is best effort

@@ -205,7 +205,7 @@ class L3Tier:
             _log.info("L3 detached: requests are computed without the pool")
 
     def attach(self) -> None:
-        """Begins to join the pool again; ``state`` shows the outcome. Does nothing unless detached, or after ``close``.
+        """Begins to join the pool again if detached; ``state`` shows the outcome. Does nothing after ``close``.
 
         Raises:
             TierBusyError: MemCache has not finished closing the client that was detached.
@@ -392,9 +392,10 @@ class L3Tier:
                     self._events.not_saved(len(indexes) - saved)
 
     def _save_batch(self, job: SaveJob, indexes: range) -> int | None:
-        """Saves those of one lane's blocks that the pool lacks, and releases all of them.
+        """Saves those of one lane's blocks that the pool lacks, and releases all of them in any case.
 
         Returns how many the pool has now, or None if it had them all before. Opens the breaker if the pool takes none.
+        Raises ``TierUnavailableError`` if no lane is free or a call fails.
         """
         unreleased = set(indexes)
         lane: int | None = None
@@ -440,7 +441,10 @@ class L3Tier:
             ) from None
 
     def _call_with_lane(self, what: str, lane: int, function: Callable[[], list[int]]) -> list[int]:
-        """Runs a call under the guard and returns its codes. The caller keeps the lane, unless this raises."""
+        """Runs a call under the guard and returns its codes; the caller keeps the lane.
+
+        If the guard raises ``TierUnavailableError``, the lane is freed as soon as no call uses it.
+        """
         try:
             return self._guard.call(what, function, on_late=lambda: self._free_lanes.put(lane))
         except TierUnavailableError as error:

@@ -42,6 +42,7 @@ class ModelConfig:
     seed: int = 0
 
     def __post_init__(self) -> None:
+        """Raises ``ValueError`` for a dimension below 1, an odd head size, or ``kv_heads`` not dividing ``heads``."""
         if min(self.layers, self.heads, self.kv_heads, self.head_size, self.mlp_width) < 1:
             raise ValueError("every dimension of a model must be at least 1")
         if self.heads % self.kv_heads or self.head_size % 2:
@@ -62,7 +63,10 @@ class ModelConfig:
         return dataclasses.replace(self, seed=seed)
 
     def identity(self, block_size: int) -> bytes:
-        """Returns a 32-byte hash that differs whenever KV blocks of one model must not be used by another."""
+        """Returns a 32-byte hash of shape, seed, block size and numerics, which keeps models' KV blocks apart.
+
+        The hash does not cover weights that are loaded from a file.
+        """
         parts = dataclasses.asdict(self) | {
             "vocabulary": VOCABULARY_SIZE,
             "dtype": "float32",
@@ -127,7 +131,7 @@ class Model:
         self._scores = np.empty(config.kv_heads * group_rows * blocks * block_size, dtype=np.float32)
 
     def tensors(self) -> dict[str, FloatArray]:
-        """Returns the model's own weight arrays by name."""
+        """Returns the model's weight arrays by name. They are no copies: writing to them changes the model."""
         layers = {
             f"layers.{index}.{field.name}": getattr(layer, field.name)
             for index, layer in enumerate(self._layers)
@@ -136,12 +140,14 @@ class Model:
         return {"embedding": self._embedding, **layers, "head": self._head}
 
     def load(self, tensors: Mapping[str, FloatArray]) -> None:
-        """Replaces the weights that have these names; others stay as the seed made them."""
+        """Overwrites the weights that have these names, and leaves the others. Unknown names are ignored."""
         for name, weights in self.tensors().items():
             weights[...] = tensors.get(name, weights)
 
     def forward(self, tokens: Sequence[int], start: int, blocks: Sequence[FloatArray]) -> FloatArray:
         """Runs tokens at positions ``start ...`` and returns the logits of the last one.
+
+        Raises ``ValueError`` if there are no tokens, or they do not lie within the last block and ``max_tokens``.
 
         Args:
             tokens: At most one block's worth; they may not cross a block boundary.
@@ -183,7 +189,10 @@ class Model:
     def _attend(
         self, queries: FloatArray, layer: int, blocks: Sequence[FloatArray], offset: int
     ) -> FloatArray:
-        """Causal attention of (count, heads, head_size) queries over the blocks; returns (count, width)."""
+        """Causal attention of (count, heads, head_size) queries over the blocks; returns (count, width).
+
+        ``offset`` is the first query's position within the last block.
+        """
         config = self.config
         size = self.block_size
         count = queries.shape[0]

@@ -24,6 +24,8 @@ FATAL_PREFIX: Final = "refengine: fatal:"
 
 
 def _make_integer_parser(lowest: int, highest: int) -> Parser:
+    """Returns a parser for an integer or its text within these inclusive bounds; all else raises ``ValueError``."""
+
     def parse(value: object) -> int:
         if isinstance(value, str):
             try:
@@ -40,6 +42,8 @@ def _make_integer_parser(lowest: int, highest: int) -> Parser:
 
 
 def _make_size_parser(lowest: int, highest: int) -> Parser:
+    """Returns a parser that gives a size in bytes, and raises ``ValueError`` outside these inclusive bounds."""
+
     def parse(value: object) -> int:
         size_bytes = parse_size(value)
         if not lowest <= size_bytes <= highest:
@@ -50,6 +54,8 @@ def _make_size_parser(lowest: int, highest: int) -> Parser:
 
 
 def _make_duration_parser(lowest: float, highest: float) -> Parser:
+    """Returns a parser that gives a duration in seconds, and raises ``ValueError`` outside these inclusive bounds."""
+
     def parse(value: object) -> float:
         seconds = parse_duration(value)
         if not lowest <= seconds <= highest:
@@ -60,6 +66,8 @@ def _make_duration_parser(lowest: float, highest: float) -> Parser:
 
 
 def _make_choice_parser(*choices: str) -> Parser:
+    """Returns a parser that raises ``ValueError`` for anything but these choices."""
+
     def parse(value: object) -> str:
         if value not in choices:
             raise ValueError(f"expected one of {', '.join(choices)}, got {value!r}")
@@ -69,6 +77,7 @@ def _make_choice_parser(*choices: str) -> Parser:
 
 
 def _parse_on_off(value: object) -> bool:
+    """Converts "on", "off" or a boolean to a boolean. Raises ``ValueError`` for anything else."""
     if isinstance(value, bool):
         return value
     if isinstance(value, str) and value in {"on", "off"}:
@@ -201,7 +210,10 @@ class EngineOptions:
 
 
 def options(**changes: Any) -> EngineOptions:
-    """Returns the default options with some fields replaced by parsed values; for tests and embedding."""
+    """Returns the default options with some fields replaced; for tests and embedding.
+
+    The new values are neither parsed nor checked: give sizes in bytes and durations in seconds.
+    """
     values = {option.field: option.parse(option.default) for option in OPTIONS}
     return EngineOptions(**(values | changes))
 
@@ -218,7 +230,8 @@ class ArgProblem:
 def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]]:
     """Returns the command-line words for ``[[engine]] args``, and the problems of the entries left out.
 
-    Dashes and underscores are alike.
+    Unknown, repeated, managed and invalid entries are left out. A boolean becomes "on" or "off". Dashes and underscores
+    are alike.
     """
     argv: list[str] = []
     problems: list[ArgProblem] = []

@@ -287,7 +287,7 @@ _SUMMED_METRICS = frozenset(
 
 
 def _parse_metrics(text: str) -> tuple[dict[str, float], int | None, int | None]:
-    """Returns each metric's sum over its labels, the cache's size in tokens, and a block's size in tokens.
+    """Returns the sum over labels of each of ``_SUMMED_METRICS``, and the cache's and a block's size in tokens.
 
     The sizes are from vLLM's info metric. Raises ``ValueError`` for a metric that is not finite.
     """

@@ -221,7 +221,7 @@ class EngineStats:
     def log_line(self, interval_seconds: float) -> str | None:
         """Returns vLLM's statistics line for the time since the last call, and resets that interval's token counts.
 
-        Returns None for an idle interval that follows an idle one.
+        Returns None for an idle interval, unless the interval before was active.
         """
         now = self._load()
         with self._lock:

@@ -30,6 +30,7 @@ def read_tensors(directory: Path) -> dict[str, FloatArray]:
 
 
 def write_tensors(directory: Path, tensors: Mapping[str, FloatArray]) -> None:
+    """Writes the float32 tensors to ``model.safetensors``, replacing that file and creating its directory if needed."""
     header = {}
     data = b""
     for name, tensor in tensors.items():

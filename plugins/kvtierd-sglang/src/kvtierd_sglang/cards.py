@@ -12,7 +12,7 @@ _MAX_RANKS: Final = 64  # more than any host has
 
 
 def card_indexes(options: SglangOptions, ranks_here: int) -> tuple[int, ...]:
-    """Returns for each rank of this host the index of its card among the visible ones, by SGLang's own formula."""
+    """Returns for each rank of this host, up to 64, its card's index among the visible ones, by SGLang's formula."""
     base = options.number("base-gpu-id", default=0)
     step = options.number("gpu-id-step")
     stage_size = options.number(*TENSOR_FLAGS)

@@ -40,6 +40,7 @@ class SglangCpuDriver(SglangDriver):
         return False
 
     def _count_local_ranks(self, context: EngineContext, options: SglangOptions, remarks: Remarks) -> int:
+        """Returns the number of ranks on this host, at least 1. Ignores the devices and adds no remarks."""
         return max(1, count_ranks(options) // count_hosts(options))
 
     def _plan_l3(

@@ -112,7 +112,7 @@ class SglangDriver:
         return import_command(command, self.profile(None).recorded) if self.uses_memcache else None
 
     def pool_support(self, model: ModelCache, version: str | None, **_sizes: int | None) -> PoolSupport:
-        """Returns the model's obstacle to using the pool, if any, with SGLang's default options."""
+        """Returns the model's obstacle to using the pool, if any, with SGLang's default options. Ignores the sizes."""
         return self._judge_model(model, version, has_single_cache=False)
 
     def _judge_model(self, model: ModelCache, version: str | None, *, has_single_cache: bool) -> PoolSupport:
@@ -481,7 +481,10 @@ class SglangDriver:
     # -- the environment
 
     def _build_env(self, context: EngineContext, tiers: EnabledTiers, remarks: Remarks) -> dict[str, str]:
-        """Returns the engine's environment. Refuses a bad hash seed and, with L3, the variable for a MemCache file."""
+        """Returns the engine's environment. The operator's variables win, but MemCache's library path stays first.
+
+        Adds a refusal for a bad hash seed and, with L3, for the variable that names a MemCache file.
+        """
         env = {**ENGINE_BASE_ENV, **context.memcache_env, _HASH_SEED: "0"}
         if context.devices:
             env["ASCEND_RT_VISIBLE_DEVICES"] = ",".join(str(d) for d in context.devices)
@@ -571,7 +574,10 @@ class SglangDriver:
 
 
 def _with_config_file_flags(context: EngineContext, options: SglangOptions) -> SglangOptions:
-    """Returns the options plus the flags of the ``config`` file that the command line lacks under every name."""
+    """Returns the options plus the flags of the ``config`` file that the command line lacks under every name.
+
+    A flag that is false in the options is dropped, so the file's value applies.
+    """
     on_command_line = {name: value for name, value in options.flags.items() if value is not False}
     in_file = dict(context.file_args)
     for written in on_command_line:
@@ -596,6 +602,7 @@ def _may_expose_admin_key(context: EngineContext) -> bool:
 
 
 def _node_rank(context: EngineContext, options: SglangOptions) -> int:
+    """Returns this host's rank: always 0 on a single host, else ``node-rank`` or the node's index in the engine."""
     if count_hosts(options) == 1:
         return 0
     return options.number("node-rank", default=0) if "node-rank" in options.flags else context.node_index

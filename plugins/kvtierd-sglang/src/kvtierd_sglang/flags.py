@@ -82,7 +82,7 @@ class SglangOptions:
     notes: tuple[Note, ...] = ()
 
     def number(self, *names: str, default: int = 1) -> int:
-        """Returns the value of the first of these flags that is a positive integer, or else the default."""
+        """Returns the first of these flags' values that is a positive integer, also as text, or else the default."""
         for name in names:
             value = self.flags.get(name)
             if isinstance(value, str) and value.isascii() and value.isdigit():
@@ -105,7 +105,11 @@ class SglangOptions:
         return _find_l1_off_flag(self.flags) is not None
 
     def translated_for(self, profile: EngineProfile) -> SglangOptions:
-        """Returns the options with replacements for the switches that this SGLang has removed, and a note for each."""
+        """Returns the options with replacements for the switches that this SGLang has removed, and a note for each.
+
+        A switch that is off or has no replacement is dropped. ``enable-dp-attention`` turns the data-parallel size into
+        ``attn-dp-size``, unless that is above 1 already.
+        """
         flags = dict(self.flags)
         notes = list[Note]()
         for name in (_DP_ATTENTION, *_REPLACED_SWITCHES):
@@ -132,7 +136,10 @@ class SglangOptions:
 
 
 def render_flag(name: str, value: Any) -> list[str]:
-    """Returns the command-line words of one flag; none if the value is False."""
+    """Returns the command-line words of one flag: none for False, and the bare flag for True.
+
+    A table becomes JSON, and a list one word for each item.
+    """
     if value is False:
         return []
     if value is True:
@@ -269,6 +276,7 @@ def _find_managed_flag(name: str) -> str | None:
 
 
 def _is_abbreviation(name: str, flag: str) -> bool:
+    """Returns whether the name is a proper prefix of the flag, of 3 or more characters and not in ``_WHOLE_FLAGS``."""
     return len(name) >= 3 and name != flag and flag.startswith(name) and name not in _WHOLE_FLAGS
 
 
@@ -279,7 +287,10 @@ _WHOLE_FLAGS: Final = frozenset({"model", "hicache-storage-backend"})
 def read_options(
     args: Mapping[str, Any], *, ready_deadline_seconds: float, drain_seconds: float
 ) -> SglangOptions:
-    """Parses ``args``. What is wrong is in the result's ``refusals``, and the rest is usable for showing a plan."""
+    """Parses ``args``. What is wrong is in the result's ``refusals``, and the rest is usable for showing a plan.
+
+    The two durations are defaults, which ``ready-deadline`` and ``drain`` in ``args`` override.
+    """
     reader = _ArgsReader(ready_deadline_seconds, drain_seconds)
     reader.read(args)
     return SglangOptions(

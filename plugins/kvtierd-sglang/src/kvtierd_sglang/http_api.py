@@ -21,7 +21,10 @@ EMBEDDING_API: Final = EmbeddingApi(
 
 
 def generation_call(context: EngineContext) -> HttpCall:
-    """Returns a request that generates one token over the native API, which needs no model name."""
+    """Returns a request that generates one token over the native API, which needs no model name.
+
+    For a prefill or decode engine, the request names a dummy partner, so the other half need not run.
+    """
     body: dict[str, Any] = {
         "text": "kvtierd",
         "sampling_params": {"max_new_tokens": 1, "temperature": 0, "ignore_eos": True},
@@ -114,6 +117,7 @@ def flush_calls(
 
 
 def _parse_json_object(body: bytes) -> Mapping[str, Any]:
+    """Parses the body. Raises ``ValueError`` unless it is a JSON object."""
     try:
         answer = json.loads(body)
     except ValueError as error:

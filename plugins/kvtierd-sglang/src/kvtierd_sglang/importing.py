@@ -53,7 +53,9 @@ REASONS: Final = {
 def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEngine | None:
     """Converts an SGLang command to engine settings. Returns ``None`` if the command starts no SGLang.
 
-    Raises ``ValueError`` for a command that cannot be understood.
+    Flags that kvtierd sets are dropped, and so is another store unless ``keep_store``. Secrets move into a ``config``
+    file among ``secret_files``, and ``hicache-size`` becomes ``l2`` for all ranks of the host. Raises ``ValueError``
+    for a command that cannot be understood.
     """
     line = read_engine_line(command.argv, "", "given")
     if line is None or line.kind != "sglang":
@@ -161,7 +163,10 @@ def _kept_store_args(backend: str, storage_option: Any, command: EngineCommand) 
 
 
 def _read_pool_file(command: EngineCommand, remarks: list[str]) -> dict[str, Any]:
-    """Returns the storage backend's options from the file that SGLang's variable names."""
+    """Returns the storage backend's options from the file that SGLang's variable names; none without the variable.
+
+    A file that ``command.files`` lacks adds a remark and gives none. Raises ``ValueError`` unless it is a JSON object.
+    """
     path = command.env.get(_POOL_FILE_VARIABLE)
     if not path:
         return {}
@@ -173,9 +178,10 @@ def _read_pool_file(command: EngineCommand, remarks: list[str]) -> dict[str, Any
 def _parse_storage_options(
     value: Any, command: EngineCommand, remarks: list[str], *, source: str = f"--{EXTRA_CONFIG}"
 ) -> dict[str, Any]:
-    """Returns the storage back end's options, given as JSON or as ``@FILE``, without nulls.
+    """Returns the storage back end's options, given as a table, as JSON or as ``@FILE``, without nulls.
 
-    An unreadable file adds a remark and gives no options. Raises ``ValueError`` for anything but a JSON object.
+    A file that ``command.files`` lacks adds a remark and gives no options. Anything but a JSON object raises
+    ``ValueError``, whose message calls the value ``source``.
     """
     if isinstance(value, str) and value.startswith("@") and value not in command.files:
         remarks.append(f"{value[1:]} cannot be read here, so the pool's settings in it are not taken over")

@@ -80,7 +80,7 @@ def _is_absolute_path(value: object) -> bool:
 def _select_weights_and_options(
     context: EngineContext, options: SglangOptions
 ) -> tuple[tuple[str, ...], dict[str, Any]]:
-    """Returns the paths of model and adapters, and the options that change the KV.
+    """Returns the paths of model and adapters, and the options that change the KV, unless "auto" or false.
 
     For the flags as written, this is what kvtierd 0.3 counts.
     """

@@ -123,7 +123,7 @@ def is_ready(line: str) -> bool:
 
 
 def read_line(line: str) -> EngineObservation | None:
-    """Parses one log line; ``None`` if it has no known information.
+    """Parses one log line up to any text of a client; ``None`` if that part has no known information.
 
     ``max_total_num_tokens`` is the authority on L1's capacity; the pools' own token figures are not the engine's.
     """

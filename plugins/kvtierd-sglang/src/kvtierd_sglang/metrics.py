@@ -143,6 +143,7 @@ def observe(text: str) -> EngineObservation:
 
 
 def _failed_transfer_tokens(samples: Mapping[str, list[Sample]]) -> int | None:
+    """Returns the tokens whose prefetch from L3 failed in transfer, over all replicas; ``None`` without samples."""
     unfulfilled = samples.get(_UNFULFILLED, ())
     return _sum_over_replicas([s for s in unfulfilled if s.labels.get("reason") == "storage_transfer"])
 

@@ -38,7 +38,10 @@ def is_hybrid(model: str) -> bool:
 
 
 def l2_copies(version: str | None, *, hybrid: bool) -> int:
-    """Returns how often a rank allocates ``--hicache-size``: 2 for a hybrid model's two pools before 0.5.23, else 1."""
+    """Returns how often a rank allocates ``--hicache-size``: 2 for a hybrid model's two pools before 0.5.23, else 1.
+
+    An unknown version counts as an old one.
+    """
     return 2 if hybrid and (version_of(version) or (0,)) < (0, 5, 23) else 1
 
 

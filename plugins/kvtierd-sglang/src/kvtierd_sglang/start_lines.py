@@ -36,5 +36,6 @@ def read_start(text: str) -> StartFacts | None:
 
 
 def _parse_int_setting(text: str, name: str) -> int | None:
+    """Returns the named number in the logged arguments; ``None`` unless it is from 1 to 999999 and not cut off."""
     match = re.search(rf"\b{name}(?:=|': )([1-9]\d{{0,5}})[,)}}]", text)
     return int(match[1]) if match else None

@@ -135,7 +135,10 @@ def metaservice_file(context: EngineContext) -> tuple[FileSpec | None, tuple[Ref
 
 
 def admin_key_file(context: EngineContext) -> FileSpec:
-    """Returns the file that gives SGLang its admin key by ``--config``. A flag would show it to every local user."""
+    """Returns the file that gives SGLang its admin key by ``--config``, with a placeholder for the key.
+
+    A flag would show the key to every local user.
+    """
     return FileSpec(
         path=f"{context.work_dir}/{KEY_FILE}", mode="0600", content=f"admin-api-key: {SECRET_MARK}\n"
     )

@@ -14,7 +14,10 @@ _MULTI_PORT: Final = "data-parallel-multi-port-external-lb"
 
 
 def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str]) -> int:
-    """Returns how many API servers ``vllm serve`` runs by default on one host. vLLM 0.13 always runs one."""
+    """Returns how many API servers ``vllm serve`` runs by default on one host: usually one per data-parallel rank.
+
+    The result ignores ``api-server-count`` and the version, although vLLM 0.13 always runs one.
+    """
     has_only_one = (
         has_one_server_per_rank(args_by_name)
         or args_by_name.get(_MULTI_PORT)
@@ -33,8 +36,8 @@ def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str])
 def decide_vllm_serve(args_by_name: Mapping[str, Any], env: Mapping[str, str], remarks: Remarks) -> bool:
     """Returns whether the engine must start as ``vllm serve``, because its options ask for several API servers.
 
-    A count above one gives False if adapters may be loaded at run time. Adds a note if the engine gets fewer servers
-    than one might expect.
+    The multi-port load balancer asks for several too. A count above one gives False if adapters may be loaded at run
+    time. Adds a note if the engine gets fewer servers than one might expect.
     """
     wants_several = read_count(args_by_name, API_SERVERS_OPTION, Remarks()) > 1
     if wants_several and loads_adapters_at_run_time(env):

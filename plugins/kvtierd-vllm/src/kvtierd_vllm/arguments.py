@@ -48,7 +48,10 @@ def options_in_effect(context: EngineContext) -> dict[str, Any]:
 def read_count(
     args_by_name: Mapping[str, Any], name: str, remarks: Remarks, default: int = 1, *, minimum: int = 1
 ) -> int:
-    """Returns the named argument as an integer. An invalid value adds a refusal and gives the default."""
+    """Returns the named argument, an integer or a string of digits, as an integer; the default if absent.
+
+    Any other value, or one below ``minimum``, adds a refusal and gives the default.
+    """
     value = args_by_name.get(name, default)
     if isinstance(value, str) and value.isascii() and value.isdigit():
         value = int(value)
@@ -63,12 +66,14 @@ def read_count(
 def render_args(
     args: Mapping[str, Any], remarks: Remarks, *, handled: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """Returns the arguments as words of vLLM's command line, in order. Refuses invalid and managed ones.
+    """Returns the arguments as words of vLLM's command line, in order; false becomes ``--no-KEY``.
+
+    An invalid, empty, repeated or managed argument adds a refusal and is left out.
 
     Args:
         args: the operator's ``[engine.args]``.
         remarks: where refusals go.
-        handled: options (with dashes) that the driver has dealt with itself.
+        handled: options (with dashes) that the driver has dealt with itself; they are left out.
     """
     argv: list[str] = []
     spellings: dict[str, str] = {}
@@ -97,7 +102,10 @@ def compact_json(value: object) -> str:
 
 
 def _render_option(key: str, value: Any, remarks: Remarks) -> list[str]:
-    """Returns the command-line words of one option. An empty or unusable value adds a refusal and gives no words."""
+    """Returns the command-line words of one option. An empty or unusable value adds a refusal and gives no words.
+
+    A boolean becomes ``--KEY`` or ``--no-KEY``, a list of scalars one word each, and a table or other list JSON.
+    """
     if isinstance(value, bool):
         return [f"--{key}" if value else f"--no-{key}"]
     if isinstance(value, list | tuple) and value and all(_is_scalar(v) for v in value):
@@ -120,4 +128,5 @@ def _render_option(key: str, value: Any, remarks: Remarks) -> list[str]:
 
 
 def _is_scalar(value: object) -> bool:
+    """Returns whether the value is a string or a number, and no boolean."""
     return isinstance(value, str | int | float) and not isinstance(value, bool)

@@ -357,7 +357,7 @@ def _check_devices(context: EngineContext, placement: PartPlacement, remarks: Re
 
 
 def _check_graphs(args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks) -> None:
-    """Refuses layer-wise transfer without piecewise graphs or eager mode, since it runs between layers."""
+    """Adds a refusal for layer-wise transfer without piecewise graphs or eager mode, since it runs between layers."""
     if not options.use_layerwise or args_by_name.get("enforce-eager") is True:
         return
     compilation = args_by_name.get("compilation-config")

@@ -63,7 +63,10 @@ def interconnect_env(context: EngineContext) -> dict[str, str]:
 
 
 def check_env(context: EngineContext, remarks: Remarks) -> None:
-    """Refuses variables that kvtierd sets, and a hash seed with which no other engine would share a block."""
+    """Adds a refusal if the operator sets the visible devices, MemCache's conf path or an unusable hash seed.
+
+    kvtierd sets the first two itself. With such a seed, no other engine would share a block.
+    """
     for name, hint in _MANAGED_VARIABLES.items():
         if name in context.env:
             remarks.refuse("engine.owned-environment", f"kvtierd sets {name} itself", hint)

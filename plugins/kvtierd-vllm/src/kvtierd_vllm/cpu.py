@@ -149,9 +149,9 @@ class VllmCpuDriver(VllmServer):
 
 
 def _build_transfer_config(table: Any, remarks: Remarks) -> KvTransferConfig:
-    """Returns the connector's config with the operator's table as its options. Refuses an invalid table.
+    """Returns the connector's config with the operator's table as its options, and the identity as ``weights``.
 
-    Failed loads are computed again.
+    Failed loads are computed again. An invalid table, or one that sets ``weights``, adds a refusal.
     """
     extra = table if isinstance(table, dict) else {}
     if table is not None and not isinstance(table, dict):

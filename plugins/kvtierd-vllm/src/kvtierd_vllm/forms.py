@@ -72,7 +72,10 @@ def predates_connector(version: str | None) -> bool:
 
 
 def choose_form(version: str | None, remarks: Remarks) -> AscendForm:
-    """Returns the conventions of a vllm-ascend version. For an unknown version, adds a note on what is assumed."""
+    """Returns the conventions of a vllm-ascend version.
+
+    An unknown version adds a note and gives ``DEFAULT_FORM``, or ``NEWEST_FORM`` if it is newer than all known ones.
+    """
     parsed = parse_major_minor(version) if version else None
     if parsed is not None:
         for form in FORMS:

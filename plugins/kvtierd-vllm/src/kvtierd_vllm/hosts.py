@@ -53,7 +53,10 @@ class PartPlacement:
 
 
 def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | None:
-    """Returns the number of workers on each host, which need a device each; ``None`` if the options do not tell."""
+    """Returns the number of workers on each host, which need a device each.
+
+    Returns ``None`` with Ray, or with a ``config`` file and no parallel size. An invalid size adds a refusal.
+    """
     per_rank = math.prod(read_count(args_by_name, name, remarks) for name in WORKER_OPTIONS)
     size = read_count(args_by_name, "data-parallel-size", remarks)
     hosts = read_count(args_by_name, "nnodes", remarks)
@@ -209,7 +212,11 @@ def _place_by_nnodes(
 def _headless_argv(
     args_by_name: Mapping[str, Any], *, is_follower: bool, only_workers: bool = False
 ) -> list[str]:
-    """Returns ``["--headless"]`` if this part runs no API server, else ``[]``."""
+    """Returns ``["--headless"]`` if this part runs no API server, else ``[]``.
+
+    The operator's ``headless`` decides. Without it, a part with only workers is headless, and so is a follower unless a
+    load balancer wants a server on each host.
+    """
     derived = only_workers or (is_follower and not _has_server_on_each_host(args_by_name))
     # The operator's own headless, true or false, wins over the derived value.
     return ["--headless"] if args_by_name.get("headless", derived) is True else []

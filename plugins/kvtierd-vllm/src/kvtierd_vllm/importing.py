@@ -68,7 +68,9 @@ _EMBEDDING_NAME: Final = re.compile(r"embed(?!ded)|rerank|\b(bge|gte|e5|m3e)\b",
 def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEngine | None:
     """Converts a vLLM command to engine settings. Returns ``None`` if the command starts no vLLM.
 
-    Raises ``ValueError`` for a command that cannot be understood.
+    Secrets move into a ``config`` file among ``secret_files``, and ``device-ids`` becomes ``device_indexes``. The args
+    get vLLM's defaults where kvtierd would choose otherwise. Raises ``ValueError`` for a command that cannot be
+    understood.
     """
     line = read_engine_line(command.argv, "", "given")
     if line is None or line.kind != "vllm":
@@ -220,7 +222,8 @@ def _keep_placement(args: dict[str, Any]) -> list[str]:
 def _import_transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, dict[str, Any]]:
     """Returns the engine's role, and args with a ``kv-transfer`` table of all that kvtierd does not set itself.
 
-    Raises ``ValueError`` for more than one connector beside the pool's.
+    Drops the store's back end and lookup port, and null values. Without a connector beside the pool's, the role is
+    always "both"; more than one raises ``ValueError``.
     """
     if outer is None:
         return "both", {}

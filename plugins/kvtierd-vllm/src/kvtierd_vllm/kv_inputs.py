@@ -102,7 +102,10 @@ def _find_layer_grouping(context: EngineContext, transfer: TransferOptions) -> d
 def _build_kv_inputs(
     context: EngineContext, further_options: Callable[[dict[str, Any]], dict[str, Any]]
 ) -> KvInputs:
-    """Returns the weights and options that change the KV, plus those that ``further_options`` derives from the args."""
+    """Returns the weights and options that change the KV, plus those that ``further_options`` derives from the args.
+
+    Options set to "auto" are left out. An absolute path in one of ``_PATH_OPTIONS`` counts among the weights.
+    """
 
     def select(flat_args: dict[str, Any], names: frozenset[str]) -> tuple[tuple[str, ...], dict[str, Any]]:
         """Returns the paths of model and adapters, and the named options with adapter names and further options."""
@@ -146,9 +149,9 @@ def _is_absolute_path(value: object) -> bool:
 
 
 def _args_by_full_name(context: EngineContext) -> dict[str, Any]:
-    """Returns the arguments that may count for the identity, by their full names.
+    """Returns the arguments that may count for the identity, by their full names, and drops the others.
 
-    vLLM also takes abbreviations, and ``no-`` before a switch.
+    vLLM also takes abbreviations, and ``no-`` before a switch. Such a switch comes back with its value negated.
     """
     args = {}
     for written, value in with_canonical_names(context.args).items():
@@ -161,7 +164,10 @@ def _args_by_full_name(context: EngineContext) -> dict[str, Any]:
 def _ascend_options(
     context: EngineContext, transfer: TransferOptions, flat_args: dict[str, Any]
 ) -> dict[str, Any]:
-    """Returns vllm-ascend's release and the parallel sizes that decide how blocks are split."""
+    """Returns vllm-ascend's release and the parallel sizes that decide how blocks are split.
+
+    A decode engine gets the prefill side's sizes. ``store_tp_size``, if set, replaces all sizes.
+    """
     split = {name: str(flat_args.get(name, 1)) for name in _SPLIT_OPTIONS}
     if context.role != "both" and transfer.prefill and transfer.decode:
         # A decode engine reads and writes blocks in the form of the prefill engines.
@@ -192,7 +198,10 @@ def _store_tp_size(transfer: TransferOptions) -> object:
 
 
 def _flatten_args(args: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the arguments by their long names, with each entry of a table as NAME.KEY."""
+    """Returns the arguments by their long names, with each entry of a table or JSON object as NAME.KEY.
+
+    Only one level is flattened, and ``lora-modules`` stays whole.
+    """
     flat: dict[str, Any] = {}
     for written, given in with_canonical_names(args).items():
         name = _ABBREVIATIONS.get(written, written)
@@ -203,7 +212,7 @@ def _flatten_args(args: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _parse_adapter(given: object) -> tuple[str, str]:
-    """Returns the name and path in an entry of ``lora-modules``, which is NAME=PATH or JSON."""
+    """Returns the name and path in an entry of ``lora-modules``: NAME=PATH, JSON, or one word that is both."""
     entry = _decode_json_object(given)
     if isinstance(entry, Mapping):
         return str(entry.get("name")), str(entry.get("path"))

@@ -187,6 +187,7 @@ def _is_debug_or_info(text: str) -> bool:
 
 
 def _parse_stats_record(text: str, engine: str | None) -> LoggedStats:
+    """Returns the figures in one record, each ``None`` if unreadable. ``engine`` is the engine's number as text."""
     return LoggedStats(
         engine=int(engine) if engine else None,
         running=_parse_request_count(_RUNNING.search(text)),

@@ -44,7 +44,7 @@ _API_SERVER: Final = re.compile(r"\(A(?:PI|pi)Server[^()]{0,80}\)[^(]*$")
 
 
 def read_failed_load(text: str) -> EngineObservation | None:
-    """Returns the failed loads that a cleaned line reports, or ``None``."""
+    """Returns the failed loads that a cleaned line reports; ``None`` if none, or if a client may have sent the text."""
     if not ("ail" in text or "FAILED" in text or "MemcacheBackend" in text or "load_gvas" in text):
         return None
     record = split_record(text)
@@ -84,7 +84,7 @@ def _may_be_quoted(prefix: str) -> bool:
 
 
 def _parse_rank(prefix: str) -> str:
-    """Returns the worker's rank labels in a line's prefix, such as "PP0 TP1", else its pid, else ""."""
+    """Returns the worker's rank labels in a line's prefix without DP, such as "PP0 TP1", else its pid, else ""."""
     return " ".join(_RANK.findall(prefix) or _PID.findall(prefix))
 
 
@@ -97,7 +97,10 @@ def _read_failure_summary(match: re.Match[str], prefix: str) -> EngineObservatio
 
 
 def _read_failed_key_list(match: re.Match[str], line_number: str, rank: str) -> EngineObservation | None:
-    """Returns one failed load for a "Failed to get key" line, or ``None`` if the line may report a save."""
+    """Returns one failed load for a "Failed to get key" line, or ``None`` if the line may report a save.
+
+    ``line_number`` is the place in memcache_backend.py that logged the line; it tells a load from a save.
+    """
     has_exception = _EXCEPTION_FOLLOWS in match.string
     if line_number not in _LOAD_LINE_NUMBERS and not has_exception:
         return None

@@ -141,7 +141,7 @@ def _sum_samples(samples: Mapping[str, list[Sample]], name: str, **labels: str) 
 
 
 def _kv_memory_bytes(infos: Sequence[Sample]) -> int | None:
-    """Returns the memory of one card's cache; ``None`` unless the operator has set it (--kv-cache-memory)."""
+    """Returns the least cache memory of a card; ``None`` unless the operator has set it (--kv-cache-memory)."""
     written = [sample.labels.get("kv_cache_memory_bytes", "") for sample in infos]
     return min((int(text) for text in written if text.isdecimal() and int(text) > 0), default=None)
 

@@ -24,7 +24,10 @@ def find_other_store(line: EngineLine) -> str:
 
 
 def import_kept_store(line: EngineLine) -> tuple[str, dict[str, Any]]:
-    """Returns the role, and the ``args`` that give the engine its connectors as they were, and no pool."""
+    """Returns the role, and the ``args`` that give the engine its connectors as they were, and no pool.
+
+    Drops null values and unknown fields of the outer connector. ``kv_port`` is the last that any connector names.
+    """
     outer = line.connectors[0]
     table = {name: _without_nulls(outer[name]) for name in _KEPT_FIELDS if outer.get(name) is not None}
     # The plan must know the port that is really used, which within a MultiConnector is an inner one's.

@@ -265,6 +265,7 @@ def _may_ignore_failed_loads(context: EngineContext, options: TransferOptions) -
 
 
 def _is_failed_load_fatal(context: EngineContext, options: TransferOptions) -> bool:
+    """Returns whether a failed load ends the engine: a layer-wise, hybrid one before 0.31 or of unknown version."""
     return bool(
         options.use_layerwise and is_hybrid(context, options) and _engine_version(context) < _SURVIVES_MORE
     )
@@ -329,6 +330,7 @@ def is_hybrid(context: EngineContext, options: TransferOptions) -> bool | None:
 
 
 def _loads_asynchronously(options: TransferOptions) -> bool:
+    """Returns whether ``load_async`` is on and ``use_layerwise`` is not."""
     return bool(options.load_async and not options.use_layerwise)
 
 

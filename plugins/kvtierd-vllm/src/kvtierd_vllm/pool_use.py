@@ -66,7 +66,10 @@ def find_option_obstacle(context: EngineContext) -> PoolSupport | None:
 
 
 def embedding_sign(args_by_name: Mapping[str, Any], embedding_file: str = "") -> str:
-    """Returns the option or file that shows that the engine generates no text, in vLLM's order; "" if none does."""
+    """Returns the option or file that shows that the engine generates no text, in vLLM's order; "" if none does.
+
+    ``embedding_file`` names a model file that is already known to show this. Options can overrule that file.
+    """
     runner = args_by_name.get("runner", "auto")
     if runner == "pooling":
         return "--runner pooling"

@@ -38,7 +38,7 @@ def split_record(text: str) -> VllmRecord | None:
 
 
 def before_client_text(text: str) -> str:
-    """Returns the text up to the first request id, prompt or answer."""
+    """Returns the text through the first label of a request id, prompt or answer; all of it without such a label."""
     for label in _CLIENT_TEXT_LABELS:
         if label in text:
             text = text[: text.index(label) + len(label)]

@@ -184,6 +184,8 @@ def restart_policy(*, first_seconds: float, longest_seconds: float) -> RestartPo
 def parse_clean_line(text: str) -> EngineObservation | None:
     """Parses a log line without colour codes into an observation; ``None`` if the line says nothing.
 
+    Figures and errors in a client's text are ignored. Cache memory of zero or less is reported as fatal.
+
     Substring checks guard the regular expressions, which would dominate the cost of a long log.
     """
     if failed := read_failed_load(text):
@@ -234,7 +236,7 @@ def flush_calls(tiers: frozenset[Tier], *, can_reset_pool: bool) -> tuple[HttpCa
     """Returns the requests that empty these tiers, for an engine whose developer endpoints are on.
 
     Raises:
-        ValueError: a tier cannot be emptied, or not alone.
+        ValueError: for L2, and for L3 without L1 or without ``can_reset_pool``.
     """
     if "L2" in tiers:
         raise ValueError("vLLM has no L2")
@@ -312,6 +314,7 @@ def program_beside(python: str, name: str) -> str:
 
 
 def _parse_json_object(body: bytes) -> Mapping[str, Any]:
+    """Parses the body. Raises ``ValueError`` unless it is a JSON object."""
     answer = json.loads(body)  # JSONDecodeError and UnicodeDecodeError are ValueErrors
     if not isinstance(answer, dict):
         raise ValueError(f"not an object: {body[:80]!r}")
@@ -319,4 +322,5 @@ def _parse_json_object(body: bytes) -> Mapping[str, Any]:
 
 
 def _int_or_none(value: object) -> int | None:
+    """Returns the value if it is an integer and no boolean, else ``None``. Converts nothing."""
     return value if isinstance(value, int) and not isinstance(value, bool) else None

@@ -107,7 +107,10 @@ class TransferOptions(BaseModel):
     prefill_pp_layer_partition: str | None = None
 
     def named_connectors(self) -> list[dict[str, Any]]:
-        """Returns the connector beside the pool's, and its inner connectors if it is a MultiConnector."""
+        """Returns the connector beside the pool's, and its inner connectors if it is a MultiConnector.
+
+        The list is never empty: if no connector is named, the first entry's ``kv_connector`` is ``None``.
+        """
         outer = self.model_dump(include={"kv_connector", "kv_connector_extra_config"})
         inner = (self.kv_connector_extra_config or {}).get("connectors")
         inner = inner if isinstance(inner, list) else []
@@ -281,9 +284,9 @@ def handover(context: EngineContext, options: TransferOptions) -> Handover:
 
 
 def without_store(rendered: str) -> str | None:
-    """Returns a rendered MultiConnector without the pool's connector; ``None`` for any other config.
+    """Returns a rendered MultiConnector's first connector alone, as JSON; ``None`` for any other config.
 
-    What is left is the connector between prefill and decode.
+    That is the connector between prefill and decode, and it keeps the failure policy. The second must be the pool's.
     """
     config = KvTransferConfig.model_validate_json(rendered)
     if config.kv_connector != "MultiConnector":

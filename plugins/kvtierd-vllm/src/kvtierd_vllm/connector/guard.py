@@ -112,7 +112,7 @@ class TierGuard:
     ) -> _Result:
         """Runs the function within the timeout and returns its result. A timeout or error opens the breaker.
 
-        A result of ``None`` raises too, without opening the breaker.
+        ``limit_seconds`` can only shorten the guard's limit. A ``None`` result raises without opening the breaker.
 
         Raises:
             TierUnavailableError: The pool is being skipped, the limit has passed or the function raised. With ``late``
@@ -134,7 +134,10 @@ class TierGuard:
         limit_seconds: float | None = None,
         on_late: Callable[[], None] = lambda: None,
     ) -> PendingCall[_Result]:
-        """Starts a call in a thread, for :meth:`poll`. Raises ``TierUnavailableError`` while calls are refused."""
+        """Starts a call in a thread, for :meth:`poll`. ``limit_seconds`` can only shorten the guard's limit.
+
+        Raises ``TierUnavailableError`` while calls are refused, or if no thread can be started.
+        """
         with self._lock:
             if self._is_refusing_calls():
                 raise TierUnavailableError(f"{what}: the tier is being skipped")
@@ -163,6 +166,7 @@ class TierGuard:
     def _start_call_thread(
         self, what: str, function: Callable[[], _Result], limit_seconds: float, on_late: Callable[[], None]
     ) -> PendingCall[_Result]:
+        """Starts a call even while calls are refused. Raises ``TierUnavailableError`` if no thread can be started."""
         pending: PendingCall[_Result] = PendingCall(what, self._clock() + limit_seconds)
         thread = threading.Thread(
             target=self._run_call, args=(function, pending, on_late), name=f"kvtierd-{what}", daemon=True

@@ -77,7 +77,7 @@ class Planner:
         return len(self._request_states)
 
     def track(self, request_id: str, hashes: Sequence[bytes]) -> None:
-        """Starts tracking a request. Idempotent."""
+        """Starts tracking a request, unless it is tracked. ``hashes`` is not copied, and may grow later."""
         self._request_states.setdefault(request_id, _RequestState(hashes))
 
     def may_load(self, request_id: str) -> bool:

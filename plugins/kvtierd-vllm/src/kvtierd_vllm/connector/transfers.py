@@ -222,7 +222,10 @@ class Transfers:
                 _log.exception("kvtierd: a save failed unexpectedly")
 
     def _save_lane(self, lane: Lane, keys: Sequence[str]) -> None:
-        """Puts the lane's objects into the pool and releases the lane. Pauses saving if the pool takes none."""
+        """Puts the lane's objects into the pool and releases the lane. Pauses saving if the pool takes none.
+
+        Raises ``TierUnavailableError`` if the call fails; a hung call keeps the lane until it returns.
+        """
         spans = lane.spans(len(keys))
         codes = self._call_with_lane(
             "put", lambda: self._store.put(keys, spans), None, lane, self._save_lanes
@@ -249,7 +252,10 @@ class Transfers:
         lane: Lane,
         lanes: Lanes,
     ) -> list[int]:
-        """Runs a call under the guard and returns its codes. The caller keeps the lane, unless this raises."""
+        """Runs a call under the guard and returns its codes; the caller keeps the lane.
+
+        If the guard raises ``TierUnavailableError``, the lane goes back to ``lanes`` as soon as no call uses it.
+        """
         try:
             return self._guard.call(
                 what, function, limit_seconds=limit_seconds, on_late=lambda: lanes.release(lane)

@@ -253,7 +253,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
         """Returns ``None`` for saves, and the requests whose loads have ended since the last call (or ``None``).
 
-        Keeps their failed blocks for ``get_block_ids_with_load_errors``.
+        Keeps their failed blocks for ``get_block_ids_with_load_errors``. Ignores ``finished_req_ids``.
         """
         if self._transfers is None:
             return None, None
@@ -286,6 +286,7 @@ def _scheduled_requests(output: Any) -> Iterator[ScheduledRequest]:
 
 
 def _build_model_identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIdentity:
+    """Returns the identity of the engine's blocks on this CPU. A non-empty ``weights`` replaces the model's path."""
     model = vllm_config.model_config
     cache = vllm_config.cache_config
     # vLLM's kernels choose the order of numbers within a block by what the CPU can do.
