@@ -101,7 +101,10 @@ def _normalize_boolean(text: str) -> str:
 
 
 def _format_volume(fields: Mapping[str, Any]) -> str:
-    """Converts a volume's long form to ``SOURCE:TARGET[:ro]``."""
+    """Converts a volume's long form to ``SOURCE:TARGET[:ro]``, dropping its other options.
+
+    A bind mount's bare source gets ``./`` in front.
+    """
     source = str(fields["source"])
     if fields.get("type") == "bind" and not source.startswith(("/", ".", "~")):
         source = f"./{source}"  # in the short form, it would be the name of a volume
@@ -122,6 +125,7 @@ class _BoundedLoader(yaml.SafeLoader):
             raise ValueError(f"line {self.line + 1} is not YAML: a number in it is out of range") from None
 
     def compose_node(self, parent: Any, index: Any) -> Any:
+        """Composes like PyYAML, but raises ``ValueError`` beyond the budget's steps or depth."""
         self._budget.spend(self.line + 1, steps=_STEPS_PER_NODE)
         with self._budget.enter_level(self.line + 1):
             return super().compose_node(parent, index)
@@ -155,7 +159,10 @@ class _ComposeReader:
         return merged | own
 
     def convert_service(self, node: Any) -> Command:
-        """Returns the ``docker run`` command of a service. Unsupported entries become ``--compose-key=NAME``."""
+        """Returns the ``docker run`` command of a service. Unsupported entries become ``--compose-key=NAME``.
+
+        ``extends`` and a missing image become marks of unknown parts.
+        """
         entries = self.read_mapping(node)
         words = ["docker", "run"]
         for key, value in entries.items():
@@ -183,7 +190,10 @@ class _ComposeReader:
         return Command(line, (*words, str(image), *entrypoint[1:], *command))
 
     def _read_command_words(self, node: Any) -> list[str]:
-        """Returns the words of ``command`` or ``entrypoint``: a list's items, or a text split as by a shell."""
+        """Returns the words of ``command`` or ``entrypoint``: a list's items, or a text split as by a shell.
+
+        ``None`` gives no words. Raises ``ValueError`` for an unclosed quote.
+        """
         value = self._read_value(node) if node is not None else None
         if isinstance(value, str):
             self._budget.spend(_line_of(node), steps=len(value))  # shlex goes character by character
@@ -193,7 +203,11 @@ class _ComposeReader:
             raise ValueError(f"a quote of the command in line {_line_of(node)} is not closed") from None
 
     def _format_option_values(self, key: str, value: Any, node: Any) -> Iterator[str]:
-        """Yields the values of the ``docker run`` option for a compose key, one for each item of a list or mapping."""
+        """Yields the values of the ``docker run`` option for a compose key, one for each item of a list or mapping.
+
+        Null yields nothing, and a port's long form loses its protocol. An unsupported long form becomes a mark;
+        ``node`` only gives that mark's line.
+        """
         if isinstance(value, dict):
             for name, item in value.items():
                 text = f"{item.get('soft')}:{item.get('hard')}" if isinstance(item, dict) else item

@@ -35,6 +35,8 @@ class JoinedOptions(NamedTuple):
 def join_config_file(line: EngineLine, command: EngineCommand, profile: EngineProfile) -> JoinedOptions:
     """Returns the line's options, joined with those of its ``--config`` file if ``command.files`` has that file.
 
+    The command line wins, and ``config`` stays among the options.
+
     Raises ``ValueError`` for an invalid or empty file, or unless the option is written once as ``--config FILE``.
     """
     own = split_options(line.words, profile)
@@ -72,8 +74,9 @@ def join_config_file(line: EngineLine, command: EngineCommand, profile: EnginePr
 def _entry_to_words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
     """Returns the command-line words that the engine makes of one entry of the file.
 
-    An entry that the engine takes as not set gives no words and a remark. Raises ``ValueError`` for an invalid name, or
-    a value of the wrong kind.
+    True gives ``--KEY``. False gives ``--no-KEY`` if the engine has that switch, and otherwise no words. An SGLang
+    option that takes a value gets either as its value. An empty list, and null for vLLM, give no words and a remark.
+    Raises ``ValueError`` for an invalid name, or a value of the wrong kind.
     """
     if not re.fullmatch(r"[a-z][a-z0-9_-]*(\.[^=\s]+)?", key):
         raise ValueError(

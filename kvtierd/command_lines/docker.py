@@ -83,7 +83,10 @@ class DockerLine:
         return _parse_size(self.value("shm-size") or "0") or DEFAULT_SHM_BYTES
 
     def host_port(self, port: int) -> int | None:
-        """Returns the host's port for a port of the container; ``None`` if no single fixed port is published."""
+        """Returns the host's port for a port of the container; ``None`` if no single fixed port is published.
+
+        On the host's network, returns ``port`` itself.
+        """
         if self.network == "host":
             return port
         # 9000:8000 or 127.0.0.1:9000:8000/tcp, where 9000 is the host's port.
@@ -94,7 +97,8 @@ class DockerLine:
 def read_docker_line(argv: Sequence[str], verbs: Collection[str] = ("run", "create")) -> DockerLine | None:
     """Parses a command of docker or a similar client; returns ``None`` unless it has one of ``verbs``.
 
-    For ``exec``, ``image`` is the container's name.
+    Words before the client are skipped, and ``docker compose run`` does not count. For ``exec``, ``image`` is the
+    container's name.
     """
     client_at = None
     for at, word in enumerate(argv):
@@ -110,7 +114,11 @@ def read_docker_line(argv: Sequence[str], verbs: Collection[str] = ("run", "crea
 
 
 def _parse_run_arguments(argv: Sequence[str]) -> DockerLine:
-    """Splits the words after docker's verb into options, image and command."""
+    """Splits the words after docker's verb into options, image and command; a missing image is "".
+
+    A known switch gets the value "true", and every other option takes a value. A ``$WORD`` among the options becomes
+    the option ``variable``, unless its name suggests the image.
+    """
     options: list[tuple[str, str]] = []
     words = iter(argv)
     for word in words:

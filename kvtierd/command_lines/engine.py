@@ -93,7 +93,10 @@ class EngineLine:
 
     @property
     def transfer(self) -> Mapping[str, Any] | None:
-        """vLLM's parsed ``--kv-transfer-config``; ``None`` if absent. Raises ``ValueError`` if it is no JSON object."""
+        """vLLM's parsed ``--kv-transfer-config``, with each ``--kv-transfer-config.KEY`` applied; ``None`` if absent.
+
+        Raises ``ValueError`` if it is no JSON object.
+        """
         text = self.flags.get(KV_TRANSFER_OPTION)
         parts = {
             k.partition(".")[2]: v for k, v in self.flags.items() if k.startswith(f"{KV_TRANSFER_OPTION}.")
@@ -196,7 +199,7 @@ def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str]
 
 
 def with_option_words(line: EngineLine, words: Sequence[str]) -> EngineLine:
-    """Returns a copy of the line whose options are parsed from ``words``."""
+    """Returns a copy of the line whose options are parsed from ``words`` alone. A model that the line has stays."""
     flags, _ = _parse_flags(words, line.kind)
     model = line.model or flags.get("model") or flags.get("model-path", "")
     return dataclasses.replace(line, model=model, flags=flags, words=tuple(words))
@@ -229,7 +232,11 @@ def _build_engine_line(
 
 
 def _parse_flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
-    """Returns the options' values by canonical name ("" for a switch), and the positional words."""
+    """Returns the options' values by canonical name ("" for a switch), and the positional words.
+
+    Every option without ``=``, even a switch, takes one following plain word as its value. The last of a repeated
+    option wins. Short options other than ``-tp``, ``-pp`` and ``-dp`` count as plain words.
+    """
     flags: dict[str, str] = {}
     plain: list[str] = []
     name = None  # the option that waits for its value
@@ -266,7 +273,10 @@ def _canonical_option_name(written: str, kind: str) -> str:
 
 
 def _collect_env(words: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
-    """Returns ``given`` updated with the NAME=VALUE words, docker's ``-e`` and ``--env`` included."""
+    """Returns a copy of ``given`` updated with the NAME=VALUE words, docker's ``-e`` and ``--env`` included.
+
+    Only names in upper case count.
+    """
     env = dict(given)
     for word in words:
         match = re.fullmatch(r"(?:--env=|-e)?([A-Z_][A-Z0-9_]*)=(.*)", word, flags=re.DOTALL)

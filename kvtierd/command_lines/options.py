@@ -68,7 +68,8 @@ def _to_setting_value(texts: list[str]) -> Any:
 def split_options(words: Sequence[str], profile: EngineProfile) -> Options:
     """Splits the words after the program into options and positional words.
 
-    An option that the profile lacks takes all values that follow it.
+    Short and abbreviated names become long ones. A repeated option, an alias or the opposite switch replaces the
+    earlier one. An option that the profile lacks takes all values that follow it.
     """
     options_by_name = {name: option for option in profile.options for name in option.names}
     options = Options({}, [], [])

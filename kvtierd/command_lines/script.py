@@ -532,7 +532,8 @@ class _ScriptSimulator:
     def _parse_eval(self, text: str, line: int) -> tree.CommandList | None:
         """Parses the text of ``eval``, and adds each unknown part to ``assumed``.
 
-        Returns ``None`` if the text is incomplete without its unknown parts, which may close a quote.
+        If the text cannot be parsed, raises ``ValueError``, or returns ``None`` if the text has unknown parts, which
+        may close a quote.
         """
         for unknown in find_unknown_parts(text):
             self.assumed.append(
@@ -569,7 +570,10 @@ class _ScriptSimulator:
     def _record_command(
         self, node: tree.SimpleCommand, words: list[str], state: ShellState, place: _CommandContext
     ) -> None:
-        """Appends the command to ``commands``, unless it is an option that has lost its line continuation."""
+        """Appends the command to ``commands``, unless it is an option that has lost its line continuation.
+
+        Such an option adds a mark to the previous command instead.
+        """
         if self._flag_lost_continuation(node.line, words):
             return
         names = dict.fromkeys(assignment.name for assignment in (*node.assignments, *node.declared))

@@ -63,7 +63,10 @@ def is_on(assignment: Assignment | None) -> bool:
 
 
 def parse(file: str, text: str, first_line: int = 1) -> list[Assignment]:
-    """Returns an assignment for each line of a unit file, other than blank lines, comments and section headings."""
+    """Returns an assignment for each line of a unit file, other than blank lines, comments and section headings.
+
+    Continued lines are joined, and a line without ``=`` gets an empty key. ``file`` only labels the assignments.
+    """
     section = ""
     assignments = []
     for number, line in _join_continued_lines(text, first_line):
@@ -114,6 +117,7 @@ def parse_environment_file(file: str, text: str) -> Iterator[Assignment]:
 
 
 def _unquote(quoted: re.Match[str]) -> str:
+    """Returns the text between the quotes; within double quotes, escapes and line continuations are resolved."""
     if quoted[2] is None:
         return quoted[1]
     return re.sub(r'\\\n|\\(["\\`$])', r"\1", quoted[2])

@@ -129,7 +129,9 @@ class DirectiveReader:
     def read_command(self, directive: Assignment, env: Mapping[str, str]) -> UnitCommand:
         """Returns the command of an ``Exec`` directive, with specifiers and variables expanded.
 
-        Raises ``ValueError`` for shell syntax, an unset variable or an invalid program path.
+        The program's prefixes are removed: ``:`` leaves variables unexpanded, and ``@`` drops the first argument.
+        Raises ``ValueError`` for shell syntax, an invalid program path, or an unset variable unless it is one like
+        ``$EXTRA_ARGS``.
         """
         where = directive.where
         words: list[str] = []
@@ -162,7 +164,10 @@ class DirectiveReader:
         return UnitCommand((program, *arguments), "+" in prefixes or prefixes.count("!") == 1)
 
     def _decode_word(self, written: str, where: str) -> str:
-        """Returns the word with its quotes, escapes and specifiers resolved."""
+        """Returns the word with its quotes, escapes and specifiers resolved.
+
+        Raises ``ValueError`` for an escape that is not UTF-8, an unknown specifier or a control character.
+        """
         try:
             word = _ESCAPE.sub(_decode_escape, _remove_quotes(written).encode()).decode()
         except UnicodeError:
@@ -228,7 +233,10 @@ class DirectiveReader:
 
 
 def _refuse_shell_references(arguments: list[str], env: Mapping[str, str], where: str) -> None:
-    """Raises ``ValueError`` for ``--port=$PORT`` and ``${PORT:-8000}``, which only a shell would expand."""
+    """Raises ``ValueError`` for ``--port=$PORT`` and ``${PORT:-8000}``, which only a shell would expand.
+
+    The first form is refused only if ``env`` has that variable.
+    """
     for argument in arguments:
         for reference in re.finditer(r"\$\$|(?<=.)\$(?P<bare>\w+)|\$\{(?P<with_default>\w+):", argument):
             if reference["with_default"] or reference["bare"] in env:

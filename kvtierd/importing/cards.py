@@ -41,8 +41,9 @@ def set_cpus_from_numa_nodes(engines: Sequence[EngineTable], nodes: Sequence[Num
 def keep_spare_cards(engines: Sequence[EngineTable], plan: NodePlan, npus: Sequence[Npu]) -> bool:
     """Adds the unused cards of each old container to ``extra_devices``, so that the used ones keep their numbers.
 
-    Only one container can have a card, so those that ``plan`` gives to another are left out. The engine gets a remark
-    on kept and on lost cards. Returns whether any card was added.
+    Only one container can have a card, so those that ``plan`` gives to another are left out, and a card that several
+    engines could keep goes to the engine with the lowest cards. The engine gets a remark on kept and on lost cards.
+    Returns whether any card was added.
     """
     taken = {number for unit in plan.units for number in claimed_dies(unit)}
     has_added = False

@@ -39,7 +39,8 @@ _RELATIVE_SOURCES: Final = {
 def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
     """Returns the ``[[engine]]`` settings for a container, and adds what is lost or changed to ``remarks``.
 
-    Raises ``ValueError`` for a mount with a relative source.
+    Variables, published ports, terminal options, and the Ascend driver's devices and mounts are left out without a
+    remark. Unknown options go to ``docker_args``. Raises ``ValueError`` for a mount with a relative source.
     """
     settings: dict[str, Any] = {"runner": "docker", "image": line.image}
     lists: dict[str, list[str]] = {"mounts": [], "extra_devices": [], "docker_args": []}
@@ -111,7 +112,8 @@ def resolve_mounts(line: DockerLine, directory: str) -> DockerLine:
 def container_dies(line: DockerLine, env: dict[str, str]) -> list[int] | None:
     """Returns the driver's numbers of the container's dies, in the order of their numbers inside.
 
-    ``None`` means no limit: the container is privileged or names no die.
+    Both ``--device`` and ``ASCEND_VISIBLE_DEVICES`` in ``env`` name dies. ``None`` means no limit: the container is
+    privileged or names no die.
     """
     for_runtime = f"ASCEND_VISIBLE_DEVICES={env.get('ASCEND_VISIBLE_DEVICES', '')}"
     dies = dies_in_docker_args([*line.values("device"), for_runtime])

@@ -47,7 +47,11 @@ def pass_into_container(command: Invocation, line: DockerLine, from_files: Mappi
 
 
 def parse_env_file(text: str, client_env: Mapping[str, str], *, for_compose: bool) -> dict[str, str]:
-    """Returns the variables of an ``--env-file``. A bare name takes its value from ``client_env``."""
+    """Returns the variables of an ``--env-file``, skipping invalid lines.
+
+    A bare name takes its value from ``client_env``, or is left out. Quotes and trailing comments are removed only with
+    ``for_compose``.
+    """
     variables = {}
     for line in map(str.strip, re.sub(r"[\0-\4]", "", text).splitlines()):
         if assignment := ASSIGNMENT.fullmatch(line.removeprefix("export ")):

@@ -42,7 +42,7 @@ def planned_env(unit: UnitSpec) -> dict[str, str]:
 def find_differences(
     engine: EngineTable, options: Mapping[str, list[str]], env: Mapping[str, str]
 ) -> Iterator[Difference]:
-    """Yields each option and variable that differs between the old command and the planned one."""
+    """Yields each option and variable that differs between the old command and the planned ``options`` and ``env``."""
     reasons = engine.imported.reasons
     old = flatten_options(engine.imported.options)
     new = flatten_options(options)

@@ -107,7 +107,10 @@ def _effective_directives(unit: Unit) -> list[Assignment]:
 
 
 def describe_dropped_directives(unit: Unit) -> list[str]:
-    """Returns one remark for each kind of directive that is not taken over."""
+    """Returns one remark for each kind of directive that is not taken over.
+
+    Directives that were reset, and sandbox switches that are off, are not mentioned.
+    """
     names: dict[str, list[str]] = {remark: [] for remark in _REMARK_BY_PATTERN.values()}
     for directive in _effective_directives(unit):
         is_off = _SANDBOX_SWITCH.fullmatch(directive.key) and directive.value.lower() in _FALSE_VALUES

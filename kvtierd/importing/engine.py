@@ -88,6 +88,9 @@ def build_engine_table(
 ) -> EngineTable:
     """Converts a found engine to settings with the first driver that recognises its command.
 
+    The engine gets a name outside ``taken_names``. Secrets are returned apart from the table; nothing is written to
+    ``secret_directory``.
+
     Raises ``KvtierError`` (``import.unknown``) if the command cannot be understood.
     """
     remarks = list(engine.remarks)
@@ -147,6 +150,7 @@ def build_engine_table(
 
 
 def _is_readable_file(engine: FoundEngine, mounts: Collection[str], path: str) -> bool:
+    """Returns whether the engine can read the file as text; false for a binary or oversized file."""
     return _read_file_unrecorded(engine, mounts, path) is not None
 
 
@@ -213,7 +217,7 @@ def _choose_engine_name(imported: ImportedEngine, taken: Collection[str]) -> str
 def _address_settings(engine: FoundEngine, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the ``host`` and ``port`` at which clients reach the engine; a published address comes first.
 
-    Raises ``ValueError`` if the port is not an integer.
+    ``localhost`` becomes 127.0.0.1. Raises ``ValueError`` if the port is not an integer.
     """
     if not isinstance(settings.get("port"), int):
         raise ValueError(f"{settings.get('port')!r} is not a port")

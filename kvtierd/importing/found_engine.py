@@ -71,7 +71,10 @@ def read_referenced_file(path: str | Path, named_by: Path) -> str | None:
 
 
 def unknown_input_error(reasons: Iterable[str], *, first_hint: str = "") -> KvtierError:
-    """Returns the ``import.unknown`` error, for input that needs a guess. Each reason begins with its place."""
+    """Returns the ``import.unknown`` error, for input that needs a guess.
+
+    Each reason must begin with its place. Only the first ``MAX_LISTED_REASONS`` distinct reasons are shown.
+    """
     hint = "correct these places in a copy, or run kvtierctl import without a file while the engine runs"
     return KvtierError(
         "nothing is imported, since kvtierctl would have to guess",

@@ -215,7 +215,11 @@ def _add_pool(
     l2_bytes: int,
     remarks: list[str],
 ) -> None:
-    """Fills ``pool`` and ``meta`` in ``tables`` from MemCache's old files; proposes a size if they give none."""
+    """Fills ``pool`` and ``meta`` in ``tables`` from MemCache's old files; proposes a size if they give none.
+
+    All engines add to the size, but only the first mmc-local.conf gives other settings. ``meta`` has the values of
+    mmc-meta.conf. ``host`` and ``l2_bytes`` matter only for a proposed size.
+    """
     confs = [(_read_local_conf(engine), len(engine.table["devices"])) for engine in engines]
     # There is one pool: the first engine with a configuration gives its settings, and all add to its size.
     local = next((conf for conf, _ in confs if conf), {})
@@ -268,6 +272,7 @@ def _remove_redundant_variables(
 
 
 def _without_docker_options(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a copy without ``mounts`` and ``docker_args``; the container's other settings stay."""
     return {key: value for key, value in table.items() if key not in {"mounts", "docker_args"}}
 
 
@@ -280,7 +285,10 @@ def _remove_redundant_docker_options(engines: Sequence[EngineTable], bare_plan: 
 
 
 def _subtract_env(env: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variables, and the entries of search paths, that ``given`` does not already have."""
+    """Returns the variables, and the entries of search paths, that ``given`` does not already have.
+
+    A variable with another value stays. What remains of a search path that both have gets ``$NAME`` as its last entry.
+    """
     remaining = {}
     for name, value in env.items():
         if is_search_path(name) and name in given:

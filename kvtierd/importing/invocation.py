@@ -47,6 +47,7 @@ class Invocation(FoundEngine):
         return Path(self.where.rpartition(":")[0])
 
     def with_source(self, file: Path) -> Self:
+        """Returns a copy with the file added to ``sources``, unless it is there already."""
         return dataclasses.replace(self, sources=tuple(dict.fromkeys((*self.sources, file))))
 
     def absolute_path(self, name: str) -> str:
@@ -60,7 +61,10 @@ class Invocation(FoundEngine):
         return dataclasses.replace(self, argv=tuple(argv))
 
     def with_dropped(self, *words: str) -> Self:
-        """Returns a copy that lists these words in ``dropped``, as one item that is not taken over."""
+        """Returns a copy that lists these words in ``dropped``, as one item that is not taken over.
+
+        ``argv`` does not change. Items beyond ``MAX_RECORDED_ITEMS`` are summed up as one.
+        """
         text = as_written(" ".join(word for word in words if word))
         if len(self.dropped) >= MAX_RECORDED_ITEMS:
             text = "further commands"
@@ -73,16 +77,18 @@ class Invocation(FoundEngine):
         return dataclasses.replace(self, remarks=(*self.remarks, f"{self.where}: {text}"))
 
     def with_faults(self, *faults: str) -> Self:
+        """Returns a copy with these faults appended, up to ``MAX_RECORDED_ITEMS`` in all."""
         return dataclasses.replace(self, faults=(*self.faults, *faults)[:MAX_RECORDED_ITEMS])
 
     def with_setting(self, key: str, value: object) -> Self:
         return dataclasses.replace(self, settings={**self.settings, key: value})
 
     def with_directory(self, name: str) -> Self:
+        """Returns a copy as after ``cd name``; the directory is "" if its absolute path is not known."""
         return dataclasses.replace(self, directory=self.absolute_path(name))
 
     def with_user(self, user: str) -> Self:
-        """Returns a copy that runs as this user.
+        """Returns a copy that runs as this user; on the host, root is stored as "".
 
         In a container that sets docker's ``--user``, since the field ``user`` is who runs docker's client.
         """

@@ -63,6 +63,7 @@ def container_user_of(unit: Table) -> str:
 
 
 def _distinct_users(engines: Sequence[Table]) -> list[str]:
+    """Returns each user of the engines once; an engine without ``user`` counts as root."""
     return list(dict.fromkeys(engine.get("user", "root") for engine in engines))
 
 

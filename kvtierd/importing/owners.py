@@ -118,7 +118,11 @@ def _check_user_can_read(uid: int, file: Path, content: bytes) -> None:
 
 
 def read_as_account(account: Account | None, path: str | Path) -> str | None:
-    """Returns a file's text, read with the account's rights or else the caller's; ``None`` if it is unreadable."""
+    """Returns a file's text, read with the account's rights or else the caller's.
+
+    Returns ``None`` for an unreadable, binary or oversized file. With an account, a caller who is not root gets only
+    world-readable files.
+    """
     absolute = str(Path(path).absolute())
     if account is not None and os.geteuid() == 0:
         return _read_in_child(absolute, account.ids)
@@ -132,7 +136,10 @@ def read_as_account(account: Account | None, path: str | Path) -> str | None:
 
 
 def read_as_process(pid: int, ids: Sequence[int], path: str) -> str | None:
-    """Returns a file's text as the process sees it with ``ids`` (uid, gid, groups); ``None`` if it is unreadable."""
+    """Returns a file's text as the process sees it; ``None`` if it is unreadable, binary or oversized.
+
+    Root reads with ``ids`` (uid, gid, groups); other callers read with their own rights.
+    """
     return _read_in_child(path, ids if os.geteuid() == 0 else (), f"/proc/{pid}/root")
 
 

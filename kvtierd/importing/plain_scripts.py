@@ -31,7 +31,8 @@ def strip_fixed_identity(engine: FoundEngine, script: str) -> FoundEngine:
 def remove_planned_options(table: dict[str, Any], directory: str, planned_argv: tuple[str, ...]) -> None:
     """Removes from an engine's table the mounts and docker options that its container gets anyway, or no longer needs.
 
-    ``planned_argv`` is the engine's command when it is planned without any.
+    ``planned_argv`` is the engine's command when it is planned without any. A mount from the scripts' ``directory`` is
+    needed only if ``args`` or ``env`` names its source. An emptied list is deleted.
     """
     planned = f" {' '.join(planned_argv)} "
     named_paths = str((table["args"], table["env"]))

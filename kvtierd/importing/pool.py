@@ -67,7 +67,8 @@ def convert_pool_confs(
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Returns the ``[pool]`` and ``[meta]`` tables for the values of mmc-local.conf and mmc-meta.conf.
 
-    ``dram_bytes`` is the memory of all ranks. What is not taken over is added to ``remarks``.
+    ``dram_bytes`` is the memory of all ranks; with 0, ``dram`` is left out. A lost SSD tier, remote MetaService, secret
+    or feature is added to ``remarks``. Unknown keys, and those that kvtierd sets itself, are dropped silently.
     """
     pool: dict[str, Any] = {"dram": size_setting(dram_bytes)} if dram_bytes else {}
     if PROTOCOL in local:

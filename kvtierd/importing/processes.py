@@ -313,7 +313,11 @@ def _inspect_container(name: str, process_label: str) -> tuple[str, dict[str, An
 
 
 def _docker_run_options(inspected: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yields the name and value of each ``docker run`` option that would make this container."""
+    """Yields names and values of ``docker run`` options for this container, as far as import uses them.
+
+    Variables, the entrypoint and any runtime but Ascend's are left out. Every mount comes as ``volume``, and
+    ``restart`` has no value.
+    """
     host = inspected["HostConfig"]
     config = inspected["Config"]
     yield "name", inspected["Name"].lstrip("/")

@@ -70,7 +70,8 @@ class RelativePathResolver:
     def resolve_value(self, name: str, value: Any) -> Any:
         """Returns the value of an option or JSON key with absolute paths, also within lists, dicts and JSON text.
 
-        Raises ``ValueError`` for an input that would be lost.
+        Whether a text is a path is guessed from its form and from ``name``. Raises ``ValueError`` for an input that
+        would be lost.
         """
         if isinstance(value, dict):
             return {key: self.resolve_value(f"{name}.{key}", item) for key, item in value.items()}

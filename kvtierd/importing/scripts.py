@@ -342,7 +342,11 @@ class _EngineSearch:
     def find_word_faults(
         self, command: Invocation, words: Iterable[str], env: Mapping[str, str]
     ) -> Iterator[str]:
-        """Yields a message for each unknown value, placeholder or pasted odd character in these words and variables."""
+        """Yields a message for each unknown value, placeholder or pasted odd character in these words and variables.
+
+        ``command`` only gives the messages their place. A search path may refer to the unset variables that kvtierd
+        expands at the engine's start.
+        """
         nameless_words = [("", word) for word in words]
         for name, word in (*nameless_words, *env.items()):
             for unknown in find_unknown_parts(word):
@@ -436,7 +440,10 @@ class _EngineSearch:
         self.faults += self.find_word_faults(command, broken_words, {})
 
     def _find_given_file(self, command: Invocation, name: str) -> Path | None:
-        """Returns the given file that the command means by ``name``, or ``None``. Files being read do not count."""
+        """Returns the given file that the command means by ``name``, or ``None``.
+
+        Files being read do not count. Raises ``ValueError`` if several fit equally well.
+        """
         directory = command.directory or str(command.file.absolute().parent)
         return self._files.find(name, directory, exclude=(*self._open_files, command.file))
 
@@ -723,7 +730,10 @@ class _EngineSearch:
     def _read_env_file(
         self, command: Invocation, name: str, *, may_be_copy: bool
     ) -> tuple[Invocation, dict[str, str]] | None:
-        """Returns the command with the env file among its sources, and the file's variables; ``None`` if unreadable."""
+        """Returns the command with the env file among its sources, and the file's variables; ``None`` if unreadable.
+
+        With ``may_be_copy``, a given file of that base name is taken in place of the file at the named path.
+        """
         path = Path(command.absolute_path(name) or command.file.parent / as_written(name))
         given = self._find_given_file(command, name)
         if given and (may_be_copy or given.absolute() == path.absolute()):
@@ -749,6 +759,7 @@ def _with_incremented_depth(command: Invocation) -> Invocation:
 
 
 def _is_interactive_shell(command: Invocation) -> bool:
+    """Returns whether the command is a shell with nothing but options after it; ``-i`` is not needed."""
     return bool(SHELL.fullmatch(command.program)) and all(word.startswith("-") for word in command.argv[1:])
 
 

@@ -54,6 +54,7 @@ def has_unit_text(script: str) -> bool:
 
 
 def is_drop_in(path: Path, text: str) -> bool:
+    """Returns whether this is a ``.conf`` file with unit text, other than the output of ``systemctl cat``."""
     return path.suffix == ".conf" and is_unit(path, text) and not _UNIT_HEADING.match(text)
 
 
@@ -70,7 +71,11 @@ def _template_name(name: str) -> str:
 
 
 def load_service(path: Path, given: Mapping[Path, str]) -> ServiceFiles:
-    """Reads one of the given files with its drop-ins. Raises ``ValueError`` with the place."""
+    """Reads one of the given files with its drop-ins, both given ones and those found on disk.
+
+    Masked drop-ins and ``X-`` sections are left out. Raises ``ValueError``, with the place, for a unit that is too
+    large, overridden or a template without an instance, or for an unreadable drop-in.
+    """
     file = file_or_template(path)
     text = check_text_length(file, given[path])
     directory = Path(os.path.normpath(file.absolute())).parent
@@ -148,7 +153,8 @@ def _parse_systemctl_cat(file: str, text: str) -> Iterator[Assignment]:
 def _service_name(path: Path, original: Path, assignments: Sequence[Assignment]) -> str:
     """Returns the service's name, such as ``chat@a.service``; "" if the file's name is not a valid one.
 
-    A template gets its ``DefaultInstance``, and raises ``ValueError`` without one.
+    The name is that of ``original``, unless ``path`` names an instance of that template. A template gets its
+    ``DefaultInstance``, and raises ``ValueError`` without one.
     """
     # For an instance, systemctl cat names only the template.
     name = path.name if _template_name(path.name) == original.name else original.name

@@ -196,6 +196,10 @@ class _ServiceReader:
         return {"HOME": self._account.pw_dir, "USER": self._account.pw_name, "LOGNAME": self._account.pw_name}
 
     def _working_directory(self) -> str:
+        """Returns ``WorkingDirectory``; by default the home for a user unit, and ``/`` for any other.
+
+        An unknown home gives "". Raises ``ValueError`` unless the value is ``~`` or a plain absolute path.
+        """
         home = self._account.pw_dir if self._account else ""
         line = self._unit.last("WorkingDirectory")
         if line is None:
@@ -214,7 +218,8 @@ class _ServiceReader:
     def _read_variables(self) -> dict[str, str]:
         """Returns the variables of ``Environment`` and ``EnvironmentFile``; the files win, wherever they stand.
 
-        Adds a remark for each value with a ``$`` reference, which systemd does not expand.
+        Adds a remark for each value with a ``$`` reference, which systemd does not expand. Raises ``ValueError`` for
+        too many files, or an unreadable one.
         """
         variables = [
             each

@@ -121,6 +121,7 @@ def context_after_source(context: Invocation, command: Invocation) -> Invocation
 
 
 def _is_atb_of_another_cann(script: str, context: Invocation) -> bool:
+    """Returns whether the script is ATB's, but under neither the default Ascend root nor a sourced toolkit's root."""
     roots = (DEFAULT_HOME, *map(ascend_root, context.sourced_cann))
     return "/atb/" in script and not any(script.startswith(f"{root}/nnal/") for root in roots)
 

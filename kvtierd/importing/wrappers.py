@@ -205,7 +205,10 @@ def _apply_leading_assignments(command: Invocation, words: Sequence[str]) -> Inv
 
 
 def _drop_wrapper(command: Invocation, syntax: _WrapperSyntax) -> Invocation:
-    """Returns the inner command, with the wrapper and all its options listed as dropped."""
+    """Returns the inner command, with the wrapper and all its options listed as dropped.
+
+    Assignments after ``time`` go to ``env``. Raises ``ValueError`` for an unknown option or value.
+    """
     _, rest = _split_options(command.argv[1:], syntax.options)
     inner = rest[syntax.operands :]
     command = command.with_dropped(*map(_require_known, command.argv[: len(command.argv) - len(inner)]))
@@ -214,7 +217,10 @@ def _drop_wrapper(command: Invocation, syntax: _WrapperSyntax) -> Invocation:
 
 
 def _unwrap_flock(command: Invocation) -> Invocation:
-    """Returns the inner command of ``flock FILE COMMAND`` or ``flock FILE -c SCRIPT``; the lock is dropped."""
+    """Returns the inner command of ``flock FILE COMMAND`` or ``flock FILE -c SCRIPT``; the lock is dropped.
+
+    A script becomes ``sh -c SCRIPT``. Raises ``ValueError`` unless ``-c`` has exactly one word.
+    """
     known = (
         "-s|--shared -x|-e|--exclusive -u|--unlock -n|--nb|--nonblocking|--nonblock -w|--wait|--timeout="
         " -E|--conflict-exit-code= -o|--close -F|--no-fork --verbose"
@@ -240,7 +246,11 @@ def _unwrap_exec(command: Invocation) -> Invocation:
 
 
 def _unwrap_env(command: Invocation) -> Invocation:
-    """Returns the command behind ``env``, with the variables and directory that ``env`` gives it."""
+    """Returns the command behind ``env``, with the variables and directory that ``env`` gives it.
+
+    For ``-S``, returns another ``env`` command with the string split, or raises ``ValueError`` if the string has an
+    escape, a variable or a comment.
+    """
     known = "-|-i|--ignore-environment -u|--unset= -C|--chdir= -S|--split-string= -v|--debug"
     options, inner = _split_options(command.argv[1:], known, last={"--split-string"})
     if directory := dict(options).get("--chdir"):
@@ -260,7 +270,10 @@ def _unwrap_env(command: Invocation) -> Invocation:
 
 
 def _unwrap_sudo(command: Invocation) -> Invocation:
-    """Returns the command behind ``sudo``, with its new user and only the variables that sudo passes on."""
+    """Returns the command behind ``sudo``, with its new user and only the variables that sudo passes on.
+
+    The usual sudoers rules are assumed. A group is dropped, and ``-i`` or ``-s`` without a command gives ``sh``.
+    """
     known = (
         "-u|--user= -g|--group= -D|--chdir= -E|--preserve-env -i|--login -s|--shell -H|--set-home -b|--background"
         " -n|--non-interactive -S|--stdin -A|--askpass -k|--reset-timestamp -P|--preserve-groups -p|--prompt="
@@ -296,7 +309,10 @@ def _unwrap_sudo(command: Invocation) -> Invocation:
 
 
 def _unwrap_su(command: Invocation) -> Invocation:
-    """Returns the command or shell that ``su`` or ``runuser`` starts, with its new user and remaining variables."""
+    """Returns the command or shell that ``su`` or ``runuser`` starts, with its new user and remaining variables.
+
+    Groups are dropped. Raises ``ValueError`` for ``-u`` together with ``-c``, ``-s`` or ``-l``.
+    """
     known = (
         "-u|--user= -|-l|--login -c|--session-command|--command= -m|-p|--preserve-environment -s|--shell="
         " -w|--whitelist-environment= -g|--group= -G|--supp-group= -f|--fast -P|--pty"
@@ -374,7 +390,11 @@ def _with_cpus(command: Invocation, cpus: Collection[int]) -> Invocation:
 
 
 def _unwrap_numactl(command: Invocation) -> Invocation:
-    """Returns the command behind ``numactl``, bound to its CPUs or NUMA nodes. Other options are dropped."""
+    """Returns the command behind ``numactl``, bound to the CPUs of ``--physcpubind`` or ``--cpunodebind``.
+
+    Other options, ``--membind`` too, and the value ``all`` are listed as dropped. Raises ``ValueError`` for a CPU
+    binding that is no plain list of numbers.
+    """
     known = (
         "-C|--physcpubind= -N|-c|--cpubind|--cpunodebind= -m|--membind= -i|--interleave= -p|--preferred="
         " -P|--preferred-many= -l|--localalloc -b|--balancing -a|--all"
@@ -393,9 +413,10 @@ def _unwrap_numactl(command: Invocation) -> Invocation:
 
 
 def _unwrap_nice(command: Invocation) -> Invocation:
-    """Returns the command behind ``nice``, with the adjustment added to its ``nice`` setting.
+    """Returns the command behind ``nice``, with the adjustment added to its ``nice`` setting, within -20 to 19.
 
-    The adjustment is dropped in a container, and if it is negative for a user other than root.
+    The adjustment is dropped in a container, and if it is negative for a user other than root. Raises ``ValueError`` if
+    the adjustment is not a number.
     """
     words = list(command.argv[1:])
     if words and re.fullmatch(r"-[-+]?[0-9]+", words[0]):  # the old form: -5 is 5, and --5 is -5

@@ -122,6 +122,7 @@ _SGLANG_STORAGE: Mapping[str, tuple[JsonType, ...]] = {
 
 
 def _attribute_for_conf_key(kind: FileKind, name: str, key: str) -> ConfigAttribute:
+    """Returns the attribute ``name`` with the conf key's spec and type. Raises ``LookupError`` for an unknown key."""
     spec = find_key_spec(kind, key)
     if spec is None:
         raise LookupError(f"{name} stands for {key}, which is not in the key table")

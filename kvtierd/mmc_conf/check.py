@@ -89,7 +89,8 @@ def _parse_and_check_lines(
 ) -> tuple[ConfView | None, list[ConfProblem]]:
     """Returns a view of the entries that this release knows, and the problems of the single lines.
 
-    The view is ``None`` if the file cannot be parsed at all.
+    The view is ``None`` if the file cannot be parsed at all. Of a repeated conf key, the first entry counts. Entries
+    after ``MAX_PROBLEMS`` problems are left out.
     """
     parsed = parse_conf(data, drops_foreign_keys=version >= V1_2)
     problems = list(parsed.problems)

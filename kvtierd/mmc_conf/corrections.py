@@ -175,7 +175,11 @@ def _correct_conf_line(line: str, kind: FileKind, version: MmcVersion) -> str:
 
 
 def _correct_value(spec: KeySpec, text: str, kind: FileKind, version: MmcVersion) -> str:
-    """Returns the value without comment and quotes, and in the spelling that MemCache wants for its type."""
+    """Returns the value without comment and quotes, and in the spelling that MemCache wants for its type.
+
+    The log path loses a final ``/logs``. A value with a quote at only one end is not corrected. The result may still be
+    invalid.
+    """
     is_text = spec.type in {ValueType.PATH, ValueType.TEXT}
     value = _remove_invisible_characters(text) if is_text else _normalise_characters(text)
     value = without_comment(spec, value.strip()).rstrip(";,\uff1b\uff0c ")

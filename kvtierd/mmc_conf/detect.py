@@ -66,7 +66,9 @@ def kind_by_name(name: str) -> str | None:
 
 
 def detect_kind(data: bytes, name: str) -> str | None:
-    """Returns the file's kind by its content, or else by its name; ``None`` if neither tells.
+    """Returns the file's kind by its content, or else by its name, for which "settings" is the default.
+
+    Returns ``None`` only for a .conf of which neither tells.
 
     Kinds: settings, meta, local, sglang-meta, sglang-storage, and of other programs mooncake, lmcache, kv-transfer
     and other.
@@ -105,7 +107,10 @@ def _normalised_text(data: bytes) -> str:
 
 
 def _conf_kind(keys: set[str], name: str) -> str:
-    """Returns "local" or "meta", whichever file knows more of the conf keys. The file's name breaks a tie."""
+    """Returns "local" or "meta", whichever file knows more of the conf keys.
+
+    A tie is "meta", unless the file's name says "local".
+    """
     local_count = len(keys & _LOCAL_KEYS)
     meta_count = len(keys & _META_KEYS)
     if local_count == meta_count and kind_by_name(name) == "local":
@@ -114,7 +119,10 @@ def _conf_kind(keys: set[str], name: str) -> str:
 
 
 def _foreign_kind(keys: set[str]) -> str | None:
-    """Returns "kv-transfer", "lmcache" or "mooncake" if the names are that program's; else ``None``."""
+    """Returns "kv-transfer", "lmcache" or "mooncake" if one of the names is that program's; else ``None``.
+
+    With a typical JSON key of MemCache among the names, the result is always ``None``.
+    """
     if keys & _MEMCACHE_JSON_KEYS:
         return None
     for kind, pattern in _FOREIGN_KEYS.items():
@@ -124,7 +132,7 @@ def _foreign_kind(keys: set[str]) -> str | None:
 
 
 def _json_kind(keys: set[str]) -> str:
-    """Returns "sglang-storage" or "sglang-meta", whichever knows more of the JSON keys.
+    """Returns "sglang-storage" or "sglang-meta", whichever knows more of the JSON keys; the latter for a tie.
 
     Returns "other" for more than two JSON keys of which none is MemCache's.
     """

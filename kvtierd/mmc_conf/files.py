@@ -38,9 +38,11 @@ _FOREIGN_FILE_MESSAGES = {
 def check_content(
     data: bytes, path: str, kind: str, version: str, *, path_info: PathLookup | None = None, a3: bool = False
 ) -> tuple[ConfProblem, ...]:
-    """Returns the problems of a file, with corrected lines and commands as hints. ``path`` is not opened.
+    """Returns the problems of a file, with corrected lines and commands as hints.
 
-    A kind that is not MemCache's, "settings" included, gives one error and is not checked.
+    ``path`` is not opened; it goes into the commands, and gives a warning if it has the other conf file's name. A kind
+    that is not MemCache's, "settings" included, gives one error and is not checked. For MemCache's kinds, an unknown
+    version raises ``ConfError``.
     """
     if kind in _FOREIGN_FILE_MESSAGES:
         return (ConfProblem(None, None, "foreign-file", *_FOREIGN_FILE_MESSAGES[kind]),)

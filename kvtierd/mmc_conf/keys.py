@@ -90,7 +90,7 @@ def _text_spec(
 def _tls_specs(
     prefix: str, kinds: tuple[FileKind, ...], since: MmcVersion, *, package: bool = True
 ) -> tuple[KeySpec, ...]:
-    """Returns the specs of one TLS block: its ``enable`` switch and its paths.
+    """Returns the specs of one TLS block: its ``enable`` switch and its paths, ``package.path`` only with ``package``.
 
     Private key, certificate and CA must be real files, no symbolic links.
     """

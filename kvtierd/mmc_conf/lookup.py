@@ -44,7 +44,10 @@ def nearest_key(name: str, kind: FileKind, version: MmcVersion) -> str | None:
 
 
 def find_nearest_name(name: str, known: Iterable[str], min_similarity: float = 0.72) -> str | None:
-    """Returns the name in ``known`` that is most like ``name``; ``None`` if none is similar enough."""
+    """Returns the name in ``known`` that is most like ``name``; ``None`` if none is similar enough.
+
+    Case, the prefix ``ock.mmc.`` and common typing mistakes are ignored, and of several words only the last counts.
+    """
     wanted = _normalise(name)
     if not wanted:
         return None

@@ -48,7 +48,9 @@ class ParsedConf:
 def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
     """Returns a conf file's entries and its syntax and encoding problems. Never raises; takes linear time.
 
-    ``drops_foreign_keys``: the release ignores keys with an unknown prefix, as 1.2 and later do.
+    Unknown and repeated keys are kept, and so is a comment after a value. Parsing stops at ``MAX_PROBLEMS``.
+    ``drops_foreign_keys`` says that the release ignores keys with an unknown prefix, as 1.2 and later do; that only
+    decides how a byte order mark is reported.
     """
     whole = _whole_file_problem(data)
     if whole is not None:

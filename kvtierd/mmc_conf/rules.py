@@ -117,7 +117,10 @@ class ConfView:
 
 
 def check_meta_rules(view: ConfView, *, allow_exposed: bool) -> None:
-    """Applies all rules of mmc-meta.conf, and adds what they find to ``view.problems``."""
+    """Applies all rules of mmc-meta.conf, and adds what they find to ``view.problems``.
+
+    With ``allow_exposed``, an exposed address is still reported, as a warning.
+    """
     _check_required(view)
     _check_thresholds(view)
     _check_meta_ports(view)
@@ -207,7 +210,10 @@ def _check_meta_ports(view: ConfView) -> None:
 
 
 def _report_same_port(view: ConfView, first: str, second: str, port: int) -> None:
-    """Adds an error, which proposes a free port, at whichever of the two conf keys stands later in the file."""
+    """Adds an error at whichever of the two conf keys stands later in the file.
+
+    The hint proposes a nearby port that none of the MetaService's addresses has; the host is not asked.
+    """
     blamed = view.conf_key_to_blame(first, second)
     other = first if blamed == second else second
     other_entry = view.entries.get(other)
@@ -392,7 +398,10 @@ def _check_memory(view: ConfView, *, a3: bool) -> None:
 
 
 def _check_alignment(view: ConfView, name: str, protocol: str, step_bytes: int, *, a3: bool) -> None:
-    """Adds a warning, or on A3 an error, if the file sets this size to no multiple of ``step_bytes``."""
+    """Adds a warning, or on A3 an error, if the file sets this size to no multiple of ``step_bytes``.
+
+    ``protocol`` affects only the message.
+    """
     size = view.get_size(name)
     entry = view.entries.get(name)
     if not size or entry is None or size % step_bytes == 0:

@@ -83,7 +83,10 @@ class SglangStorageConf(_Json):
 
     @classmethod
     def from_local(cls, conf: LocalConf, *, prefetch_threshold: int | None = None) -> SglangStorageConf:
-        """Converts a ``LocalConf``, without its extra conf keys, which have other names here."""
+        """Converts a ``LocalConf``, without its extra conf keys, which have other names here.
+
+        A missing ``max_dram_size`` becomes the rank's own size, and an HBM size of 0 is left out.
+        """
         limit_bytes = conf.dram_size_bytes if conf.max_dram_size_bytes is None else conf.max_dram_size_bytes
         return cls(
             meta_service_url=conf.meta_service_url,

@@ -85,7 +85,8 @@ def _parse_and_check_members(
 ) -> tuple[ConfView | None, list[ConfProblem]]:
     """Returns a view of the members under their conf keys, and the problems of the single members.
 
-    The view is ``None`` for invalid JSON, or a MemCache before 1.1.
+    The view is ``None`` for invalid JSON, or a MemCache before 1.1. Members without a conf key in this release are left
+    out, a value of the wrong type becomes "", and the last of a repeated member wins.
     """
     members, syntax_problems = parse_json_object(data)
     problems = list(syntax_problems)

@@ -22,6 +22,7 @@ def _fixed_default(value: str | None) -> tuple[tuple[MmcVersion, str | None], ..
 def _int_spec(
     name: str, low: int, high: int, default: int | None, since: MmcVersion = V1_2, note: str = ""
 ) -> KeySpec:
+    """Returns the spec of the integer ``ubsio.NAME`` of mmc-local.conf."""
     text = None if default is None else str(default)
     return KeySpec(
         _PREFIX + name,
@@ -36,10 +37,12 @@ def _int_spec(
 
 
 def _bool_spec(name: str, default: str, note: str = "", since: MmcVersion = V1_2) -> KeySpec:
+    """Returns the spec of the boolean ``ubsio.NAME`` of mmc-local.conf."""
     return KeySpec(_PREFIX + name, _LOCAL, ValueType.BOOL, since, defaults=_fixed_default(default), note=note)
 
 
 def _choice_spec(name: str, choices: tuple[str, ...], default: str) -> KeySpec:
+    """Returns the spec of the choice ``ubsio.NAME`` of mmc-local.conf, known since 1.2."""
     return KeySpec(
         _PREFIX + name,
         _LOCAL,
@@ -53,6 +56,7 @@ def _choice_spec(name: str, choices: tuple[str, ...], default: str) -> KeySpec:
 def _text_spec(
     name: str, since: MmcVersion = V1_2, until: MmcVersion | None = None, note: str = ""
 ) -> KeySpec:
+    """Returns the spec of the text ``ubsio.NAME`` of mmc-local.conf, without a default."""
     return KeySpec(_PREFIX + name, _LOCAL, ValueType.TEXT, since, until, note=note)
 
 

@@ -113,7 +113,10 @@ def parse_url(text: str, schemes: tuple[str, ...], *, min_port: int = MIN_PORT) 
 
 
 def _check_host(text: str, host: str, *, bracketed: bool, example: str) -> None:
-    """Raises ``UrlError`` unless the host is an IPv6 address in brackets, an IPv4 address or a host name."""
+    """Raises ``UrlError`` unless ``host`` is an IPv6 address if ``bracketed``, or else an IPv4 address or host name.
+
+    ``host`` comes without its brackets. ``text`` and ``example`` serve only the error's message and hint.
+    """
     if bracketed:
         try:
             ipaddress.IPv6Address(host)

@@ -47,6 +47,10 @@ def parse_bool(text: str) -> bool | None:
 
 
 def without_comment(spec: KeySpec, value: str) -> str:
+    """Returns the value without a trailing ``#``, ``//`` or ``;`` comment.
+
+    ``//`` and ``;`` count only after a blank. In a text or path so does ``#``, and the other two must stand alone.
+    """
     pattern = _INLINE_IN_TEXT if spec.type in {ValueType.TEXT, ValueType.PATH} else _INLINE_COMMENT
     match = pattern.search(value)
     return value[: match.start()].rstrip() if match else value

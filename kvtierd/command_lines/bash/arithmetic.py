@@ -46,7 +46,11 @@ def assigned_names(expression: str) -> list[str]:
 
 
 def evaluate_arithmetic(expression: str, state: ShellState) -> str | None:
-    """Returns the result as text, or the mark of an unknown part; ``None`` if it is unknown for another reason."""
+    """Returns the result as text, or the mark of an unknown part; ``None`` if it is unknown for another reason.
+
+    Only ``+ - * / %`` and comparisons are calculated. An assignment, an unset variable or a division by zero gives
+    ``None``.
+    """
     if mark := first_mark(expression):
         return mark
     if len(expression) > _MAX_CHARS or assigned_names(expression):
@@ -65,7 +69,11 @@ def evaluate_arithmetic(expression: str, state: ShellState) -> str | None:
 
 
 def _evaluate_node(node: ast.expr) -> int:
-    """Returns the value of an integer expression. Raises for unsupported syntax, overflow or division by zero."""
+    """Returns the value of an integer expression; a comparison gives 0 or 1.
+
+    Raises ``ValueError`` for unsupported syntax or overflow, ``KeyError`` for an unsupported binary operator, and
+    ``ZeroDivisionError``.
+    """
     match node:
         case ast.Constant(int(number)):
             result = number

@@ -144,6 +144,10 @@ def _with_unknown_names(word: str, state: ShellState) -> ShellState:
 
 
 def _simulate_unset(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    """Returns the outcome of ``unset`` for variables and functions; a read-only variable stays.
+
+    Unsetting an array's item, a caller's local variable or a temporary one makes the variable unknown for good.
+    """
     flags = call.flags()
     succeeds: bool | None = True
     for word in call.operands:
@@ -241,6 +245,7 @@ def _simulate_cd(call: BuiltinCall, state: ShellState) -> CommandOutcome:
 
 
 def _simulate_pushd_or_popd(call: BuiltinCall, state: ShellState) -> CommandOutcome:
+    """Returns the outcome of ``pushd DIR`` or a bare ``popd``; other forms make the directory and stack unknown."""
     stack = state.get(DIRECTORY_STACK).items or ()  # the top is first
     call.budget.spend(call.line, chars=len(stack))
     if call.program == "pushd" and len(call.arguments) == len(call.operands) == 1:

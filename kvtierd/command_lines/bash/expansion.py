@@ -60,7 +60,10 @@ class WordExpander:
         self._assumed = assumed
 
     def expand_words(self, words: Iterable[tree.ShellWord]) -> list[str]:
-        """Returns the arguments that the words become after expansion and splitting; unknown parts are marks."""
+        """Returns the arguments that the words become after expansion and splitting; unknown parts are marks.
+
+        File patterns and ``{a,b}`` are not expanded, and become marks too.
+        """
         result: list[str] = []
         for word in words:
             if _has_brace_pattern(word):

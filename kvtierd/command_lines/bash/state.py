@@ -53,6 +53,7 @@ class ShellVariable(NamedTuple):
 
     @property
     def is_in_environment(self) -> bool:
+        """Whether programs get the variable: it is exported, has a value and is no array."""
         return self.exported and bool(self.items) and not self.is_array
 
 
@@ -113,7 +114,10 @@ class ShellState(NamedTuple):
         return items[0] if items else ""
 
     def environment(self, line: int) -> dict[str, str]:
-        """Returns the exported variables that a program gets, with a mark as the value where the export is uncertain."""
+        """Returns the exported variables that a program gets, with a mark as the value where the export is uncertain.
+
+        Arrays and variables without a value are left out. ``line`` is only the place that a new mark names.
+        """
         env = {
             name: variable.export_doubt or " ".join(variable.items or ())
             for name, variable in self.variables.items()
@@ -136,6 +140,7 @@ class ShellState(NamedTuple):
         return self.with_variable(name, ShellVariable((text,)))
 
     def with_array(self, name: str, items: Sequence[str]) -> ShellState:
+        """Returns the state with the variable replaced by an unexported array of these items."""
         return self.with_variable(name, ShellVariable(tuple(items), is_array=True))
 
     def with_export(self, name: str, *, exported: bool = True) -> ShellState:

@@ -114,6 +114,7 @@ class ScriptParser(WordParser):
         return tree.NegatedCommand(line, pipeline) if is_negated else pipeline
 
     def _parse_command(self) -> tree.ShellNode:
+        """Parses one command or function definition; a group's redirections go to each simple command in the group."""
         commands_before = len(self.simple_commands)
         line = self._line_number
         self._budget.spend(line, steps=STEPS_PER_COMMAND)
@@ -137,6 +138,7 @@ class ScriptParser(WordParser):
         return command
 
     def _parse_compound_command(self, keyword: str, line: int) -> tree.ShellNode:
+        """Parses what follows the opening ``keyword``; ``until`` becomes a loop with a negated condition."""
         match keyword:
             case "(":
                 return tree.Subshell(line, self._parse_command_list(")"))
@@ -169,6 +171,7 @@ class ScriptParser(WordParser):
         return tree.IfCommand(line, branches, self._parse_command_list("fi"))
 
     def _parse_for_or_select(self, keyword: str, line: int) -> tree.LoopCommand:
+        """Parses the loop after its keyword; the items of ``select`` are dropped."""
         condition: tree.ShellNode
         if self._is_next("(("):
             condition = tree.ArithmeticCommand(line, self._parse_arithmetic())
@@ -208,6 +211,7 @@ class ScriptParser(WordParser):
         return command
 
     def _parse_case_patterns(self) -> list[tree.ShellWord]:
+        """Parses one branch's patterns and their ``)``. Raises ``ValueError`` if that bracket is missing."""
         patterns: list[tree.ShellWord] = []
         self._take_text("(")
         while not patterns or self._take_text("|"):
@@ -219,7 +223,10 @@ class ScriptParser(WordParser):
         return patterns
 
     def _parse_bracket_test(self, line: int) -> list[tree.ShellWord]:
-        """Parses up to and including ``]]``, and returns the words and operators before it."""
+        """Parses up to and including ``]]``, and returns the words and operators before it.
+
+        Raises ``ValueError`` if ``]]`` is missing.
+        """
         words = []
         self._skip_empty_lines()
         while not self._take_delimiter("]]", "[[", line):
@@ -287,6 +294,7 @@ class ScriptParser(WordParser):
         return tree.ShellAssignment(name, value, appends=bool(plus), has_subscript=bool(subscript))
 
     def _parse_array_items(self) -> list[tree.ShellWord]:
+        """Parses an array's items and their ``)``. Raises ``ValueError`` if that bracket is missing."""
         line = self._line_number
         items = []
         self._skip_empty_lines()

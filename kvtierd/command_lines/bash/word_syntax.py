@@ -77,14 +77,20 @@ class WordParser(abc.ABC):
         return comes_next
 
     def _take_delimiter(self, closing: str, opening: str, line: int) -> bool:
-        """Consumes ``closing`` if it comes next, and returns whether it did. Raises ``ValueError`` at the text's end."""
+        """Consumes ``closing`` if it comes next, and returns whether it did.
+
+        Raises ``ValueError`` at the text's end; ``opening`` and ``line`` serve only the error's message.
+        """
         self._budget.spend(line)
         if self._is_at_end:
             raise ValueError(f"the {opening} of line {line} is not closed")
         return self._take_text(closing)
 
     def _parse_word(self) -> ShellWord:
-        """Parses up to the next blank or operator. The word is empty if one of these comes first."""
+        """Parses up to the next blank or operator. The word is empty if one of these comes first.
+
+        A placeholder such as ``<model path>`` becomes a mark, and a broken line continuation a word with only a mark.
+        """
         line = self._line_number
         start = self._position
         if broken := self._take(_BROKEN_CONTINUATION):
