@@ -83,7 +83,10 @@ class ControlClient(ClientMethods):
             raise self._translate_error(error, STREAM_SECONDS) from None
 
     def _translate_error(self, error: Any, seconds: float) -> KvtierError:
-        """Returns the error that the daemon has sent, or else an error that explains the gRPC status."""
+        """Returns the error that the daemon has sent, or else an error that explains the gRPC status.
+
+        ``seconds`` is the call's deadline, and only appears in the message of a timeout.
+        """
         if (sent := unpack_error(error.trailing_metadata())) is not None:
             return sent
         if error.code() == grpc.StatusCode.UNAVAILABLE:

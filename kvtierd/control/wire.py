@@ -26,7 +26,10 @@ def pack_error(error: KvtierError) -> tuple[tuple[str, bytes], ...]:
 
 
 def unpack_error(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierError | None:
-    """Returns the error in the trailing metadata, or ``None``."""
+    """Returns the error in the trailing metadata, or ``None``.
+
+    The error's class is lost: ``unit.unknown`` becomes a ``UsageError``, and any other code a plain ``KvtierError``.
+    """
     for key, value in metadata or ():
         if key == METADATA_KEY:
             text = value.decode() if isinstance(value, bytes) else value

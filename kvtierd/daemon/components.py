@@ -259,5 +259,5 @@ class _WantedUnits:
         self._plan = plan
 
     def units(self, plan: NodePlan) -> Sequence[UnitSpec]:
-        """Returns the units that ``update`` has stored for this plan, or else the units as planned."""
+        """Returns the units that ``update`` has stored for this very plan object, or else the units as planned."""
         return self._units if plan is self._plan else plan.units

@@ -195,7 +195,10 @@ class NodeDaemon:
         node.events.add("info", "daemon.stopped", "kvtierd stopped; units that run go on")
 
     async def _send_shutdown_notice(self, *, host_shuts_down: bool) -> None:
-        """Tells the peers whether the whole host or only the daemon stops, if the stop was asked for."""
+        """Tells the peers whether the whole host or only the daemon stops, if the stop was asked for.
+
+        A witness or a stopped node always reports that the host stops.
+        """
         node = self.node
         # A daemon that ends because of an error also shuts down, and must read as a fault.
         if not self.parts.stopping.is_set() or not node.membership.is_clustered:

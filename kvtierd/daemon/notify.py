@@ -24,7 +24,8 @@ _RECORD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "a
 def configure_logging(level: str, form: LogFormat) -> None:
     """Sets up structlog and ``logging`` to write one line an event to stderr, as JSON or for a terminal.
 
-    Under journald, which adds its own time stamps, the lines have none.
+    Under journald, which adds its own time stamps, the lines have none. Whatever ``level`` is, other libraries log
+    nothing below a warning.
     """
     console = form == "console" or (form == "auto" and sys.stderr.isatty())
     # They run in this order: ``_mask_traceback`` needs the text that ``format_exc_info`` makes, and the

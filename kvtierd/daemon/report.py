@@ -73,7 +73,7 @@ class NodeState:
 
 
 def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
-    """Returns a unit's message with the fields that every reply has."""
+    """Returns a unit's message with the fields that every reply has, and at most ``MAX_LAST_LINES`` of output."""
     return pb.Unit(
         id=view.id,
         kind=view.kind,
@@ -231,6 +231,7 @@ def _benefit_messages(snapshot: Snapshot) -> list[pb.PoolBenefit]:
 
 
 def _curve_message(curve: PoolCurve | None) -> pb.HitRateCurve | None:
+    """Returns the curve's message, or ``None``. Points beyond ``settled_factor`` are marked as lower bounds."""
     if curve is None:
         return None
     # ``hit_rates[index]`` is for a pool of ``index / POINTS_PER_POOL`` times the current size.
@@ -263,7 +264,7 @@ def _engine_tier_state(age_seconds: float | None, fresh_seconds: float) -> tuple
 
 
 def status_message(state: NodeState) -> pb.StatusReply:
-    """Returns the whole status. The code that shows it adds nothing."""
+    """Returns the whole status, with only the current outages. The code that shows it adds nothing."""
     plan = state.plan
     expects_units = bool(plan.units) if plan else not state.planned
     # 9 is above every value of ``_KIND_ORDER``, so an unknown kind comes last.
@@ -377,7 +378,8 @@ _UNIT_PROBLEM_KINDS: Final = (
 def unit_problems(views: Sequence[UnitView], down_by_change: Collection[str] = ()) -> list[str]:
     """Describes unhealthy units: failed ones first, then blocked, restarting and degraded ones.
 
-    Units with the same trouble share a line. ``down_by_change`` names those that have not served since a change.
+    Units with the same trouble and reason share a line. ``down_by_change`` names the units that have not served since a
+    change; it only turns the advice to read the logs into advice to roll back.
     """
     problems = []
     for trouble in _UNIT_PROBLEM_KINDS:

@@ -80,7 +80,10 @@ class NodeSources:
         )
 
     def add_facts(self, facts: NodeFacts, snapshot: Snapshot | None) -> NodeFacts:
-        """Returns ``facts`` with this node's memory, ranks and engines added."""
+        """Returns a copy of ``facts`` with this node's memory, ranks and those engines that use the pool.
+
+        ``snapshot`` supplies only the memory.
+        """
         host = snapshot.host if snapshot is not None else None
         memory = None
         if host is not None and host.available_bytes is not None:
@@ -327,6 +330,7 @@ class NodeSources:
         return hosts
 
     def _peer_engines(self) -> list[EngineIdentity]:
+        """Returns the peers' engines that use the pool, except for peers whose facts are stale."""
         return [
             EngineIdentity(name, e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
             for name, facts in self._fresh_facts()

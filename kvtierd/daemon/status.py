@@ -204,7 +204,10 @@ def task_problems(pool: PoolLink) -> list[str]:
 
 
 def _describe_failures(failures: Sequence[TaskFailure], *, log: str) -> list[str]:
-    """Describes background work that keeps failing. ``log`` says where its tracebacks are."""
+    """Describes background work that keeps failing. ``log`` says where its tracebacks are.
+
+    Secrets are masked, and the failures beyond ``MAX_FAILING_TASKS`` are only counted.
+    """
     problems = []
     for failure in failures[:MAX_FAILING_TASKS]:
         error = redact(failure.error)[:MAX_ERROR_CHARS]  # masked first: a cut secret may not be recognised

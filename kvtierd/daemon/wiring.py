@@ -292,7 +292,7 @@ class Wiring:
     # -- the control socket
 
     async def open_control_socket(self) -> None:
-        """Serves the verbs. Raises ``StateError``."""
+        """Starts to serve the verbs, and returns. Raises ``StateError``."""
         self._control_server = self.node.access.control_server(
             self.handlers, self.node.runtime_dir / SOCKET_NAME
         )
@@ -569,6 +569,7 @@ class Wiring:
         self.healer.report_changed_weights(unit_id, load, why)
 
     def _warn_of_embedding_with_pool(self, spec: UnitSpec) -> None:
+        """Adds a warning event if the engine uses the pool. The caller has found that the engine embeds or reranks."""
         if spec.uses_pool:
             message = 'it embeds or reranks, and uses the pool, which few such models can; l3 = "off" in its args ends that'
             self.node.events.add("warning", "engine.embeds", message, unit=spec.id)

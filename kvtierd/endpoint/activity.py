@@ -54,6 +54,10 @@ class ActivitySummary(NamedTuple):
 
 
 def summarize_activity(links: Sequence[Link], now: float) -> ActivitySummary:
+    """Returns the work under way on the links. An unconfirmed replication counts as a request in flight.
+
+    A load whose end is not reported stops counting after ``HIT_LIFE_SECONDS``.
+    """
     activities = [link.activity for link in links]
     of_ranks = [link.activity for link in links if link.client.has_rank]
     waiting_since = [a.requests.oldest_load_at for a in activities]

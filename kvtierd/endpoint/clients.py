@@ -121,7 +121,7 @@ class SequenceTracker:
 
     @property
     def oldest_unseen(self) -> int:
-        """The lowest number that has not arrived yet."""
+        """The lowest number of an open gap, or else the number after the highest that has arrived."""
         return min(self._missing, default=self._highest + 1)
 
     @property
@@ -329,6 +329,7 @@ class ClientProcess:
         return answers
 
     def as_dict(self) -> dict[str, Any]:
+        """Returns the client's row of the status, with its counters. ``fenced`` appears as "stranded"."""
         return {
             "pid": self.identity.pid,
             "address": self.identity.address,
@@ -373,7 +374,10 @@ class ClientTable:
         return self._clients.get(identity)
 
     def get_or_create(self, identity: ProcessIdentity, name: str, unix_seconds: float) -> ClientProcess:
-        """Returns the client's entry. Creating a new entry may evict a disconnected client from a full table."""
+        """Returns the client's entry. Creating a new entry may evict a disconnected client from a full table.
+
+        ``name`` and ``unix_seconds`` do not update an existing entry.
+        """
         client = self._clients.get(identity)
         if client is None:
             self._evict_if_full()

@@ -89,7 +89,7 @@ class EndpointConfig:
         return next((peer for peer in self.peers if peer.name == name != self.node), None)
 
     def check_target(self, target: AnyTarget | None) -> None:
-        """Raises ``EndpointError`` when the target is not listed, or is this endpoint itself."""
+        """Raises ``EndpointError`` if the target is an unlisted peer, or this endpoint itself. ``None`` passes."""
         if isinstance(target, PeerTarget):
             if target.peer == self.node:
                 raise config_error(
@@ -226,12 +226,14 @@ def _parse_option(key: str, item: object) -> object:
 
 
 def _require_absolute_path(key: str, item: object) -> str:
+    """Returns ``item`` if it is an absolute path, which need not exist. Else raises ``EndpointError``."""
     if not isinstance(item, str) or not item.startswith("/"):
         raise config_error(f"{key}: expected an absolute path, got {item!r}")
     return item
 
 
 def _parse_peers(value: object) -> tuple[Peer, ...]:
+    """Returns the peers of a JSON list. Raises ``EndpointError`` for a malformed or too long list."""
     if not isinstance(value, list) or len(value) > _MAX_PEERS:
         raise config_error(f"peers: expected a list of at most {_MAX_PEERS} nodes")
     peers: list[Peer] = []

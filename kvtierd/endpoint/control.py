@@ -159,7 +159,10 @@ class CommandServer:
             writer.close()
 
     async def _handle_request(self, line: bytes) -> dict[str, Any]:
-        """Parses a request line, runs the handler, and returns the answer object with the result or the error."""
+        """Parses a request line, runs the handler, and returns the answer object with the result or the error.
+
+        Only an ``EndpointError`` becomes an answer; the handler's other exceptions propagate.
+        """
         request_id: Any = None
         try:
             try:
@@ -178,7 +181,7 @@ class CommandServer:
 def _write_answer(writer: asyncio.StreamWriter, answer: dict[str, Any]) -> None:
     """Writes the answer as a JSON line.
 
-    A result's ``descriptor`` is taken out and passed with the line, unless earlier answers are still unsent.
+    A result's ``descriptor`` is taken out and passed with the line, or dropped if earlier answers are still unsent.
     """
     descriptor = answer.get("result", {}).pop("descriptor", None)
     line = json.dumps(answer, separators=(",", ":")).encode() + b"\n"
@@ -336,9 +339,11 @@ class EndpointControl:
             self._disconnect()
 
     async def _call(self, command: str, *, _wait_seconds: float = 0.0, **arguments: Any) -> dict[str, Any]:
-        """Sends a command and returns its result. Raises ``EndpointError`` for a refusal or a missing answer."""
-        # One request at a time, so the next line is its answer. ``_wait_seconds`` is not sent: it extends the timeout
-        # by the time that the command itself may take.
+        """Sends a command and returns its result. Raises ``EndpointError`` for a refusal or a missing answer.
+
+        ``_wait_seconds`` is not sent: it extends the timeout by the time that the command itself may take.
+        """
+        # One request at a time, so the next line is its answer.
         async with self._lock:
             self._last_id += 1
             request = {"id": self._last_id, "command": command, **arguments}

@@ -314,7 +314,10 @@ class EndpointService:
 
     @property
     def requests_in_flight(self) -> int:
-        """The number of unanswered requests of this host's clients and, as last reported, of peers."""
+        """The number of unanswered requests of this host's clients and, as last reported, of peers.
+
+        Held requests do not count.
+        """
         local_requests = sum(len(link.in_flight) for _, link in self.links())
         return local_requests + sum(
             report.activity.in_flight for report in self.peer_listener.relays.reports()
@@ -428,7 +431,7 @@ class EndpointService:
         return bool(summaries) and all(s.is_quiet(started, quiet_seconds, settled_seconds) for s in summaries)
 
     def describe_activity(self, now: float) -> str:
-        """Says what keeps the links from being quiet."""
+        """Says what keeps the links from being quiet. Gives a reason even if the links are quiet."""
         if self._has_unseen_copies(now):
             return "a save or load from before a broken link may still be open"
         return describe_activity(self.requests_in_flight, self._poll_activity(now))
@@ -571,7 +574,7 @@ class EndpointService:
 
         Raises:
             EndpointError: the file is wrong (``endpoint.config``), or something else in it has changed
-                (``endpoint.restart-needed``).
+                (``endpoint.restart-needed``), or the endpoint was given no file (``endpoint.request``).
         """
         if self._config_path is None:
             raise EndpointError("there is no configuration file", code="endpoint.request")

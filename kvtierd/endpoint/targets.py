@@ -24,7 +24,10 @@ class Address:
 
     @classmethod
     def parse(cls, text: object, where: str = "address") -> Address:
-        """Parses ``"host:port"`` or ``"[v6]:port"``. Raises ``EndpointError``."""
+        """Parses ``"host:port"`` or ``"[v6]:port"``. Of the host, only the length is checked.
+
+        Raises ``EndpointError``, whose message begins with ``where``.
+        """
         if isinstance(text, str):
             host, colon, port = text.rpartition(":")
             host = host[1:-1] if host.startswith("[") and host.endswith("]") else host

@@ -78,7 +78,8 @@ class AttemptTracker:
     def run_round(self, plan: NodePlan) -> None:
         """Records which units serve or have failed and what the peers have reported, then calls ``publish``.
 
-        A failure whose values a unit here serves with is marked as disproved, which ends its halt.
+        A failure whose values a unit here serves with is marked as disproved, which ends its halt. Of a unit that is
+        neither planned nor running, only the failures are kept.
         """
         node = self._node
         specs = [spec for spec in plan.units if spec.kind in KINDS_WITH_REVISIONS]
@@ -165,7 +166,10 @@ class AttemptTracker:
         return attempt_with(attempt, stage, change)
 
     def planned_revision(self, unit: str) -> Revision | None:
-        """Returns the unit's revision in the plan in force, without its contents; ``None`` if it has none."""
+        """Returns the unit's revision in the plan in force, without its contents; ``None`` if it has none.
+
+        An engine that still runs under its old name gets its last recorded revision.
+        """
         node = self._node
         if self._cached_plan is not node.plan:
             self._cached_plan = node.plan
@@ -187,7 +191,10 @@ class AttemptTracker:
     def collect_inputs(
         self, unit: str, change: Change | None, *, can_keep_revision: bool = False, successor: str = ""
     ) -> RolloutInputs:
-        """Collects what a decision about this unit needs to know. Changes nothing."""
+        """Collects what a decision about this unit needs to know. Changes nothing.
+
+        ``successor`` is the new id of an engine that is being renamed.
+        """
         node = self._node
         services = change.services if change else self._services_of(unit)
         # The other parts of a renamed engine may have either name.
@@ -228,7 +235,7 @@ class AttemptTracker:
         )
 
     def _read_other_parts(self, unit: str) -> OtherParts:
-        """Returns what the peers have last reported of the engine's other parts."""
+        """Returns what the peers' last reports of the engine's other parts mean for this part's revision."""
         nodes = self._nodes_of(unit)
         if len(nodes) <= 1:
             return OtherParts.FOLLOW
@@ -295,7 +302,10 @@ class AttemptTracker:
         return frozenset(self.record.peers.keys() - answering)
 
     def _all_attempts(self, silent: frozenset[str]) -> Iterator[Attempt]:
-        """Yields the attempts of all nodes. A silent node has lost the turn, and only its changes still count."""
+        """Yields the attempts of all nodes.
+
+        A silent node has lost the turn. Only its changes still count, and a change that it was trying counts as failed.
+        """
         yield from self.record.own_attempts
         for name, reported in self.record.peers.items():
             for attempt in reported:
@@ -358,7 +368,10 @@ class AttemptTracker:
     # -- what has happened
 
     def _record_peer_facts(self, facts_by_node: Mapping[str, NodeFacts]) -> None:
-        """Stores the attempts that the peers report, and the failures that the peers have disproved."""
+        """Stores the attempts that the peers report, and the failures that the peers have disproved.
+
+        A peer without facts keeps its stored attempts, as do the last ``MAX_REMOVED_PEERS`` removed peers.
+        """
         reported = self.record.peers | {name: facts.attempts for name, facts in facts_by_node.items()}
         peers = {peer.name for peer in self._node.settings.cluster.peers}
         # Removing a host releases nobody.

@@ -122,7 +122,10 @@ def _load_entry(main_file: Path, entry: GoodSettings, state: Path) -> Settings:
 
 
 def _guarded_changes(entry: GoodSettings, settings: Settings, history: SettingsHistory) -> list[str]:
-    """Returns the names of the differences from the settings last in force that only an operator may undo."""
+    """Returns the names of the differences from the settings last in force that only an operator may undo.
+
+    ``settings`` are those of ``entry``. If the values in force were not recorded, any other entry counts as guarded.
+    """
     # Not from the history, which lacks settings that were only reloaded.
     in_force = AppliedSettings(Path(settings.paths.state), lambda _: None).in_force
     if in_force is None:

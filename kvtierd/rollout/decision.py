@@ -314,7 +314,10 @@ def _is_halted_by(failure: Attempt, rollout: RolloutInputs) -> bool:
 
 
 def _wait_step_for_busy_unit(restart: Restart, unit: UnitView, node: NodeConditions) -> KeepWaiting | None:
-    """Returns a waiting step if a stop or start of the unit is under way that may fulfil the request."""
+    """Returns a waiting step if a stop or start of the unit is under way that may fulfil the request.
+
+    An operator's request waits only for another running restart of the unit.
+    """
     others = [r for r in node.requests if r is not restart and r.state == "running"]
     if any(other.is_for(unit) for other in others):
         return KeepWaiting(WaitReason.TURN, "it is being restarted already")
@@ -333,7 +336,10 @@ def _wait_step_for_busy_unit(restart: Restart, unit: UnitView, node: NodeConditi
 
 
 def _why_not_allowed(restart: Restart, node: NodeConditions) -> str:
-    """Returns why a pause, ``other_reason`` or the budget defers the restart, or ""."""
+    """Returns why a pause, ``other_reason`` or the budget defers the restart, or "".
+
+    A pause defers only automatic restarts.
+    """
     if node.paused and restart.is_automatic:
         return "the node is paused; kvtierctl resume"
     if why := node.other_reason(restart):

@@ -61,7 +61,11 @@ def find_edit(old: Revision, new: Revision, change: Change) -> UnappliedEdit | N
 
 
 def is_edit_to_blame(good: Revision, tried: Revision, *, has_given_up: bool) -> bool:
-    """Returns whether a start has failed on its edit, and not because a mount or docker was late."""
+    """Returns whether a start has failed on its edit, and not because a mount or docker was late.
+
+    ``has_given_up`` means that the retries have run out. A new path or image that is missing then counts as the edit's
+    fault.
+    """
     before = good.contents
     now = tried.contents
     has_same_names = (tried.weights, tried.image, tried.option_file) == (

@@ -50,7 +50,8 @@ class FollowerHalts:
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
         """Returns the heartbeat's facts with the reason for each halted follower added.
 
-        The halts are judged now, so that a head hears of a failure and of its effect together.
+        The halts are judged now, so that a head hears of a failure and of its effect together. A follower whose pending
+        restart ignores halts is left out.
         """
         forced_units = {restart.unit for restart in self._node.restarts.pending() if restart.ignores_halt}
         halts = {}

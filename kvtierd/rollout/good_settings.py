@@ -99,7 +99,7 @@ class SettingsHistory(Record):
     already_down: tuple[str, ...] = ()
 
     def entry(self, entry_id: int) -> GoodSettings | None:
-        """Returns the settings with this id, which are ``RecentSettings`` if they have not proved good."""
+        """Returns the settings with this id, or ``None``. Those that have not proved good are ``RecentSettings``."""
         return next((entry for entry in (*self.entries, *self.recent) if entry.id == entry_id), None)
 
     @property
@@ -236,7 +236,10 @@ class SettingsHistory(Record):
     def entry_before_last_change(
         self, main_file: Path, present: Mapping[Path, bytes | None]
     ) -> GoodSettings | None:
-        """Returns the entry that takes the last change back, or ``None``. ``present`` is the files' content now."""
+        """Returns the entry that takes the last change back, or ``None``. ``present`` is the files' content now.
+
+        An edit that was never applied counts as the last change, so the result may be the entry in force.
+        """
         milestones = self.rollback_targets
         if not milestones:
             return None

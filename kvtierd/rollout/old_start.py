@@ -99,7 +99,8 @@ class OldStart(NamedTuple):
 def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
     """Returns the files of a revision that the plan lacks or has with another content, by original path.
 
-    A file with another content gets a new path beside the original. See ``OldStart.files``.
+    A file with another content gets a new path beside the original. See ``OldStart.files``. A changed ``mmc-local``
+    file is left out if the engine's pool has changed or the plan has no endpoint.
     """
     planned = {file.path: file for file in plan.files}
     # An engine's file for MemCache must fit the pool that runs. Without an endpoint, a failover also rewrites it.

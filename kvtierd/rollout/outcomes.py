@@ -30,7 +30,10 @@ class UnitProgress(NamedTuple):
 
 
 def update_request(restart: Restart, progress: UnitProgress | None, now_seconds: float) -> None:
-    """Ends a pending request if it is over, or makes it wait again if the new run lacks its change."""
+    """Ends a pending request if it is over, or makes it wait again if the new run lacks its change.
+
+    Without ``progress`` the unit is gone, and the request is dropped.
+    """
     before = restart.before
     if progress is None or before is None:
         restart.mark_ended("dropped", "there is no such unit")

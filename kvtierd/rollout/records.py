@@ -117,6 +117,8 @@ class UnitRolloutRecord(BaseModel):
     def record_halt(self, change: Change, failures: list[Attempt], halting: list[Attempt]) -> None:
         """Stores the values with which a change first met each failure while the failed unit was down.
 
+        Forgets the values for all but these ``failures``.
+
         Also sets ``held`` from ``halting``, for 0.4.0.
         """
         first_values = {}
@@ -148,8 +150,9 @@ class UnitRolloutRecord(BaseModel):
     def record_start(self, revision: Revision, tried: Attempt | None, last_instance: str | None) -> None:
         """Records a start with this revision, and marks the open attempt as begun.
 
-        ``tried`` is a new attempt with the start's change, or ``None`` if the start changes nothing. A change that is
-        taken back while it loads counts as failed.
+        ``tried`` is a new attempt with the start's change, or ``None`` if the start changes nothing. ``tried`` replaces
+        the open attempt, but the retry of a failed change leaves none open. A change that is taken back while it loads
+        counts as failed.
         """
         trying = self.attempt if self.begun and self.attempt and self.attempt.stage == Stage.TRYING else None
         if trying is not None and tried is None and not self.tries_only_upgrade:
@@ -286,7 +289,10 @@ class UnitRolloutRecord(BaseModel):
 
 
 def attempt_with(attempt: Attempt, stage: Stage, change: Change | None) -> Attempt:
-    """Returns the attempt at this stage, with this change or with none."""
+    """Returns a copy of the attempt at this stage, with this change or with none.
+
+    Only ``MAX_FAILED_VALUES`` of the change's values are kept.
+    """
     if change is None:
         return dataclasses.replace(attempt, stage=stage, revision="", change="", values={}, earlier_values={})
     return dataclasses.replace(
@@ -340,6 +346,7 @@ class RolloutRecord(BaseModel):
         return tuple(attempt for engine in self.engines.values() for attempt in engine.attempts)
 
     def record_disproved(self, failure_id: str) -> None:
+        """Adds the failure's id to ``disproved``, which keeps the last ``MAX_DISPROVED``."""
         if failure_id not in self.disproved:
             self.disproved = (*self.disproved, failure_id)[-MAX_DISPROVED:]
 

@@ -92,7 +92,7 @@ class RestartRecord:
     def _save(self) -> None:
         """Writes the restart counts and the pending requests of operators and applies, if they have changed.
 
-        The last daemon's requests are kept until they are resumed. A failed write is ignored.
+        Renames are left out. The last daemon's requests are kept until they are resumed. A failed write is ignored.
         """
         node = self._node
         lasting = [r for r in node.restarts.pending() if not r.is_automatic and not r.successor]

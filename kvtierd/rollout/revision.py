@@ -164,7 +164,10 @@ def change_between(old: Revision, new: Revision) -> Change | None:
 
 
 def differing_values(old: Revision, new: Revision) -> dict[str, str | None]:
-    """Returns the hashes of the new revision's values that differ, by name; ``None`` for one that was removed."""
+    """Returns the hashes of the new revision's values that differ, by name; ``None`` for one that was removed.
+
+    A setting that only one release has is left out. So are the options, unless both ``config`` files were read.
+    """
     before = _named_values(old)
     after = _named_values(new)
     changed_keys = [key for key in before | after if before.get(key) != after.get(key)]
@@ -178,7 +181,10 @@ def is_mere_rename(old: Revision, new: Revision) -> bool:
 
 
 def _is_known_to_both(key: str, old: Revision, new: Revision) -> bool:
-    """Returns whether both revisions say what this setting's value is. A value that one lacks counts as equal."""
+    """Returns whether both revisions say what this setting's value is, so that the values can be compared.
+
+    A key of a table such as ``env`` is always known, and an option is known if both ``config`` files were read.
+    """
     if key.startswith(_OPTIONS_PREFIX):
         return old.contents.options is not None and new.contents.options is not None
     # Each release records all settings that it has. Only the keys of tables such as ``env`` come and go.
@@ -263,7 +269,7 @@ def _connection_id(plan: NodePlan) -> str:
 
 
 def _weights_key_plan(spec: UnitSpec, engine: EngineSettings) -> KeyPlan:
-    """Returns a key plan with only the absolute paths of the engine's weights, and its ``weights_id``."""
+    """Returns a key plan with only the engine's ``weights_id`` and weights. Relative paths are dropped."""
     paths = spec.kv_keys.weights if spec.kv_keys else ()
     paths = paths or (path_on_host(engine.model, engine.mounts),)
     return KeyPlan(

@@ -153,7 +153,10 @@ async def _real_paths(paths: Iterable[str]) -> dict[str, str]:
 
 
 async def _image_id(revision: Revision, image: str) -> str:
-    """Returns docker's id of the image; "" without an image, and ``UNREADABLE`` if the look-up fails."""
+    """Returns docker's id of the image; "" without an image, and ``UNREADABLE`` if the look-up fails.
+
+    ``revision`` only says which docker program to run, and as which user.
+    """
     if not image:
         return ""
     docker = wrapper_options(revision.spec.argv).get("--docker", "docker")

@@ -117,6 +117,7 @@ class SettingsRecorder:
             self._retry_at_seconds = 0.0
 
     async def _save(self) -> None:
+        """Writes the history if it differs from the saved one. Raises ``StateError``."""
         async with self._write_lock:  # or an older history could be written last
             history = self.history
             if history != self._saved:

@@ -244,7 +244,8 @@ class RevisionSelector:
     async def _prepare_old_revision(self, old: Revision, plan: NodePlan, unit: str, why: str) -> bool:
         """Writes the old revision's files for the coming start, and returns whether that revision can start.
 
-        Either outcome adds an event. After False, the unit is down anyway and may try the change.
+        Either outcome adds an event, which gives ``why`` as the reason to leave the change out. After False, the unit
+        is down anyway and may try the change.
         """
         node = self._node
         try:

@@ -55,7 +55,10 @@ def attempts_with_turn(replica_attempts: Sequence[Attempt]) -> list[Attempt]:
 
 
 def healing_places(replica_attempts: Sequence[Attempt], others: ReplicaCount) -> int:
-    """Returns how many engines may hold the turn to be healed: half of them, and the rest once that half serves."""
+    """Returns how many engines may hold the turn to be healed: half of them, less those that load.
+
+    Once half of the engines serve without suspect blocks, all may.
+    """
     engines = 1 + sum(others) + len(attempts_with_turn(replica_attempts))
     half = max(1, engines // 2)
     return engines if others.clean >= half else half - others.loading

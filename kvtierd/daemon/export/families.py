@@ -15,7 +15,7 @@ MAX_LABEL_CHARS: Final = 128
 
 
 def metric_families(state: ExporterState) -> list[prometheus_client.Metric]:
-    """Returns the families that have a value now, in the order of the table."""
+    """Returns the families that have a value now, in table order. Items beyond ``max_items`` are dropped."""
     families = []
     for group in GROUPS:
         items = [(_sanitize_labels(labels), item) for labels, item in group.items(state)[: group.max_items]]

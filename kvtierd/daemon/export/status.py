@@ -84,7 +84,10 @@ def status_json(
 
 
 def _status_fields(status: pb.StatusReply) -> dict[str, Any]:
-    """Returns what the page has in common with ``kvtierctl status``, under the page's field names."""
+    """Returns what the page has in common with ``kvtierctl status``, under the page's field names.
+
+    Long lists and texts are cut.
+    """
     document: dict[str, Any] = {
         "tier": {"state": status.tier_state, "reasons": _sanitize_texts(status.tier_reasons[:MAX_REASONS])},
         "models": [message_dict(row) for row in status.models[:MAX_SHOWN]],
@@ -213,6 +216,7 @@ def _tier_rows(snapshot: Snapshot) -> list[dict[str, Any]]:
 
 
 def _pool_fields(pool: PoolSnapshot) -> dict[str, Any]:
+    """Returns the pool's figures for the page. The rates and failed allocations are those of the last minute."""
     minute = pool.windows.get(60)
     return {
         "capacity_bytes": pool.capacity_bytes,

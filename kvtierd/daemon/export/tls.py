@@ -48,6 +48,7 @@ class ServerTls:
             self.problem = ""
 
     def _load_certificates(self, context: ssl.SSLContext) -> None:
+        """Loads the CA, certificate and key into the context. Raises ``OSError``, also for an encrypted key."""
         context.load_verify_locations(cafile=self._files.ca)
         # A password would be asked for on the terminal.
         context.load_cert_chain(self._files.cert, self._files.key, password=lambda: b"")

@@ -148,6 +148,9 @@ class ClusterVerbs:
     async def _hand_over(self, to: str, wait_seconds: float, stall_seconds: float) -> pb.SwitchoverReply:
         """Gives mastership to another node gracefully, and returns when that node serves.
 
+        Up to half of ``wait_seconds`` goes to ranks that are still joining. The wait for the new master also ends after
+        ``stall_seconds`` without progress.
+
         Raises:
             ClusterError: this is not the master, or the other is not fit for it; nothing has changed then.
                 After the handover: ``cluster.no-successor``, ``cluster.other-master`` or ``cluster.not-serving``.
@@ -183,7 +186,7 @@ class ClusterVerbs:
     ) -> ClusterView | None:
         """Waits until any master of a later epoch serves, progress stalls, or ``ends_at`` has come.
 
-        Returns the new master's last view, or ``None`` if no new master is known.
+        Returns the new master's last view, even if that master does not serve yet; ``None`` if no new master is known.
         """
         progress = ""
         progress_at = monotonic_seconds()
@@ -268,7 +271,10 @@ class ClusterVerbs:
     @verb("Promote")
     @shielded
     async def promote(self, *, force: bool) -> pb.PeersReply:
-        """Makes this node the master on an operator's word. Raises ``ClusterError`` without ``force``."""
+        """Makes this node the master on an operator's word.
+
+        Raises ``ClusterError`` without ``force``, or outside a cluster.
+        """
         membership = self._require_membership()
         if not force:
             raise ClusterError("promote needs --force", code="cluster.needs-force")

@@ -186,7 +186,10 @@ def _tier_counts(tier: pb.Tier) -> NodeSummary.TierCounts:
 
 
 def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | None]) -> pb.ClusterStatusReply:
-    """Joins the nodes and their summaries. A node without an entry has not answered; one with ``None`` is too old."""
+    """Joins the nodes and their summaries.
+
+    A node without an entry has not answered. A node with ``None`` runs a release that is too old to send a summary.
+    """
     reply = pb.ClusterStatusReply(
         cluster=peers.cluster, mode=peers.mode, master=peers.master, epoch=peers.epoch
     )
@@ -239,7 +242,10 @@ def _set_pool_size(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
 
 
 def _sum_tiers(summaries: Iterable[NodeSummary]) -> Iterator[pb.ClusterTier]:
-    """Sums the tokens of the nodes as a node sums those of its engines, so the rates are weighted by tokens."""
+    """Sums the tokens of the nodes as a node sums those of its engines, so the rates are weighted by tokens.
+
+    A node's tier counts only if both its queries and its hits are known.
+    """
     counts = [
         t for s in summaries for t in s.tiers if t.HasField("query_tokens") and t.HasField("hit_tokens")
     ]

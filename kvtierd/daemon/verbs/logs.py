@@ -51,7 +51,7 @@ class LogVerbs:
 
     @verb("Logs")
     async def logs(self, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
-        """Yields the last lines of a local unit's output; with ``follow``, new lines too."""
+        """Yields a local unit's last lines unmasked (``DEFAULT_LINES`` for 0); with ``follow``, new lines too."""
         async with contextlib.aclosing(
             self._stream_output(self._node.resolve_unit_id(unit), lines, follow=follow)
         ) as output:
@@ -60,7 +60,7 @@ class LogVerbs:
 
     @verb("NodeLogs")
     async def node_logs(self, node: str, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
-        """Yields the output of a unit on the named node, which may be this node or a peer."""
+        """Yields the output of a unit on the named node. A peer masks secrets; this node's output is unmasked."""
         if node in {self._node.name, self._node.membership.name}:
             output = self._stream_output(self._node.resolve_unit_id(unit), lines, follow=follow)
         else:

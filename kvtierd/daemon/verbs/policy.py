@@ -67,7 +67,8 @@ class PolicyVerbs:
     async def why(self, unit: str, last: int) -> pb.WhyReply:
         """Returns the restarts, rule evaluations, changes of settings and recent actions of one unit, or of all.
 
-        Raises ``UsageError`` for an unknown unit, and ``ActionError`` before the policy controller has started.
+        ``last`` limits only the changes and the actions; 0 means 10. Raises ``UsageError`` for an unknown unit,
+        ``UnitError`` for a unit that is gone, and ``ActionError`` before the policy controller has started.
         """
         controller = self._require_controller()
         node = self._node
@@ -183,6 +184,7 @@ def _last_decision(decider: Decider, now: float) -> pb.Decision | None:
 
 
 def _next_decision(decider: Decider, now: float) -> pb.Decision | None:
+    """Returns the action that the policy could take next, or ``None``. Decides nothing."""
     coming = decider.next_to_fire()
     if coming is None or coming.proposal is None:
         return None

@@ -148,7 +148,10 @@ class NodeVerbs:
     ) -> pb.ControlUnitReply:
         """Starts, stops, restarts or drains a unit, waits for the outcome, and returns the unit with any notes.
 
-        A drain also stops the engine. ``force`` implies ``now`` and ``ignore_halt``.
+        A drain also stops the engine. ``force`` implies ``now`` and ``ignore_halt``. With ``follows_starts``, the wait
+        is extended while the node awaits a unit's start.
+
+        Raises ``KvtierError`` if the request names no action, and ``UnitError`` as ``_act_and_wait`` does.
         """
         if action == pb.ControlUnitRequest.ACTION_DRAIN:
             return await self._drain_and_stop(unit, wait_seconds)
@@ -186,11 +189,13 @@ class NodeVerbs:
     ) -> pb.Unit:
         """Starts, stops or restarts a unit, waits until it has settled, and returns the unit, even a failed one.
 
+        With ``ignore_halt``, the restart of a renamed engine returns the successor.
+
         The wait also ends at the time limit, if only an operator can help, or if only the master runs the unit.
 
         Raises:
             UnitError: ``unit.restart-waits``: the restart's turn has not come within the time; it stays queued.
-                ``unit.not-restarted``: the process that is ready is still the old one.
+                ``unit.not-restarted``: the process that is ready is still the old one. ``unit.unknown``: it is gone.
         """
         node = self._node
         unit_id = node.resolve_unit_id(unit)

@@ -109,7 +109,10 @@ class CommandHandlers:
         return {}
 
     async def _set_quarantine(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Turns the quarantine on, after draining the loads under way, or off."""
+        """Turns the quarantine on, after draining the loads under way, or off.
+
+        Raises ``EndpointError`` unless "on" is a boolean.
+        """
         on = arguments.get("on")
         if not isinstance(on, bool):
             raise EndpointError(f"on: expected true or false, got {on!r}", code="endpoint.request")
@@ -124,7 +127,10 @@ class CommandHandlers:
         return {}
 
     async def _set_target(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Validates, saves and applies the target and epoch. Returns the target and the assigned epoch."""
+        """Validates, saves and applies the target and epoch. Returns the target and the assigned epoch.
+
+        Raises ``EndpointError`` if either is malformed or refused.
+        """
         # Taken out first: ``_parse_target_arguments`` may parse all remaining arguments as the target.
         epoch = arguments.pop("epoch", None)
         if epoch is not None and (not isinstance(epoch, int) or not 0 < epoch <= MAX_EPOCH):
@@ -153,7 +159,10 @@ class CommandHandlers:
         return target
 
     async def _set_admission(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Admits "survivors" or "all", and returns that setting and the number of waiting connections."""
+        """Admits "survivors" or "all", and returns that setting and the number of waiting connections.
+
+        Any other "who" raises ``EndpointError``.
+        """
         who = arguments.get("who")
         try:
             admission = Admission(str(who))
@@ -165,7 +174,10 @@ class CommandHandlers:
         return {"admission": admission.value, "waiting": self._service.admission_control.waiting}
 
     async def _unmount(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Has the MetaService drop the segment of the given rank, and reports whether that was done."""
+        """Has the MetaService drop the segment of the given rank, and reports whether that was done.
+
+        Raises ``EndpointError`` for an invalid rank, or if the MetaService does not answer.
+        """
         rank = arguments.get("rank")
         if type(rank) is not int or not 0 <= rank < 2**32:
             raise EndpointError("rank must be the number of a rank", code="endpoint.request")
@@ -187,7 +199,7 @@ class CommandHandlers:
         return {"cut": link_count}
 
     async def _drop_peer(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Closes the named peer's links, and returns their number."""
+        """Closes the named peer's links, and returns their number. Raises ``EndpointError`` if "name" is no string."""
         name = arguments.get("name")
         if not isinstance(name, str):
             raise EndpointError(f"name: expected a peer's name, got {name!r}", code="endpoint.request")
@@ -199,7 +211,10 @@ class CommandHandlers:
         return {"peers": await self._service.reload()}
 
     async def _set_recomputing(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Marks the clients with the given pids as able to recompute after a failed load, and unmarks the rest."""
+        """Marks the clients with the given pids as able to recompute after a failed load, and unmarks the rest.
+
+        Unknown pids are ignored. Raises ``EndpointError`` unless "pids" is a list of positive integers.
+        """
         pids = arguments.get("pids")
         if not isinstance(pids, list) or not all(isinstance(pid, int) and pid > 0 for pid in pids):
             raise EndpointError(
@@ -332,6 +347,7 @@ class CommandHandlers:
 
 
 def _parse_drain_name(arguments: dict[str, Any]) -> str:
+    """Returns the argument "name". Raises ``EndpointError`` unless it has 1 to ``MAX_NAME_CHARS`` characters."""
     name = arguments.get("name")
     if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_CHARS:
         raise EndpointError(f"name: expected 1 to {MAX_NAME_CHARS} characters", code="endpoint.request")
@@ -339,7 +355,10 @@ def _parse_drain_name(arguments: dict[str, Any]) -> str:
 
 
 def _parse_seconds(arguments: dict[str, Any], name: str, default: float | None, limit: float) -> float:
-    """Returns the named argument or the default. Raises ``EndpointError`` unless that is from 0 to ``limit``."""
+    """Returns the named argument or the default. Raises ``EndpointError`` unless that is from 0 to ``limit``.
+
+    A default of ``None`` makes the argument required.
+    """
     value = arguments.get(name, default)
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= limit:
         raise EndpointError(

@@ -264,9 +264,10 @@ class Dialer:
         return hop_client
 
     async def _exchange_hello(self, peer: Peer, hop_client: _HopClient, hello: Hello) -> HopReply:
-        """Sends the hello, and returns the reply if the peer accepts. Raises ``HopError`` or ``MetaGoneError``.
+        """Sends the hello, and returns the reply if the peer accepts.
 
-        Stores a refusal in ``last_refusal``, and reports a higher epoch to ``on_higher_epoch``.
+        Stores a refusal in ``last_refusal``, and reports a higher epoch to ``on_higher_epoch``. Raises ``HopRefused``
+        or ``MetaGoneError`` for a refusal, and else ``HopError`` or ``TimeoutError``.
         """
         hop_client.transport.write(hello.encode())
         try:

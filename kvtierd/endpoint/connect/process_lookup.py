@@ -131,6 +131,8 @@ def find_client(
 ) -> tuple[ProcessIdentity, str]:
     """Returns the process at ``remote`` of a connection accepted at ``local``, and the process's name.
 
+    ``known_pids`` are only searched first.
+
     Falls back to the host address, without a port: a client in another namespace keeps its identity when it
     connects again, at the price that all clients behind one address count as one.
     """

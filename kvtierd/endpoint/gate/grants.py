@@ -77,7 +77,8 @@ class GrantQueue:
     def add(self, grant: PendingGrant, memory: MemoryGrant, asked_at: float, now: float) -> None:
         """Claims the memory for its new keys, and releases the grant as soon as that is safe.
 
-        The grant loses the memory of absent or remounted providers, and a save also that of paused providers. Beyond
+        The grant loses the memory of providers that are absent or were mounted after ``asked_at``, and a save also that
+        of paused providers. Places on an SSD, and a save's keys that are readable already, get no claim. Beyond
         ``max_claims``, the old claims end and no new ones are made.
         """
         owners: dict[int, Provider | None] = {}

@@ -94,6 +94,7 @@ class ClaimLedger:
     # -- writes
 
     def is_writing(self, address: int, entry: Entry) -> bool:
+        """Returns whether this entry's block is being written at the address. Another block's write does not count."""
         return address in self._writing and is_same_block(self._claims.entries[address], entry)
 
     def record_release(self, operation: int) -> None:

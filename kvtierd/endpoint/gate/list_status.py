@@ -35,14 +35,17 @@ class ListStatus(enum.IntEnum):
 
 
 def with_label(register: bytes, status: ListStatus) -> bytes:
-    """Returns the REGISTER request with the status as its label. ``UNKNOWN`` restores the provider's bytes."""
+    """Returns the REGISTER request with the status as its label. ``UNKNOWN`` restores the provider's bytes.
+
+    A frame that is too short for a label is returned unchanged.
+    """
     if len(register) <= _LABEL_AT:
         return register
     return register[:_LABEL_AT] + bytes([status]) + register[_LABEL_AT + 1 :]
 
 
 def read_label(frame: bytes) -> ListStatus:
-    """Returns the list status in a REGISTER request or a notice; ``OUTDATED`` if the frame is too short."""
+    """Returns the list status in a REGISTER request or a notice; ``OUTDATED`` if it is missing or invalid."""
     return ListStatus(frame[_LABEL_AT]) if len(frame) > _LABEL_AT else ListStatus.OUTDATED
 
 
@@ -80,4 +83,5 @@ class ListStatusRecorder:
         return with_label(register, self._label)
 
     def record(self, status: ListStatus) -> None:
+        """Sets the rank's status in ``statuses``, without writing the state file."""
         self._statuses[self._rank] = status

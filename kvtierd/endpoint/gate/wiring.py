@@ -138,6 +138,10 @@ class _GateSocket(asyncio.Protocol):
         self._unsent += (_ENVELOPE.pack(number, side, len(frame)), frame)
 
     def _flush(self) -> None:
+        """Writes the queued frames.
+
+        The frames stay queued before the socket is connected, and are dropped once it closes.
+        """
         if self._transport is None:
             return
         if not self._transport.is_closing():

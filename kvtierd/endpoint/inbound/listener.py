@@ -480,7 +480,10 @@ class PeerListener:
         return store, theirs
 
     def _record_refusal(self, reason: str, peer: str, host: str) -> None:
-        """Counts a refused link, and logs the refusal once an hour for each reason and sender."""
+        """Counts a refused link, and logs the refusal once an hour for each reason and sender.
+
+        The sender is ``peer``, or ``host`` while the peer's name is not known.
+        """
         sender = peer or host
         if peer in self._peer_counters:
             self._peer_counters[peer].refused[reason] += 1

@@ -204,7 +204,10 @@ class PeerRelay:
         self._timer: asyncio.TimerHandle | None = None
 
     def receive(self, message: Message) -> None:
-        """Executes a message of the endpoint: accepts, admits, refuses or drops links, or sets their mode or pause."""
+        """Executes a message of the endpoint: accepts, admits, refuses or drops links, or sets their mode or pause.
+
+        Any other message raises ``AssertionError``.
+        """
         match message:
             case ["accept", number, accepted]:
                 connection = self._connections[number] = _PeerConnection(number, accepted)

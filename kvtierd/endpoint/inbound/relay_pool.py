@@ -155,7 +155,10 @@ class RelayPool:
         self.failures = 0
 
     def grow_to(self, count: int) -> None:
-        """Starts supervised relay processes until there are ``count``. A count of 1 needs no process."""
+        """Starts supervised relay processes in the background until there are ``count``, and never stops one.
+
+        A count of 1 needs no process.
+        """
         # A single relay is ``local``, and needs no process.
         while count > 1 and len(self._supervisors) < count:
             name = f"supervising relay process {len(self._supervisors) + 1}"

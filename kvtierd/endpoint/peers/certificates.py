@@ -132,6 +132,7 @@ class HopTlsContexts:
         _log.info("certificate %s read", self._files.cert)
 
     def _make_context(self, protocol: int) -> ssl.SSLContext:
+        """Reads the files into a TLS 1.3 context that requires the peer's certificate, but does not check its name."""
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         # ``Dialer._connect_to_peer`` and ``PeerListener._authenticate_peer`` check the name instead.

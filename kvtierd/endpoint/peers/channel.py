@@ -53,7 +53,10 @@ class RelayChannel:
         self._loop.add_reader(sock.fileno(), self._read_messages)
 
     def send(self, message: Message) -> None:
-        """Queues the message. A socket at its end is taken out, and closed here once it is sent or dropped."""
+        """Sends the message, or queues it while the socket is full. A closed channel drops the message.
+
+        A socket at the message's end is removed from the caller's list, and closed here once it is sent or dropped.
+        """
         sockets = []
         if isinstance(message[-1], socket.socket):
             sockets.append(message.pop())
@@ -64,6 +67,7 @@ class RelayChannel:
             self._send_queued()
 
     def close(self) -> None:
+        """Closes the socket and drops the unsent messages, without calling ``on_lost``."""
         if not self.closed:
             self.closed = True
             self._loop.remove_reader(self._socket.fileno())

@@ -36,9 +36,10 @@ def certificate_names(node: str, cluster: str) -> tuple[str, str]:
 
 
 def matches_node(dns_names: Iterable[str], node: str, cluster: str) -> bool:
-    """Returns whether a (verified) certificate with these DNS names belongs to the node.
+    """Returns whether a (verified) certificate with these DNS names belongs to the node, ignoring their case.
 
-    The plain name suffices only if no name ends in ``.kvtierd``.
+    The plain name suffices only if no name ends in ``.kvtierd``. An invalid ``node`` or ``cluster`` raises
+    ``EndpointError``.
     """
     carried = {name.lower() for name in dns_names}
     plain, full = certificate_names(node, cluster)

@@ -43,6 +43,7 @@ class InFlightRequests:
     _held_bytes: int = 0
 
     def __bool__(self) -> bool:
+        """Returns whether a request is in flight or held. Abandoned requests do not count."""
         return bool(self.in_flight or self.held or self.held_loads)
 
     @property
@@ -58,7 +59,7 @@ class InFlightRequests:
 
     @property
     def has_urgent_request(self) -> bool:
-        """Whether a data request waits for the server."""
+        """Whether a data request, or the BATCH_UPDATE that ends one, is in flight. Held requests do not count."""
         return any(opcode in URGENT_OPCODES for _, opcode in self.in_flight)
 
     def hold(self, frame: Frame, key_count: int, now: float) -> None:
@@ -111,7 +112,7 @@ class InFlightRequests:
         return self._abandon([request for request in urgent if request not in kept])
 
     def abandon_loads(self, sent_before: float) -> list[bytes]:
-        """Abandons the loads that have been in flight since that time, and returns misses for them."""
+        """Abandons the loads that were sent at or before that time, and returns misses for them."""
         return self._abandon([request for request, at in self.loads.items() if at <= sent_before])
 
     def _abandon(self, requests: list[RequestId]) -> list[bytes]:

@@ -99,6 +99,7 @@ class LinkContext:
 
     @property
     def requests(self) -> InFlightRequests:
+        """The link's unanswered requests, after accounting for the open batch of frames."""
         return self.accounting.activity.requests
 
     @property

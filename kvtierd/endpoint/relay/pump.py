@@ -184,7 +184,10 @@ class ClientConnection(Receiver):
         self.transport.close()
 
     def cut(self, *, shutdown: bool = False) -> None:
-        """Closes both sides, so that the client reconnects. ``shutdown``: this endpoint is stopping."""
+        """Closes both sides, so that the client reconnects.
+
+        ``shutdown`` says that this endpoint is stopping, and matters only to a subclass.
+        """
         if self.server is not None:
             self.server.abort()
         self.transport.close()

@@ -101,7 +101,7 @@ def forward_request(link: LinkContext, frame: Frame, key_count: int, now: float)
 def expire_held(link: LinkContext, now: float, early_seconds: float = 0.0) -> list[Action]:
     """Answers all held requests with misses once the oldest has waited long enough, which briefly delays a FIN.
 
-    Held loads stay.
+    ``early_seconds`` shortens that wait. Held loads stay.
     """
     held = link.requests.held
     if not held:

@@ -472,7 +472,10 @@ class EndpointState:
     # -- what survives a restart of the endpoint -------------------------------------------------
 
     def as_saved_dict(self) -> dict[str, Any]:
-        """Returns the content of the state file."""
+        """Returns the content of the state file, with only the joined clients, up to ``MAX_SAVED_SURVIVORS``.
+
+        Drains, a hold and the gate's state are left out.
+        """
         joined = [client for client in self.clients if client.joined]
         joined.sort(key=lambda client: client.links, reverse=True)  # the limit drops disconnected ones first
         return {
@@ -565,6 +568,10 @@ class _SavedClient:
 
     @classmethod
     def parse(cls, value: dict[str, Any]) -> _SavedClient:
+        """Parses an entry of the state file. An invalid ``rank`` or ``has_rank`` becomes ``None``.
+
+        Other damage may raise ``KeyError``, ``ValueError`` or ``TypeError``.
+        """
         has_rank = value["has_rank"]
         rank = value.get("rank")
         valid_rank = isinstance(rank, int) and not isinstance(rank, bool) and rank >= 0
@@ -616,7 +623,8 @@ class _SavedClient:
 def _serialize_client(client: ClientProcess) -> dict[str, Any]:
     """Returns the client's entry in the state file, which ``_SavedClient.parse`` reads.
 
-    The JSON names are a released format, so some differ from the fields.
+    The JSON names are a released format, so some differ from the fields. Counters, carried requests, ``recomputes`` and
+    every list status but ``GATED`` are left out.
     """
     entry = {
         **dataclasses.asdict(client.identity),
