@@ -79,7 +79,10 @@ class EventLog:
         return list(self._events)[-count:] if count else list(self._events)
 
     async def follow(self, count: int) -> AsyncIterator[Event]:
-        """Yields the last ``count`` events (0: all), then new events as they come."""
+        """Yields the last ``count`` events (0: all), then new events as they come.
+
+        A reader that falls ``QUEUE_LIMIT`` events behind loses events.
+        """
         queue: asyncio.Queue[Event] = asyncio.Queue(QUEUE_LIMIT)
         # No await between this and ``last``, so that no event is missed or delivered twice.
         self._followers.add(queue)

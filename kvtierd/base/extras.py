@@ -21,7 +21,10 @@ def is_packaged() -> bool:
 
 
 def pip_command(*arguments: str) -> str:
-    """Returns the shell command that installs these requirements where this kvtierd finds them."""
+    """Returns the shell command that installs these requirements where this kvtierd finds them.
+
+    For a .deb or an .rpm, the command leaves out the requirements' dependencies.
+    """
     if is_packaged():
         pip = [f"{PACKAGE_PREFIX}/bin/python", "-Im", "pip"]
         return shlex.join([*pip, "install", "--no-deps", "--upgrade", "--target", LOCAL_PLUGINS, *arguments])

@@ -154,6 +154,8 @@ def _to_state_error(path: Path | str, error: OSError) -> StateError:
 def try_lock(path: Path | str) -> int:
     """Locks this file (flock) without waiting, and returns the descriptor, or -1 if the lock is taken.
 
+    A missing file is created.
+
     The file can be removed together with its directory while we wait for it; a lock on a file that is no longer there would
     protect nothing, hence the comparison. The caller releases the lock by closing the descriptor. Raises ``OSError``.
     """

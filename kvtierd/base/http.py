@@ -89,7 +89,7 @@ async def http_request(
         url: ``http://HOST:PORT/PATH``, already quoted; ``https://`` with ``tls``, and only with it.
         timeout_seconds: The limit of the whole call, from connecting to the last byte; ``None`` if the caller has one.
         max_body_bytes: A longer body is an error.
-        body_of_status: Read the body only of an answer with this status; ``None``: of any.
+        body_of_status: Read the body only with this status; with any for ``None`` or on a kept connection.
         bearer: A key for ``Authorization: Bearer``. It never appears in errors.
         keep: Use a connection that stays open; see ``kept_connections``.
 
@@ -143,7 +143,10 @@ async def fetch_text(url: str, *, timeout_seconds: float = 2.0, keep: bool = Fal
 
 
 def tls_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
-    """Returns a new client context, which verifies nothing without a CA. Raises ``HttpError`` for an unusable file."""
+    """Returns a new client context. Without a CA, the context verifies nothing and has no client certificate.
+
+    Raises ``HttpError`` for an unusable file; ``url`` is used only in that error.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if not tls.ca:
@@ -183,6 +186,7 @@ def _current_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
 
 @functools.lru_cache(maxsize=32)
 def _cached_context(origin: str, tls: TlsFiles, _file_versions: object) -> ssl.SSLContext:
+    """Returns a cached ``tls_context``. ``_file_versions`` is only a part of the cache's key."""
     return tls_context(origin, tls)
 
 
@@ -196,6 +200,7 @@ def _session_for_request(
 
 
 def _new_session() -> aiohttp.ClientSession:
+    """Returns a session without time limits, connection limit, cookies, DNS cache or decompression."""
     return aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_SECONDS, use_dns_cache=False),
         # Turns aiohttp's own time limits off; ``http_request`` or its caller has the deadline.

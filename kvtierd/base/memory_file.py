@@ -8,7 +8,7 @@ _MFD_CLOEXEC = 1
 
 
 def create_memory_file(name: str) -> int:
-    """Returns the descriptor of a new file from memfd_create(2).
+    """Returns the descriptor of a new file from memfd_create(2), closed on exec. Raises ``OSError``.
 
     A Python that was built for an old C library, as conda's is, lacks the call and uses ctypes.
     """

@@ -23,7 +23,9 @@ _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def opener(path: str, flags: int) -> int:
-    """Opens a regular file symlink-safely, for ``open(..., opener=opener)``. Refuses pipes and devices unopened.
+    """Opens an existing regular file symlink-safely, for ``open(..., opener=opener)``; never creates a file.
+
+    Raises ``OSError`` for anything else, without opening a pipe or device.
 
     With ``O_NOFOLLOW`` the file itself must not be a link, whoever made it.
     """
@@ -138,6 +140,8 @@ def _resolve_path(
     path: str, visited: list[os.stat_result], *, follow: bool = True, make: bool = False
 ) -> int:
     """Resolves a path to an ``O_PATH`` descriptor and appends the ``stat`` of each component to ``visited``.
+
+    ``follow`` applies only to a link in the last component.
 
     ``make`` creates missing components as directories. As root, raises ``OSError`` if a user's link leads to a target
     of another owner.

@@ -17,7 +17,10 @@ _COLOUR: Final = re.compile(r"\x1b\[[0-9;:]{0,40}m")
 
 
 def sanitize(text: str) -> str:
-    """Returns the text as one line without colours, with control, invisible and bidi characters escaped."""
+    """Returns the text as one line without colours, with control, invisible and bidi characters escaped.
+
+    Tabs stay as they are.
+    """
     if text.isprintable():
         return text
     return _UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode(), _COLOUR.sub("", text))

@@ -169,7 +169,10 @@ class StateFile:
         return default if loaded is None else loaded
 
     def write(self, content: Content) -> None:
-        """Replaces the file durably, after renaming a damaged file. On ``StateError`` the old content remains."""
+        """Replaces the file durably, with mode 0600. On ``StateError`` the old content remains.
+
+        A file that the last read found damaged is renamed first.
+        """
         self._rename_if_damaged()
         write_atomic(self.path, self.kind.encode(content), mode=0o600)
         self.problem = ""

@@ -278,7 +278,10 @@ async def run_shielded(name: str, work: Awaitable[_T]) -> _T:
 
 
 def _record_abandoned(name: str, task: asyncio.Future[Any]) -> None:
-    """Releases finished shielded work whose caller was cancelled, and logs the work's failure."""
+    """Releases finished shielded work whose caller was cancelled, and logs the work's failure.
+
+    A ``KvtierError`` does not count as a failure.
+    """
     _abandoned.discard(task)
     if not task.cancelled():
         with survive_errors(name), suppress_and_log(name, KvtierError):

@@ -66,7 +66,7 @@ def reraise_file_errors(
 
 
 def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES, content: bytes | None = None) -> str:
-    """Returns the whole text, decompressed and with CRLF as LF.
+    """Returns the whole text, decompressed, without a byte order mark and with CRLF as LF.
 
     Raises ``TextFileError`` if the file is unreadable, too large or not UTF-8. Zero bytes are an error here too: a part
     of the document may be lost.
@@ -279,6 +279,8 @@ def _split_at_invalid_lines(
 
 def _cut_at_line_ends(blocks: Iterator[bytes], max_line_bytes: int | None) -> Iterator[bytes | None]:
     """Regroups blocks into whole lines, with ``None`` in place of the content of a line that is too long.
+
+    Drops zero bytes, and a last character that is cut off.
 
     Without a limit, a line longer than a chunk comes in pieces of whole characters.
     """

@@ -191,6 +191,7 @@ class TextSource:
         raise TextFileError(self._path, "damaged", "is damaged or cut off", why=why, hint=hint)
 
     def _import_zstandard(self) -> Any:
+        """Returns the module ``zstandard``. Raises ``TextFileError`` (``missing-package``) if it is not installed."""
         try:
             return importlib.import_module("zstandard")
         except ImportError:
@@ -202,7 +203,10 @@ class TextSource:
             ) from None
 
     def check_is_text(self, head: bytes) -> None:
-        """Raises ``TextFileError`` if the first bytes show another format or encoding."""
+        """Raises ``TextFileError`` if the first bytes show a Git LFS pointer, binary data, UTF-16 or UTF-32.
+
+        Does not check that the bytes are valid UTF-8.
+        """
         path = self._path
         if head.startswith(_LFS):
             raise TextFileError(

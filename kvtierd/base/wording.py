@@ -24,7 +24,10 @@ def unit_name(unit_id: str) -> str:
 
 
 def with_unit_names(text: str) -> str:
-    """Returns the text with each unit's id replaced by its name. Messages keep the ids for programs, as in JSON."""
+    """Returns the text with each unit's id replaced by its name. Messages keep the ids for programs, as in JSON.
+
+    An id stays in a path or an option, and as the name of a service or container.
+    """
     return _UNIT_ID.sub("", text) if UNIT_PREFIX in text else text
 
 
@@ -50,7 +53,7 @@ def join_names(names: Sequence[str], at_most: int = 4) -> str:
 
 
 def merge_engine_notes(notes: Iterable[str]) -> list[str]:
-    """Returns the notes without duplicates, and with one line for all engines that have the same note."""
+    """Returns one line for each distinct note; ``engine NAME: TEXT`` notes with the same text share a line."""
     engines: dict[str, list[str]] = {}
     for note in notes:
         match = _ENGINE_NOTE.fullmatch(note)

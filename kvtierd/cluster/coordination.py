@@ -202,7 +202,10 @@ def read_held_lease(runtime: Path) -> HeldLease | None:
 
 
 def make_node_facts(plan: NodePlan | None, settings: Settings) -> NodeFacts:
-    """Returns the values of the settings and the plan that peers compare with their own."""
+    """Returns the values of the settings and the plan that peers compare with their own.
+
+    Without a plan, the node's name and the pool's values stay unset.
+    """
     shared = _shared_settings(settings)
     facts = NodeFacts(
         "",

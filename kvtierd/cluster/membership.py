@@ -70,7 +70,7 @@ class Membership:
         self._next_heartbeat_seconds = 0.0
 
     def join(self, coordination: Coordination) -> None:
-        """Makes this node a member of a cluster. Nothing connects before ``start``."""
+        """Switches this node to a cluster's coordination. No peer is asked: nothing connects before ``start``."""
         self._joined_with = self._settings().cluster
         # The cluster of one that this replaces has opened nothing, so it is not closed.
         self._coordination = coordination

@@ -106,7 +106,10 @@ def why_cannot_listen(address: str, port: int) -> str | None:
 
 
 def _check_cluster_name(settings: Settings, node: str) -> None:
-    """Raises ``cluster.epoch-foreign`` if a state file of this mode names another cluster than the settings do."""
+    """Raises ``cluster.epoch-foreign`` if a state file of this mode names another cluster than the settings do.
+
+    ``node`` only decides whether the voter's epoch file counts.
+    """
     cluster = settings.cluster
     state = Path(settings.paths.state)
     # Only the files that ``make_coordination`` opens in this mode.

@@ -82,7 +82,7 @@ def select_backend_kind(
 
 
 async def choose_backend(wanted: BackendSetting, runtime: Path, logs: Path) -> BackendChoice:
-    """Inspects this host and creates the backend.
+    """Inspects this host and creates the backend. A backend with running units wins over ``wanted``.
 
     Raises:
         UnitError: see ``select_backend_kind``.

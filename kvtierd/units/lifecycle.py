@@ -358,6 +358,7 @@ class _LifecyclePass:
 
     @staticmethod
     def describe_end(process: UnitProcess, end: ProcessExit) -> str:
+        """Returns the exit as display text, followed by the backend's note on the run, if any."""
         return end.describe() + (f" ({process.note})" if process.note else "")
 
     def fail_with_exit(self, end: ProcessExit, reason: str) -> None:
@@ -486,6 +487,7 @@ class _LifecyclePass:
             self.update_status(reason=reason)
 
     def emit(self, kind: str, message: str, severity: Severity = "info") -> None:
+        """Adds an event to this pass's transition; nothing is published yet."""
         self.events.append(LifecycleEvent(kind, message, severity))
 
     def build_transition(self, action: Action | None = None) -> Transition:

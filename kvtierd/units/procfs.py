@@ -99,7 +99,7 @@ def find_process(pid: int, start_ticks: int) -> Stat | None:
 
 
 def ancestors(pid: int) -> list[Stat]:
-    """Returns the process, its parent, and so on up to the first process; empty if the process has ended."""
+    """Returns the process, its parent, and so on up to the first process; empty if there is no such process."""
     ancestry: list[Stat] = []
     while pid:
         stat = read_stat(pid)

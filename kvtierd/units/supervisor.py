@@ -243,7 +243,10 @@ class Supervisor:
         }
 
     def runs_other_spec(self, unit_id: str) -> bool:
-        """Returns whether the unit's last run differs from the plan. ``UnitView.stale`` says so a step later."""
+        """Returns whether the unit's last run differs from the plan. ``UnitView.stale`` says so a step later.
+
+        Raises ``KeyError`` for an unknown id.
+        """
         unit = self._units[unit_id]
         return unit.process is not None and not unit.spec.accepts(unit.process.spec_digest)
 
@@ -264,7 +267,7 @@ class Supervisor:
         return None if managed is None else self._views.view(managed)
 
     def instance(self, unit_id: str) -> str | None:
-        """Returns the id of the unit's current or last run, or ``None`` if there is none."""
+        """Returns the id of the unit's current or last run, or ``None``. A restart in place changes the id too."""
         managed = self._units.get(unit_id)
         return None if managed is None else managed.instance
 
@@ -283,6 +286,8 @@ class Supervisor:
     def request_restart(self, unit_id: str, reason: str, *, automatic: bool = False) -> None:
         """Stops and starts the unit in the next pass; a stopped or failed one is just started.
 
+        Raises ``UnitError`` if the plan has no such unit.
+
         Withdraws an operator's stop. A start for the current plan that has no process yet counts as the restart.
 
         A working unit that can restart in place does that instead. ``automatic``: no operator asked for it.
@@ -300,7 +305,10 @@ class Supervisor:
         self._wake.set()
 
     def request_stop(self, unit_id: str, *, persist: bool = True) -> None:
-        """Keeps the unit stopped until ``request_start``; with ``persist`` also across restarts of the daemon."""
+        """Keeps the unit stopped until a start or restart request; with ``persist`` also across daemon restarts.
+
+        Raises ``UnitError`` if the plan has no such unit.
+        """
         managed = self._require_planned_unit(unit_id)
         managed.start_requested = False
         managed.restart_requested = None
@@ -319,7 +327,10 @@ class Supervisor:
             self.request_start(unit_id)
 
     def request_start(self, unit_id: str) -> None:
-        """Cancels a stop, ends a backoff, or retries a failed unit."""
+        """Cancels a stop, ends a backoff, or retries a failed unit. A suspended unit stays stopped.
+
+        Raises ``UnitError`` if the plan has no such unit.
+        """
         managed = self._require_planned_unit(unit_id)
         self._intents.discard(unit_id)
         managed.start_requested = True
@@ -585,6 +596,7 @@ class Supervisor:
         return managed
 
     def _emit_event(self, unit_id: str, event: LifecycleEvent) -> None:
+        """Passes the event to ``on_event``, if there is that callback. The callback's errors are not raised."""
         if self._on_event is None:
             return
         with survive_errors("recording an event of a unit"):

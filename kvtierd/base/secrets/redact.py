@@ -35,7 +35,10 @@ class Redactor:
         self._known = re.compile("|".join(map(re.escape, words))) if words else None
 
     def __call__(self, value: T) -> T:
-        """Returns ``value`` with ``***`` for each secret. In JSON values, names and command lines are understood."""
+        """Returns ``value`` with ``***`` for each secret. In JSON values, names and command lines are understood.
+
+        The result is a copy, in which tuples have become lists. The keys of mappings are never masked.
+        """
         return cast("T", _map_strings(value, "", lambda _: MASK, self._redact_text))
 
     def _redact_text(self, text: str) -> str:

@@ -80,7 +80,10 @@ class _Span(NamedTuple):
 
 
 def mask_named_values(text: str) -> str:
-    """Returns ``text`` with ``***`` in the place of each value after the name of a secret."""
+    """Returns ``text`` with one ``***`` in place of the values after each name of a secret.
+
+    Harmless values, such as ``true`` or a version, stay.
+    """
     parts = []
     copied_to = 0
     at = 0

@@ -104,6 +104,8 @@ class CertificateAuthority:
     ) -> IssuedCertificate:
         """Returns a new private key and a server and client certificate for one node. Writes no file.
 
+        The certificate expires with the CA at the latest, whatever ``days`` says.
+
         Host names among ``addresses`` are left out: nodes check each other's names, which do not come from DNS.
 
         Raises:
@@ -250,7 +252,7 @@ class CertificateDescription:
 def describe_certificates(
     file: Path, *, now: datetime.datetime | None = None
 ) -> list[CertificateDescription]:
-    """Returns a description of every certificate in the file.
+    """Returns a description of every certificate in the file. ``valid`` goes by the dates only.
 
     Raises:
         ClusterError: ``certs.unreadable``.
@@ -373,6 +375,7 @@ def _parse_ip_addresses(addresses: Iterable[str]) -> list[ipaddress.IPv4Address 
 
 
 def _is_authority(certificate: x509.Certificate) -> bool:
+    """Returns whether the certificate declares itself a CA. Neither signature nor dates are checked."""
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except (x509.ExtensionNotFound, ValueError):
@@ -389,6 +392,7 @@ def _certificate_to_pem(certificate: x509.Certificate) -> bytes:
 
 
 def _private_key_to_pem(key: rsa.RSAPrivateKey) -> bytes:
+    """Returns the key as unencrypted PKCS #8."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

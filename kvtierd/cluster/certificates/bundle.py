@@ -74,12 +74,15 @@ class NodeBundle(BaseModel):
         StateFile(file, NODE_BUNDLE).write(self.model_dump())
 
     def add_settings(self, file: Path, address: str, *, of_this_machine: bool) -> list[str]:
-        """Adds the settings file and its drop-ins, which must be valid. Adds none if they name another node or address.
+        """Stores the text of the settings file and its drop-ins in the bundle, without validating the settings.
 
-        A drop-in with engines or ``[node]``, and without ``[cluster]``, is meant for this machine only.
+        Stores nothing, and returns an empty list, if ``[node]`` has another name or another address than ``address``.
+        Raises ``TOMLDecodeError`` for text that is not TOML.
+
+        A drop-in with engines or ``[node]``, and without ``[cluster]``, is left out unless ``of_this_machine``.
 
         Returns:
-            The drop-ins that were left out for that reason.
+            The drop-ins that were left out, because they are meant for this machine only.
         """
         # The name "" stands for the settings file. It comes first, so that the drop-ins override its ``[node]``.
         sources = {"": file} | {path.name: path for path in drop_ins(file)}

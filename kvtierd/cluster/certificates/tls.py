@@ -117,7 +117,7 @@ class PeerTls:
         return cast("grpc.aio.Channel", self._open_channel(self._grpc_api, peer, port, options))
 
     def probe_health(self, peer: str, timeout_seconds: float) -> bool:
-        """Sends a blocking health check and returns whether the peer answered, which proves mutual trust.
+        """Sends a blocking health check and returns whether it succeeded, which with TLS proves mutual trust.
 
         Try this before a bare connection, which the peer logs as a failed handshake.
         """
@@ -281,6 +281,8 @@ class _TlsFiles:
 
     def expected_peer_name(self, peer: str, cluster: str) -> str:
         """Returns the name that a peer's certificate must carry.
+
+        Raises ``ClusterError`` (``cluster.names``) if the names cannot be in a certificate.
 
         With kvtierd's certificates it includes the cluster, since clusters that share a CA may have nodes of the
         same name. Externally issued certificates have only the plain name.

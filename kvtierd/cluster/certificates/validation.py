@@ -181,7 +181,7 @@ def probe_tls_trust(cluster: ClusterSettings, peer: PeerSettings) -> str | None:
 
 
 def find_file_problem(path: str) -> CertificateProblem | None:
-    """Returns a problem if the certificate or private key file is missing or unreadable, else ``None``."""
+    """Returns a problem if the certificate or key file cannot be opened, else ``None``. Checks no content."""
     try:
         with Path(path).open("rb"):
             return None

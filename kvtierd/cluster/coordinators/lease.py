@@ -230,7 +230,10 @@ class LeaseCoordinator:
         await self._outbox.flush(HAND_OVER_SECONDS)
 
     async def wait_for_successor(self, to: str) -> None:
-        """Returns when ``hand_over`` would accept this voter, or raises the ``ClusterError`` of its refusal."""
+        """Checks that ``hand_over`` would accept this voter, and raises the ``ClusterError`` of a refusal.
+
+        Waits only for a voter whose minimum uptime is a few seconds away.
+        """
         await wait_for_minimum_uptime(self._network, to, self._config.promise_seconds)
         await check_successor(self._network, self._config.others, to, self._config.promise_seconds)
 
@@ -280,7 +283,9 @@ class LeaseCoordinator:
     # -- the task
 
     async def _run_elector(self) -> None:
-        """Feeds the elector messages and ticks until cancelled, and replaces the elector after a failure.
+        """Feeds the elector messages and ticks until cancelled, and replaces the elector after a ``KvtierError``.
+
+        Any other exception discards the elector and is raised.
 
         Whatever keeps this node from voting is reported in the leadership state.
         """

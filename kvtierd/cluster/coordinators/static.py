@@ -304,7 +304,10 @@ class StaticCoordinator:
             self._problem = error.one_line()
 
     async def _become_master(self, epoch: int, why: str, wait_seconds: float) -> None:
-        """Persists the new epoch, then serves and announces it. Raises ``cluster.superseded`` if a rival was faster."""
+        """Persists the new epoch, then serves and announces it. Raises ``cluster.superseded`` if a rival was faster.
+
+        ``wait_seconds`` delays the MetaService's start, not this call.
+        """
         record = MasterRecord(epoch, self._node, self._configured_master)
         await write_in_thread(self._store.save, record)
         self._record = record
@@ -354,7 +357,7 @@ class StaticCoordinator:
             pause = min(2 * pause, MAX_ANNOUNCE_SECONDS)
 
     async def _ask_to_take_over(self, to: str, epoch: int) -> int:
-        """Asks the peer to become the master and returns the new epoch, or raises ``ClusterError``.
+        """Asks the peer to succeed this master of ``epoch``, and returns the new epoch or raises ``ClusterError``.
 
         The reply may be lost, so this checks the peer's view and retries once.
         """

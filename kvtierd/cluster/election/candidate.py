@@ -290,7 +290,10 @@ class Candidate:
         return config.lease_seconds
 
     def _start_round(self, epoch: int, now_seconds: float, idle_seconds: float, lease_seconds: float) -> None:
-        """Registers a round under the next request number, with a timeout that grows with failed attempts."""
+        """Registers a round under the next request number, with a timeout that grows with failed attempts.
+
+        Sends nothing. ``idle_seconds`` comes from this node's own vote, which the round counts from the start.
+        """
         self.number += 1
         self._rounds[self.number] = VoteRound(
             epoch, now_seconds, self.config.node, idle_seconds, lease_seconds
@@ -417,7 +420,7 @@ class Candidate:
         self.campaign_at_seconds = now_seconds + self.config.head_start_seconds + self.config.lease_seconds
 
     def become_follower(self) -> None:
-        """Steps down and discards all pending rounds."""
+        """Steps down and discards all pending rounds. Releases no votes and reports no lost lease."""
         self.role = ElectionRole.FOLLOWER
         self.epoch = self._requested_epoch = 0
         self._extending = False
@@ -443,6 +446,7 @@ class Candidate:
         effects += sends
 
     def _make_release_sends(self, voters: tuple[str, ...], epoch: int, successor: str) -> list[Send]:
+        """Returns a ``Send`` of the epoch's ``Release`` for each voter; none while this node has no epoch file."""
         config = self.config
         state = self.voter.state
         if state is None:

@@ -301,6 +301,10 @@ class Elector:
         self.candidate.on_epoch_recovered(epoch, now_seconds)
 
     def _why_not_campaigning(self, now_seconds: float) -> str | None:
+        """Returns a reason for a missing epoch file, a new cluster's wait for voters, or an ineligible node.
+
+        Returns ``None`` otherwise: also for the master, and for a follower of a working master.
+        """
         if self.candidate.role == ElectionRole.MASTER:
             return None
         state = self.voter.state

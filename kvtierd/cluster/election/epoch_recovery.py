@@ -34,13 +34,16 @@ class EpochRecovery:
         self.promise_seconds = config.promise_seconds  # the longest that any voter reported
 
     def record_answer(self, answer: EpochAnswer) -> None:
-        """Records a reply to one of this process's queries, replacing the sender's previous one."""
+        """Records a reply to one of this process's queries, replacing the sender's previous one.
+
+        May increase ``promise_seconds``. A sender that is not another voter is ignored.
+        """
         if answer.sender in self._config.others:
             self._epochs[answer.sender] = answer.epoch if answer.remembers else None
             self.promise_seconds = max(self.promise_seconds, answer.promise_seconds)
 
     def discard_answers(self) -> None:
-        """Discards the replies so far, which came too early."""
+        """Discards the replies so far, which came too early. ``promise_seconds`` stays."""
         self._epochs.clear()
 
     def epoch(self) -> int | None:

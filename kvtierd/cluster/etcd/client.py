@@ -161,6 +161,7 @@ class EtcdClient:
             raise EtcdError(f"etcd {endpoint}: {_describe_error(endpoint, error)}") from None
 
     async def close(self) -> None:
+        """Closes the channel, which ends pending requests and the watch. A later request opens a new channel."""
         # Forgotten before the await, so that a request that comes meanwhile opens a new channel.
         channel = self._channel
         self._channel = None
@@ -277,6 +278,7 @@ def _is_refusal(error: Exception) -> bool:
 
 
 def _describe_error(endpoint: str, error: Exception) -> str:
+    """Returns a short reason for the error. ``endpoint`` is not shown; it is cut from gRPC's text."""
     if isinstance(error, grpc.aio.AioRpcError):
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             return "does not answer"

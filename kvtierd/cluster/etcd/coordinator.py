@@ -361,7 +361,7 @@ class EtcdCoordinator:
         return False
 
     def _publish_term(self, term: Term) -> None:
-        """Publishes this node as the master of the term, and sets the expiry timer."""
+        """Publishes this node locally as the master of the term, and sets the expiry timer. Writes nothing to etcd."""
         self._publish_leadership(
             LeadershipState(
                 NodeRole.MASTER,
@@ -414,6 +414,7 @@ class EtcdCoordinator:
         return self._why_ineligible or "this node is not fit to be the master"
 
     def _publish_follower_state(self, master: str, why: str) -> None:
+        """Publishes this node locally as a follower of ``master`` ("" for none), in the highest epoch known."""
         self._publish_leadership(LeadershipState(NodeRole.FOLLOWER, self._highest_epoch, master, why))
 
     def _record_failure(self, why: str) -> float:

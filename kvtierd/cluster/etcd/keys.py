@@ -101,7 +101,7 @@ class EtcdKeys:
         """Parses the response to ``read_request``.
 
         Raises:
-            ClusterError: ``cluster.etcd-damaged``: somebody else wrote there.
+            ClusterError: ``cluster.etcd-damaged``: ``epoch-base`` is no number, so somebody else wrote there.
         """
         pairs = {pair.key: pair for pair in found.kvs}
         nothing = pb.KeyValue()
@@ -139,7 +139,10 @@ class EtcdKeys:
     def acquire_txn(
         self, seen: EtcdSnapshot, node: str, boot: str, lease: int, *, base: int, last: LastTerm
     ) -> pb.TxnRequest:
-        """Returns a transaction that makes ``node`` the master if there is none and nothing changed since ``seen``."""
+        """Returns a transaction that makes ``node`` the master if there is none and nothing changed since ``seen``.
+
+        The transaction also stores ``last`` and ``base``, and deletes the target of a switchover.
+        """
         changes = [
             _put_op(self.leader, node, lease),
             _put_op(self.boot, boot, lease),

@@ -145,6 +145,8 @@ class TermOperations:
     async def renew(self, term: Term, sent_seconds: float) -> TermRenewal:
         """Renews the lease, verifies the renewal and returns the term's new end. May update ``term``'s lease.
 
+        The new end counts from ``sent_seconds``, which the caller takes before the call.
+
         After a leader change in etcd a new lease is needed, because the old leader may revoke the old one at any
         time. A full etcd grants no leases to anyone; the old lease is then kept.
 
@@ -201,7 +203,10 @@ class TermOperations:
         return (await self._client.grant(self._config.head_start_seconds)).ID
 
     async def release(self, term: Term, to: str, lease: int) -> bool:
-        """Ends the term for a switchover. Returns false, with nothing done, if the leader key has changed."""
+        """Ends the term for a switchover. Returns false, with nothing done, if the leader key has changed.
+
+        ``lease`` is not the term's: it comes from ``prepare_release``, and bounds the head start of ``to``.
+        """
         served = self._clock() >= term.serve_after_seconds
         answer = await self._client.transact(self._keys.release_txn(term.holder, to, lease, served=served))
         return answer.succeeded

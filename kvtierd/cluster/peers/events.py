@@ -23,6 +23,8 @@ _SEVERITIES: dict[str, Severity] = {"info": "info", "warning": "warning", "error
 def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.PeerEventsReply:
     """Returns a reply with the newest events after ``after_id`` that fit into one message, oldest first.
 
+    Each event's text is escaped and cut to ``MAX_TEXT_CHARS``.
+
     The reply has at most ``MAX_EVENTS``, and at most ``last`` unless that is 0.
     """
     limit = min(last or MAX_EVENTS, MAX_EVENTS)
@@ -66,6 +68,9 @@ def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
 
 
 def sanitize_line(message: str) -> str:
-    """Returns the text without control characters and cut to ``MAX_TEXT_CHARS``, as the receiver requires."""
+    """Returns the text as one printable line, cut to ``MAX_TEXT_CHARS``, as the receiver requires.
+
+    Colours are dropped, control characters are escaped, and a tab becomes a space.
+    """
     shown = "".join(c if c.isprintable() else " " for c in sanitize(message))
     return shown if len(shown) <= MAX_TEXT_CHARS else shown[: MAX_TEXT_CHARS - 1] + "…"

@@ -217,7 +217,7 @@ class NodeFacts:
         hash_seed: PYTHONHASHSEED that its engines get. With another one the same prompt has other keys.
         world_size: How many ranks it expects in the pool.
         max_rank_bytes: How much memory it allows a rank; 0 from a node before 0.3.
-        members_run, meta_runs: Whether a member of the pool runs there, and whether a MetaService does.
+        members_run, meta_runs: Whether a member of the pool is running there now, and whether a MetaService is.
         farewell: A ``ShutdownNotice`` once its kvtierd has been told to stop, else "".
         settings_digest: Of the settings that must agree.
         shared_settings: Their values as JSON, by ``[section] key``; empty from a node before 0.3.
@@ -304,7 +304,7 @@ def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool 
 
 
 def _has_fixed_ceilings(facts: NodeFacts) -> bool:
-    """Returns whether a pool member runs on the node, or the node is older than 0.3.
+    """Returns whether a pool member is running on the node now, or the node is older than 0.3.
 
     Any other node adopts its peers' ceilings.
     """
@@ -313,6 +313,7 @@ def _has_fixed_ceilings(facts: NodeFacts) -> bool:
 
 
 def _describe_differing_settings(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
+    """Returns a line for each shared setting that differs. A setting that only one node reports is skipped."""
     mismatches = []
     for key, here in mine.shared_settings.items():
         # A key that the peer does not report counts as equal.

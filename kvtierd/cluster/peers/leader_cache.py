@@ -168,7 +168,7 @@ class LeaderCache:
         return True
 
     async def wait_for_change(self, since: CachedView, seconds: float) -> CachedView:
-        """Waits until the entry differs from ``since``, for at most ``seconds``, and returns it."""
+        """Waits until the entry is no longer the object ``since``, and returns the current entry, also on timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while self.entry is since:

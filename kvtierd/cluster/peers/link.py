@@ -142,7 +142,10 @@ class PeerLink:
     # -- calls; all raise ClusterError: cluster.unreachable, cluster.refused, cluster.malformed
 
     async def elect(self, message: AnyMessage, timeout_seconds: float) -> list[AnyMessage]:
-        """Sends an election message and returns the peer's validated answers."""
+        """Sends an election message and returns the peer's validated answers.
+
+        Raises ``ClusterError`` if the call fails, or the answers are malformed, too many or from another sender.
+        """
         reply = await self._call("Elect", election_to_wire(message), pb.ElectionReply, timeout_seconds)
         if len(reply.answers) > MAX_ANSWERS:
             raise self._record_malformed(malformed_error(f"{len(reply.answers)} answers"))
@@ -155,7 +158,10 @@ class PeerLink:
         return answers
 
     async def hello(self, request: pb.HelloRequest, timeout_seconds: float) -> HeartbeatReply:
-        """Sends a heartbeat, records the peer's facts and clock offset, and returns the reply."""
+        """Sends a heartbeat, records the peer's facts and clock offset, and returns the reply.
+
+        Raises ``ClusterError`` if the call fails, or the reply is malformed or names another node.
+        """
         asked_unix_seconds = self._wall()
         started = monotonic_seconds()
         reply = await self._call("Hello", request, pb.HelloReply, timeout_seconds)
@@ -170,7 +176,10 @@ class PeerLink:
         return heartbeat
 
     async def take_over(self, under_epoch: int, timeout_seconds: float) -> int:
-        """Asks the peer to succeed this node as the master, and returns the new epoch, which the peer has on disk."""
+        """Asks the peer to succeed this node as the master, and returns the new epoch, which the peer has on disk.
+
+        Raises ``ClusterError`` if the call fails or the peer refuses.
+        """
         request = pb.TakeOverRequest(cluster=self._cluster, sender=self._node, epoch=under_epoch)
         reply = await self._call("TakeOver", request, pb.TakeOverReply, timeout_seconds)
         # Epochs begin at 1. A refusal leaves the field unset.
@@ -179,7 +188,10 @@ class PeerLink:
         return self._parse_reply(lambda r: validate_epoch("epoch", r.epoch), reply)
 
     async def prepare(self, under_epoch: int, seconds: float, timeout_seconds: float) -> None:
-        """Asks the peer to start a standby MetaService; returns when that answers."""
+        """Asks the peer to start a standby MetaService, which may run for ``seconds``; returns when that answers.
+
+        Raises ``ClusterError`` if the call fails or the peer reports an error.
+        """
         request = pb.PrepareRequest(
             cluster=self._cluster, sender=self._node, epoch=under_epoch, seconds=seconds
         )
@@ -233,7 +245,11 @@ class PeerLink:
         remove_unit: str = "",
         resize_unit: str = "",
     ) -> tuple[str, int]:
-        """Has the peer add or remove a pool holder, or resize an engine; then returns the unit and its memory in bytes."""
+        """Has the peer add or remove a pool holder, or resize an engine; then returns the unit and its memory in bytes.
+
+        ``add_bytes`` is the engine's new total with ``resize_unit``, and is ignored with ``remove_unit``. ``token``
+        identifies a repeated request. Raises ``ClusterError`` if the call fails or the peer reports an error.
+        """
         request = pb.ChangeHoldersRequest(
             cluster=self._cluster,
             sender=self._node,
@@ -261,6 +277,8 @@ class PeerLink:
         self, unit: str, lines: int, timeout_seconds: float, *, follow: bool
     ) -> AsyncGenerator[str]:
         """Yields the output lines of a unit on the peer.
+
+        Raises ``ClusterError`` if the call fails, the peer reports an error, or is too old (``cluster.no-logs``).
 
         With ``follow`` there is no time limit: close the generator (``aclosing``) to disconnect.
         """
@@ -297,7 +315,8 @@ class PeerLink:
     ) -> Reply:
         """Reports this node's engines, and returns what ``read`` makes of the reply.
 
-        A kvtierd that lacks the call runs no gateway.
+        Sets the cluster and the sender in ``request``. A kvtierd that lacks the call runs no gateway, so ``read`` then
+        gets a reply with ``running=False``.
         """
         request.cluster = self._cluster
         request.sender = self._node
@@ -310,7 +329,8 @@ class PeerLink:
     async def report_accesses(self, request: pb.ReportAccessesRequest, timeout_seconds: float) -> int:
         """Sends a sample of accesses to the master and returns the sampling level for the next sample.
 
-        A kvtierd that lacks the call wants no keys.
+        Sets the cluster and the sender in ``request``. A kvtierd that lacks the call wants no keys, which gives level
+        64.
         """
         request.cluster = self._cluster
         request.sender = self._node
@@ -360,7 +380,10 @@ class PeerLink:
     # -- internals
 
     async def _ensure_stub(self) -> Any:
-        """Returns the gRPC stub, on a new channel if none is open or the certificates have been reloaded."""
+        """Returns the gRPC stub, on a new channel if none is open or the certificates have been reloaded.
+
+        If no channel can be opened, records the ``ClusterError`` as the link's problem and raises that error.
+        """
         generation = self._security.generation
         if self._methods is None or generation != self._generation:
             await self.close()  # a channel keeps the certificate that it began with
@@ -483,7 +506,10 @@ _REFUSAL_CODES = {
 
 
 def classify_rpc_error(error: grpc.aio.AioRpcError, timeout_seconds: float) -> tuple[str, str, str]:
-    """Classifies a failed call as (error code, short cause, explanation)."""
+    """Classifies a failed call as (error code, short cause, explanation).
+
+    ``timeout_seconds`` is only quoted in the explanation of a timeout.
+    """
     status = error.code()
     details = (error.details() or "").strip()
     if status == grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -528,6 +554,7 @@ def _error_from_reply(
     | pb.DrainPoolReply
     | pb.PeerLogLine,
 ) -> ClusterError:
+    """Returns the peer's error, by default as ``cluster.refused``. Raises ``cluster.malformed`` for invalid text."""
     return ClusterError(
         validate_text("problem", reply.problem),
         why=validate_text("why", reply.why),
@@ -537,10 +564,12 @@ def _error_from_reply(
 
 
 def _offer_from_wire(wire: pb.View) -> OfferedView:
+    """Validates and decodes a view with its revision and age. Raises ``cluster.malformed``."""
     return OfferedView(view_from_wire(wire), wire.revision, wire.age_seconds)
 
 
 def _heartbeat_reply_from_wire(wire: pb.HelloReply) -> HeartbeatReply:
+    """Decodes a reply to a hello; the two clock times are validated and left out. Raises ``cluster.malformed``."""
     # Called only to validate: ``hello`` takes both times from the reply itself.
     validate_seconds("received", wire.received_unix_seconds)
     validate_seconds("sent", wire.sent_unix_seconds)

@@ -20,6 +20,7 @@ class ReadLogs(Protocol):
 
 
 def line_to_wire(line: str) -> pb.PeerLogLine:
+    """Returns the protobuf form of a line, without colours, escaped and cut to ``MAX_TEXT_CHARS``."""
     return pb.PeerLogLine(text=sanitize_line(line))
 
 

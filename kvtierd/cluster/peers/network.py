@@ -220,6 +220,8 @@ class PeerNetwork:
     async def prepare(self, to: str, epoch: int, seconds: float, timeout_seconds: float) -> None:
         """Has a peer start the MetaService that it will need as the next master; returns when it answers.
 
+        ``seconds`` is how long that standby MetaService may run.
+
         Raises:
             ClusterError: it refuses, cannot be reached, or its MetaService does not come up.
         """
@@ -238,6 +240,9 @@ class PeerNetwork:
         resize_unit: str = "",
     ) -> tuple[str, int]:
         """Has a peer add or remove a pool holder, or resize an engine; returns the unit and its memory in bytes.
+
+        ``add_bytes`` is the engine's new total with ``resize_unit``, and is ignored with ``remove_unit``. ``token``
+        identifies a repeated request.
 
         After a timeout or a lost connection, the peer may still complete the change.
 

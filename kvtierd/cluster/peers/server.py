@@ -290,7 +290,10 @@ class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
             await context.write(_error_reply(pb.PeerLogLine, error))
 
     async def _stream_log_lines(self, request: pb.PeerLogsRequest) -> AsyncGenerator[str]:
-        """Yields the unit's output lines. Raises ``ClusterError`` if the node has no units or too many readers."""
+        """Yields the unit's output lines, of which at most ``MAX_LINES`` are past ones.
+
+        Raises ``ClusterError`` if the node has no units or too many readers.
+        """
         if self._handlers.logs is None:
             raise ClusterError("that node has no units", code="cluster.no-logs")
         if self._log_streams >= MAX_LOG_STREAMS:
@@ -477,10 +480,12 @@ class _PeerHealthServicer(health_async.HealthServicer):  # type: ignore[misc]  #
         self._handshakes = handshakes
 
     async def Check(self, request: Any, context: Context) -> Any:  # noqa: N802
+        """Answers a health check, and counts the caller as a successful handshake."""
         self._handshakes.record_call(context.peer())
         return await super().Check(request, context)
 
     async def Watch(self, request: Any, context: Context) -> None:  # noqa: N802
+        """Streams the health status, and counts the caller as a successful handshake."""
         self._handshakes.record_call(context.peer())
         await super().Watch(request, context)
 

@@ -224,7 +224,10 @@ def election_from_wire(wire: pb.ElectionMessage) -> AnyMessage:
 
 
 def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seconds: float) -> pb.View:
-    """Returns the protobuf form of a view. ``None`` gives epoch 0, which means that no master is known."""
+    """Returns the protobuf form of a view. ``None`` gives epoch 0, which means that no master is known.
+
+    ``why`` and the pool's ranks are cut to the protocol's limits.
+    """
     if view is None:
         return pb.View(cluster=cluster)
     return pb.View(
@@ -253,6 +256,8 @@ def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seco
 
 def view_from_wire(wire: pb.View) -> ClusterView | None:
     """Validates and decodes a view, without its revision and age; ``None`` if the sender knows of no master.
+
+    Endpoint problems beyond ``MAX_PROBLEMS`` are dropped.
 
     Raises:
         ClusterError: ``cluster.malformed``.
@@ -342,6 +347,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
 
 
 def _attempt_to_wire(attempt: Attempt) -> pb.Attempt:
+    """Returns the protobuf form without ``node``, which the receiver takes from the sender's facts."""
     return pb.Attempt(
         id=attempt.id,
         unit=attempt.unit,
@@ -382,6 +388,7 @@ def _part_run_to_wire(run: PartRun) -> pb.PartRun:
 
 
 def _incident_to_wire(incident: Incident) -> pb.Incident:
+    """Returns the protobuf form, with only the first ``MAX_ENGINES`` suspects."""
     return pb.Incident(
         plugin=incident.plugin,
         weights=incident.weights,
@@ -409,6 +416,10 @@ def _share_to_wire(share: EngineShare) -> pb.EngineShare:
 
 
 def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
+    """Returns the protobuf form, with holders and shares cut to the protocol's limits.
+
+    With shares, the room goes into ``shares_room_bytes`` (0 if unknown), and ``room_bytes`` is 0.
+    """
     return pb.HostMemory(
         available_bytes=memory.available_bytes,
         total_bytes=memory.total_bytes,
@@ -517,6 +528,7 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
 
 
 def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:
+    """Decodes an attempt of the sender ``node``. Raises ``cluster.malformed`` for invalid text or too many items."""
     return Attempt(
         id=validate_text("id", wire.id),
         node=node,
@@ -534,17 +546,20 @@ def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:
 
 
 def _values_from_wire(values: Mapping[str, str]) -> dict[str, str]:
+    """Returns a copy of an attempt's values. Raises ``cluster.malformed`` for invalid text or too many values."""
     pairs = validate_count("values", list(values.items()), MAX_FAILED_VALUES)
     return {validate_text("key", key): validate_text("value", value) for key, value in pairs}
 
 
 def _services_from_wire(services: Sequence[str]) -> tuple[str, ...]:
+    """Returns the names. Raises ``cluster.malformed`` for invalid text or more than ``MAX_SERVICES`` names."""
     return tuple(
         validate_text("service", name) for name in validate_count("services", services, MAX_SERVICES)
     )
 
 
 def _incident_from_wire(wire: pb.Incident) -> Incident:
+    """Validates and decodes an incident. Raises ``cluster.malformed``."""
     suspects = validate_count("suspects", list(wire.suspects.items()), MAX_ENGINES)
     return Incident(
         plugin=validate_text("plugin", wire.plugin),
@@ -561,6 +576,7 @@ def _incident_from_wire(wire: pb.Incident) -> Incident:
 
 
 def _part_run_from_wire(wire: pb.PartRun) -> PartRun:
+    """Validates and decodes a part's run, with ``order_number`` capped at 2**62. Raises ``cluster.malformed``."""
     texts = ("unit", "instance", "state", "reason", "options", "weights", "asks", "order")
     partners = validate_count("partners", list(wire.partners.items()), MAX_RANKS)
     return PartRun(
@@ -575,6 +591,10 @@ def _part_run_from_wire(wire: pb.PartRun) -> PartRun:
 
 
 def _memory_from_wire(wire: pb.HostMemory) -> HostMemory:
+    """Validates and decodes a host's memory. Raises ``cluster.malformed``.
+
+    The room is the sum of both room fields, or ``None`` if ``room_bytes`` is unset.
+    """
     return HostMemory(
         wire.available_bytes,
         wire.total_bytes,
@@ -587,6 +607,7 @@ def _memory_from_wire(wire: pb.HostMemory) -> HostMemory:
 
 
 def _share_from_wire(wire: pb.EngineShare) -> EngineShare:
+    """Decodes a share; a ``ranks`` or ``step_bytes`` of 0 becomes 1. Raises ``cluster.malformed`` for invalid text."""
     return EngineShare(
         validate_text("unit", wire.unit),
         max(1, wire.ranks),

@@ -45,7 +45,10 @@ class CannReport:
         return report
 
     def annotate(self, error: str) -> str:
-        """Returns ``error`` followed by ``CANN:`` and the parts of the report that the text lacks, if any."""
+        """Returns ``error`` followed by ``CANN:`` and the parts of the report that the text lacks, if any.
+
+        The category is left out unless the report has no other part.
+        """
         parts = {kind: self._parts[kind].rstrip(".") for kind in _PARTS if kind in self._parts}
         if len(parts) > 1:
             parts.pop("category", None)  # each of the others says more

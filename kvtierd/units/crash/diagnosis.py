@@ -161,7 +161,10 @@ def _diagnose_end(
 
 
 def failure_advice(spec: UnitSpec, reason: str, hint: str = "") -> str:
-    """Returns a remedy and the start command for a failed unit. ``hint`` is the error's own remedy, if any."""
+    """Returns a remedy and the start command for a failed unit.
+
+    ``hint`` is the error's own remedy. Without a hint, ``reason`` selects a known remedy; the reason is not shown.
+    """
     name = unit_name(spec.id)
     remedy = hint[:1].lower() + hint[1:].rstrip(".")
     if not remedy:
@@ -251,7 +254,7 @@ class _Clue(NamedTuple):
 
 
 def _extract_clues(output: Sequence[str], normalised_lines: Sequence[str]) -> Iterator[_Clue]:
-    """Yields a clue for each line of the output, newest first."""
+    """Yields a clue for each line of the output, newest first. Both sequences must have the same length."""
     readers = ErrorReaders()
     errors = [readers.reader_for(line.process).read(line) for line in map(parse_output_line, output)]
     for line, error in zip(reversed(normalised_lines), reversed(errors), strict=True):

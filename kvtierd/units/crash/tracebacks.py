@@ -65,7 +65,10 @@ class SourceFrame:
     statement: str = ""
 
     def add_source(self, text: str) -> None:
-        """Appends a source line to a short, unfinished statement. Since 3.13, Python prints all lines of a statement."""
+        """Appends a source line, but no ``^^^`` underline, to a short, unfinished statement.
+
+        Since 3.13, Python prints all lines of a statement.
+        """
         is_underline = not text.strip("^~ ")
         is_unfinished = not self.statement or self.statement.count("(") > self.statement.count(")")
         if is_unfinished and not is_underline and len(self.statement) < MAX_STATEMENT_CHARS:
@@ -301,6 +304,7 @@ class ErrorReaders:
 
 
 def _classify_exception(exception: str) -> ErrorRole:
+    """Returns the role of an exception's text: NOISE, CONSEQUENCE or EXCEPTION, and never ABORT."""
     if REFERS_BACK.search(exception) or _STOPPED.match(exception):
         return ErrorRole.NOISE
     return ErrorRole.CONSEQUENCE if _MISSES_ANOTHER_PROCESS.search(exception) else ErrorRole.EXCEPTION

@@ -42,11 +42,14 @@ def without_log_tags(line: str) -> str:
 
 
 def without_request(line: str) -> str:
-    """Returns the line up to where it begins to quote a request or an answer."""
+    """Returns the line with "..." in place of everything from a quoted request or answer onwards."""
     label = _BEFORE_REQUEST.search(line)
     return line[: label.end()] + OMITTED if label else line
 
 
 def without_client_text(lines: Iterable[str]) -> list[str]:
-    """Returns what status and events may show of these lines: no continuation, logged request or log tag."""
+    """Returns what status and events may show of these lines.
+
+    Continuations are dropped, log tags are removed, and a line is cut where a quoted request or answer begins.
+    """
     return [without_request(without_log_tags(line)) for line in lines if not isinstance(line, Continuation)]

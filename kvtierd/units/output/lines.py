@@ -48,6 +48,7 @@ class OutputLine(NamedTuple):
 
 
 def parse_output_line(line: str) -> OutputLine:
+    """Splits a line into its parts. Drops colours, a leading progress bar and an exception group's ``|``."""
     line = COLOUR.sub("", line)
     prefix = LOG_PREFIX.match(line)
     if prefix and not prefix["header"] and (bar := _UP_TO_PROGRESS_BAR.match(line)):
@@ -66,7 +67,10 @@ def parse_output_line(line: str) -> OutputLine:
 
 
 def split_trailing_process(text: str) -> tuple[str, str]:
-    """Returns the text before the last names of processes, and those names if they stand near its end."""
+    """Returns the text before the process names near its end, and those names; else the text and "".
+
+    Colours, and a log prefix after the names, are dropped.
+    """
     text = COLOUR.sub("", text)
     names = _TRAILING_PROCESS.search(text, max(0, len(text) - _LEVEL_WITHIN_CHARS))
     return (text[: names.start()], names[1]) if names else (text, "")

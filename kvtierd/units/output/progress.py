@@ -21,7 +21,10 @@ _ACCESS_LOG: Final = re.compile(r"\b(GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS) \S+
 
 
 def informative_line(lines: Sequence[str]) -> str:
-    """Returns the newest line that is no access log, blank or separator, escaped and cut; "" if there is none."""
+    """Returns the newest line that is no access log, blank or separator, escaped and cut; "" if there is none.
+
+    Of a redrawn progress bar, only the last state counts.
+    """
     for line in reversed(lines):
         # A progress bar redraws itself with carriage returns.
         text = sanitize(line.rstrip("\r").rpartition("\r")[2]).strip()

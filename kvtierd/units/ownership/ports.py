@@ -77,6 +77,9 @@ def _describe_foreign_listener(
 ) -> str | None:
     """Returns a message on the first listener that is not the unit's own, or ``None``.
 
+    A container that an engine's script has probably started counts as the unit's own, unless one of the ``running``
+    units holds the port. Raises ``UnitError`` if docker names no process for a running unit's container.
+
     ``pid`` is the unit's main process. ``root`` is the first process of its container, or ``pid`` without a container.
     """
     main_sockets = socket_inodes(pid) if pid is not None else None

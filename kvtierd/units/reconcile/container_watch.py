@@ -112,7 +112,9 @@ class ContainerWatch:
         self.problem = None
 
     async def _try_removal(self, end: ProcessExit) -> bool:
-        """Stops and removes the container. Returns False, and sets ``problem``, if another try is needed.
+        """Removes the container. Returns False, and sets ``problem``, if another try is needed.
+
+        A graceful stop comes first only if ``end`` was not requested.
 
         An error counts as success if the container is known to have ended, or there is no docker client.
         """

@@ -18,7 +18,10 @@ class UnitProblems:
     def report(
         self, unit_id: str, source: str, text: str | None, *, outage: bool = False, has_event: bool = False
     ) -> None:
-        """Sets or clears a problem; see ``Supervisor.set_problem``."""
+        """Sets or clears (``None``) a problem; see ``Supervisor.set_problem``.
+
+        ``outage`` and ``has_event`` mark the source for all units and all later problems.
+        """
         if has_event:
             self._sources_with_event.add(source)
         if outage:
@@ -35,7 +38,7 @@ class UnitProblems:
         self._wake.set()
 
     def for_unit(self, unit_id: str) -> Mapping[str, str]:
-        """Returns the unit's problems by source."""
+        """Returns the unit's problems by source. The mapping is no copy, so later reports may change it."""
         return self._problems.get(unit_id, {})
 
     def has_outage(self, unit_id: str) -> bool:

@@ -33,6 +33,7 @@ class StartedSpecs:
                 self._warn(f"{error.message}; after a restart of kvtierd {STARTED_SPEC.when_lost}")
 
     def remove(self, unit_id: str) -> None:
+        """Deletes the unit's saved specification. An error is ignored, and does not go to ``warn``."""
         if (file := self._state_file(unit_id)) is not None:
             with suppress_and_log(f"removing the started specification of {unit_id}", StateError):
                 file.remove()

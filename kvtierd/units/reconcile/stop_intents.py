@@ -58,4 +58,5 @@ class StopIntents:
 
 
 def _parse_stopped_units(stored: dict[str, Any]) -> set[str]:
+    """Returns the ids under ``stopped``, and drops entries that are not strings."""
     return {unit_id for unit_id in stored["stopped"] if isinstance(unit_id, str)}

@@ -180,7 +180,10 @@ class ShimBackend:
         return None if live is None else to_process(live)
 
     async def list(self) -> list[UnitProcess]:
-        """Returns the runs of all units that have a record, and removes records of runs that ended in an earlier boot."""
+        """Returns the runs of all units that have a record, and removes records of runs that ended in an earlier boot.
+
+        Each unit passes through ``find``, which may replace a dead shim or kill leftover processes.
+        """
         try:
             names = sorted(
                 entry.name for entry in self._units_dir.iterdir() if _UNIT_ID.fullmatch(entry.name)
@@ -409,7 +412,10 @@ class ShimBackend:
     # --- talking to shims ---
 
     async def _follow_shim(self, unit_id: str) -> Record:
-        """Subscribes to the shim and returns the first status. While the unit runs, a task caches each later status."""
+        """Subscribes to the shim and returns the first status, or raises ``NoAnswerError``.
+
+        While the unit runs, a task caches each later status.
+        """
         reader, writer = await connect(self._unit_directory(unit_id))
         try:
             writer.write(b'{"do": "follow"}\n')
@@ -451,6 +457,7 @@ class ShimBackend:
                 self._changed.set()
 
     def _stop_following(self, unit_id: str) -> None:
+        """Ends the subscription to the unit's shim, and drops the cached status."""
         self._live_records.pop(unit_id, None)
         follower = self._followers.pop(unit_id, None)
         if follower is not None:

@@ -248,9 +248,7 @@ class Shim:
                     self.record_main_exit(code=None, signum=-code)
 
     def poll_adopted_unit(self, now: float) -> bool:
-        """Polls a unit that another shim started, records the main process's exit, and returns whether any process
-        lives.
-        """
+        """Records the exit of an adopted unit's main process, and returns whether any process still lives."""
         main = procfs.find_process(self.record["pid"], self.record["start_ticks"])
         if main is None or self.phase != _Phase.RUNNING or now >= self.next_scan_at:
             self.next_scan_at = now + SCAN_SECONDS
@@ -375,7 +373,7 @@ class Shim:
     # --- the socket ---
 
     def status(self) -> dict[str, Any]:
-        """Returns the record plus the in-memory state, without ``last_lines``."""
+        """Returns the record plus the in-memory state; ``last_lines`` is always empty."""
         return self.record | {
             "exit": self.record["exit"] or (self.main_exit if self.phase == _Phase.ENDED else None),
             "phase": self.phase,
@@ -386,7 +384,7 @@ class Shim:
         }
 
     def accept(self) -> None:
-        """Accepts a connection unless the client limit is reached."""
+        """Accepts a connection, and closes that connection at once if the client limit is reached."""
         try:
             link, _ = self.listener.accept()
         except OSError as error:
@@ -514,6 +512,8 @@ def drain_wakeup_pipe(fd: int) -> None:
 
 def main() -> NoReturn:
     """Runs the shim for the record in the working directory, and exits when the unit has ended.
+
+    Raises ``SystemExit`` if there is no valid record.
 
     ``argv`` is the import root (used by the boot line), the unit's id and the options as JSON.
     """

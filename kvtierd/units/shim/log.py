@@ -97,7 +97,10 @@ class OutputLog:
         self._close()
 
     def recent_lines(self, count: int, longest: int = 2000) -> list[str]:
-        """Returns the last lines from memory (32 KiB are kept), whether or not they reached the disk."""
+        """Returns the last lines from memory (32 KiB are kept), whether or not they reached the disk.
+
+        Each line is cut to ``longest`` characters.
+        """
         lines = self._recent.decode(errors="replace").splitlines()
         if len(self._recent) >= RECENT_BYTES:
             del lines[:1]  # it lacks its beginning, and may be the middle of a prompt
@@ -175,7 +178,10 @@ class OutputLog:
             self.dropped_bytes += len(data) - written
 
     def _report_loss(self) -> bool:
-        """Logs how much output was dropped. Returns True if nothing is left to report and the file is writable."""
+        """Writes into the log file how much output was dropped, and ends the dropping if that succeeds.
+
+        Returns True if nothing is left to report and the file is open.
+        """
         if not self._unreported_bytes:
             return self._ensure_open()
         note = "" if self._file_ends_line else "\n"
@@ -205,6 +211,7 @@ class OutputLog:
         self._retry_at = self._clock() + RETRY_SECONDS
 
     def _rotate(self) -> None:
+        """Renames and closes the log file; deletes the file if ``keep`` is 0. An error is recorded, not raised."""
         try:
             for index in range(self.keep - 1, 0, -1):
                 self._rename_if_exists(f"{self.path}.{index}", f"{self.path}.{index + 1}")

@@ -82,7 +82,11 @@ def _open_newest_first(path: Path) -> Iterator[_OpenLogFile]:
 
 
 def _tail(files: list[_OpenLogFile], count: int, since: tuple[int, int] | None) -> list[bytes]:
-    """Returns at least the last ``count`` lines of these files (newest first), then the unfinished line or b""."""
+    """Returns the last lines of these files (given newest first), oldest first, then the unfinished line or b"".
+
+    There may be more than ``count`` lines, or fewer if the lines are very long. Nothing before ``since`` (inode and
+    offset) is read.
+    """
     run_inode, run_offset = since or (None, 0)
     data = b""
     budget_is_spent = False
@@ -171,6 +175,7 @@ class OutputFollower:
             self._file = None
 
     def _has_read_all(self) -> bool:
+        """Returns whether the open file is still the current log and has been read to its end."""
         assert self._file is not None
         try:
             current = self._path.stat()

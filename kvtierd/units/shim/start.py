@@ -200,7 +200,7 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
 
 
 def detach_streams() -> None:
-    """Closes the caller's standard streams and redirects errors to ``shim.err``."""
+    """Redirects stdin and stdout to /dev/null, and stderr to an emptied ``shim.err``."""
     null = os.open(os.devnull, os.O_RDWR)
     errors = os.open(
         shim_record.ERRORS, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_NOFOLLOW, 0o600
@@ -258,7 +258,10 @@ def open_fifo(*, keep_existing: bool) -> int:
 
 
 def adopt_unit() -> Answer:
-    """Rewrites and returns the record of a unit whose shim was killed, with this process as the shim."""
+    """Rewrites and returns the record of a unit whose shim was killed, with this process as the shim.
+
+    Replaces the record's note. Raises ``StartRefused`` if there is no record.
+    """
     record = shim_record.read_record(".")
     if record is None:
         raise StartRefused("unit.ended", "its record is gone")
@@ -370,7 +373,11 @@ def start_main_process(request: dict[str, Any], fifo: int) -> subprocess.Popen[b
 
 @contextlib.contextmanager
 def inherited_scheduling(cpus: list[int], nice: int) -> Iterator[None]:
-    """Temporarily sets CPU affinity and priority, so that a child inherits them from its start."""
+    """Temporarily sets CPU affinity and priority, so that a child inherits them from its start.
+
+    Empty ``cpus`` and a ``nice`` of 0 change nothing. Without root, a lowered priority stays. Raises ``StartRefused``
+    if the kernel refuses a value.
+    """
     own_cpus = os.sched_getaffinity(0)
     own_nice = os.getpriority(os.PRIO_PROCESS, 0)
     try:

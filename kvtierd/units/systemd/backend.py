@@ -244,7 +244,11 @@ class SystemdBackend:
     async def follow(
         self, unit_id: str, lines: int = 20, *, instance: str | None = None
     ) -> AsyncIterator[str]:
-        """Yields the last lines (of earlier runs too, unless ``instance`` is given), then new lines for ever."""
+        """Yields the last lines (of earlier runs too, unless ``instance`` is given), then new lines for ever.
+
+        With ``instance``, only that run's lines come. Raises ``UnitError`` if ``instance`` is not the unit's latest
+        run, or journalctl ends.
+        """
         matches = journal.service_matches(service_name(unit_id))
         if instance is not None:
             process = await self.find(unit_id)
@@ -314,7 +318,10 @@ class SystemdBackend:
     async def _record_exit(
         self, unit_id: str, properties: Properties, marker: ServiceMarker, killed_count: int, note: str = ""
     ) -> UnitProcess:
-        """Syncs the journal, stores the run's exit with a note, announces the change, and returns the ended run."""
+        """Syncs the journal, stores the run's exit with a note, announces the change, and returns the ended run.
+
+        ``killed_count`` counts leftover processes, and shows only in the default note of an unrequested exit.
+        """
         instance = instance_of(properties)
         requested = self._records.is_stop_requested(unit_id, instance)
         await journal.synchronize()  # its last output must be readable once the exit is reported
@@ -360,7 +367,9 @@ class SystemdBackend:
     ) -> str:
         """Unloads an ended earlier run, submits the start job and returns the job's path.
 
-        The path is empty if the reply was lost but the unit exists. Raises ``UnitError`` for a running or foreign unit.
+        The path is empty if the reply was lost but the unit exists. Optional properties that systemd does not know are
+        dropped. Raises ``UnitError`` for a running or foreign unit, any other refusal, or an earlier run that stays
+        loaded.
         """
         deadline = time.monotonic() + UNLOAD_LIMIT_SECONDS
         while True:

@@ -149,6 +149,7 @@ class SystemdBus:
             self._watched.add(path)
 
     async def close(self) -> None:
+        """Closes the connection for good: later calls raise ``UnitError``."""
         self._closed = True
         # End the task before dropping the connection, or it would connect again.
         if self._reconnect_task is not None:
@@ -262,6 +263,7 @@ class SystemdBus:
 
     @staticmethod
     async def _add_match(bus: MessageBus, rule: str) -> None:
+        """Asks the bus for the signals that match the rule. Raises ``UnitError`` (``unit.no-bus``) on failure."""
         try:
             async with asyncio.timeout(CALL_LIMIT_SECONDS):
                 reply = await bus.call(_build_bus_daemon_call("AddMatch", rule))

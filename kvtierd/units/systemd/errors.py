@@ -36,7 +36,10 @@ def start_refused_error(unit_id: str, error: SystemdRefusedError) -> UnitError:
 def start_failed_error(
     spec: UnitSpec, program: str, result: str, problem: tuple[str, bool] | None
 ) -> UnitError:
-    """Returns the error for a failed start, from what ``setup_problem`` found or else from the job's result."""
+    """Returns the error for a failed start, from what ``setup_problem`` found or else from the job's result.
+
+    A permanent problem gets the code ``unit.exec``, which rules out a retry.
+    """
     why, permanent = problem or (f"systemd's job ended as {result!r}", False)
     who = f" as {spec.user}" if spec.user else ""
     return UnitError(

@@ -53,6 +53,7 @@ def _read_unit_owner(file: Path) -> str | None:
 
 
 def _read_cgroup_pids(group: Path) -> list[int]:
+    """Returns the visible pids in the cgroup and all cgroups below; empty for a missing cgroup."""
     pids: list[int] = []
     for file in group.rglob("cgroup.procs") if group.is_dir() else ():
         with contextlib.suppress(OSError):

@@ -72,7 +72,10 @@ def _parse_cursor(cursor: str) -> tuple[str, int]:
 
 
 def parse_entry(line: bytes) -> JournalEntry | None:
-    """Parses one line of ``journalctl --output=json``; ``None`` if the line is cut short or has no message."""
+    """Parses one line of ``journalctl --output=json``; ``None`` if the line is cut short or has no message.
+
+    The text is cut to ``MAX_LINE_CHARS``, and undecodable bytes are replaced. Of several messages, the first counts.
+    """
     try:
         entry = json.loads(line)
         message = entry["MESSAGE"]
@@ -139,7 +142,10 @@ def service_matches(service: str) -> list[str]:
 
 @contextlib.asynccontextmanager
 async def _run_journalctl(arguments: Sequence[str]) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Yields a child process for this command line, and kills the child at the block's end if it still runs."""
+    """Yields a child process for this command line, and kills the child at the block's end if it still runs.
+
+    ``arguments`` begins with the program's name. Raises ``UnitError`` (``unit.journal``) if the start fails.
+    """
     try:
         process = await asyncio.create_subprocess_exec(
             *arguments,
@@ -212,6 +218,7 @@ async def last_lines(instance: str, count: int) -> list[JournalEntry]:
 async def _read_last_entries(
     matches: Sequence[str], count: int, marker: ContinuationMarker
 ) -> list[JournalEntry]:
+    """Returns the last ``count`` (1 or more) entries that match, oldest first, with continuations marked."""
     entries = await read([f"--lines={count + CONTEXT_LINES}", *matches])
     return [marker.mark(entry) for entry in entries][-count:]
 
@@ -306,6 +313,7 @@ class TextSearch:
         return False
 
     def _forget_oldest(self) -> None:
+        """Drops the oldest results and cursors, but only as far as needed to make room for one more search."""
         while len(self._found) >= KEPT_RUNS:
             del self._found[next(iter(self._found))]
         while len(self._cursors) >= KEPT_RUNS:

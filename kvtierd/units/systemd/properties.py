@@ -115,6 +115,9 @@ def transient_properties(
 ) -> list[tuple[str, Variant]]:
     """Returns the properties to pass to ``StartTransientUnit``.
 
+    A unit with ``guard_file`` runs under the lease guard. systemd's own variables are unset, unless ``spec.env`` has
+    them.
+
     The environment can be read by every user of the host over D-Bus; a specification holds no secrets.
 
     Args:
@@ -293,7 +296,10 @@ def process_of(
     exit_: ProcessExit | None = None,
     note: str = "",
 ) -> UnitProcess:
-    """Converts service properties to a ``UnitProcess``; pass ``exit_`` if it has ended."""
+    """Converts service properties to a ``UnitProcess``, which counts as running unless ``exit_`` is given.
+
+    A running unit without ``note`` gets a note if the memory limit is not enforced.
+    """
     if exit_ is None and not note and _is_memory_limit_ignored(properties):
         note = "memory_max is not enforced: systemd has no memory controller on this host"
     return UnitProcess(
@@ -320,7 +326,10 @@ def instance_of(properties: Mapping[str, Any]) -> str:
 
 
 def exit_of(properties: Mapping[str, Any], *, now: float, requested: bool) -> ProcessExit:
-    """Returns how the main process ended; without code and signal if systemd does not know."""
+    """Returns how the main process ended; without code and signal if systemd does not know.
+
+    ``now`` (Unix seconds) is used only if systemd has no time for the exit.
+    """
     code = int(properties.get("ExecMainCode", 0))
     status = int(properties.get("ExecMainStatus", 0))
     at = properties.get("ExecMainExitTimestamp", 0) / 1_000_000 or now

@@ -72,6 +72,7 @@ class UnitRecords:
         self._state_file(process.unit_id).write(record | {"process": dataclasses.asdict(process)})
 
     def remove(self, unit_id: str) -> None:
+        """Deletes the unit's record, but not the lock file. Errors are ignored."""
         with contextlib.suppress(OSError):
             (self._directory / f"{unit_id}.json").unlink(missing_ok=True)
 

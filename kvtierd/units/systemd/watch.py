@@ -55,7 +55,7 @@ class ServiceWatch:
     # --- reading ---
 
     def last_seen(self, unit_id: str) -> Properties | None:
-        """Returns the cached properties, possibly stale; ``None`` if never read."""
+        """Returns the cached properties, possibly stale; ``None`` if never read. Signals update the dict in place."""
         return self._cached_properties.get(unit_id)
 
     def is_fresh(self, unit_id: str) -> bool:
@@ -67,7 +67,10 @@ class ServiceWatch:
         self._cached_properties.pop(unit_id, None)
 
     async def list_units(self) -> builtins.list[str]:
-        """Returns the ids of all ``kvtier-*`` services, including other daemons' services."""
+        """Returns the ids of all loaded ``kvtier-*`` services, including other daemons' services.
+
+        Raises ``UnitError`` (``unit.denied``) if systemd refuses.
+        """
         try:
             (units,) = await self.bus.call_manager("ListUnitsByPatterns", "asas", [], [f"kvtier-*{SUFFIX}"])
         except SystemdRefusedError as error:
@@ -76,6 +79,8 @@ class ServiceWatch:
 
     async def read(self, unit_id: str, *, load: bool = False) -> Properties:
         """Fetches, caches and returns the unit's properties, and subscribes to changes; empty if it is not loaded.
+
+        Raises ``UnitError`` (``unit.denied``) if systemd refuses.
 
         ``load``: look for a unit file too. Use sparingly: systemd unloads such a unit at once and broadcasts that.
         """
@@ -124,7 +129,10 @@ class ServiceWatch:
         return [(int(pid), str(command)) for _group, pid, command in processes if pid]
 
     async def signal(self, unit_id: str, who: str, signum: int) -> None:
-        """Signals ``main`` or ``all`` processes; nothing happens when there are none."""
+        """Signals ``main`` or ``all`` processes; nothing happens when there are none.
+
+        Raises ``UnitError`` (``unit.denied``) if access is denied; systemd's other refusals are ignored.
+        """
         try:
             await self.bus.call_manager("KillUnit", "ssi", service_name(unit_id), who, int(signum))
         except SystemdRefusedError as error:
@@ -210,7 +218,7 @@ class ServiceWatch:
             await asyncio.sleep(0.005 if has_ended(properties) else 0.1)
 
     async def remove_definition(self, unit_id: str) -> None:
-        """Deletes a pinned unit's file and reloads systemd, which frees the unit's name.
+        """Deletes a pinned unit's file and reloads systemd, which frees the name. Raises ``UnitError`` on failure.
 
         systemd has no call for that, but reuses a name whose file is gone.
         """
@@ -228,7 +236,10 @@ class ServiceWatch:
         await self.read(unit_id)
 
     async def manager_variables(self) -> builtins.list[str]:
-        """Returns the names in systemd's own environment, which every service inherits."""
+        """Returns the names in systemd's own environment, which every service inherits.
+
+        Raises ``UnitError`` (``unit.denied``) if systemd refuses.
+        """
         try:
             (environment,) = await self.bus.call(
                 "/org/freedesktop/systemd1",
@@ -285,7 +296,7 @@ class ServiceWatch:
         self._signalled.clear()
 
     async def wait_signal(self, seconds: float) -> bool:
-        """Waits for the next signal from systemd; returns False on timeout."""
+        """Waits until a signal from systemd has arrived since ``clear_signal``; returns False on timeout."""
         try:
             async with asyncio.timeout(seconds):
                 await self._signalled.wait()
