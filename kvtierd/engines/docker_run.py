@@ -117,7 +117,11 @@ class _ContainerRun:
         self._docker.remove(leftover.id)
 
     def _build_create_arguments(self) -> list[str]:
-        """Returns the arguments of ``docker create``. It may inspect the image, and run it to find its preload."""
+        """Returns the arguments of ``docker create``. It may inspect the image, and run it to find its preload.
+
+        Missing ``--if-present`` mounts are dropped. With ``--owner``, the owner's label is added, mounts are made
+        strict, and search paths get the image's directories.
+        """
         words: list[str] = self._options.arguments[self._options.arguments.index("run") + 1 :]
         words = _drop_missing_mounts(words, self._options.if_present)
         if self._options.owner is None:
@@ -177,7 +181,10 @@ class _ContainerRun:
         return state
 
     def _inspect_with_retries(self) -> ContainerState | None:
-        """Returns the container's state, waiting for docker's daemon as long as the container's process may live."""
+        """Returns the container's state, waiting for docker's daemon as long as the container's process may live.
+
+        Returns ``None`` if the container is gone. Raises ``HostError`` if docker fails and the process has ended.
+        """
         while True:
             try:
                 return self._inspect()
@@ -267,7 +274,7 @@ def _drop_missing_mounts(arguments: list[str], paths: list[str]) -> list[str]:
 def make_mounts_strict(options: list[str]) -> list[str]:
     """Returns the options with each ``-v`` of a host's path rewritten as ``--mount``.
 
-    Docker then refuses a missing source instead of creating it.
+    Docker then refuses a missing source instead of creating it. A ``-v`` with any mode but ``ro`` stays unchanged.
     """
     result = list(options)
     for at, word in enumerate(options[:-1]):
@@ -293,7 +300,10 @@ def _quote_csv_field(text: str) -> str:
 
 
 def _with_image_search_path(option: str, image_env: Mapping[str, str]) -> str:
-    """Appends the image's directories to the value of an ``--env=NAME=VALUE`` that sets a search path."""
+    """Appends the image's directories to the value of an ``--env=NAME=VALUE`` that sets a search path.
+
+    Empty and repeated directories are dropped. Any other option is returned unchanged.
+    """
     match = re.fullmatch(r"--env=(PATH|LD_LIBRARY_PATH|PYTHONPATH)=(.*)", option)
     if match is None:
         return option

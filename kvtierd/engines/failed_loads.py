@@ -167,6 +167,7 @@ class FailedLoads:
         self.unconfirmed.pop(unit, None)  # the remedy for this failure covers them
 
     def _record_unconfirmed(self, unit: str, instance: str, now_seconds: float, *, may_be_real: bool) -> None:
+        """Starts or extends the run's ``unconfirmed`` entry. Once true, ``may_be_real`` stays true in the entry."""
         earlier = self.unconfirmed.get(unit)
         first_seconds = now_seconds
         if earlier is not None and earlier.instance == instance:

@@ -142,7 +142,7 @@ class IdentityController:
     async def _sample_weights(self, spec: UnitSpec, key_plan: KeyPlan) -> dict[int, SampledWeights]:
         """Reads the engine's weights and returns them by identity version.
 
-        Version 1 is read only if there are partners.
+        Version 1 is read only if there are partners; otherwise its entry has no id.
         """
         newest = await self._identities.sample(key_plan, spec.user)
         first = SampledWeights(problem=newest.problem)
@@ -153,7 +153,10 @@ class IdentityController:
     def _begin_load_check(
         self, spec: UnitSpec, key_plan: KeyPlan, sampled: SampledWeights, running_id: str
     ) -> None:
-        """Registers the sampled files with ``LoadCheck``, which proves that they do not change during the start."""
+        """Registers the sampled files with ``LoadCheck``, which proves that they do not change during the start.
+
+        Does nothing if no files were sampled.
+        """
         if not sampled.files:
             return
         # Partners store what this engine computes, and a part also computes for the clients of other parts.

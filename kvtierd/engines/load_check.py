@@ -221,7 +221,10 @@ def _describe_changed_weights(changed_file: str) -> str:
 
 
 def _first_difference(before: Fingerprints, now: Fingerprints) -> str:
-    """Returns the path of the first file that was added, removed or changed, or ""."""
+    """Returns the path of the first file that was added, removed or changed, or "".
+
+    A top-level path that only ``now`` has is ignored.
+    """
     for path, files in before.items():
         differing = files.items() ^ now.get(path, {}).items()
         if differing:

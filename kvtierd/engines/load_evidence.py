@@ -56,7 +56,10 @@ class LoadEvidence:
         return -math.inf if is_used_up else sign_seconds
 
     def record_metrics(self, unit_id: str, failed_tokens: int | None, now_seconds: float) -> None:
-        """Stores the engine's count of failed tokens, and records a rise as a sign of a failed load."""
+        """Stores the engine's count of failed tokens, and records a rise as a sign of a failed load.
+
+        ``None`` forgets the count.
+        """
         earlier_tokens = self._failed_tokens.pop(unit_id, None)
         if failed_tokens is None:
             return
@@ -89,6 +92,7 @@ class LoadEvidence:
         self._was_healing = bool(incidents)
 
     def _has_crashed(self, unit_id: str) -> bool:
+        """Returns whether the unit's last exit was not requested, whatever its status and even if the unit runs again."""
         view = self._node.view(unit_id)
         return view is not None and view.last_exit is not None and not view.last_exit.requested
 

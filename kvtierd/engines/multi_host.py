@@ -109,7 +109,10 @@ class MultiHostEngines:
         return self._pairings[unit].broken if unit in self._nodes else ""
 
     def record_order(self, unit: str, order: OperatorOrder) -> None:
-        """Records an operator's "start" or "stop", which the next round passes on to the other parts."""
+        """Records an operator's "start" or "stop", which the next round passes on to the other parts.
+
+        Does nothing for a single-host unit.
+        """
         if unit in self._nodes:
             pairing = self._pairings[unit]
             # The highest number wins. It follows the clock, so that the later of two orders wins even if
@@ -236,6 +239,7 @@ class MultiHostEngines:
             self._restarts[view.id] = self._node.queue_restart(restart)
 
     async def _kill(self, unit: str) -> None:
+        """Kills the unit at once, and suppresses a ``KvtierError``."""
         with suppress_and_log(f"kill {unit}", KvtierError):  # it may have ended since the round that saw it
             await self._node.supervisor.kill_now(unit)
 

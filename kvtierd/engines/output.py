@@ -157,7 +157,8 @@ class OutputObserver:
     ) -> Crash | None:
         """Returns the first error of an ended run's crash, or ``None``.
 
-        The log is read again unless it was followed in time.
+        The log is read again with ``tail`` unless it was followed in time. ``last_lines`` show whether the reader has
+        caught up, and stand in for a log that cannot be read.
         """
         run = self._find_run(unit_id, instance)
         # The reader starts a moment after the run or the daemon, with the last LINES_BEFORE lines. If the crash came
@@ -257,11 +258,13 @@ class OutputObserver:
                 self.failed_loads.defer(unit_id, instance, line, report, now)
 
     def _add_failed_loads(self, unit_id: str, loads: int) -> None:
+        """Adds to the failed loads in the unit's ``readings``. Does nothing if the unit has no reading."""
         if reading := self.readings.get(unit_id):
             total = (reading.failed_loads or 0) + loads
             self.readings[unit_id] = reading.model_copy(update={"failed_loads": total})
 
     async def _copy_output_to_queue(self, lines: asyncio.Queue[str], unit_id: str, instance: str) -> None:
+        """Queues the run's last ``LINES_BEFORE`` lines and then new lines. A ``KvtierError`` only ends the copying."""
         with suppress_and_log(f"follow the output of {unit_id}", KvtierError):
             async with contextlib.aclosing(self._follow(unit_id, LINES_BEFORE, instance=instance)) as output:  # type: ignore[type-var]
                 async for line in output:
@@ -274,7 +277,11 @@ def watch_output(
     units: Iterable[UnitSpec],
     find_driver: Callable[[str], EngineDriver | None],
 ) -> None:
-    """Follows the running engines among ``units`` and reports fatal lines to the supervisor. Call it periodically."""
+    """Follows the running engines among ``units`` and reports fatal lines to the supervisor. Call it periodically.
+
+    All other runs are no longer followed. A fatal line that a client may have written is withdrawn if the engine goes
+    on serving.
+    """
     followed = {}
     is_serving = {}
     for unit in units:

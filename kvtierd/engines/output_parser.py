@@ -116,7 +116,11 @@ class OutputParser:
         return batch
 
     def _parse_record(self, record: LogRecord, line: str, batch: ParsedBatch) -> None:
-        """Adds a record's values and load report to ``batch``, and records any fatal or MemCache error."""
+        """Adds a record's values and load report to ``batch``, and records any fatal or MemCache error.
+
+        Only the record's first ``MAX_LINE_CHARS`` are parsed. ``line``, which contains the record, is only stored with
+        a report or a fatal error.
+        """
         text = record.text[:MAX_LINE_CHARS]
         parsed = self._parse_with_driver(text)
         fatal = self._find_own_fatal_error(text, parsed)

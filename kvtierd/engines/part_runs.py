@@ -64,7 +64,8 @@ class Pairing:
     ) -> None:
         """Pairs this node's run with the other parts' runs, and sets ``broken`` when a partner has ended.
 
-        A follower that is stopping counts as ended. A ``head`` does not: it needs its followers for its last requests.
+        A follower that is stopping counts as ended, unless an operator has stopped the engine. A ``head`` does not: it
+        needs its followers for its last requests. A new or ended local run resets the pairing, but not the order.
         """
         # ``head`` is the name of a node, and "" on the head's own node.
         if not local_run.running or local_run.instance != self.instance:

@@ -21,7 +21,7 @@ def remove_markers(state_dir: Path, spec: UnitSpec) -> None:
 
 
 def describe_missing_patches(node: Node) -> list[str]:
-    """Returns a note for each patch that a started engine has not loaded."""
+    """Returns a note for each patch that a started engine has not loaded. Engines without the pool are skipped."""
     notes = []
     for spec in map(node.supervisor.running_spec, node.plan.units if node.plan else ()):
         view = node.view(spec.id) if spec.patches and spec.uses_pool else None

@@ -67,7 +67,10 @@ class _EngineWait:
 def _describe_pool_problem(
     use: PoolUse, why_no_pool: str | None, join_failure: str, *, has_other_parts: bool
 ) -> str:
-    """Returns why a running engine has no pool; "" if it has one, or if the engine's head on another node reports it."""
+    """Returns why a running engine has no pool, or "" if the engine has the pool.
+
+    With ``has_other_parts``, only ``L3_OFF`` gives a text, on the head as on a follower.
+    """
     if use is PoolUse.L3_OFF:
         if why_no_pool:
             return f"{why_no_pool}; it is restarted when the pool is ready"
@@ -159,6 +162,10 @@ class PoolWait:
         return plan.units  # the very same object, by which the supervisor sees that it can skip its pass
 
     def _publish_parts(self, plan: NodePlan) -> None:
+        """Hands this node's parts to ``parts.publish``, which may send heartbeats.
+
+        Stopped and failed parts are left out.
+        """
         nodes_by_part = {}
         for spec in plan.units:
             if part := self._local_part(spec):
@@ -304,7 +311,10 @@ class PoolWait:
             wait.join_due_at = self._now() + (0.0 if is_late_already else JOIN_SECONDS)
 
     def _update_restart_request(self, view: UnitView, head: str, *, l3_off: bool, wanted: bool) -> None:
-        """Queues one restart of this run to turn L3 off or on. If none is ``wanted``, drops a waiting request."""
+        """Queues one restart of this run to turn L3 off or on. If none is ``wanted``, drops a waiting request.
+
+        ``head`` is the node of a remote head, or "". With a ``head``, the restart is urgent and does not drain.
+        """
         last_request = self._waits[view.id].restart
         # A restart that has begun is left to finish.
         if not wanted:

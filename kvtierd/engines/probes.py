@@ -121,7 +121,10 @@ async def _find_working_call(api: EmbeddingApi, send: _Send) -> HttpCall | None:
 
 
 async def _fetch_json_object(call: HttpCall, send: _Send) -> dict[str, Any]:
-    """Sends a call and returns the parsed answer; empty if there is no such route, or the answer is no JSON object."""
+    """Sends a call and returns the parsed answer; empty if there is no such route, or the answer is no JSON object.
+
+    Status 400 also counts as a missing route. Any other failure raises ``UnitError``.
+    """
     try:
         answer = json.loads(await send(call))
     except EngineRefusedError as error:

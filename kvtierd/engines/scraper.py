@@ -108,7 +108,8 @@ class EngineScraper:
     async def _parse_metrics(self, target: ScrapeTarget, text: str) -> EngineObservation:
         """Returns the driver's observation of the metrics, or the cached observation if they have not changed.
 
-        The driver runs in its own thread, so that a hung driver blocks only this engine's metrics.
+        Changes in the driver's ``ignored_metrics`` do not count. Raises ``TypeError`` if the driver returns no
+        observation. The driver runs in its own thread, so that a hung driver blocks only this engine's metrics.
         """
         last = self._parsed.get(target.unit_id)
         ignored = getattr(target.driver, "ignored_metrics", ())

@@ -93,7 +93,7 @@ class LocalGateway:
 
     @functools.cached_property
     def reports(self) -> dict[str, WorkerReport]:
-        """The latest report of each node's engines. The saved ones are restored on first use."""
+        """The live mapping of each node's latest report of its engines. Saved reports are restored on first use."""
         return self._file.load(lambda content: _reports_adapter().validate_python(content["nodes"]), {})
 
     def count_routed_by_model(self) -> tuple[ModelWorkers, ...]:
@@ -269,6 +269,7 @@ class LocalGateway:
         self._left_seconds = left | dict.fromkeys(names, math.inf)
 
     def _require_driver(self, plan: GatewayPlan) -> GatewayDriver:
+        """Returns the plan's gateway driver. Raises ``GatewayError`` if no plugin has the driver."""
         if (driver := self._node.plugins.gateways.get(plan.driver)) is None:
             raise GatewayError(f"no plugin has the driver {plan.driver!r}", code="gateway.plugin-missing")
         return driver

@@ -297,6 +297,7 @@ class GatewayMembership:
         return self._plan is not None and unit in self._plan.workers
 
     def have_same_model_and_role(self, unit: str, other: str) -> bool:
+        """Returns whether two local engines have the same served name and role. An unknown unit has "" for both."""
         first, second = (self._entries.get(name, EngineEntry(name)) for name in (unit, other))
         return (first.served_name, first.role) == (second.served_name, second.role)
 
@@ -359,7 +360,8 @@ class GatewayMembership:
     async def drain(self, unit: str, deadline_seconds: float) -> DrainResult:
         """Waits until the gateways have dropped an unlisted engine, then until its requests have finished.
 
-        A gateway that does not confirm in time causes a warning event.
+        ``deadline_seconds`` limits only the second wait. A gateway that does not confirm within ``CONFIRM_SECONDS``
+        causes a warning event.
         """
         node = self._node
         entry = self._entries.get(unit)

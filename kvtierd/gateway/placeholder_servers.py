@@ -46,6 +46,7 @@ class PlaceholderServers:
         return ports
 
     def close(self) -> None:
+        """Closes the servers, and aborts their open connections."""
         for server in self._servers.values():
             server.close()
         self._servers.clear()
@@ -63,6 +64,7 @@ class _PlaceholderConnection(asyncio.Protocol):
         self._answered = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Limits the connection to ``CONNECTION_SECONDS``, and aborts the oldest beyond ``MAX_CONNECTIONS``."""
         self._transport = cast("asyncio.Transport", transport)
         self._deadline = asyncio.get_running_loop().call_later(CONNECTION_SECONDS, self._transport.abort)
         self._connections.append(self._transport)

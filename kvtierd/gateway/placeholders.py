@@ -57,7 +57,8 @@ class Placeholders:
 
         Returns no placeholders after ``close``, or if any engine's served name is unknown.
 
-        ``launcher`` is the gateway's unit if ``run_smg.py`` is its command, whether it runs or not.
+        ``launcher`` is the gateway's unit if ``run_smg.py`` is its command, whether it runs or not. ``disaggregated``
+        only gives the placeholders the role "decode".
         """
         # Calls must not overlap, or a name could get two servers. ``LocalGateway`` calls this under its write lock.
         launcher_pid = launcher.pid if launcher else None
@@ -117,7 +118,7 @@ class Placeholders:
         return {engine.served_name for engine in self._engines if engine.id in self._routable}
 
     async def _probe_launcher(self, launcher: UnitView) -> None:
-        """Sets ``launcher_is_old`` by asking for no placeholders."""
+        """Sets ``launcher_is_old`` by asking for no placeholders. Does nothing until the launcher has started."""
         if launcher.pid is None or not launcher.started:
             return
         with suppress_and_log("probe the gateway's launcher", OSError):  # the next list tries again
@@ -148,7 +149,10 @@ class Placeholders:
 
 
 async def _ask_for_ports(launcher_pid: int, names: list[str]) -> bytes:
-    """Asks the launcher to open placeholders for the names, and returns its JSON answer with their ports."""
+    """Asks the launcher to open placeholders for the names, and returns its JSON answer with their ports.
+
+    Raises ``TimeoutError`` after ``LAUNCHER_SECONDS``.
+    """
     async with asyncio.timeout(LAUNCHER_SECONDS):
         return await ask_main_process(launcher_pid, "placeholders", names, MAX_ANSWER_BYTES)
 

@@ -60,6 +60,7 @@ def _log_error(text: object) -> None:
 
 
 def _read_config(path: str) -> Any:
+    """Returns the file's parsed JSON, unvalidated. Raises ``StartError`` if the file is unreadable or no JSON."""
     try:
         return json.loads(Path(path).read_bytes())
     except (OSError, ValueError) as error:
@@ -347,7 +348,8 @@ def _is_on_port(fd: int, port: int, *, listening: bool) -> bool:
 def _wait_for_clients_to_leave(config_path: str, port: int, api_key: str | None) -> None:
     """Blocks until no connection on the port is open, the API key has changed, or ``KEEP_ALIVE_SECONDS`` are over.
 
-    On SIGTERM, SMG closes keep-alive connections without notice, which fails a request that is being sent just then.
+    An unusable configuration or key file also ends the wait. On SIGTERM, SMG closes keep-alive connections without
+    notice, which fails a request that is being sent just then.
     """
     deadline = time.monotonic() + KEEP_ALIVE_SECONDS
     with contextlib.suppress(StartError):
@@ -360,7 +362,10 @@ def _wait_for_clients_to_leave(config_path: str, port: int, api_key: str | None)
 
 
 def _swap_listener(listener: tuple[int, int, bytes], new_fd: int) -> None:
-    """Replaces the socket behind one of SMG's listeners with that of ``new_fd``, also in epoll, and closes ``new_fd``."""
+    """Replaces the socket behind one of SMG's listeners with that of ``new_fd``, also in epoll.
+
+    Closes ``new_fd``. Raises ``OSError`` if epoll refuses the new socket.
+    """
     fd, epoll_fd, event = listener
     epoll_ctl = ctypes.CDLL(None, use_errno=True).epoll_ctl  # select.epoll cannot set an event's data
     # epoll registers the socket behind a descriptor, so the old one is removed before ``dup2`` replaces it.

@@ -42,6 +42,7 @@ class SmgDriver:
     api_version = API_VERSION
 
     def launch(self, context: GatewayContext) -> GatewayLaunch:
+        """Returns the launcher's command and configuration file. Starts and writes nothing."""
         # ``run_smg.py`` reads these keys and several of the options by name. The file must stay its only argument.
         config = {
             "admin_key_file": context.admin_key_file,
@@ -60,11 +61,16 @@ class SmgDriver:
         )
 
     def render_workers(self, workers: Sequence[Worker]) -> str:
+        """Returns SMG's discovery file. Of several workers with one URL, only the last is kept."""
         # SMG rejects the whole file if an address occurs twice.
         entries = {worker.url: _discovery_entry(worker) for worker in workers}
         return json.dumps({"version": 1, "workers": list(entries.values())}, indent=2) + "\n"
 
     def read_workers(self, body: bytes) -> dict[str, WorkerState]:
+        """Returns SMG's workers by kvtierd's id, or by URL if a worker has no such id.
+
+        A worker whose name is taken goes by SMG's own id. Raises ``ValueError`` if the body is not SMG's list.
+        """
         states: dict[str, WorkerState] = {}
         try:
             for worker in json.loads(body)["workers"]:
@@ -84,6 +90,10 @@ class SmgDriver:
         return states
 
     def observe(self, metrics_text: str) -> GatewayObservation:
+        """Parses SMG's metrics, leaving out the responses to health checks and to ``/workers``.
+
+        A missing series counts as 0. Raises ``ValueError`` if all series are missing.
+        """
         samples = read_samples(metrics_text, _METRICS)
         if not samples:
             raise ValueError("no metrics of SMG")
@@ -109,7 +119,10 @@ class SmgDriver:
 
 
 def _model_responses(samples: Mapping[str, list[Sample]]) -> dict[str, dict[str, int]]:
-    """Returns the counts of responses by model and HTTP status, from SMG's success and error counters."""
+    """Returns the counts of responses by model and HTTP status, from SMG's success and error counters.
+
+    Successes count as "2xx", and errors of an unknown type as "5xx".
+    """
     models: dict[str, Counter[str]] = defaultdict(Counter)
     for sample in samples.get(_MODEL_SUCCESSES, ()):
         models[sample.labels.get("model", "")]["2xx"] += int(sample.value)

@@ -30,7 +30,7 @@ MAX_COUNTS = 64  # models and roles in one confirmation
 
 
 def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
-    """Converts a report, with only its first ``MAX_ENGINES`` engines."""
+    """Converts a report, with only its first ``MAX_ENGINES`` engines. Reasons and retired names are sanitized."""
     request = pb.ReportWorkersRequest(
         restart=report.restart, retired_names=map(sanitize_line, report.retired_names)
     )
@@ -84,6 +84,7 @@ def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
 
 
 def confirmation_to_wire(answer: Confirmation) -> pb.ReportWorkersReply:
+    """Converts a confirmation, with only its first ``MAX_COUNTS`` counts. Reasons and the problem are sanitized."""
     return pb.ReportWorkersReply(
         routed=answer.routed,
         excluded={worker: sanitize_line(why) for worker, why in answer.excluded.items()},
@@ -114,7 +115,10 @@ def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
 
 
 def _worker_from_wire(wire: pb.ReportedEngine, sender: str) -> Worker:
-    """Converts a peer's worker. Raises ``ClusterError`` if it is malformed or its id is not the sender's."""
+    """Converts a peer's worker. Raises ``ClusterError`` if it is malformed or its id is not the sender's.
+
+    An unknown kind of handover becomes "".
+    """
     worker = Worker(
         id=validate_text("id", wire.id),
         url=validate_text("url", wire.url),

@@ -70,7 +70,10 @@ class EngineCount(NamedTuple):
 
 
 def count_engines(reports: Iterable[WorkerReport], routed: Container[str]) -> tuple[EngineCount, ...]:
-    """Counts the reported engines by model and role. ``routed`` holds the ids of workers."""
+    """Counts the reported engines by served name and role. ``routed`` holds the ids of workers.
+
+    Headless parts are left out. An engine that is listed as "out" never counts as routed.
+    """
     groups: dict[tuple[str, str], list[bool]] = {}
     for entry in (entry for report in reports for entry in report.engines):
         if entry.reason == HEADLESS_PART:
@@ -272,7 +275,11 @@ def _served_names_by_id(workers: Sequence[Worker]) -> dict[str, str]:
 def _exclusions_for_other_weights(
     workers: Sequence[Worker], names: Mapping[str, str], wanted: Mapping[str, str]
 ) -> dict[str, str]:
-    """Returns, by id, why a worker must stay out so that each served name stands for one model."""
+    """Returns, by id, why a worker must stay out so that each served name stands for one model.
+
+    ``names`` maps ids to served names, and ``wanted`` served names to models. If no worker has the wanted model, the
+    first model in sorted order stays. Beside named workers, a worker without a name stays out.
+    """
     offered: dict[str, set[str]] = collections.defaultdict(set)
     for worker in workers:
         offered[names[worker.id]].add(worker.model)

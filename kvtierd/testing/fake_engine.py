@@ -57,7 +57,10 @@ class FakeEngine(LoopbackServer):
     def fail_next(
         self, count: int = 1, *, status: int = 500, body: bytes = b"", delay_seconds: float = 0.0
     ) -> None:
-        """Makes the next ``count`` completions return this status and body."""
+        """Makes the next ``count`` completions return this status and body, after any failures scripted earlier.
+
+        An empty ``body`` stands for a JSON error.
+        """
         text = body or json.dumps({"error": {"message": "scripted failure", "code": status}}).encode()
         with self._lock:
             self._script.extend([Answer(status, text, delay_seconds=delay_seconds)] * count)

@@ -71,7 +71,10 @@ class FakeMetaService(LoopbackServer):
         super().__init__(port=port)
 
     def lose_role(self, rank: int) -> None:
-        """Sets a rank's role to "unknown", as if it had reconnected and lost its role report. New clients would hang."""
+        """Sets a rank's role to "unknown" and forgets its heartbeat, as after a reconnect with a lost role report.
+
+        New clients would hang.
+        """
         self.ranks = tuple(
             dataclasses.replace(r, role="unknown", heartbeat_ms=None) if r.rank == rank else r
             for r in self.ranks
@@ -86,6 +89,7 @@ class FakeMetaService(LoopbackServer):
         return answer._replace(no_body=bodiless)
 
     def _answer_for_path(self, path: str) -> Answer:
+        """Returns the answer to a GET. An unknown path gets 404, but below /api/v1/ status 200 with an error."""
         ranks = self.ranks
         match path:
             case "/health":
@@ -148,6 +152,7 @@ def _usage_fields(total_bytes: int, used_bytes: int) -> dict[str, Any]:
 
 
 def _segment_remaining_body(ranks: Sequence[FakeRank]) -> dict[str, Any]:
+    """Returns the answer with one DRAM segment for each rank. Ranks without memory are left out."""
     segments = [
         {
             "fragmentation_bytes": 0,
@@ -165,6 +170,7 @@ def _segment_remaining_body(ranks: Sequence[FakeRank]) -> dict[str, Any]:
 
 
 def _cluster_status_body(ranks: Sequence[FakeRank], world_size: int) -> dict[str, Any]:
+    """Returns the cluster status of these ranks. A single rank of unknown role makes all links abnormal."""
     numbers = [r.rank for r in ranks]
     links = len(ranks) * (len(ranks) - 1)
     lost = any(r.role == "unknown" for r in ranks)

@@ -47,7 +47,9 @@ class _TimeIsUp(BaseException):
 
 @contextlib.contextmanager
 def watched() -> Iterator[list[str]]:
-    """Records and blocks (``PermissionError``) access to files, processes and the network inside the block.
+    """Records and blocks (``PermissionError``) this thread's access to files, processes and the network.
+
+    Yields the live list of the accesses inside the block.
 
     It covers Python's audit events, also from C code, plus ``stat`` and ``access``. Imports are allowed, so that a
     driver can load a library lazily.
@@ -122,7 +124,8 @@ def timed(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
 def _call_with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
     """Runs the call under a SIGALRM deadline, and returns its result. Raises ``TookTooLongError``.
 
-    A signal also ends a regular expression that would run for hours with the interpreter's lock held.
+    The deadline is ten times ``cpu_seconds``; the processor time is checked only after the call. A signal also ends a
+    regular expression that would run for hours with the interpreter's lock held.
     """
     armed = True
     wall_seconds = cpu_seconds * _WALL_PER_CPU
@@ -176,6 +179,7 @@ def _call_in_thread(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
 
 
 def _raise_if_over_cpu_limit(used_seconds: float, max_seconds: float) -> None:
+    """Raises ``TookTooLongError`` if ``used_seconds`` exceeds ``max_seconds``."""
     if used_seconds > max_seconds:
         raise TookTooLongError(
             f"it used {used_seconds:.2f} s of processor time; the limit is {max_seconds:g} s"

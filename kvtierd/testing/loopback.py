@@ -130,7 +130,7 @@ class _Server(ThreadingHTTPServer):
                 connection.shutdown(socket.SHUT_RDWR)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Suppresses the traceback for a client that disconnected."""
+        """Ignores every error of a request, so that a client that disconnects causes no traceback."""
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -139,7 +139,7 @@ class _Handler(BaseHTTPRequestHandler):
     server: _Server
 
     def _serve_request(self) -> None:
-        """Reads a request of any method and sends the fake's answer, or 413 if the body is too large."""
+        """Reads a request and sends the fake's answer, or 413 if the body is too large. The URL's query is dropped."""
         length = self.headers.get("Content-Length", "0")
         size = int(length) if length.isascii() and length.isdigit() else 0
         if size > _MAX_BODY_BYTES:

@@ -108,6 +108,7 @@ def _read_templates(root: Traversable, prefix: str = "") -> Iterator[tuple[str, 
 
 
 def _current_umask() -> int:
+    """Returns the process's umask, which is changed for a moment in order to read it."""
     mask = os.umask(0o022)
     os.umask(mask)
     return mask

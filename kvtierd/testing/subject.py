@@ -52,7 +52,10 @@ def expect(holds: object, message: str) -> None:
 
 
 def ask(what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS) -> ResultT:
-    """Returns the result of a call to the driver. Raises ``NonconformityError`` on an exception or a timeout."""
+    """Returns the result of a call to the driver. Raises ``NonconformityError`` on an exception or a timeout.
+
+    ``seconds`` is processor time; the wall-clock limit is ten times that.
+    """
     try:
         return timed(call, seconds)
     except TookTooLongError as error:
@@ -66,7 +69,7 @@ def ask_or_refusal(
 ) -> ResultT | None:
     """Returns the result of a call to the driver, or ``None`` for a ``ValueError``, such as pydantic's.
 
-    Raises ``NonconformityError`` on any other exception or a timeout.
+    Raises ``NonconformityError`` on any other exception or a timeout. ``seconds`` is processor time, as in ``ask``.
     """
     try:
         return timed(call, seconds)
@@ -81,7 +84,7 @@ def ask_or_refusal(
 
 
 def same_type(what: str, answer: object, expected: type) -> None:
-    """Asserts that the result has the type that the protocol declares."""
+    """Raises ``NonconformityError`` unless ``answer`` is an instance of ``expected``."""
     expect(isinstance(answer, expected), f"{what} returned {type(answer).__name__}, not {expected.__name__}")
 
 
@@ -126,7 +129,10 @@ def situations(subject: Subject) -> Iterator[tuple[str, EngineContext]]:
 
 
 def launches(subject: Subject) -> Iterator[tuple[str, EngineContext, EngineLaunch]]:
-    """Calls the driver's ``launch`` in every situation, and yields (situation, context, launch)."""
+    """Calls the driver's ``launch`` in every situation, and yields (situation, context, launch).
+
+    Refused launches are included. An exception, a timeout or a wrong type raises ``NonconformityError``.
+    """
     for name, context in situations(subject):
         launch = ask(f"launch() with {name}", functools.partial(subject.driver.launch, context))
         same_type(f"launch() with {name}", launch, EngineLaunch)

@@ -44,7 +44,10 @@ def describe_gateway_outage(
 
 
 def describe_engine_outage(record: ServiceRecord, unit: str, served_name: str, *, is_ready: bool) -> str:
-    """Describes an outage that one of this node's engines has seen."""
+    """Describes an outage that one of this node's engines has seen.
+
+    ``served_name`` is what the engine serves now. Without ``is_ready``, the text only says that the engine is starting.
+    """
     name = unit_name(unit)
     if not is_ready:
         return _describe_still_starting(record.model)
@@ -61,7 +64,10 @@ def describe_engine_outage(record: ServiceRecord, unit: str, served_name: str, *
 
 
 def describe_lost_address(model: str, url: str, *, is_gateway: bool, is_starting: bool) -> str:
-    """Describes a gateway or an engine that was removed while it served clients."""
+    """Describes a gateway or an engine that was removed while it served clients.
+
+    With ``is_starting``, the text tells of the new start instead, without ``url``.
+    """
     if is_starting:
         return _describe_still_starting(model, "the gateway" if is_gateway else "its engine")
     what = "the gateway" if is_gateway else "its last engine"

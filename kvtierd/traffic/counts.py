@@ -29,7 +29,10 @@ def count_in_classes(responses: Mapping[str, int], classes: Iterable[str]) -> in
 
 
 def classify(by_status: Mapping[str, int]) -> Responses:
-    """Sums the counts of HTTP statuses, such as "404" or "2xx", by class. Drops 1xx, 3xx and 499."""
+    """Sums the counts of HTTP statuses, such as "404" or "2xx", by class. Drops 1xx, 3xx and 499.
+
+    2xx becomes ``SERVED``. 400, 401, 404 and 429 are classes of their own.
+    """
     responses = Responses()
     for status, count in by_status.items():
         if status in FAILURES:
@@ -55,7 +58,10 @@ def counter_increase(
 
 
 def engine_responses(observation: EngineObservation) -> Responses | None:
-    """Returns an engine's responses since its start; ``None`` if its metrics do not tell."""
+    """Returns an engine's responses since its start; ``None`` if its metrics do not tell.
+
+    Without counts by status, first tokens count as ``SERVED`` and failed requests as ``UNKNOWN_FAILURE``.
+    """
     if observation.responses is not None:
         return classify(observation.responses)
     if observation.ttft_buckets is None or observation.failed_requests is None:
@@ -77,7 +83,8 @@ def responses_by_model(
 ) -> dict[str, Responses]:
     """Returns a gateway's responses between two scrapes, for each of ``models`` and for ``NO_MODEL``.
 
-    If the gateway does not count by model, the only row is ``NO_MODEL``.
+    If the gateway does not count by model, the only row is ``NO_MODEL``. Otherwise successes without a model are
+    dropped, and server errors without a model go to the models whose requests lack a response.
     """
     rest = counter_increase(gateway_responses(old), gateway_responses(new))
     if new.model_responses is None:
@@ -125,6 +132,7 @@ class RecentCounts(Generic[_Key]):
             self._increases.popleft()
 
     def sum_since(self, start_seconds: float) -> collections.Counter[_Key]:
+        """Returns the sum of the kept increases that are strictly later than ``start_seconds``."""
         total = collections.Counter[_Key]()
         for at_seconds, counts in reversed(self._increases):
             if at_seconds <= start_seconds:

@@ -45,7 +45,10 @@ class EngineTraffic:
         self._first_tokens.add(at_seconds, counter_increase(last[1].ttft_buckets, observation.ttft_buckets))
 
     def add_figures(self, traffic: Traffic, now_seconds: float, now_unix_seconds: float) -> None:
-        """Adds the engine's row for the last minute to ``traffic``, and any outage."""
+        """Adds the engine's row for the last minute to ``traffic``, and any outage.
+
+        A prefill engine's row has neither responses nor TTFT.
+        """
         watch = self.watch
         row = traffic.models.add(model=self.model, engines=1, ready_engines=int(watch.is_ready))
         # A prefill engine gets the same requests as a decode engine, and sends its first token to nobody.

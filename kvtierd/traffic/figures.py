@@ -91,7 +91,10 @@ def _add_ttft(row: pb.ModelTraffic, parts: Sequence[Traffic.Model]) -> None:
 
 
 def truncate_traffic(traffic: Traffic) -> Traffic:
-    """Cuts the message in place to the sizes that ``validate_traffic`` accepts, and returns it."""
+    """Sanitizes the message's texts and cuts the message to the sizes that ``validate_traffic`` accepts.
+
+    The message is changed in place and returned.
+    """
     del traffic.models[MAX_MODELS:]
     del traffic.outages[MAX_MODELS:]
     for row in traffic.models:

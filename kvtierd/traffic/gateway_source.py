@@ -48,7 +48,10 @@ def can_replace(roles: Collection[str], role: str) -> bool:
 
 
 def engines_by_model(reports: Mapping[str, WorkerReport], routed: Collection[str]) -> dict[str, ModelEngines]:
-    """Counts the nodes' engines, and the routed ones, by served name. ``routed`` holds the ids of workers."""
+    """Counts the nodes' engines, and the routed ones, by served name. ``routed`` holds the ids of workers.
+
+    Engines without a served name are left out. An engine that is listed as "out" never counts as routed.
+    """
     models: dict[str, ModelEngines] = {}
     for node, report in reports.items():
         for entry in report.engines:
@@ -82,7 +85,10 @@ class GatewayTraffic:
         self._left_seconds: dict[str, float] = {}  # when each model lost its last engine
 
     def add_scrape(self, at_seconds: float, instance: str, observation: GatewayObservation) -> None:
-        """Passes the responses since the previous scrape of the same instance to each model's watch."""
+        """Passes the responses since the previous scrape of the same instance to each model's watch.
+
+        A 401 or 404 without a model counts for every model.
+        """
         last = self._last
         self._last = (instance, observation)
         # During a restart in place, either process may have answered.
@@ -139,7 +145,10 @@ class GatewayTraffic:
         return bool(record.failure) or (bool(record.changed_nodes) and is_new_loss)
 
     def figures(self, now_seconds: float, now_unix_seconds: float, *, is_scraped: bool) -> Traffic:
-        """Returns each model's engine counts and responses of the last minute, and the outages."""
+        """Returns each model's engine counts and responses of the last minute, and the outages.
+
+        ``is_scraped`` affects only the rows' ``has_responses``.
+        """
         traffic = Traffic()
         has_models = self._last is not None and self._last[1].model_responses is not None
         for model, watch in sorted(self.watches.items()):

@@ -114,7 +114,10 @@ class TrafficMonitor:
             await self._save(stored)
 
     def retire(self, names: Collection[str]) -> None:
-        """Records the served names that an apply or reload gives up, so that their loss is no outage."""
+        """Records the served names that an apply or reload gives up, so that their loss is no outage.
+
+        Only the last ``MAX_MODELS`` names are kept.
+        """
         retired = self._retired | dict.fromkeys(names, unix_seconds())
         self._retired = dict(list(retired.items())[-MAX_MODELS:])
         self._next_update_seconds = 0.0
@@ -271,6 +274,7 @@ class TrafficMonitor:
         )
 
     async def _save(self, stored: _StoredTraffic) -> None:
+        """Writes ``stored`` to the file. A ``StateError`` is suppressed, and a later round tries again."""
         with suppress_and_log(
             "save what is known of the clients", StateError
         ):  # the status reports a full directory
@@ -330,6 +334,8 @@ class TrafficMonitor:
     def names_lost(self, plan: NodePlan, served_names: Mapping[str, Collection[str]]) -> list[str]:
         """Returns the names in use whose last engine a new plan removes or renames.
 
+        Only a ready local engine can lose a name. Engines on other nodes count as replacements.
+
         Args:
             served_names: By unit, the names of the new plan's engines.
         """
@@ -375,10 +381,12 @@ def _base_url_of(spec: UnitSpec) -> str:
 
 
 def _port_of(url: str) -> str:
+    """Returns the text after the URL's last colon, which is the port only if the URL ends with a port."""
     return url.rpartition(":")[2]
 
 
 def _served_name(spec: UnitSpec) -> str:
+    """Returns the unit's served name, or else the unit's own name."""
     return spec.served_name or spec.name
 
 

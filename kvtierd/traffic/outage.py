@@ -135,7 +135,10 @@ class OutageWatch:
         *,
         is_ready: bool,
     ) -> None:
-        """Updates ``record``: notes a changed setup, begins or ends an outage, and renews the usual rates."""
+        """Updates ``record``: notes a changed setup, begins or ends an outage, and renews the usual rates.
+
+        ``model`` is stored only with new usual rates, so ``record`` keeps the old name during a change or an outage.
+        """
         if setup != self.record.setup:
             self._record_change(now_seconds, now_unix_seconds, setup)
         if is_ready and not self.is_ready:
@@ -222,6 +225,7 @@ class OutageWatch:
         return self.is_ready and min(quiet_seconds, now_seconds - self.ready_seconds) >= QUIET_SECONDS
 
     def _clear_outage_and_changes(self, now_seconds: float) -> None:
+        """Clears ``failure`` and ``changed_nodes``. After an outage, the judging starts anew."""
         if self.record.failure:
             self._judged_from_seconds = now_seconds  # or the same failures would begin another outage
         self._update_record(changed_nodes=(), failure="")
@@ -255,7 +259,10 @@ class OutageWatch:
         return find_failure(responses, seconds, self.record.usual, is_after_change=is_after_change)
 
     def _update_usual_rates(self, now_seconds: float, model: str) -> None:
-        """Stores the last minute's rates (``None`` if too few were served), unless an outage may be beginning."""
+        """Stores the last minute's rates (``None`` if too few were served), unless an outage may be beginning.
+
+        ``model`` is stored with the rates. The same model's old rates stay if the new rates are similar.
+        """
         recent = self._responses.sum_since(now_seconds - RECOVERY_SECONDS)
         if count_in_classes(recent, SERVER_FAILURES) > recent[SERVED] and self.record.usual is not None:
             return  # an outage may be beginning, and must be compared with the time before it

@@ -140,7 +140,7 @@ class DemoNode:
         return MAX_WAIT_FACTOR * self._ready_seconds
 
     def start_daemon(self) -> None:
-        """Starts kvtierd and does not wait."""
+        """Starts kvtierd without the caller's ``KVTIERD_*`` variables, and does not wait."""
         with self._log.open("ab") as log:
             # A new session keeps Ctrl-C from reaching the daemon.
             self._daemon = subprocess.Popen(
@@ -250,6 +250,7 @@ class DemoNode:
             self.client.reload(restart_changed=False)
 
     def _raise_if_unit_failed(self, reply: pb.StatusReply) -> None:
+        """Raises ``KvtierError`` for the first failed unit, with the unit's last lines."""
         failed = [u for u in reply.units if u.state == "failed"]
         if failed:
             raise KvtierError(
@@ -259,6 +260,7 @@ class DemoNode:
             )
 
     def _raise_if_daemon_exited(self) -> None:
+        """Raises ``KvtierError`` with the end of the log if the daemon has exited, even with status 0."""
         assert self._daemon is not None
         if self._daemon.poll() is not None:
             raise KvtierError(

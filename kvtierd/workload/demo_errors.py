@@ -22,7 +22,7 @@ _NEEDS_THE_NODE: Final = re.compile(r"\b(kvtierctl|systemctl|journalctl) |kvtier
 def reword_errors() -> Iterator[None]:
     """Re-raises a ``KvtierError`` of the block without repeated causes or advice that needs a running node.
 
-    The error's codes stay.
+    The error is changed in place, and its codes stay. The remedy in a supervisor's verdict replaces the hint.
     """
     try:
         yield

@@ -62,6 +62,7 @@ class PortClaims:
 
 
 def _can_bind_port(port: int) -> bool:
+    """Returns whether the TCP port can be bound on 127.0.0.1 now."""
     with socket.socket() as listener:
         try:
             listener.bind(("127.0.0.1", port))

@@ -88,7 +88,8 @@ def benefit_reports(snapshot: Snapshot) -> list[BenefitReport]:
 def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
     """Returns one line with the verdict and its figures, or with the reason why there is no verdict.
 
-    ``price_bytes`` is the pool memory that saves an hour of engine time in each hour.
+    ``price_bytes`` is the pool memory that saves an hour of engine time in each hour. It is shown only if the pool
+    pays.
     """
     parts = []
     if benefit.verdict not in _HEADLINES:

@@ -89,7 +89,8 @@ class BenefitTracker:
     ) -> None:
         """Samples the requests since the previous scrape, and updates ``benefit`` if that is due.
 
-        ``lookups`` are running totals: the node's calls, and their seconds.
+        Requests as short as a probe are left out. A new ``instance`` discards all samples, unless ``uses_pool`` has
+        changed too. ``lookups`` are running totals: the node's calls, and their seconds.
         """
         if (instance, uses_pool, detached) != self._mode:
             self._change_mode(instance, uses_pool=uses_pool, detached=detached)

@@ -134,7 +134,8 @@ def judge_benefit(
 def _subtract_lookup_time(saving: Saving, lookup_seconds: float, whole: Interval) -> Saving:
     """Returns the saving minus the lookup time, which hits and misses both pay.
 
-    The result is a range, since a lookup may or may not block the engine.
+    The error grows, since a lookup may or may not block the engine. ``whole`` gives the queue that multiplies the cost
+    of a blocking lookup.
     """
     low = 0.0
     high = lookup_seconds

@@ -101,7 +101,10 @@ class EngineProcesses:
 
 @system_call
 def python_stacks(pid: int, user: str | None, left_seconds: float) -> str:
-    """Runs py-spy on a process and returns the stacks, or a line that says why there are none."""
+    """Runs py-spy on a process and returns the stacks, or a line that says why there are none.
+
+    Under root, py-spy runs as ``user`` if that is given. The process's command line is cut from the output.
+    """
     beside = f"{LOCAL_PLUGINS}/bin" if is_packaged() else sysconfig.get_path("scripts")
     program = shutil.which("py-spy", path=beside) or shutil.which("py-spy")
     if program is None:

@@ -187,6 +187,7 @@ class _InstanceWatch:
         return reason
 
     async def _send_probe_to_rank(self, rank: str) -> None:
+        """Asks the rank for one token, and tells ``filter`` of the probe. Does nothing without ``talk.generation``."""
         if self._spec.talk is not None and self._spec.talk.generation is not None:
             self.filter.expect_probe()
             await self._send_probe(headers={self._rank_header: rank})

@@ -61,7 +61,7 @@ def render_drop_in(engine: str, args: Args, configured_args: Args) -> str:
     Args:
         engine: the engine's name in the settings.
         args: the overrides.
-        configured_args: the engine's args as the settings have them.
+        configured_args: the engine's args in the settings; only the spelling of their names is used.
     """
     spelled = {name.replace("_", "-"): name for name in configured_args}
     lines = [f"{json.dumps(spelled.get(name, name))} = {json.dumps(value)}" for name, value in args.items()]

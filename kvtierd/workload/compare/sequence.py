@@ -204,7 +204,10 @@ def _set_mode(
 
 
 def _reload_and_restart(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
-    """Reloads the settings, restarts the engine even without a change, and raises unless the engine gets ready."""
+    """Reloads the settings, and restarts the engine even without a change.
+
+    Raises ``WorkloadError`` unless the engine is then ready and not stale.
+    """
     # A restart by the reload would drain engines one by one and not report when it is done.
     client.reload(restart_changed=False)
     client.control_unit(
@@ -224,7 +227,10 @@ def _reload_and_restart(comparison: Comparison, client: ControlClient, unit_id: 
 def _restore_settings(
     comparison: Comparison, client: ControlClient, unit_id: str, drop_in_path: Path, *, changed: bool
 ) -> None:
-    """Removes the drop-in and, if ``changed``, restarts the engine with the operator's settings."""
+    """Removes the drop-in and, if ``changed``, restarts the engine with the operator's settings.
+
+    An empty drop-in directory is removed too. Raises ``WorkloadError`` if the restart fails.
+    """
     drop_in_path.unlink(missing_ok=True)
     with contextlib.suppress(OSError):
         drop_in_path.parent.rmdir()  # only when it is empty

@@ -119,7 +119,10 @@ def parse_conversation(
 def parse_trace_request(
     record: dict[str, Any], unit: TimeUnit, skips: Skips, where: str
 ) -> TraceRequest | None:
-    """Returns the record as a trace request, or counts a skip and returns ``None`` for invalid ids or length."""
+    """Returns the record as a trace request, or counts a skip and returns ``None`` for invalid ids or length.
+
+    Missing ids become empty, and a missing or invalid output length becomes 0. ``unit`` applies only to the timestamp.
+    """
     ids = () if record.get("hash_ids") is None else _parse_int_list(record["hash_ids"])
     tokens = _parse_token_count(record.get("input_length"))
     # Missing ids are empty, invalid ones are None. A length of 0 is valid only beside the field hash_ids.
@@ -152,7 +155,8 @@ def _with_system_and_tools(
 ) -> tuple[Turn, ...]:
     """Returns the turns with the record's system text and tool definitions, if any, as a leading system turn.
 
-    The tools follow the system text, as in most chat templates.
+    An existing system turn takes the place of the record's system text. The tools follow the system text, as in most
+    chat templates.
     """
     if turns[0].role == "system":
         system = turns[0].text
@@ -166,7 +170,10 @@ def _with_system_and_tools(
 
 
 def _iter_messages(record: dict[str, Any]) -> Iterator[Any]:
-    """Yields the messages of a ShareGPT-like record, and gives roles to the known forms that have none."""
+    """Yields the messages of a ShareGPT-like record, and gives roles to the known forms that have none.
+
+    A question-answer pair becomes two messages. A question in ``turns`` without a role is followed by an empty answer.
+    """
     field = next((name for name in (*MESSAGE_LISTS, "prompt") if isinstance(record.get(name), list)), "")
     for message in record[field] if field else ():
         if field == "turns" and isinstance(message, str):  # MT-Bench
@@ -186,7 +193,10 @@ def _iter_messages(record: dict[str, Any]) -> Iterator[Any]:
 
 
 def _parse_turns(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]:
-    """Returns the record's messages as turns, joining neighbours of one role and dropping leading answers."""
+    """Returns the record's messages as turns, joining neighbours of one role and dropping leading answers.
+
+    Unusable messages are dropped too. A joined turn loses its delay and output length.
+    """
     turns: list[Turn] = []
     for message in _iter_messages(record):
         turn = _parse_turn(message, skips, where)
@@ -206,7 +216,10 @@ def _parse_turns(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn
 
 
 def _parse_turn(message: Any, skips: Skips, where: str) -> Turn | None:
-    """Returns the message as a turn, or counts a skip and returns ``None``. Only an answer may be empty."""
+    """Returns the message as a turn, or counts a skip and returns ``None``. Only an answer may be empty.
+
+    A tool's result becomes a user turn, and a tool call an answer. An unknown role is skipped.
+    """
     if not isinstance(message, dict):
         skips.add("a message that is not an object was left out", where)
         return None
@@ -269,6 +282,6 @@ def _parse_int_list(value: Any) -> tuple[int, ...] | None:
 
 
 def _parse_token_count(value: Any) -> int | None:
-    """Returns the value as an integer, or ``None`` unless it is a number from 0 to ``MAX_TOKENS``."""
+    """Returns a number or numeric text from 0 to ``MAX_TOKENS``, without any fraction; else ``None``."""
     count = parse_number(value)
     return int(count) if count is not None and 0 <= count <= MAX_TOKENS else None

@@ -131,6 +131,7 @@ class _QuestionWriter:
         self._complete_bytes = 0  # up to the end of the last whole conversation
 
     def __len__(self) -> int:
+        """Returns the number of questions in the first pass, without repetitions."""
         return len(self._offsets)
 
     def add(self, text: bytes) -> None:
@@ -139,7 +140,10 @@ class _QuestionWriter:
         self._sizes.append(len(text))
 
     def finish(self, repeat: int, *, alternate: bool) -> None:
-        """Writes the further passes, and cuts off a last conversation that is not complete."""
+        """Writes the further passes, and cuts off a last conversation that is not complete.
+
+        ``repeat`` includes the first pass. With ``alternate``, every second pass runs backwards.
+        """
         self._flush()  # the further passes read their questions back from the file
         order = range(len(self))
         for repetition in range(1, repeat):
@@ -242,7 +246,8 @@ def _select_questions(
 ) -> Iterator[tuple[bytes, float]]:
     """Yields each question whose length is in range, as a JSON string, with that length.
 
-    With "all-lines", only the first ``top_n`` entries are read. Updates ``skips`` and ``input_lengths``.
+    The length is the count of tokens with ``encode``, else the record's ``length``. With "all-lines", only the first
+    ``top_n`` entries are read; otherwise ``top_n`` is left to the caller. Updates ``skips`` and ``input_lengths``.
     """
     dumps = import_optional("orjson", "write datasets").dumps
     lines = 0
@@ -315,7 +320,10 @@ def _record_and_check_length(
 def _parse_length_field(
     record: dict[str, Any], options: ConvertOptions, skips: Skips, where: str
 ) -> float | None:
-    """Returns the record's ``length``: 0 if missing, ``None`` if not a number. Both cases count as skips."""
+    """Returns the record's ``length``: 0 if missing, ``None`` if not a number. Both cases count as skips.
+
+    ``options`` only choose the skip's hint; the range is not checked.
+    """
     if "length" not in record:
         hint = f"{_TOKENIZER_HINT}; --min-length 0 takes all" if options.min_length else ""
         skips.add("has no length, taken as 0", where, hint=hint)

@@ -61,6 +61,8 @@ def read(
 ) -> Iterator[tuple[str, dict[str, Any] | None]]:
     """Yields the location and record of each row below the header. An empty cell is ``None``.
 
+    Blank rows and repeated headers are left out. Counts and lists are parsed; other cells stay text.
+
     A row with too many or too few cells counts as a skip, and has ``None`` as its record.
 
     Raises:
@@ -95,12 +97,16 @@ def read(
 
 
 def _normalize_column_name(cell: str) -> str:
+    """Returns the name in lower case with underscores, or the field for which that name is an alias."""
     name = re.sub(r"[\s-]+", "_", cell.strip().lower())
     return _ALIASES.get(name, name)
 
 
 def _parse_cell(field: str, cell: str) -> Any:
-    """Returns the cell as an integer or list if the field is of that type and the cell parses, else as text."""
+    """Returns the cell as an integer or list if the field is of that type and the cell parses, else as text.
+
+    A count may have thousands separators, so "1.000" is 1000. A list field takes any JSON or Python literal.
+    """
     if field in _COUNT_FIELDS:
         # Counts are whole numbers, so three digits after a separator are thousands.
         if match := re.fullmatch(r"\s*(\d{1,3}(?:[,.'\s]\d{3}){1,4}|\d{1,15})(?:[.,]0{1,2})?\s*", cell):

@@ -63,7 +63,10 @@ def why_not_a_request(record: dict[str, Any]) -> str | None:
 
 
 def detect_form(record: dict[str, Any]) -> Form | None:
-    """Returns the form that the record's fields indicate, or ``None`` if no field is known."""
+    """Returns the form that the record's fields indicate, or ``None`` if no field is known.
+
+    The fields of a ``body`` count too. A null field decides only if no known field has a value.
+    """
     record = merge_request_body(record)
     empty: Form | None = None
     for field, form in _FORMS.items():
@@ -77,6 +80,8 @@ def detect_form(record: dict[str, Any]) -> Form | None:
 
 def use_input_as_prompt(record: dict[str, Any]) -> dict[str, Any]:
     """Returns the record with ``input`` as its whole prompt, unless another field holds one.
+
+    Text becomes ``prompt`` and messages become ``body``, in a copy without null fields. Numeric text is no prompt.
 
     ``detect_form`` does not know this field, since it also tells requests from the objects around and inside them.
     """

@@ -25,8 +25,10 @@ def may_wrap_records(line: str) -> bool:
 def read(texts: Iterator[str], start: int, path: Path, max_record_bytes: int) -> Iterator[Any]:
     """Yields the records from offset ``start`` of the text on, with one in memory at a time.
 
+    An object around arrays of records gives only those records. Trailing text without an object is ignored.
+
     Raises:
-        WorkloadError: ``dataset.array``, if the text is not JSON.
+        WorkloadError: ``dataset.array``, if the text is not JSON, or an object is both a request and a list of requests.
     """
     parser = _JsonStreamParser(texts, start, path, max_record_bytes)
     while opening := parser.peek():
@@ -95,7 +97,7 @@ class _JsonStreamParser:
         self._offset = start
 
     def peek(self) -> str:
-        """Skips white space and returns the next character without consuming it; "" at the end."""
+        """Skips white space and commas, and returns the next character without consuming it; "" at the end."""
         while (match := _SIGNIFICANT.search(self._text, self._offset)) is None:
             self._offset = len(self._text)
             if not self._read_more():

@@ -24,7 +24,10 @@ def message_text(message: dict[str, Any], skips: Skips, where: str) -> str:
 
 
 def content_text(content: Any, skips: Skips, where: str) -> str:
-    """Returns content as text: a string unchanged, a list's parts concatenated, an untyped object as JSON."""
+    """Returns content as text: a string unchanged, a list's parts concatenated, an untyped object as JSON.
+
+    Tool calls and results are included. Other parts without text, such as images, are dropped and counted in ``skips``.
+    """
     if isinstance(content, str):
         return content
     if isinstance(content, dict) and "type" not in content:  # datasets keep a tool's result as an object
@@ -37,7 +40,7 @@ def content_text(content: Any, skips: Skips, where: str) -> str:
 
 
 def tools_text(record: dict[str, Any], skips: Skips, where: str) -> str:
-    """Returns the definitions of a record's tools as JSON, one per line."""
+    """Returns the definitions of a record's tools as JSON, one per line, without ``cache_control``."""
     lines = []
     for tool in _as_list(record.get("tools") or record.get("functions")):
         definition = tool
@@ -80,6 +83,7 @@ def _as_text(value: Any, skips: Skips, where: str) -> str:
 
 
 def _as_list(value: Any) -> list[Any]:
+    """Returns a list itself, an empty list for ``None``, and any other value as a list of one item."""
     if value is None:
         return []
     return value if isinstance(value, list) else [value]

@@ -58,7 +58,7 @@ def read_values(
 ) -> Iterator[_LocatedRecord]:
     """Yields what ``read_records`` does, plus a location with ``None`` for each invalid or rejected entry.
 
-    ``columns`` are further names that mark a CSV header.
+    ``columns`` are further names that mark a CSV header. ``reject`` applies only to JSON lines.
     """
     try:
         head, chunks = _peek_head(_read_chunks_or_errors(path, progress))
@@ -150,7 +150,7 @@ def _raise_on_bad_chunk(chunks: Iterator[_Chunk]) -> Iterator[tuple[int, bytes]]
 def _split_lines(
     chunks: Iterator[_Chunk], name: str, skips: Skips, max_bytes: int
 ) -> Iterator[tuple[int, bytes]]:
-    """Yields each line's number and bytes, including the line ending.
+    """Yields each line's number and bytes, including the line ending. A carriage return becomes a line feed.
 
     A line that is too long or not UTF-8 counts as a skip and is yielded as empty bytes.
     """

@@ -69,7 +69,10 @@ class RequestReader:
         self.is_trace = self.form in _TRACE_FORMS
 
     def conversations(self) -> Iterator[Conversation]:
-        """Yields the file's conversations. A QA pair has a single question; an AIPerf session's turns are joined."""
+        """Yields the file's conversations. A QA pair has a single question; an AIPerf session's turns are joined.
+
+        Raises ``WorkloadError`` at the end if no record could be used.
+        """
         count = 0
         sessions: dict[str, Conversation] = {}  # AIPerf's turns, one a record, may lie anywhere in the file
         for where, record, form in self._records:
@@ -92,7 +95,10 @@ class RequestReader:
             raise self.empty_error()
 
     def detect_block_tokens(self, preferred: int) -> int | None:
-        """Returns the tokens per hash id that fit the trace's lengths: ``preferred``, a usual size, or ``None``."""
+        """Returns the tokens per hash id that fit the trace's lengths: ``preferred``, a usual size, or ``None``.
+
+        Only the first ``_PROBED_RECORDS`` count. If these have no ids, ``preferred`` fits.
+        """
         parsed = (parse_trace_request(record, "ms", Skips(), "") for record in self._probed)
         requests = [r for r in parsed if r and r.hash_ids and r.input_tokens]
         return next(
@@ -100,7 +106,11 @@ class RequestReader:
         )
 
     def trace_requests(self, block_tokens: int) -> Iterator[TraceRequest]:
-        """Yields the requests, each with its whole prompt. Blocks without an id get a unique id."""
+        """Yields the requests, each with its whole prompt. Blocks without an id get a unique id.
+
+        A turn that gives only its new tokens gets its session's history in front. Raises ``WorkloadError`` at the end
+        if no record could be used.
+        """
         request = None  # stays None only if no record can be used
         new_ids = itertools.count(_FIRST_GENERATED_ID)
         latest: dict[str, TraceRequest] = {}
@@ -128,7 +138,7 @@ class RequestReader:
             raise self.empty_error()
 
     def empty_error(self, *, unknown_form: bool = False) -> WorkloadError:
-        """Returns the error for a file without a usable request."""
+        """Returns the error for a file without a usable request. ``unknown_form`` changes only the error's code."""
         why = "; ".join(self._skips.lines(hints=False)) or "it is empty"
         return WorkloadError(
             f"{self._path} has no request that can be used",

@@ -11,7 +11,11 @@ _MAX_DEPTH: Final = 8
 
 
 def unpack_sessions(records: Iterator[tuple[str, dict[str, Any]]]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields a Mooncake record for each request of a session record, and other records unchanged, with locations."""
+    """Yields a Mooncake record for each request of a session record, and other records unchanged, with locations.
+
+    Block ids are made unique to their session, unless ``hash_id_scope`` is "global". Timestamps are dropped, and the
+    think time becomes the delay.
+    """
     for number, (where, record) in enumerate(records, 1):
         requests = list(_flatten_requests(record, 0)) if "requests" in record else ()
         if not any("in" in request for request in requests):
@@ -37,7 +41,10 @@ def unpack_sessions(records: Iterator[tuple[str, dict[str, Any]]]) -> Iterator[t
 
 
 def _flatten_requests(group: dict[str, Any], depth: int) -> Iterator[dict[str, Any]]:
-    """Yields the requests of a session, including the requests of sub-agents."""
+    """Yields the requests of a session, including the requests of sub-agents.
+
+    Entries that are no objects, and groups from ``_MAX_DEPTH`` on, are dropped.
+    """
     entries = group.get("requests")
     if not isinstance(entries, list) or depth >= _MAX_DEPTH:
         return

@@ -28,7 +28,10 @@ def parse_number(value: Any) -> float | None:
 
 
 def parse_timestamp(value: Any, unit: TimeUnit) -> float | None:
-    """Returns the seconds of a number in ``unit``, an ISO 8601 time or vLLM's time without a year; else ``None``."""
+    """Returns the seconds of a number in ``unit``, an ISO 8601 time or vLLM's time without a year; else ``None``.
+
+    A time without a zone is UTC. A missing year is 2001, or 2000 for 29 February.
+    """
     if (parsed := parse_number(value)) is not None:
         return parsed / _PER_SECOND[unit]
     if not isinstance(value, str):

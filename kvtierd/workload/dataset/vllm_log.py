@@ -83,7 +83,10 @@ def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterato
 
 
 def _unwrap_json_log_line(line: str) -> str:
-    """Returns the message in a line of Docker's, journald's or Python's JSON log; any other line unchanged."""
+    """Returns the message in a line of Docker's, journald's or Python's JSON log.
+
+    A JSON object without a message gives "". Any other line is returned unchanged.
+    """
     if line.startswith("{"):
         with contextlib.suppress(ValueError, RecursionError):
             entry = json.loads(line)

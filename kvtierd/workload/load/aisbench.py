@@ -140,6 +140,8 @@ def write_config(
 ) -> AisBenchConfig:
     """Writes AISBench's model, dataset and prompt files into ``output``, and returns the paths and the command.
 
+    A system text becomes the start of the first question. The sessions' times and output lengths are dropped.
+
     Raises:
         WorkloadError: chats over /v1/completions, which AISBench cannot do.
         StateError: a file cannot be written.
@@ -214,6 +216,7 @@ def _render_qa_jsonl(sessions: Sequence[tuple[str, str, tuple[str, ...]]]) -> st
 
 
 def _render_sharegpt_json(sessions: Sequence[tuple[str, str, tuple[str, ...]]]) -> str:
+    """Returns the sessions as a ShareGPT array, with empty answers and the system text in the first question."""
     chats: list[dict[str, Any]] = []
     for session_id, system, questions in sessions:
         turns: list[dict[str, str]] = []

@@ -102,6 +102,7 @@ class OpenAiClient:
         self._extra = dict(extra or {})
 
     def close(self) -> None:
+        """Aborts the idle connections. Running requests are not affected."""
         self._streams.close()
 
     async def list_models(self) -> list[str] | None:
@@ -151,6 +152,8 @@ class OpenAiClient:
         self, model: str, prompt: str, *, api: Api, ignore_eos: bool, timeout_seconds: float
     ) -> tuple[Dialect, list[str]]:
         """Detects the server's dialect with unmeasured requests. Returns the dialect and notes on what is unsupported.
+
+        ``api`` and ``ignore_eos`` are only tried first. ``ignore_eos`` also asks for ``min_tokens``.
 
         Raises:
             WorkloadError: no form of request gets an answer; the last answer is the reason.
@@ -209,7 +212,10 @@ class OpenAiClient:
 def request_body(
     dialect: Dialect, model: str, messages: Sequence[Message], *, max_tokens: int
 ) -> dict[str, Any]:
-    """Returns the body of a streamed request. For the completions API, the chat is flattened into one prompt."""
+    """Returns the body of a streamed request. For the completions API, the chat is flattened into one prompt.
+
+    The temperature is 0. If the dialect has ``min_tokens``, that equals ``max_tokens``.
+    """
     body: dict[str, Any] = {"model": model, "max_tokens": max_tokens, "temperature": 0, "stream": True}
     if dialect.api == "chat":
         body["messages"] = [dict(m) for m in messages]
@@ -225,7 +231,10 @@ def request_body(
 
 
 def flatten_chat(messages: Sequence[Message]) -> str:
-    """Flattens a chat so that each turn's prompt is a prefix of the next."""
+    """Flattens a chat so that each turn's prompt is a prefix of the next.
+
+    The first message goes without its role. Only a chat of several messages ends with "Assistant: ".
+    """
     first, *later = messages
     if not later:
         return first["content"]
@@ -386,6 +395,7 @@ class _StreamSink:
             answer.usage = chunk.usage
 
     def _failure_from_error_body(self, body: bytes) -> RequestFailure:
+        """Returns the failure for the response's status: "not-a-stream" (200), "rate-limited" (429) or "http-STATUS"."""
         shown = body[:_SHOWN_CHARS].decode(errors="replace").strip()
         with contextlib.suppress(ValueError):
             shown = error_text(json.loads(body))[:_SHOWN_CHARS]

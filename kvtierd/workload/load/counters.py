@@ -59,7 +59,7 @@ def _counter_delta(before: int | None, after: int | None) -> int | None:
 def tier_hit_rates(before: TierCounts, after: TierCounts) -> dict[str, Any]:
     """Returns the queried tokens, hit tokens and hit rate between two readings, per tier and overall.
 
-    ``hit_rate`` is relative to the tier's own queries, ``share`` to all queried tokens, so shares add up.
+    ``hit_rate`` is relative to the tier's own queries, ``share`` to all queried tokens (those of L1), so shares add up.
     """
     grown = counter_deltas(before, after)
     looked_up = grown[0]["query_tokens"]

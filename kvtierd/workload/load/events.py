@@ -39,7 +39,10 @@ class EventParser:
         return self._feed_lines(b"\n\n") if self._partial_line or self._data else []
 
     def _feed_lines(self, data: bytes) -> list[bytes]:
-        """Parses the bytes line by line, buffers an incomplete event, and returns the data of complete events."""
+        """Parses the bytes line by line, buffers an incomplete event, and returns the data of complete events.
+
+        Only ``data:`` lines count. Raises ``ValueError`` if the buffered event exceeds ``MAX_EVENT_BYTES``.
+        """
         if self._skip_lf and data:
             data = data.removeprefix(b"\n")
             self._skip_lf = False
@@ -73,6 +76,8 @@ class Chunk(NamedTuple):
 
 def parse_chunk(data: bytes) -> Chunk:
     """Parses one event of a chat or completion stream. An event with only a role, or only usage, has no text.
+
+    Only the first choice is read. A server's error is returned in ``error``, not raised.
 
     Raises:
         ValueError: the data is not a JSON object in that form.

@@ -41,6 +41,7 @@ class ResponseHead(NamedTuple):
 
     @property
     def media_type(self) -> str:
+        """The content type in lower case, without parameters; "" if there is none."""
         return self.headers.get("content-type", "").partition(";")[0].strip().lower()
 
 
@@ -73,7 +74,7 @@ class ServerOrigin(NamedTuple):
 
 
 def parse_origin(url: str) -> ServerOrigin:
-    """Parses ``http[s]://HOST[:PORT][/PREFIX][/v1]``.
+    """Parses ``http[s]://HOST[:PORT][/PREFIX][/v1]``. The final ``/v1`` is dropped, and the port defaults by scheme.
 
     Raises:
         WorkloadError: the URL has another form, or contains a user or a password.
@@ -147,6 +148,7 @@ class HttpConnectionPool:
         return "\r\n".join([*lines, "", ""]).encode("latin-1") + body
 
     async def _connect(self) -> _HttpConnection:
+        """Opens a new connection. Raises ``HttpFaultError`` if the server cannot be reached or TLS fails."""
         loop = asyncio.get_running_loop()
         where = self.origin.authority
         try:
@@ -194,7 +196,8 @@ class _HttpConnection(asyncio.Protocol):
     async def exchange(self, request: bytes, sink: ResponseSink) -> None:
         """Sends the request and waits until the sink has received the whole response.
 
-        Raises ``_StaleConnectionError`` if a reused connection closes before the first byte.
+        Raises ``_StaleConnectionError`` if a reused connection closes before the first byte, and ``HttpFaultError`` for
+        any other broken response. The sink's errors are passed on.
         """
         assert self._transport is not None
         reused = self._used
@@ -315,6 +318,7 @@ class _ResponseParser:
         self._sink.on_head(ResponseHead(status, self._headers))
 
     def on_message_complete(self) -> None:
+        """Marks the response as complete, unless the message was a 1xx."""
         self._complete = self._in_body  # the end of a 100 Continue is not the end of the answer
 
 

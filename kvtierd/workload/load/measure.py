@@ -91,6 +91,9 @@ def summarize(
 ) -> dict[str, Any]:
     """Computes throughput, latency distributions and error counts.
 
+    Tokens, throughput and latencies are those of the successful requests. The totals of prompt and cached tokens are
+    ``None`` unless each successful request has that count.
+
     Args:
         records: all requests, also those that failed.
         gaps_seconds: the times between events with text, of all requests that succeeded.

@@ -53,7 +53,8 @@ class LoadSession:
 def session_from_conversation(conversation: Conversation, salt: str) -> LoadSession:
     """Returns a session of the conversation's system text and questions, with ``salt`` before the first text.
 
-    The dataset's answers are not sent; the server's answers take their place.
+    The dataset's answers are not sent; the server's answers take their place. A prompt that has only token ids becomes
+    one word for each id.
     """
     system = "\n".join(t.text for t in conversation.turns if t.role == "system")
     questions = conversation.questions
@@ -78,7 +79,10 @@ def session_from_conversation(conversation: Conversation, salt: str) -> LoadSess
 
 
 def join_turns(sessions: Iterable[LoadSession]) -> list[LoadSession]:
-    """Returns the sessions, with each untimed single request appended to the last session of its ``session_id``."""
+    """Returns the sessions, with each untimed single request appended to the last session of its ``session_id``.
+
+    Only single requests with the same system text are joined. Each joined turn is sent as a whole prompt.
+    """
     chains: list[list[LoadSession]] = []
     latest: dict[tuple[str, str], list[LoadSession]] = {}
     for session in sessions:
@@ -123,7 +127,10 @@ def sessions_from_trace(
 def _trace_questions(
     request: TraceRequest, number: int, salt: str, block_tokens: int, chars_per_token: float | None
 ) -> tuple[str, ...]:
-    """Returns a 1-tuple with the request's prompt: the salt, each hash id's text, and filler for any rest."""
+    """Returns a 1-tuple with the request's prompt: the salt, each hash id's text, and filler for any rest.
+
+    Text beyond ``input_tokens`` is cut. ``number`` only seeds the filler of a request without a timestamp.
+    """
     left = request.input_tokens
     parts = [salt] if salt else []
     for hash_id in request.hash_ids:
@@ -162,7 +169,7 @@ def filler_text(seed: str, tokens: int, chars_per_token: float | None = None) ->
 
 
 def warm_up_text(seed: str, chars: int) -> str:
-    """Returns ``chars`` characters of filler text that no dataset has."""
+    """Returns ``chars`` characters, but at least one, of filler text that no dataset has."""
     return filler_text(f"warm-up-{seed}", max(chars, 1), 1.0)
 
 

@@ -140,7 +140,11 @@ class LoadRun:
             raise
 
     async def _run_measurement(self, started: float, stop: asyncio.Event) -> dict[str, Any]:
-        """Sends the load while sampling lag and hit counters, then writes and returns the result."""
+        """Sends the load while sampling lag and hit counters, then writes and returns the result.
+
+        ``started`` is the Unix time for the result. If the final counters cannot be read, a note replaces the hit
+        rates.
+        """
         self._say("")
         gc.collect()
         gc.freeze()  # keeps collections during the measurement short
@@ -320,7 +324,7 @@ class LoadRun:
     async def _run_session(self, session: LoadSession, lag: float) -> None:
         """Sends a session's questions in turn with the chat history, and records each. Stops at the first failure.
 
-        Waits out the delays between turns only for the arrival "trace".
+        Waits out the delays between turns only for the arrival "trace". ``lag`` is only recorded, for the first turn.
         """
         settings = self._settings
         messages: list[dict[str, str]] = []
@@ -404,6 +408,7 @@ class LoadRun:
             self._lags.append(max(0.0, time.perf_counter() - due))
 
     async def _sample_counters_periodically(self) -> None:
+        """Samples the hit counters until cancelled, skipping failed scrapes. Returns at once without counters."""
         while self._counters is not None:
             await asyncio.sleep(SAMPLE_SECONDS)
             # A busy engine may answer too late. That costs only a point of the timeline.

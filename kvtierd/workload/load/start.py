@@ -154,7 +154,10 @@ def _has_delays(sessions: list[LoadSession]) -> bool:
 
 
 def _replay_notes(request: RunRequest, sessions: list[LoadSession], unit: TimeUnit | None) -> Iterator[str]:
-    """Yields notes on how the timestamps were read. Raises if no times can be replayed or the unit is ambiguous."""
+    """Yields notes on how the timestamps were read.
+
+    Raises ``WorkloadError`` if there are neither timestamps nor delays to replay, or if ``unit`` is ``None``.
+    """
     times = [s.timestamp_seconds for s in sessions if s.timestamp_seconds is not None]
     if not times and not any(options.delay_seconds for s in sessions for options in s.options[1:]):
         raise WorkloadError(

@@ -27,6 +27,8 @@ class LoadTarget(NamedTuple):
 def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadTarget:
     """Returns the load target at a URL, with hit counters if the engine kind is given.
 
+    ``metrics_url`` defaults to /metrics of ``url`` without /v1.
+
     Raises:
         WorkloadError: a metrics address without a kind.
         PluginError: no plugin reads that kind.

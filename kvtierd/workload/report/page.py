@@ -82,6 +82,10 @@ def _render_emulation_banner(rows: Sequence[Row]) -> str:
 
 
 def _render_table(table: Sequence[Sequence[str]], rows: Sequence[Row], css_class: str) -> str:
+    """Returns ``table`` as HTML, with the runs' labels as the first column. Only the labels are escaped.
+
+    ``table`` begins with its headings. ``rows`` supply the labels, and mark partial and faster runs.
+    """
     head, *body = table
     parts = [f"<div class=wide><table class={css_class}><tr><th>Run", *(f"<th>{name}" for name in head)]
     for row, cells in zip(rows, body, strict=True):
@@ -94,4 +98,5 @@ def _render_table(table: Sequence[Sequence[str]], rows: Sequence[Row], css_class
 
 
 def _escape_html(value: str) -> str:
+    """Returns the text sanitized and escaped for HTML."""
     return html.escape(sanitize(value))

@@ -57,7 +57,7 @@ class RunData(NamedTuple):
 
 
 def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
-    """Plots the cumulative distribution of TTFT, with one line per run."""
+    """Plots the cumulative distribution of TTFT, with one line per run. Failed requests are left out."""
     pyplot = _import_headless_pyplot()
     lines = []
     with pyplot.rc_context(_STYLE):
@@ -86,6 +86,8 @@ def timeline_plot(
     runs: Sequence[RunData], event_seconds: Mapping[str, Mapping[str, float]] | None = None
 ) -> RenderedPlot:
     """Plots each request's TTFT over its start time, and below that the hit share by tier, in a column per run.
+
+    Failed requests are marked at 0, and the points of a very long run are thinned out.
 
     ``event_seconds`` has, by a run's label, the named moments to mark in that run.
     """
@@ -183,6 +185,10 @@ def _mark_event(above: Any, below: Any, event: str, seconds: float) -> None:
 
 
 def _draw_hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
+    """Stacks each tier's share of all queried tokens over time, skipping intervals without queries.
+
+    Without any query, draws a notice instead.
+    """
     axes.set_ylim(0, 1.05)
     points = [p for p in timeline if p.get("looked_up")]
     if not points:
@@ -210,6 +216,7 @@ def _draw_hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
 
 
 def _import_headless_pyplot() -> Any:
+    """Switches matplotlib to the Agg backend and returns pyplot. Raises ``WorkloadError`` without matplotlib."""
     matplotlib = import_optional("matplotlib", PURPOSE)
     matplotlib.use("Agg")
     return import_optional("matplotlib.pyplot", PURPOSE)
@@ -221,7 +228,10 @@ def _add_legend_if_labelled(axes: Any) -> None:
 
 
 def _render_figure(figure: Any, runs: Sequence[RunData], name: str, title: str) -> RenderedPlot:
-    """Returns the figure as PNG and SVG, with the emulation notice if there is one, and closes the figure."""
+    """Returns the figure as PNG and SVG, with the emulation notice if there is one, and closes the figure.
+
+    ``runs`` only decide the notice. ``title`` is not drawn.
+    """
     pyplot = _import_headless_pyplot()
     try:
         with pyplot.rc_context(_STYLE):
@@ -243,6 +253,7 @@ def _run_color(number: int) -> str:
 
 
 def _format_seconds(seconds: float) -> str:
+    """Returns the number without a unit, with three decimals below 1 and otherwise two."""
     return f"{seconds:.2f}" if seconds >= 1 else f"{seconds:.3f}"
 
 

@@ -86,7 +86,7 @@ def _load_signature(run: Mapping[str, Any]) -> tuple[Any, ...]:
 
 
 def _build_row(result: Mapping[str, Any], number: int) -> Row:
-    """Returns a run's row of the comparison, with the speed-up fields left empty."""
+    """Returns a run's row of the comparison, with empty speed-up fields. ``number`` names a run without a label."""
     summary = result["summary"]
     tiers = result.get("tiers") or {}
 

@@ -116,7 +116,10 @@ def _format_speed_up(value: float | None) -> str:
 
 
 def align_columns(rows: Sequence[Sequence[str]], *, left: int = 1) -> list[str]:
-    """Returns the rows as lines of aligned columns: the first ``left`` left-aligned, the others right-aligned."""
+    """Returns the rows as lines of aligned columns: the first ``left`` left-aligned, the others right-aligned.
+
+    Control characters are escaped. Rows of unequal length raise ``ValueError``.
+    """
     lines = [""] * len(rows)
     for number, column in enumerate(zip(*rows, strict=True)):
         cells = [sanitize(cell).expandtabs() for cell in column]
@@ -137,7 +140,7 @@ def _display_width(text: str) -> int:
 
 
 def _join_lines(lines: Sequence[str]) -> str:
-    """Joins lines, escaping control characters in labels and server errors."""
+    """Joins lines, each with a final newline, escaping control characters in labels and server errors."""
     return "".join(f"{sanitize(line)}\n" for line in lines)
 
 

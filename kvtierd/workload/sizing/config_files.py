@@ -24,6 +24,8 @@ def read_config_figure(
 ) -> TokenFigure:
     """Returns the bytes per token by a model's config.json and quantisation files. ``path`` may be the directory.
 
+    The quantisation files are read only if ``dtype`` is ``None`` or "auto".
+
     Raises:
         WorkloadError: as ``figure_of_config``; ``sizing.unreadable``, ``sizing.config``.
     """

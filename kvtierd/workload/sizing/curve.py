@@ -96,6 +96,7 @@ class BlockTrace:
     """
 
     def __init__(self, *, rate: float | None = None, max_references: int = MAX_REFERENCES) -> None:
+        """Raises ``ValueError`` for a ``rate`` that is not above 0 and at most 1."""
         if rate is not None and not 0 < rate <= 1:
             raise ValueError(f"a sampling rate is above 0 and at most 1, not {rate}")
         self._rate_is_fixed = rate is not None
@@ -153,6 +154,7 @@ class BlockTrace:
             start = end
 
     def _forget_batches(self) -> None:
+        """Marks the store as empty. The array of hashes and the totals of the whole trace stay."""
         self._batch_lengths = []
         self._batch_countable = []
         self._stored_references = 0
@@ -257,6 +259,7 @@ class HitCurve:
 
     @property
     def distinct_blocks(self) -> int:
+        """The number of different blocks in the whole trace; an estimate if the trace was sampled."""
         return round(self.depths.distinct / self.rate)
 
     @property

@@ -65,7 +65,7 @@ def demand_bytes(*, requests: int, input_tokens: int, output_tokens: int, bytes_
     """Returns the bytes needed to keep all tokens of all requests at once, with nothing shared.
 
     Raises:
-        WorkloadError: ``sizing.demand``.
+        WorkloadError: ``sizing.demand``, for no requests, no input tokens, or negative output tokens.
     """
     for name, value, least in (
         ("--requests", requests, 1),
@@ -179,7 +179,10 @@ def _spread_hint(
 
 
 def resolve_thresholds(high: int | None, low: int | None) -> tuple[int, int]:
-    """Returns (evict_high, evict_low), with defaults for ``None``. Raises ``sizing.thresholds`` if invalid."""
+    """Returns (evict_high, evict_low), with defaults for ``None``. The default ``low`` follows ``high``.
+
+    Raises ``WorkloadError`` (``sizing.thresholds``) unless 0 < low < high <= ``MAX_EVICT_HIGH``.
+    """
     defaults = PoolSettings(dram=GIB)
     if high is None:
         high = defaults.evict_high
@@ -270,7 +273,10 @@ def _format_size_setting(size: int) -> str:
 
 
 def _render_pool_settings(pool: PoolSettings, comments: Sequence[str]) -> str:
-    """Returns the ``[pool]`` section as TOML, below the comment lines."""
+    """Returns a ``[pool]`` section as TOML, below the comment lines.
+
+    The section has only ``dram``, the two thresholds and, if above 1, ``holders``.
+    """
     lines = [f"# {line}" for line in comments]
     lines += ["[pool]", f'dram = "{_format_size_setting(pool.dram)}"  # of the whole host']
     if pool.holders > 1:

@@ -34,6 +34,8 @@ def read_log_figure(
 ) -> TokenFigure:
     """Returns the bytes per token that an engine's log, plain or compressed, shows. Bad lines only add a note.
 
+    Without ``cards``, an unreadable file raises the ``UsageError`` that asks for the cards.
+
     Raises:
         WorkloadError: as ``compute_figure``; ``dataset.unreadable``, ``dataset.encoding`` for a binary file,
             ``dataset.damaged``.

@@ -30,6 +30,8 @@ def query_pool_support(
 ) -> SizingSupport:
     """Returns the block size and caveats with which the driver's engine can use the pool for this model.
 
+    If the engine cannot use the pool, the result has only a caveat that says why.
+
     The result is empty if the driver cannot tell, or if no ``plugin`` is named and the model is not hybrid. Without a
     version, the caveats name versions with other block sizes. Raises ``PluginError`` if ``plugin`` is not installed.
     """

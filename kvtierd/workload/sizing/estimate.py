@@ -68,7 +68,7 @@ class SizeRequest:
 def estimate(request: SizeRequest) -> Estimate:
     """Computes the bytes per token and the pool size as far as possible, and writes the plot if requested.
 
-    The error of a later step is returned in ``failure``.
+    The error of a later step is returned in ``failure``. A trace without a source of bytes is sized in tokens.
 
     Raises:
         KvtierError: The request is incomplete, or nothing could be computed.
@@ -293,7 +293,10 @@ def _size_for_trace(
 def _size_and_record_pool(
     request: SizeRequest, kv_bytes: int, block_bytes: float, why: str, result: Estimate
 ) -> PoolSize:
-    """Sizes the pool for ``kv_bytes``, stores the pool and its notes in ``result``, and returns the pool."""
+    """Sizes the pool for ``kv_bytes``, stores the pool and its notes in ``result``, and returns the pool.
+
+    ``block_bytes`` decides the room above ``evict_high``, and ``why`` becomes a comment in the settings.
+    """
     result.pool_bytes = kv_bytes
     engine_cards = request.cards or next((figure.cards for figure in result.figures if figure.cards), 1)
     result.pool = size_pool(

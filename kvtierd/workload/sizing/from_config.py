@@ -129,7 +129,7 @@ def figure_of_config(
 def _hybrid_block_tokens(sizes: LayerSizes, tensor: int, given: int | None) -> int:
     """Returns a hybrid model's block size, which vLLM enlarges until a layer's KV is as large as a layer's state.
 
-    A given size above 128 is returned unchanged.
+    A given size above 128 is returned unchanged. Otherwise the block grows in steps of ``given``, or of 128.
     """
     step = given or _ASCEND_BLOCK_TOKENS
     if step > _ASCEND_BLOCK_TOKENS:  # enlarged already, by a rule that differs between versions
@@ -175,6 +175,10 @@ def _attention_layer_cache(
 
 
 def _mla_layer_cache(model: TextModel, dtype: str, tensor: int) -> _LayerCache:
+    """Returns what an MLA layer caches per token, with a copy on each of ``tensor`` cards.
+
+    A quantised ``dtype`` applies only to the latent; the rotary part keeps 16 bits.
+    """
     rank, rope = latent_shape(model)
     element_bytes = ELEMENT_BYTES[dtype]
     notes = []
@@ -192,6 +196,7 @@ def _mla_layer_cache(model: TextModel, dtype: str, tensor: int) -> _LayerCache:
 
 
 def _indexer_layer_cache(model: TextModel, tensor: int) -> _LayerCache:
+    """Returns what an indexer layer caches per token, always as bf16, with a copy on each of ``tensor`` cards."""
     dim = indexer_dim(model)
     note = "the sparse attention's indexer keys count as bf16, as on Ascend; an 8-bit indexer needs about half of that part"
     return _LayerCache(dim * 2, tensor, f"indexer: {{}} layers x {dim} x bf16", (note,))

@@ -47,7 +47,7 @@ class EngineLog:
         self.lines = 0
 
     def add(self, text: str) -> None:
-        """Parses one or more whole lines of the log, and keeps the start-up lines among them."""
+        """Parses one or more whole lines of the log, and keeps the last ``MAX_START_LINES`` start-up lines."""
         text = text.replace("\xa0", " ")
         if "\r" in text:  # JSON records with old line ends; other carriage returns keep their line's prefix
             text = text.replace("}\r{", "}\n{")
@@ -136,7 +136,11 @@ class EngineLog:
         return dataclasses.replace(best, notes=(*best.notes, *notes))
 
     def _starts_by_source(self, engine: str | None) -> dict[str, list[LoggedStart]]:
-        """Returns the logged starts by container, pod or unit, limited to ``engine`` if given. Raises if none match."""
+        """Returns the logged starts by container, pod or unit, limited to ``engine`` if given.
+
+        ``engine`` is a source, a start's label, a pid, or a part of a source's name. Raises ``WorkloadError`` if the
+        log has no start, and ``UsageError`` if no start matches.
+        """
         lines: dict[str, list[StartLine]] = {}
         for line in self._start_lines:
             lines.setdefault(line.writer.source, []).append(line)
@@ -191,7 +195,10 @@ def _start_label(source: str, start: LoggedStart, starts: list[LoggedStart]) -> 
 
 
 def _select_latest_starts(starts: list[LoggedStart]) -> tuple[list[LoggedStart], str]:
-    """Returns the last completed start with the starts that overlap it, and a remark on any others (else "")."""
+    """Returns the last completed start with the starts that overlap it, and a remark on any others (else "").
+
+    Incomplete starts count only if no start is complete.
+    """
     ended = [start for start in starts if start.has_ended]
     if not ended:
         ended = starts
@@ -267,7 +274,7 @@ def figure_of_metrics(
         replicas: Data-parallel engines whose capacity the scrape adds up (vLLM).
 
     Raises:
-        WorkloadError: ``sizing.metrics``: no driver knows it, or it says nothing of the cache.
+        WorkloadError: ``sizing.metrics``: no driver knows it, or it says nothing of the cache; ``sizing.no-memory``.
     """
     reasons: list[str] = []
     figures: list[TokenFigure] = []

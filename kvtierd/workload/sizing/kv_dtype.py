@@ -58,7 +58,7 @@ class CacheDtype:
 def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping[str, Any]]) -> CacheDtype:
     """Returns the KV cache's data type: ``given``, else the quantisation's, else the model's (bf16 for fp32).
 
-    ``files`` are the quantisation files by name.
+    ``files`` are the quantisation files by name. "auto" counts as not given, and a model without a type gives bf16.
 
     Raises:
         WorkloadError: ``sizing.dtype``.

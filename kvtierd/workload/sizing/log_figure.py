@@ -57,6 +57,9 @@ class LogFigureCalculator:
     def compute(self, given_cards: int | None, given_block_tokens: int | None) -> TokenFigure:
         """Returns the figure, without bytes if no memory is logged. Call it only once, since the notes accumulate.
 
+        The log's own numbers win over the given cards and block size. Raises ``WorkloadError`` if the cache is empty or
+        of unknown capacity, and ``UsageError`` if the cards are needed and unknown.
+
         ``_derive_capacity`` adds to ``_facts`` what ``_add_conditions`` reads, so it has to run first.
         """
         card_bytes = self._derive_card_bytes()
@@ -106,7 +109,8 @@ class LogFigureCalculator:
     def _derive_card_bytes(self) -> int:
         """Returns the KV memory of the smallest worker, or 0 if none is logged. May add notes and conditions.
 
-        Raises ``WorkloadError`` if the log says that no memory is left.
+        If the number of blocks was overridden, only the used share counts. Raises ``WorkloadError`` if the log says
+        that no memory is left.
         """
         workers = max(self._facts.cards or 1, sum(line.sizes.kv_tokens is not None for line in self._lines))
         worker_bytes = []

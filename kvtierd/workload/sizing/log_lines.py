@@ -57,7 +57,10 @@ class LineOrigin:
 
 
 def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
-    """Yields the lines that contain a marker, in order. Many times faster than a test of each line."""
+    """Yields the lines that contain a marker, in order and with their line breaks. No marker may be empty.
+
+    This is many times faster than a test of each line.
+    """
     # A set, since a line may have several markers. No marker may be empty, or its search would never end.
     spans = set()
     for marker in markers:
@@ -70,7 +73,11 @@ def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
 
 
 def plain_lines(line: str) -> Iterator[str]:
-    """Yields a line's text without JSON wrapping, colours, log tags and quoted requests, split at line breaks."""
+    """Yields a line's text without JSON wrapping, colours, log tags and quoted requests, split at line breaks.
+
+    Empty parts are dropped, and long parts cut to ``MAX_LINE_CHARACTERS``. Each part gets the prefix of its container
+    or unit, if there is one.
+    """
     prefix, text = _unwrap_json_record(line)
     for part in re.split(r"[\r\n]+", text):
         if part:
@@ -111,6 +118,10 @@ def _journal_source(line: str, journal: re.Match[str]) -> str:
 
 
 def parse_line_origin(line: str) -> LineOrigin:
+    """Returns who wrote the line, by the first 1024 characters. Fields that the line does not show stay empty.
+
+    Of several process prefixes, the innermost is the writer and the others are ``parents``.
+    """
     head = line[:1024]
     processes = list(_PROCESS.finditer(head))
     rank = _SGLANG.search(head)

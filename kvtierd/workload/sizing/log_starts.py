@@ -96,6 +96,7 @@ class LoggedStart:
         return self._parents | self.pids
 
     def _has_other_parent(self, writer: LineOrigin) -> bool:
+        """Returns whether both writer and start have known parents, and no parent of the writer belongs to the start."""
         return bool(writer.parents and self._parents) and not writer.parents & self.pids_with_parents
 
     def is_foreign_process(self, writer: LineOrigin) -> bool:

@@ -89,7 +89,10 @@ class Estimate:
         return document
 
     def _sources_dict(self, best: TokenFigure) -> dict[str, Any]:
-        """Returns the JSON fields of the best figure, plus the lists "sources" and "engines"."""
+        """Returns the JSON fields of the best figure, plus the lists "sources" and "engines".
+
+        If ``best`` is from a log or metrics, the bytes per token of all figures are rounded to integers.
+        """
         # A measured figure has no fractions that mean anything.
         is_measured = best.source in {"log", "metrics"} and best.bytes_per_token is not None
 
@@ -148,6 +151,7 @@ def _trace_dict(traced: TraceResult, *, in_tokens: bool) -> dict[str, Any]:
 
 
 def _pool_dict(pool: PoolSize) -> dict[str, Any]:
+    """Returns the pool's JSON fields, without plan and notes. "pool_bytes" is the KV cache, not the capacity."""
     return {
         "pool_bytes": pool.kv_bytes,
         "dram_bytes": pool.dram_bytes,

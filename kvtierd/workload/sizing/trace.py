@@ -184,7 +184,10 @@ def _count_backwards(requests: Iterator[R], facts: TraceFacts) -> Iterator[R]:
 
 
 def _group_by_session(requests: Iterator[TraceRequest]) -> Iterator[list[TraceRequest]]:
-    """Groups each request with the turns of its session that follow it without a time of their own."""
+    """Groups each request with the turns of its session that follow it directly, without a time of their own.
+
+    An empty input gives one empty group.
+    """
     turns: list[TraceRequest] = []
     for request in requests:
         follows = request.session and request.timestamp_seconds is None
@@ -212,6 +215,8 @@ def _tokenize_prompts(
 ) -> Iterator[bytes]:
     """Yields the prompt of each request of the conversation, with the chat history, as four bytes per token.
 
+    Without ``encode``, each UTF-8 byte is a token. If ``facts.form`` is a chat form, each message includes its role.
+
     A conversation with token ids yields just those ids, and is counted in ``facts``.
     """
     if conversation.token_ids:
@@ -233,6 +238,7 @@ def _tokenize_prompts(
 
 
 def _pack_integers(typecode: Literal["I", "Q"], numbers: Iterable[int]) -> bytes:
+    """Returns the numbers as native unsigned integers. Negative and oversized numbers wrap around."""
     try:
         return array.array(typecode, numbers).tobytes()
     except OverflowError:

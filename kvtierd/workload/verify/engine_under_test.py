@@ -55,6 +55,7 @@ def miss_memory_seconds(driver: EngineDriver, argv: Sequence[str]) -> float:
 
 
 def find_engine(name: str, units: Sequence[Unit]) -> Unit | None:
+    """Returns the engine among ``units`` with this unit id, unit name or engine name, or ``None``."""
     engines = {unit.id: unit for unit in units if unit.kind == "engine"}
     with contextlib.suppress(UsageError):
         return engines[resolve_unit(name, list(engines))]

@@ -48,6 +48,9 @@ async def prove_handover(
 ) -> HandoverProof:
     """Sends a new prompt through the gateway, and returns how much of it the decode engines' counters show as computed.
 
+    Engines with a bootstrap handover are not scraped. Raises ``WorkloadError`` if the counters do not show the request
+    in time.
+
     Raises:
         KvtierError: there is no decode engine of the model, or the gateway or an engine does not answer.
     """
@@ -101,7 +104,10 @@ def _parse_prompt_token_count(body: bytes) -> int:
 
 
 async def _scrape_prompt_counters(urls: Sequence[str], driver: EngineDriver) -> tuple[int, int]:
-    """Scrapes the engines, and returns their total prompt tokens computed and their total received."""
+    """Scrapes the engines, and returns their total prompt tokens computed and their total received.
+
+    ``urls`` are without /metrics. Raises ``WorkloadError`` if the driver cannot read the metrics.
+    """
     pairs = []
     for url in urls:
         text = await fetch_text(f"{url}/metrics", timeout_seconds=SCRAPE_SECONDS)

@@ -212,9 +212,9 @@ class _Verification:
             self._record_fault(judge_again(again))
 
     async def _run_cold_step(self) -> VerifyStep:
-        """Runs the cold step. If the engine refuses the prompt, shortens it for all steps and retries, or raises.
+        """Runs the cold step. If the engine refuses the prompt, shortens it for all steps and retries.
 
-        A retry needs status 400 or 413, and a known token limit that leaves at least ``MIN_LENGTH`` characters.
+        Raises ``EngineRefusedError`` unless the status is 400 or 413 and a known token limit allows ``MIN_LENGTH``.
 
         The prompt is shortened only after a refusal, since only the engine knows its number of tokens.
         """
@@ -453,7 +453,10 @@ class _Verification:
         return sample.l3_written_tokens - (self._written_before or 0)
 
     async def _run_step(self, name: StepName) -> VerifyStep:
-        """Sends the prompt once, then records and returns the step. A "restored" step replaces an earlier attempt."""
+        """Sends the prompt once, then records and returns the step. A "restored" step replaces an earlier attempt.
+
+        Raises ``WorkloadError`` if the driver cannot read the answer.
+        """
         self.current_step = name
         self._say(f"asking: {name}")
         before = await self._scrape()
@@ -529,7 +532,10 @@ class _Verification:
         return HttpCall(path="/v1/completions", body=body)
 
     async def _fetch_served_model(self) -> tuple[str, int]:
-        """Returns the first listed model's name and token limit, which adapters share. An unknown limit is 0."""
+        """Returns the first listed model's name and token limit, which adapters share. An unknown limit is 0.
+
+        Raises ``WorkloadError`` if the engine lists no model.
+        """
         body = await self._subject.send_request(
             HttpCall(method="GET", path="/v1/models"), timeout_seconds=10.0
         )

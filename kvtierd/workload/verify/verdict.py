@@ -67,7 +67,7 @@ def judge_cold(cold: VerifyStep) -> VerifyFault | None:
 
 
 def judge_warm(warm: VerifyStep) -> VerifyFault | None:
-    """Returns a fault unless the repeated prompt came from L1, and from no other tier."""
+    """Returns a fault unless L1 served any part of the repeated prompt, and no other tier did."""
     tokens = warm.tokens
     if _is_l1_count_unknown(tokens):
         return _tiers_unreported_fault(tokens)
@@ -102,7 +102,10 @@ def is_enough_restored(wanted: int, restored: VerifyStep) -> bool:
 
 
 def judge_restored(wanted: int, restored: VerifyStep, context: RestoreContext) -> VerifyFault | None:
-    """Returns a fault unless the prompt came from L3 after L1 and L2 were emptied. The text is judged separately."""
+    """Returns a fault unless L3 served 90 % of the ``wanted`` tokens, and the emptied L1 and L2 served none.
+
+    ``context`` only chooses the diagnosis. The text is judged separately.
+    """
     tokens = restored.tokens
     if tokens.l1:
         return VerifyFault(
@@ -182,7 +185,7 @@ def judge_text_without_l1(cold: VerifyStep, restored: VerifyStep) -> VerifyFault
 
 
 def judge_again(again: VerifyStep) -> VerifyFault | None:
-    """Returns a fault unless L1 served the prompt after L3 had restored it."""
+    """Returns a fault unless L1 served any part of the prompt after L3 had restored the prompt."""
     if not again.tokens.l1:
         return VerifyFault(
             "not-in-l1-again",
