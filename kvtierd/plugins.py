@@ -204,7 +204,10 @@ def required_driver_members(api_version: int) -> tuple[str, ...]:
 
 
 def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...] = ()) -> None:
-    """Raises ``PluginError`` if the driver lacks a required member or is written for an unsupported API."""
+    """Raises ``PluginError`` if the driver lacks a required member or is written for an unsupported API.
+
+    ``members``, if given, replace those that an engine driver must have.
+    """
     version = getattr(driver, "api_version", API_VERSION)
     missing = [name for name in members or required_driver_members(version) if not hasattr(driver, name)]
     if missing:

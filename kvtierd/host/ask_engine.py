@@ -47,7 +47,10 @@ def accepted_forms(action: argparse.Action) -> list[str]:
 
 
 def describe_option(action: argparse.Action, names: list[str], deprecated: bool) -> dict[str, Any]:
-    """Returns the ``EngineOption`` fields of an argparse action."""
+    """Returns the ``EngineOption`` fields of an argparse action, without those that do not apply.
+
+    A default is kept only if it is a string, number or boolean. A removed option is not also marked as deprecated.
+    """
     option: dict[str, Any] = {"names": names}
     if action.nargs != 0:
         option["accepts"] = accepted_forms(action)
@@ -122,6 +125,8 @@ def find_package_files(path: str) -> Iterator[str]:
 
 def fingerprint_files(paths: list[str]) -> dict[str, Any]:
     """Returns each path's SHA-256 under ``fingerprints``, and the files' times under ``modified_ns``.
+
+    A path has the form ``package/file.py``. A file that is not installed gets the fingerprint "".
 
     The times tell when a cached answer is outdated.
     """
@@ -203,6 +208,7 @@ def possible_dict_keys(node: ast.AST) -> list[Any]:
 
 
 def is_config_variable(node: ast.AST) -> bool:
+    """Returns whether the node is a variable or attribute whose name ends in "config"."""
     name: str = getattr(node, "id", "") or getattr(node, "attr", "")
     return name.endswith("config")
 

@@ -153,6 +153,7 @@ def system_program(view: HostView, name: str) -> str:
 
 
 def _block_major_minor(node: Path) -> str:
+    """Returns the device's "MAJOR:MINOR". Raises ``OSError`` if ``node`` is no block device."""
     status = node.stat()
     if not stat.S_ISBLK(status.st_mode):
         raise OSError("it is not a block device")
@@ -172,6 +173,7 @@ def _locate_device(view: HostView, name: str) -> tuple[str, str]:
 
 
 def _size_bytes(view: HostView, sysfs: str) -> int:
+    """Returns the device's capacity; 0 if sysfs does not tell."""
     return (view.integer(f"{sysfs}/size") or 0) * SECTOR_BYTES
 
 

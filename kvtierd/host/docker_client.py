@@ -70,6 +70,7 @@ class ContainerState(NamedTuple):
 
 
 def _run_subprocess(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
+    """Runs the command in its own session and captures its text. A timeout raises, but an exit code does not."""
     return subprocess.run(
         argv,
         stdin=subprocess.DEVNULL,
@@ -141,7 +142,7 @@ class DockerClient:
         )
 
     def image(self, name: str) -> tuple[str, dict[str, str]]:
-        """Returns the id and the environment of an image that is on this host."""
+        """Returns the id and the environment of an image. Raises ``HostError`` if the image is not on this host."""
         details = self.inspect("image", name)
         entries = (entry.partition("=") for entry in (details.get("Config") or {}).get("Env") or ())
         return details["Id"], {variable: value for variable, _, value in entries}
@@ -156,7 +157,10 @@ class DockerClient:
                 raise
 
     def inspect(self, kind: str, name: str) -> dict[str, Any]:
-        """Returns the parsed output of ``docker KIND inspect NAME``, for a container or an image."""
+        """Returns the first object that ``docker KIND inspect NAME`` prints, for a container or an image.
+
+        Raises ``HostError`` if there is no such object, or the output is not like docker's.
+        """
         output = self.call(kind, "inspect", name).stdout
         try:
             details: dict[str, Any] = json.loads(output)[0]

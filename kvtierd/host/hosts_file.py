@@ -68,6 +68,7 @@ def _split_lines(data: bytes) -> list[bytes]:
 
 
 def _has_name(line: bytes, name: str) -> bool:
+    """Returns whether the lower-case ``name`` is one of the line's host names, in any case and outside a comment."""
     words = line.partition(b"#")[0].lower().split()
     return name.encode() in words[1:]
 
@@ -112,6 +113,7 @@ def check_writable(path: Path = HOSTS_FILE) -> None:
 
 
 def _read_hosts_file(path: Path) -> bytes:
+    """Returns the content. Raises ``HostError`` if the file is missing, unreadable, irregular or above ``MAX_BYTES``."""
     try:
         with path.open("rb") as stream:
             if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
@@ -154,7 +156,7 @@ def _read_extended_attributes(path: Path) -> dict[str, bytes]:
 
 
 def _write_in_place(path: Path, before: bytes, after: bytes) -> None:
-    """Writes from the first differing byte on, and restores the old content on failure (a full disk)."""
+    """Writes from the first differing byte on. On ``OSError`` (a full disk), restores the old content and re-raises."""
     shorter = min(len(before), len(after))
     start = next((i for i in range(shorter) if before[i] != after[i]), shorter)
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)

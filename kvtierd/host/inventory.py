@@ -244,6 +244,7 @@ def _with_physical_ids(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]
 
 
 def _with_numa_node(view: HostView, npu: Npu) -> Npu:
+    """Returns the die with the NUMA node of its PCI device, read from sysfs; unchanged if that is unknown."""
     if npu.bus_id is None:
         return npu
     node = view.integer(f"{_PCI}/{npu.bus_id.lower()}/numa_node")

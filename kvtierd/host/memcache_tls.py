@@ -93,6 +93,7 @@ def _system_library_directories() -> tuple[str, ...]:
 
 
 def _read_source(source: Path) -> bytes:
+    """Returns the file's content. Raises ``HostError`` if the file is unreadable or larger than ``MAX_BYTES``."""
     try:
         with open(source, "rb", opener=opener) as stream:
             data = stream.read(MAX_BYTES + 1)

@@ -53,6 +53,8 @@ async def inspect_path(
 ) -> PathAnswer:
     """Returns a path's status or error number, and with ``with_text`` its text, as a child process reads them.
 
+    The text is cut at ``MAX_TEXT_BYTES``, and is "" for anything but a regular file.
+
     Raises ``HostError`` if the path does not answer within ``seconds``, by default ``LOOK_SECONDS``.
 
     ``ids`` are a uid, gid and groups in place of those of ``user``. ``root`` is the directory that stands for ``/``.

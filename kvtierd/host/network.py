@@ -98,6 +98,7 @@ def _with_process_name(owner: PortOwner) -> PortOwner:
 
 
 def _nic_from_files(view: HostView, name: str) -> Nic:
+    """Returns the interface's state and speed from sysfs, without addresses. The state "unknown" counts as up."""
     here = f"/sys/class/net/{name}"
     speed = view.integer(f"{here}/speed")
     return Nic(

@@ -156,6 +156,8 @@ def _remove_files_of_killed_callers() -> None:
 def _with_output(result: CommandResult, files: _CommandFiles) -> CommandResult:
     """Returns systemd-run's result with the command's output from the files.
 
+    Output above the limit is truncated, and the exit code is then ``None``.
+
     systemd-run ends with the command's exit code, and prints only complaints of its own.
     """
     if result.error:

@@ -111,6 +111,7 @@ def _model_code_files(configurations: list[Path], files: list[Path]) -> list[Pat
 
 
 def _read_weight_map(index: Path) -> dict[str, object]:
+    """Returns the index's ``weight_map``; empty if the file is missing or malformed."""
     try:
         return dict(json.loads(_read_text_if_regular(index))["weight_map"])
     except (ValueError, LookupError, TypeError):
@@ -118,6 +119,7 @@ def _read_weight_map(index: Path) -> dict[str, object]:
 
 
 def _read_text_if_regular(file: Path) -> str:
+    """Returns the text, cut at ``MAX_HEADER_BYTES`` characters; "" for anything but a regular file."""
     if not file.is_file():  # a pipe would never open
         return ""
     with file.open(encoding="utf-8", errors="replace") as opened:

@@ -24,7 +24,10 @@ def read_model_cache(config_json: str) -> ModelCache:
 
 
 def describe_cache(model: TextModel, *, tensor_parallel: int = 1, element_bytes: float = 2.0) -> ModelCache:
-    """Returns the kind of the model's cache. Raises ``WorkloadError`` if its layers are not understood."""
+    """Returns the kind of the model's cache. Raises ``WorkloadError`` if its layers are not understood.
+
+    Only a recurrent model gets ``sizes``, which are all that ``tensor_parallel`` and ``element_bytes`` affect.
+    """
     layers = set(layer_kinds(model))
     if layers.isdisjoint({"state", "both"}):
         return ModelCache(kind="window" if "window" in layers else "full", family=model.name)

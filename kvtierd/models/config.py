@@ -73,11 +73,17 @@ class TextModel:
         return None
 
     def optional_int(self, *names: str, minimum: int = 1) -> int | None:
-        """Returns the first of these fields that is set, or ``None``. Raises ``WorkloadError`` if it is implausible."""
+        """Returns the first of these fields that is set, else its class default, else ``None``.
+
+        Raises ``WorkloadError`` if the value is implausible.
+        """
         return self.check_dimension(" or ".join(names), self.get(*names), minimum)
 
     def required_int(self, *names: str) -> int:
-        """Returns the first of these fields that is set. Raises ``WorkloadError`` unless it is a plausible dimension."""
+        """Returns the first of these fields that is set, else its class default.
+
+        Raises ``WorkloadError`` if there is neither, or the value is no plausible dimension.
+        """
         value = self.optional_int(*names)
         if value is None:
             raise self.field_error(f"{' or '.join(names)} is missing")

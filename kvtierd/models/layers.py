@@ -67,6 +67,7 @@ def layer_kinds(model: TextModel) -> list[Layer]:
 
 
 def _layer_count(model: TextModel) -> int:
+    """Returns the number of layers; LongCat's count twice. Raises ``WorkloadError`` if the number is missing."""
     if model.name == "longcat_flash":
         return 2 * model.required_int("num_layers")  # two attention blocks in each
     listed = model.get(*_PATTERNS)
@@ -144,7 +145,10 @@ def _per_layer_entries(model: TextModel, field: str, count: int) -> list[str] | 
 
 
 def indexer_layers(model: TextModel, count: int) -> list[int]:
-    """Returns the indexes of the layers that have an indexer of their own."""
+    """Returns the indexes of the layers, of ``count`` in all, that have an indexer of their own.
+
+    Raises ``WorkloadError`` if the configuration's list has unknown entries or the wrong length.
+    """
     if not model.kind.indexer:
         return []
     fields = _LATENT_INDEXER_FIELDS if model.kind.latent else _SPARSE_INDEXER_FIELDS
@@ -227,6 +231,8 @@ def latent_shape(model: TextModel) -> tuple[int, int]:
 
 def state_part_bytes(model: TextModel, tensor_parallel: int) -> tuple[int, int]:
     """Returns the sizes of a recurrent layer's (convolution inputs, state matrix) over all cards, as in vLLM.
+
+    ``tensor_parallel`` matters only for Mamba2, which has at least one group on each card.
 
     Raises ``WorkloadError`` if a field is missing or the family has no recurrent layers.
     """

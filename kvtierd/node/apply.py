@@ -271,7 +271,7 @@ class SettingsApplier:
         The settings file is not read again. The adjustments are saved before the host is changed.
 
         Raises:
-            KvtierError: as ``reload`` does; nothing has changed then.
+            KvtierError: as ``reload`` does. Adjustments and files are then restored, unless the plan is already in force.
         """
         async with self._reload_lock:
             node = self.node
@@ -644,6 +644,7 @@ class SettingsApplier:
         return running
 
     def _describe_change(self, new: _CandidatePlan, changed_files: list[str]) -> pb.ReloadReply:
+        """Returns the changes that ``new`` brings. A running engine whose ``config`` file was edited counts as stale."""
         running = self._running_digests(new.plan)
         edited = sorted(running.keys() & new.edited)
         reply = describe_change(
@@ -661,6 +662,10 @@ class SettingsApplier:
         return reply
 
     def _record_applied_settings(self, new: _CandidatePlan, stale_units: Sequence[str]) -> None:
+        """Records the candidate's settings as in force, and which running units are stale or await a resize.
+
+        Saves nothing.
+        """
         node = self.node
         plan = new.plan
         digests_before = {unit.id: unit.digest for unit in node.plan.units} if node.plan else {}

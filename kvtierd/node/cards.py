@@ -52,6 +52,10 @@ class _CardReading:
     gone_pids: frozenset[int]
 
     def is_fresh(self, now_unix_seconds: float) -> bool:
+        """Returns whether the reading may still serve a start.
+
+        A failed reading, without any card's health, lasts longer.
+        """
         limit_seconds = FRESH_SECONDS if any(npu.health for npu in self.npus) else FAILED_FRESH_SECONDS
         return 0 <= now_unix_seconds - self.ended_unix_seconds < limit_seconds
 

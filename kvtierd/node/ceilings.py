@@ -58,7 +58,10 @@ def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: 
 
 
 def local_pool(node: Node) -> LocalPool:
-    """Returns this node's ceilings, and whether pool members and the MetaService run here."""
+    """Returns the ceilings of this node's plan, and whether pool members and the MetaService are running here now.
+
+    Without a plan, any running unit counts as a member, and the ceilings come from ``mmc-local.conf``.
+    """
     running = node.supervisor.running_digests()
     if node.plan is None:
         return LocalPool(_read_ceilings_from_conf(node) if running else None, members_run=bool(running))

@@ -84,7 +84,9 @@ def sync_files(files: tuple[FileSpec, ...], *, dry_run: bool = False) -> list[st
 
 
 def make_directories(settings: Settings, plan: NodePlan) -> None:
-    """Creates the directories that units write to, owned by each unit's user.
+    """Creates MemCache's log directory and each engine's state directory, owned by the unit's user.
+
+    The user also gets the subdirectories that hold an engine's generated files.
 
     Raises:
         HostError: an unknown user, or a directory that cannot be made.
@@ -154,7 +156,9 @@ def save_plan(settings: Settings, plan: NodePlan) -> None:
 
 
 def is_stored_plan_newer(settings: Settings, settings_file: Path) -> bool:
-    """Returns whether the plan was stored after the last change to the settings file and its drop-ins."""
+    """Returns whether the plan was stored after the last change to the settings file and its drop-ins; false on an
+    error.
+    """
     directory = settings_file.parent / DROP_IN_DIRECTORY  # it changes when a drop-in is removed
     sources = [settings_file, *drop_ins(settings_file), *([directory] if directory.is_dir() else [])]
     try:

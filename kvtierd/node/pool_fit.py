@@ -42,7 +42,9 @@ class PoolFit:
         self._error = ""
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
-        """Returns a copy of the heartbeat's facts that says whether pool members and the MetaService run here."""
+        """Returns a copy of the heartbeat's facts that says whether pool members and the MetaService are running here
+        now.
+        """
         local = local_pool(self._node)
         return dataclasses.replace(facts, members_run=local.members_run, meta_runs=local.meta_runs)
 
@@ -132,7 +134,10 @@ class PoolFit:
 
 
 def _has_ceilings(pool: PoolPlan, ceilings: Ceilings | None) -> bool:
-    """Returns whether the pool is planned with these ceilings; for ``None``, with the ceilings of its settings."""
+    """Returns whether the pool is planned with these ceilings; for ``None``, with the ceilings of its settings.
+
+    A ``rank_bytes`` of 0 stands for the size of one provider.
+    """
     if ceilings is None:
         return pool.next_ceilings is None
     # It is 0 for a node before 0.3, whose limit is the size of one provider.

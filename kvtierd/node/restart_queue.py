@@ -161,7 +161,7 @@ class RestartQueue:
         return [restart for restart in waiting if (restart.unit, restart.requester) == (unit, requester)]
 
     def drop(self, unit: str, why: str) -> None:
-        """Drops all requests for a unit, also those that have begun."""
+        """Marks all pending requests for a unit as dropped, also those that have begun."""
         for restart in self.requests:
             if restart.unit == unit and restart.is_pending:
                 restart.mark_ended("dropped", why)
@@ -176,6 +176,7 @@ class RestartQueue:
         return {unit.group for unit in running if unit is not None and unit.group}
 
     def pending(self) -> list[Restart]:
+        """Returns the requests that are waiting or running, in order of arrival."""
         return [r for r in self.requests if r.is_pending]
 
     def is_awaiting_turn(self) -> bool:

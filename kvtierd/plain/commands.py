@@ -85,14 +85,17 @@ class PlainCommand:
         return "meta" if self.unit.kind == "meta" else unit_name(self.unit.id)
 
     def has_in_argv_or_env(self, path: str) -> bool:
+        """Returns whether ``path`` is a substring of any argument, or of any variable's value."""
         return any(path in word for word in (*self.argv, *self.env.values()))
 
     def replace_text(self, old: str, new: str) -> None:
+        """Replaces the text in the arguments and the variables' values, but not in the container's options."""
         self.argv = [word.replace(old, new) for word in self.argv]
         self.env = {name: value.replace(old, new) for name, value in self.env.items()}
 
 
 def make_plain_command(unit: UnitSpec, node: PlainNode) -> PlainCommand:
+    """Returns the unit's command without kvtierd's wrapper, launcher and home; an engine gets a fixed identity."""
     settings = node.unit_settings(unit)
     if settings.runner == "docker":
         command = _unwrap_container(unit, node)

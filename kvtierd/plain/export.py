@@ -69,7 +69,10 @@ def export_scripts(
 
 
 def _resolve_new_directory(target: Path) -> str:
-    """Returns the target's path without links, which MemCache refuses. Raises if it exists or has unsafe characters."""
+    """Returns the target's path without links, which MemCache refuses. Creates nothing.
+
+    Raises ``HostError`` if the target exists, and ``UsageError`` if its path has unsafe characters.
+    """
     directory = os.path.realpath(target)
     if os.path.lexists(target) or os.path.lexists(directory):
         raise HostError(
@@ -179,7 +182,7 @@ def _find_preloads(node: PlainNode) -> dict[str, str]:
 
 
 def _write_directory(contents: ScriptDirectory) -> None:
-    """Creates the directory with all its contents, or else nothing."""
+    """Creates the directory with all its contents, or else leaves nothing and raises ``HostError``."""
     umask = os.umask(0o022)  # units of other users must reach their files
     try:
         Path(contents.path).mkdir()
@@ -199,6 +202,7 @@ def _write_directory(contents: ScriptDirectory) -> None:
 
 
 def _fill_directory(contents: ScriptDirectory) -> None:
+    """Creates the files, links and subdirectories. Each secret file gets a new secret in place of its placeholder."""
     for file in contents.files:
         Path(file.path).parent.mkdir(parents=True, exist_ok=True)
         content = file.content.replace(SECRET_MARK, new_secret()) if file.secret else file.content

@@ -124,6 +124,7 @@ def compare_with_guide(
 def _format_engine_differences(
     command: PlainCommand, driver: BoundedDriver, redactor: Redactor
 ) -> Iterator[str]:
+    """Yields a table of the engine's differences from the guide; a sentence if ``driver`` cannot parse the command."""
     argv = redactor(command.argv)
     try:
         imported = driver.import_command(EngineCommand(argv=tuple(argv), keep_store=True))

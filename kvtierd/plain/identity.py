@@ -18,6 +18,7 @@ _IDENTITY: Final = r"fixed-[0-9a-f]{24}"
 
 
 def make_fixed_identity(keys: KeyPlan | None) -> str:
+    """Returns ``fixed-HASH`` from the plan's paths and options, without its link and version 1. Reads no file."""
     inputs = keys.model_dump(exclude={"link", "version_1"}) if keys else None
     return f"fixed-{short_hash(inputs)}"
 

@@ -33,7 +33,10 @@ def quote(text: str) -> str:
 
 
 def make_script(directory: str, name: str, purpose: Sequence[str], lines: Sequence[str]) -> FileSpec:
-    """Returns a script that only its owner can read, since not every secret can be recognised."""
+    """Returns a script that only its owner can read, since not every secret can be recognised.
+
+    ``purpose`` becomes the leading comment, and ``lines`` run under ``set -e``.
+    """
     comments = [f"# {line}" for line in purpose]
     head = ["#!/bin/bash", *comments, f"{ORIGIN_PREFIX}{directory}", "set -e", ""]
     return FileSpec(path=f"{directory}/{name}.sh", mode="0700", content="\n".join((*head, *lines, "")))
@@ -93,6 +96,7 @@ class _ShellWords:
 
 
 def _format_chown_lines(command: PlainCommand, node: PlainNode) -> Iterator[str]:
+    """Yields the lines that give the unit's user its directories and private files; none without a user."""
     unit = command.unit
     if unit.user is None:
         return

@@ -8,7 +8,10 @@ from kvtierd.settings import Settings
 
 
 def reduce_settings(settings: Settings, directory: str) -> Settings:
-    """Returns the settings without the parts that need the daemon, and with all paths in the directory."""
+    """Returns the settings without the parts that need the daemon, and with state and logs in the directory.
+
+    Gateway, endpoint, SSDs, MemCache's TLS, host alias, patches and ``l3_switch`` go. A cluster gets a fixed master.
+    """
     paths = {"state": directory, "logs": f"{directory}/logs"}
     changes: dict[str, object] = {
         "node": settings.node.model_copy(update={"patch_engines": False}),

@@ -223,7 +223,10 @@ def docker_client_env(toolchain: Toolchain, env: Mapping[str, str]) -> dict[str,
 
 
 def _env_options(env: Mapping[str, str]) -> list[str]:
-    """Returns docker's options that give the container these variables, most of them by name only."""
+    """Returns docker's options that give the container these variables, most of them by name only.
+
+    PATH, HOME, LD_* and the like are passed with their values. PATH loses the system's directories.
+    """
     options = []
     for name, value in sorted(env.items()):
         if name == "PATH":
@@ -331,7 +334,10 @@ def exec_argv(
 
 
 def wrapper_options(argv: Sequence[str]) -> dict[str, str]:
-    """Returns the docker wrapper's options in a unit's command, also an older release's; empty without wrapper."""
+    """Returns the docker wrapper's options in a unit's command, also an older release's; empty without wrapper.
+
+    The names keep their dashes. Of a repeated option, only the last value is kept.
+    """
     if _WRAPPER not in argv:
         return {}
     words = argv[argv.index(_WRAPPER) + 1 :]

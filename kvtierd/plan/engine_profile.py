@@ -94,7 +94,10 @@ class EngineProfile(Record):
         return [name for name in names if name.startswith(written)]
 
     def has(self, name: str) -> bool | None:
-        """Returns whether the engine takes this option; ``None`` is unknown."""
+        """Returns whether the engine takes this option; ``None`` is unknown.
+
+        An option that is marked as removed gives false.
+        """
         option = self.option(name)
         return None if not self.options else option is not None and not option.removed
 
@@ -162,7 +165,10 @@ def argument_problems(
 
 
 def option_values(words: Sequence[str], profile: EngineProfile) -> Iterator[tuple[str, list[str]]]:
-    """Yields each option of a command line as (name with its dashes, values)."""
+    """Yields each option of a command line as (name with its dashes, values).
+
+    ``profile`` completes abbreviations. ``--a.key 1`` and the words before the first option are skipped.
+    """
     return _parse_options(words, {name: option for option in profile.options for name in option.names})
 
 

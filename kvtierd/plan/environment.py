@@ -52,6 +52,8 @@ def is_same_version(written: str, installed: str) -> bool:
 def find_memcache_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | None:
     """Returns the host's MemCache that the settings name, else the first that works, else the first broken one.
 
+    For a MetaService in a container, the named runtime and interpreter are ignored, and any wheel counts.
+
     Returns ``None`` if the inventory lacks the named installation, or has none at all.
     """
     # For a container the settings name what is in the image. The host's MemCache is then only for engines.

@@ -657,7 +657,8 @@ class NodePlan(Record):
     def as_json_values(self, *, for_old_clients: bool = False) -> dict[str, Any]:
         """Returns the plan as JSON values, without unused fields, since release 0.1.0 refuses unknown ones.
 
-        ``for_old_clients`` also leaves out what a node with settings of that release has too.
+        Secrets are not masked, and failover plans are left out. ``for_old_clients`` also leaves out ``_NEW_FIELDS``,
+        which even a node with settings of that release has.
         """
         unused = {name for name in ("extra_holders", "pending_bytes") if not getattr(self.pool, name)}
         if not for_old_clients:
@@ -665,5 +666,8 @@ class NodePlan(Record):
         return self.model_dump(mode="json", exclude=_NEW_FIELDS | {"pool": unused | _NEW_FIELDS["pool"]})
 
     def shown(self) -> Self:
-        """Returns a copy that may leave the host: secrets in environments, command lines and messages are masked."""
+        """Returns a copy that may leave the host: secrets in environments, command lines and messages are masked.
+
+        The copy has no failover plans.
+        """
         return self.model_validate(redact(self.model_dump(mode="json")))

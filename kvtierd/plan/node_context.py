@@ -100,7 +100,7 @@ class NodeContext:
         return start
 
     def _master_name(self, current_master: str | None) -> str:
-        """Returns the node that runs the MetaService; "" while none is known."""
+        """Returns this node if standalone, else ``current_master``, else [cluster] master, else ""."""
         if self.standalone:
             return self.name
         return current_master or self.settings.cluster.master or ""

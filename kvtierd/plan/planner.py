@@ -162,7 +162,10 @@ def _run_planning_pass(
     fixed_pool: PoolPlan | None = None,
     skipped_engines: AbstractSet[str] = frozenset(),
 ) -> tuple[NodePlan, dict[str, int]]:
-    """Plans the node with ``ranks`` assumed for each engine. Returns the plan and the drivers' corrected ranks."""
+    """Plans the node with ``ranks`` assumed for each engine. Returns the plan and the drivers' corrected ranks.
+
+    ``fixed_pool`` replaces the configured pool. Remarks and ports collect in ``node``, so each pass needs a new one.
+    """
     check_devices(node.engines, node.inventory, node.remarks, emulated=node.emulated)
     if node.settings.has_pool:
         pool, adjustments = _plan_node_pool(node, ranks, fixed_pool)

@@ -99,7 +99,10 @@ def meta_unit(
     tls: HttpTls | None = None,
     kill_silent_after_seconds: float | None = None,
 ) -> UnitSpec:
-    """Builds the unit of the MetaService, by wheel or by run package, on the host or in a container."""
+    """Builds the unit of the MetaService, by wheel or by run package, on the host or in a container.
+
+    ``tls`` is only for the health probe.
+    """
     argv, env = launcher.build_command(
         toolchain,
         name=META_ID,
@@ -166,7 +169,12 @@ def pool_unit(
     ssd: SsdPlan | None = None,
     ssd_failures: Mapping[str, int] | None = None,
 ) -> UnitSpec:
-    """Builds the unit of a pool holder: a LocalService in a process of its own that contributes DRAM and disks."""
+    """Builds the unit of a pool holder: a LocalService in a process of its own that contributes DRAM and disks.
+
+    ``dram_bytes`` and ``tls`` only lengthen the deadline to join, and ``hugepages`` only adds a container's mount.
+    ``ssd_failures`` enters the digest, so that a holder that outlived a disk becomes stale. ``name`` defaults to the
+    die.
+    """
     name = name or str(die)
     devices = () if emulated else (die,)
     device = die if emulated else launcher.device_number_in_holder(die)

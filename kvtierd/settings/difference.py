@@ -167,7 +167,10 @@ def _is_section(value: object) -> bool:
 
 
 def _to_setting_value(name: str, value: Any, redact: Redactor) -> SettingValue:
-    """Returns the value as JSON with secrets masked, together with a digest of the unmasked value."""
+    """Returns the value as JSON with secrets masked, together with a digest of the unmasked value.
+
+    ``name`` only tells whether the value is a secret.
+    """
     # ``default`` is for TOML's dates, which an engine's args may hold.
     exact = json.dumps(value, sort_keys=True, default=str)
     shown = json.dumps(redact({name: value})[name], ensure_ascii=False, default=str)

@@ -47,5 +47,8 @@ class _MappingEnvSource(EnvSettingsSource):
 
 
 def environment_values(environment: Mapping[str, str]) -> dict[str, Any]:
-    """Returns the settings in ``KVTIERD_*`` variables as nested dictionaries. Lists and tables are read as JSON."""
+    """Returns the settings in ``KVTIERD_*`` variables as nested dictionaries, not validated.
+
+    Lists and tables are read as JSON. A variable of an unknown section is ignored.
+    """
     return dict(_MappingEnvSource(environment)())

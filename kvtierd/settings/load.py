@@ -100,7 +100,10 @@ def load_settings(file: Path, environment: Mapping[str, str] | None = None) -> S
 
 
 def load_contents(file: Path, contents: Mapping[Path, bytes]) -> Settings:
-    """Loads settings like ``load_settings``, but takes the file and its drop-ins from ``contents``."""
+    """Loads settings like ``load_settings``, but takes the file and its drop-ins from ``contents``.
+
+    The process's environment still applies. Raises ``InvalidSettingsError``.
+    """
     settings, problems = _load_and_validate(file, sorted(contents.keys() - {file}), None, contents=contents)
     if settings is None or problems:
         raise InvalidSettingsError(problems)
@@ -263,6 +266,7 @@ def _build_settings(values: dict[str, Any], environment: Mapping[str, str]) -> S
 
 
 def _deep_merge(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
+    """Returns the tables merged recursively, with ``above`` winning. Lists are replaced whole, also that of engines."""
     merged = dict(below)
     for key, value in above.items():
         earlier = merged.get(key)
@@ -443,7 +447,10 @@ def _key_path(loc: tuple[str | int, ...]) -> KeyPath:
 def _explain_error(
     detail: ErrorDetails, merged: _MergedFiles, environment: Mapping[str, str]
 ) -> SettingsProblem:
-    """Turns an error of pydantic into a problem with its origin, a message for operators and a hint."""
+    """Turns an error of pydantic into a problem with its origin, a message for operators and a hint.
+
+    ``merged`` and ``environment`` only tell the origin; a variable for the key wins over the files.
+    """
     path = _key_path(detail["loc"])
     field, parent = field_at(path)
     file, line = merged.origin(_entry_path(detail["loc"]))
@@ -523,6 +530,7 @@ def _did_you_mean_hint(key: str, known: frozenset[str] | set[str]) -> str:
 
 
 def _format_toml_value(value: object) -> str:
+    """Returns an example's value as inline TOML. Texts are quoted but not escaped."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, str):

@@ -21,8 +21,8 @@ _PART = re.compile(r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'""")
 def key_lines(text: str) -> dict[Path, int]:
     """Returns the line numbers (from 1) of every table header and key, by path.
 
-    Array tables count: the second ``[[engine]]`` is ``("engine", 1)``. Keys inside inline tables are found at the
-    line of the key that holds them.
+    Array tables count: the second ``[[engine]]`` is ``("engine", 1)``. Keys inside inline tables get no entry;
+    ``line_of`` finds them at the line of the key that holds them.
     """
     return _scan_lines(text.split("\n"))[0]
 
@@ -75,6 +75,7 @@ def line_of(lines: dict[Path, int], path: Path) -> int | None:
 
 
 def _split_dotted_key(dotted: str) -> Path:
+    """Splits a key at the dots outside quotes, and removes the quotes."""
     return tuple(part.strip("\"'") for part in _PART.findall(dotted))
 
 

@@ -104,6 +104,7 @@ def _is_table_of_texts(table: KeyPath) -> bool:
 
 
 def _format_toml_string(text: str) -> str:
+    """Returns the text in double quotes, or in single quotes where that avoids escapes."""
     if re.search(r'["\\]', text) and "'" not in text and text.isprintable():
         return f"'{text}'"
     return json.dumps(text, ensure_ascii=False)
@@ -200,7 +201,10 @@ class _LineRewriter:
         return name, (*table, *parts)
 
     def _rewrite_pair(self, table: KeyPath, *, nested: bool) -> str:
-        """Consumes a setting, a pasted option or an exported variable, and returns it as ``key = value``."""
+        """Consumes a setting, a pasted option or an exported variable, and returns it as ``key = value``.
+
+        An option without a value becomes ``true``. Unless ``nested``, a null such as ``None`` raises ``_UnclearError``.
+        """
         # Skips the dashes of a pasted option (--max-model-len 8192), or the "export" of a pasted variable.
         is_option = table[-1:] == ("args",) and self._accept(r"-+(?=\w)")
         if is_option or self._accept(r"export\s+(?=\w)"):
@@ -216,7 +220,10 @@ class _LineRewriter:
         return f"{name} = {self._rewrite_value(path, nested=nested)}"
 
     def _rewrite_value(self, path: KeyPath, *, nested: bool) -> str:
-        """Consumes a value, and returns it as TOML for the type that the schema has at ``path``."""
+        """Consumes a value, and returns it as TOML for the type that the schema has at ``path``.
+
+        ``nested``: the value is within a list or inline table. Raises ``_UnclearError``, also for a multi-line string.
+        """
         kind = type_at(path)
         if len(path) > MAX_DEPTH or self._peek("\"\"\"|'''"):
             raise _UnclearError
@@ -257,7 +264,10 @@ class _LineRewriter:
         return text.rstrip()
 
     def _rewrite_inline_table(self, path: KeyPath) -> str:
-        """Consumes the rest of a table after its opening brace, and returns the whole table as TOML."""
+        """Consumes the rest of a table after its opening brace, and returns the whole table as TOML.
+
+        Raises ``_UnclearError`` if the table does not end on this line.
+        """
         pairs = []
         while not self._accept(r"\}"):
             if self._peek("$|#"):
@@ -268,7 +278,10 @@ class _LineRewriter:
         return "{ " + ", ".join(pairs) + " }"
 
     def _rewrite_string(self, path: KeyPath, end: str) -> str:
-        """Consumes a quoted text, and returns it as a TOML string. Outside args and env, paste marks are removed."""
+        """Consumes a quoted text, and returns it as a TOML string. ``end`` is the pattern that must follow the text.
+
+        Outside args and env, paste marks are removed, and look-alike signs become ASCII except in absolute paths.
+        """
         quote = self._expect(".")[1]
         valid = _STRING.match(self._written, self._position - 1)
         text = (
@@ -287,7 +300,10 @@ class _LineRewriter:
         return _format_toml_string(text)
 
     def _read_mistyped_string(self, quote: str, end: str) -> str:
-        """Consumes a text with curly, unequal, unescaped or unclosed quotes, and returns it without quotes."""
+        """Consumes a text with curly, unequal, unescaped or unclosed quotes, and returns it without quotes.
+
+        ``end`` is the pattern that must follow the text. Raises ``_UnclearError`` if the text's end is in doubt.
+        """
         self.reasons.append("text needs a pair of straight quotes")
         start = self._position
         # JSON whose own quotes are not escaped: "{"a": 1}".
@@ -314,7 +330,10 @@ class _LineRewriter:
         raise _UnclearError("check the quotes on this line")
 
     def _rewrite_bare_value(self, path: KeyPath, end: str) -> str:
-        """Consumes a value without quotes, and returns it as a TOML number, boolean or string."""
+        """Consumes a value without quotes, up to the pattern ``end``, and returns a TOML number, boolean or string.
+
+        Raises ``_UnclearError`` if the value is missing or ambiguous, has a ``$``, or begins with ``~``.
+        """
         match = self._expect(rf"[^#,;\]}})].*?{end}", "the value is missing")
         word = match[1]
         kind = type_at(path)
@@ -336,7 +355,11 @@ class _LineRewriter:
         return _format_toml_string(word if word.isascii() else self._written[match.start(1) :][: len(word)])
 
     def _rewrite_number_or_boolean(self, word: str, kind: type) -> str | None:
-        """Returns the word as a TOML literal, or ``None`` if it is text. Raises ``_UnclearError`` if it is ambiguous."""
+        """Returns the word as a TOML literal, or ``None`` if it is text. Raises ``_UnclearError`` if it is null or
+        ambiguous.
+
+        For ``bool``, yes, no, on and off count too. For ``int``, a trailing % is dropped.
+        """
         if _parse_toml_literal(word) is not None:
             return word
         if word in {"None", "null", "NULL", "nil"}:

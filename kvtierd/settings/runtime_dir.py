@@ -148,4 +148,5 @@ def settings_fingerprint(file: Path) -> str:
 
 
 def _is_spelled_like(word: str, name: str) -> bool:
+    """Returns whether the word, in any case, is ``name`` or a likely typo of it."""
     return bool(difflib.get_close_matches(word.lower(), [name], cutoff=0.7))

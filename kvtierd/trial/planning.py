@@ -68,7 +68,10 @@ def derive_settings(
     route: Route,
     full: bool,
 ) -> Settings:
-    """Returns the settings of one trial pool. ``ports`` are free ones, one for each of ``PORT_SETTINGS``."""
+    """Returns the settings of one trial pool. ``ports`` are free ones, one for each of ``PORT_SETTINGS``.
+
+    Cluster, gateway, SSDs, TLS and engines outside the pool are dropped. ``full`` keeps the planned size.
+    """
     engines = _derive_engines(settings, plan)
     rdma_address = settings.node.rdma_address or reachable_address(settings, plan.node)
     node = {"name": plan.node, "series": plan.series, "rdma_address": rdma_address}
@@ -106,7 +109,10 @@ def list_untried(settings: Settings, plan: NodePlan, *, full: bool) -> list[str]
 def plan_trial(
     settings: Settings, inventory: Inventory, toolchain: Toolchain, node_plan: NodePlan
 ) -> NodePlan:
-    """Plans the result of ``derive_settings``. The units are in the order of their start."""
+    """Plans the result of ``derive_settings``. The units are in the order of their start.
+
+    ``node_plan`` serves as the planner's ``earlier`` plan. Refusals are not raised.
+    """
     # The planner calls no other member of a driver whose engine serves no HTTP.
     driver = cast("EngineDriver", _RankDriver(settings))
     plan = make_plan(settings, inventory, {_DRIVER: driver}, toolchain, earlier=node_plan)

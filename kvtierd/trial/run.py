@@ -215,6 +215,7 @@ def _check_not_refused(plan: NodePlan) -> None:
 
 
 def _prepare_files_and_homes(pool: _TrialPool) -> None:
+    """Writes the pool's files and the rank script, makes directories and homes, and prepares any emulation."""
     settings, plan = pool
     if plan.emulated:
         prepare_emulation(settings)

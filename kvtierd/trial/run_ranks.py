@@ -59,12 +59,14 @@ class BlockCopier:
         store.register_buffer(self._address, BUFFER_BYTES)
 
     def write(self, key: str) -> None:
+        """Puts the key's own content into the pool, with retries. Raises ``RankError`` if that fails."""
         self._buffer[:BLOCK_BYTES] = make_block(key)
         code = self._copy_with_retries(self._store.batch_put_from, key, HOST_TO_POOL)
         if code != 0:
             raise RankError(f"the block {key} could not be written ({code})")
 
     def read_and_compare(self, key: str) -> None:
+        """Reads the block, with retries. Raises ``RankError`` if that fails, or the bytes are not the key's."""
         self._buffer[:BLOCK_BYTES] = bytes(BLOCK_BYTES)
         code = self._copy_with_retries(self._store.batch_get_into, key, POOL_TO_HOST)
         if code != 0:
@@ -83,6 +85,7 @@ class BlockCopier:
 
 
 def join_pool(device: int) -> Any:
+    """Returns an initialised MemCache store. Raises ``RankError`` if the import or ``init`` fails."""
     try:
         from memcache_hybrid import DistributedObjectStore
     except Exception as error:  # some releases import torch, which raises all kinds

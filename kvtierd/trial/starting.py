@@ -97,7 +97,10 @@ async def _raise_if_exited(backend: UnitBackend, unit: UnitSpec) -> None:
 
 
 def explain_failure(unit: UnitSpec, outcome: str, end: ProcessExit, output: Sequence[str]) -> TrialUnitError:
-    """Returns the error of a failed unit: MemCache's first, or else what the supervisor would name. Pure."""
+    """Returns the error of a failed unit: MemCache's first, or else what the supervisor would name. Pure.
+
+    ``outcome`` follows the unit's name in the message. The error carries the last lines of ``output``, redacted.
+    """
     lines = [redact(line) for line in output]
     message = f"{unit_name(unit.id)} {outcome}"
     first = find_start_error(lines)

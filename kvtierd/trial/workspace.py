@@ -120,6 +120,7 @@ class Workspace:
             )
 
     def _read_record(self) -> TrialRecord:
+        """Returns the stored record; an empty one if the file is missing or damaged."""
         return self._file.load(TrialRecord.from_stored, TrialRecord())
 
     async def _stop_units(self) -> list[KvtierError]:

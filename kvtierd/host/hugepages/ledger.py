@@ -154,6 +154,7 @@ class HugepageLedger:
         self._entries = {entry.key: entry for entry in stored.entries} if stored and of_this_boot else {}
 
     def _save_entries(self, entries: dict[tuple[int, int | None], LedgerEntry]) -> None:
+        """Replaces all entries, on disk and then in memory. Raises ``StateError``."""
         self._file.write(
             _StoredLedger(boot_id=self.boot_id, entries=tuple(entries.values())).model_dump(mode="json")
         )

@@ -85,7 +85,7 @@ class HugepageManager:
             What was asked for and what is there now. Fewer pages than asked is not an exception: see ``is_complete``.
 
         Raises:
-            HugepageError: the kernel refuses outright (read-only, not root, no such size or node).
+            HugepageError: invalid counts, a busy ledger, or the kernel refuses (read-only, not root, no such size or node).
             StateError: the ledger cannot be used; the kernel was not touched.
         """
         wanted = _wanted_pages_by_pool(plan)
@@ -283,7 +283,10 @@ class HugepageManager:
     def _run_with_intent(
         self, entry: LedgerEntry, current: int, target: int, change: Callable[[], _Result]
     ) -> tuple[LedgerEntry, _Result]:
-        """Records the intent, runs ``change`` and records the outcome. Returns the new entry and the result."""
+        """Records the intent, runs ``change`` and records the outcome. Returns the new entry and the result.
+
+        The outcome is recorded even if ``change`` raises.
+        """
         intended = entry.model_copy(update={"intent": PageCountIntent(from_pages=current, to_pages=target)})
         self._ledger.put(intended)
         try:
@@ -331,7 +334,10 @@ def _pages_used_by_others(entry: LedgerEntry, counts: HugepageCounts, own_use: i
 
 
 def _wanted_pages_by_pool(plan: HugepagePlan) -> dict[tuple[int, int | None], int]:
-    """Returns the plan's pages by (page size, NUMA node or ``None``). Raises ``HugepageError`` for invalid counts."""
+    """Returns the plan's pages by (page size, NUMA node or ``None``), without pools of 0 pages.
+
+    Raises ``HugepageError`` if a count is negative, or the nodes' counts do not add up to the total.
+    """
     if any(pages < 0 for pages in (plan.pages, *plan.per_numa_node.values())):
         raise HugepageError("a number of hugepages cannot be negative", code="hugepages.plan")
     if plan.per_numa_node:

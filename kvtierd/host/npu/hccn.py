@@ -41,7 +41,10 @@ class CardPort(Record):
 
 
 def parse_conf(text: str) -> dict[int, CardAddress]:
-    """Returns the ``address_N`` and ``netmask_N`` lines by device. Of repeats the last counts, as for the driver."""
+    """Returns the ``address_N`` and ``netmask_N`` lines by device. Of repeats the last counts, as for the driver.
+
+    A device without a valid IP address is left out.
+    """
     values: dict[tuple[str, int], str] = {}
     for line in text.splitlines()[:MAX_LINES]:
         match = re.fullmatch(r"\s*(address|netmask)_(\d{1,3})\s*=\s*(\S+)\s*", line)
@@ -64,7 +67,7 @@ def parse_address(text: str, device: int) -> CardAddress | None:
 
 
 def parse_link(text: str) -> str | None:
-    """Returns ``UP`` or ``DOWN`` from the output of ``hccn_tool -i N -link -g``, or ``None``."""
+    """Returns the status in ``hccn_tool -i N -link -g`` in upper case, such as ``UP`` or ``DOWN``, or ``None``."""
     status = _labelled_value(text, "link status")
     return status.upper() if status else None
 

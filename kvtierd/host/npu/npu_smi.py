@@ -89,7 +89,7 @@ def parse_info(text: str) -> NpuReport:
 def parse_mapping(text: str) -> tuple[ChipMapping, ...]:
     """Parses ``npu-smi info -m`` into the logic id of each card and chip, without management chips (Mcu).
 
-    The result is empty if a row does not fit the header.
+    A row with neither a logic nor a physical id is dropped. The result is empty if a row does not fit the header.
     """
     header: list[str] = []
     rows: list[ChipMapping] = []
@@ -165,7 +165,10 @@ def npus_from_mapping(mapping: Iterable[ChipMapping]) -> tuple[Npu, ...]:
 
 
 def _parse_npu_tables(tables: Sequence[SmiTable], problems: list[str]) -> tuple[Npu, ...]:
-    """Returns the tables' dies, with a problem added if they exceed ``MAX_NPUS``. Raises ``_LayoutError``."""
+    """Returns the tables' first ``MAX_NPUS`` dies, and adds a problem if there are more. Raises ``_LayoutError``.
+
+    If device numbers repeat, all dies are numbered by position.
+    """
     entries: list[dict[str, str]] = []
     for table in tables:
         if not _has_columns(table, "name", "health"):
@@ -183,6 +186,10 @@ def _parse_npu_tables(tables: Sequence[SmiTable], problems: list[str]) -> tuple[
 
 
 def _parse_npu_entry(entry: dict[str, str], position: int) -> Npu:
+    """Returns the entry's die; ``position`` is its device number if no column has one.
+
+    Raises ``_LayoutError`` if the card's number is missing, or the health is not a word.
+    """
     card = _number_in_column(entry, "npu", "npuid")
     health = _none_if_placeholder(entry.get("health"))
     if card is None or (health is not None and not health.isalpha()):
@@ -206,7 +213,10 @@ def _parse_npu_entry(entry: dict[str, str], position: int) -> Npu:
 def _parse_process_tables(
     tables: Sequence[SmiTable], npus: Sequence[Npu]
 ) -> tuple[tuple[NpuProcess, ...], bool]:
-    """Returns the processes that can be read, and whether they are all that are listed, each with its memory."""
+    """Returns the processes that can be read, and whether they are all that are listed, each with its memory.
+
+    ``npus`` only tell whether cards have several dies, so that each process needs a chip number.
+    """
     process_tables = [table for table in tables if _has_columns(table, "processid")]
     if not process_tables:  # old releases print none
         return (), not any(table.rows for table in tables)
@@ -221,6 +231,7 @@ def _parse_process_tables(
 
 
 def _parse_process_entry(entry: dict[str, str], *, needs_chip: bool) -> NpuProcess | None:
+    """Returns the entry's process; ``None`` without a card or pid, or without a chip if ``needs_chip``."""
     card = _number_in_column(entry, "npu", "npuid")
     chip = _number_in_column(entry, "chip", "chipid")
     pid = _number_in_column(entry, "processid")
@@ -261,6 +272,7 @@ def _number_in_column(entry: dict[str, str], *headings: str) -> int | None:
 
 
 def _parse_unsigned(text: str | None) -> int | None:
+    """Returns the number if the text is one to nine digits, else ``None``."""
     return int(text) if text is not None and re.fullmatch(r"[0-9]{1,9}", text) else None
 
 

@@ -45,7 +45,7 @@ class SmiTable:
 
 
 def split_tables(lines: Iterable[str]) -> list[SmiTable]:
-    """Returns the tables in these lines.
+    """Returns the tables in these lines, without the title row and the rows that say "No running process".
 
     A header is a run of rows with several cells, none of which begins with a figure.
     """
@@ -87,6 +87,7 @@ def _headings_by_offset(cell: str) -> dict[int, str]:
 
 
 def _row_values_by_heading(header_row: list[str], row: list[str]) -> dict[str, str]:
+    """Returns the row's values by heading; none if the cells do not match the header's. A process name may hold "|"."""
     titles = [normalise_heading(cell) for cell in header_row]
     extra_cells = len(row) - len(header_row)
     if extra_cells > 0 and "processname" in titles:  # a process may have "|" in its name
@@ -101,6 +102,10 @@ def _row_values_by_heading(header_row: list[str], row: list[str]) -> dict[str, s
 
 
 def _cell_values_by_heading(headings: dict[int, str], cell: str) -> dict[str, str]:
+    """Returns the cell's values by heading; ``headings`` are keyed by their offset in the cell.
+
+    With too few or too many values, only those that begin right below a heading are kept.
+    """
     names = list(headings.values())
     ends_with_name = bool(names) and names[-1].endswith("name")  # of a chip or process: it may hold blanks
     values = cell.strip().split(maxsplit=len(names) - 1) if ends_with_name else _VALUE.findall(cell)

@@ -270,7 +270,7 @@ def cann_scripts(cann_home: str, env: Mapping[str, str]) -> list[str]:
 
 
 def _pin_version(cann_env: dict[str, str], cann_home: str) -> dict[str, str]:
-    """Returns the variables, pointed at ``cann_home``.
+    """Returns the variables, pointed at ``cann_home`` if that is a version below ``ascend-toolkit``; else unchanged.
 
     Up to CANN 8.3, all versions share one script, which names ``latest``.
     """
@@ -283,6 +283,8 @@ def _pin_version(cann_env: dict[str, str], cann_home: str) -> dict[str, str]:
 
 async def source_scripts(run: Run, scripts: Sequence[str], seconds: float) -> dict[str, str]:
     """Sources the scripts in bash, and returns the variables that they set; of search paths, the added entries.
+
+    Missing scripts are skipped. Empty and unchanged variables, and the shell's own, are left out.
 
     Raises:
         HostError: ``host.no-bash``, or ``host.cann-scripts`` when a script hangs or ends the shell.

@@ -160,8 +160,8 @@ def probe_run_package(view: HostView, home: str = DEFAULT_BINARY_HOME) -> Memcac
 def parse_set_env(text: str) -> dict[str, str]:
     """Returns the variables that a simple ``set_env.sh`` sets, without running it.
 
-    Understands ``[export] NAME=VALUE`` with ``$NAME`` and ``${NAME}`` of variables set above. Parts that need a
-    shell (command substitutions, unknown variables) become empty; list entries built from them are dropped.
+    Understands ``[export] NAME=VALUE`` with ``$NAME`` and ``${NAME}`` of variables set above. A line with a command
+    substitution is skipped, and a list entry with an unknown variable is dropped.
     """
     values: dict[str, str] = {}
     for line in text.splitlines()[:1000]:
@@ -207,7 +207,10 @@ def parse_probe(stdout: str) -> ProbeAnswer | None:
 def _wheel_problem(
     python: str, python_version: str, versions: Mapping[str, str], dirs: tuple[str, ...]
 ) -> str | None:
-    """Returns the fault and remedy if either wheel or MemCache's library directory is missing; else ``None``."""
+    """Returns the fault and remedy if either wheel or MemCache's library directory is missing; else ``None``.
+
+    ``python_version`` only shapes the text: an unsupported version alone is no problem.
+    """
     missing = [name for name in ("memcache_hybrid", "memfabric_hybrid") if name not in versions]
     if missing:
         pip_names = " ".join(name.replace("_", "-") for name in missing)

@@ -65,7 +65,7 @@ def emulation_root(settings: Settings) -> Path:
 
 
 def make_toolchain(settings: Settings) -> Toolchain:
-    """Returns the paths of kvtierd's own programs.
+    """Returns the paths of kvtierd's own programs, with the emulation, the container client and the gateway's user.
 
     It builds nothing, since the emulated driver's directory is known by its name.
     """
@@ -231,7 +231,10 @@ def _with_emulated_shm(inventory: Inventory, settings: Settings) -> Inventory:
 def installed_engines(
     asker: EnvironmentProber, plugins: PluginSet, inventory: Inventory, *, default_python: str
 ) -> list[Installation]:
-    """Returns the distinct installations of the settings' engines that can be asked for their options."""
+    """Returns the distinct installations of the settings' engines that can be asked for their options.
+
+    An engine without its package or a working plugin is left out. An image with a problem stays, marked unreachable.
+    """
     from kvtierd.host.software.engine_profiles import Installation
 
     installations: dict[tuple[str, str], Installation] = {}

@@ -59,7 +59,10 @@ async def with_model_facts(
 
 
 def _users_by_model_directory(settings: Settings) -> dict[str, str | None]:
-    """Maps each model directory, as written and as the host has it, to the user to read it as."""
+    """Maps each model directory, as written and as the host has it, to the user to read it as.
+
+    A model that is no absolute path is left out. The user of a container's model is ``None``.
+    """
     readers = {}
     for engine in (engine for engine in settings.engine if engine.model.startswith("/")):
         # A container's ``user`` runs only its client, and says nothing of what the engine may read.
@@ -72,6 +75,8 @@ def _users_by_model_directory(settings: Settings) -> dict[str, str | None]:
 async def _read_model_facts(
     directory: str, user: str | None, host: HostView, seconds: float | None
 ) -> _ModelFacts:
+    """Returns the model's kind of cache, and the file that marks the model as embedding; defaults for missing files."""
+
     async def read_model_file(name: str) -> str:
         path = f"{directory}/{name}"
         if not host.live:

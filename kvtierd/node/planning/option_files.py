@@ -29,7 +29,10 @@ async def with_option_files(
 
 
 async def _read_option_file(engine: EngineSettings, seconds: float | None) -> OptionFile:
-    """Reads and caches the engine's options, redacted; on an error, returns the last ones read with the problem."""
+    """Reads and caches the engine's options, redacted; on an error, returns the last ones read with the problem.
+
+    Options that are null, "" or [] are dropped. A relative path is a problem.
+    """
     path = path_on_host(engine.args["config"], engine.mounts)
     if not path.startswith("/"):
         return OptionFile(problem="its path is not absolute")

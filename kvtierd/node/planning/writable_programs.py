@@ -44,6 +44,8 @@ def with_program_warnings(plan: NodePlan) -> NodePlan:
 def _code_paths(unit: UnitSpec) -> Iterator[tuple[str, str]]:
     """Yields each path that the unit takes code from, with a phrase that says how.
 
+    Relative paths, and entries of search paths that do not exist, are skipped.
+
     kvtierd's own interpreter and PATH are left out, since they are trusted already.
     """
     program = without_emulation(unit.argv)[0]

@@ -112,7 +112,10 @@ def _compare_with_plan_in_force(
 def _describe_key_changes(
     node: Node, plan: NodePlan, changes: PlanChanges, differences: Sequence[SettingDifference]
 ) -> list[str]:
-    """Returns a sentence for each changed engine whose blocks get, or may get, new keys."""
+    """Returns a sentence for each changed engine whose blocks get, or may get, new keys.
+
+    ``differences`` only tell whether an engine's ``model`` has changed.
+    """
     changed_keys = {difference.key for difference in differences}
     sentences = []
     for unit in (*changes.stale_units, *changes.changed_down_units):

@@ -37,7 +37,10 @@ def renamed_engines(
 def describe_absent_replicas(
     node: str, stopping: Collection[str], workers: Sequence[pb.GatewayWorker]
 ) -> list[str]:
-    """Returns sentences on the engines that do not serve now and share model and role with a stopping engine."""
+    """Returns sentences on the engines that do not serve now and share model and role with a stopping engine.
+
+    ``stopping`` has unit ids on ``node``. Only a stopping engine that serves now counts.
+    """
     own = [worker for worker in workers if worker.node == node and worker.unit in stopping]
     sentences = []
     for model, role in sorted({(worker.model, worker.role) for worker in own if worker.state == "in"}):

@@ -91,7 +91,10 @@ class AppliedSettings:
         return names
 
     def changes(self, unit: str = "") -> list[AppliedChange]:
-        """Returns the last applied changes, oldest first; with ``unit``, only the differences that may concern it."""
+        """Returns the last applied changes, oldest first; with ``unit``, only the differences that may concern it.
+
+        A change that touched neither that unit's plan nor its ``[[engine]]`` table is left out.
+        """
         if not unit:
             return list(self._stored.changes)
         changes = []

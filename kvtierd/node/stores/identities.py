@@ -91,7 +91,7 @@ class IdentityStore:
 
     @property
     def unproven_loads(self) -> dict[str, UnprovenLoad]:
-        """The stored loads whose files have yet to be compared, by unit. Call ``save`` after changing the dict."""
+        """The live dict of the loads whose files have yet to be compared, by unit. Call ``save`` after changing it."""
         return self._stored.unproven
 
     def save(self) -> None:
@@ -174,7 +174,7 @@ class IdentityStore:
     ) -> UnitSpec:
         """Saves the identity of a start, makes the model's link if any, and returns ``spec`` with the identity in it.
 
-        If the weights are not known, the engine gets keys that no other has.
+        If the weights are not known, the engine gets keys that no other has. Raises ``UnitError`` if the link fails.
         """
         weights = started.weights if started.version == 1 else started.weights_v2
         shared = started.shared if started.version == 1 else started.shared_v2

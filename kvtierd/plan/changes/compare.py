@@ -38,6 +38,8 @@ def compare_plans(
 ) -> PlanChanges:
     """Returns the effect on units and cached blocks of applying ``after`` and restarting its stale units.
 
+    A follower's stale endpoint makes the node's running providers stale too.
+
     Args:
         before: The current plan, if there is one.
         after: The new plan.

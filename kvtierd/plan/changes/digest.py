@@ -17,7 +17,8 @@ def with_files_digest(
 ) -> UnitSpec:
     """Returns the unit with ``files_digest`` set, so that a changed file shows up as a changed unit.
 
-    Content that can change without a restart is not hashed.
+    Only the unit's own ``files`` count. Content that can change without a restart is not hashed: the endpoint's peers,
+    the keys that MemCache ``version`` reloads, and the master's URLs in ``direct``.
     """
 
     def content_to_hash(text: str) -> str:

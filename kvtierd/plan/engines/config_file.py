@@ -16,7 +16,7 @@ def kv_options_in(text: str, names: Collection[str]) -> dict[str, Any]:
 
     NAME.KEY is a key of a table. An option with the value "auto" is left out.
 
-    A file that is not understood counts whole, since any part of it may change KV.
+    A file that is not understood counts whole, as ``{"": text}``, since any part of it may change KV.
     """
     try:
         options = parse_option_file(text)

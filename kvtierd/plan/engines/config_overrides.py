@@ -131,6 +131,9 @@ def _value_as_words(value: Any) -> list[str]:
 
 
 def _format_option_value(name: str, texts: list[str]) -> str:
-    """Joins an option's words for a message, with secrets masked and cut after 80 characters."""
+    """Joins an option's words for a message, with secrets masked and cut after 80 characters.
+
+    ``name`` is not shown; it only tells whether the value is a secret.
+    """
     text = str(redact({name: " ".join(texts)})[name])
     return text if len(text) <= 80 else f"{text[:80]}..."

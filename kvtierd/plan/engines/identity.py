@@ -15,6 +15,7 @@ KEYS_MAY_CLASH = "engine.keys-may-clash"
 
 
 def short_hash(*values: object) -> str:
+    """Returns 24 hex digits of the SHA-256 of the values as JSON, with sorted keys. Other types count by their text."""
     return hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()[:24]
 
 

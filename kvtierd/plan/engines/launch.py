@@ -213,7 +213,10 @@ def _check_arguments(
 
 
 def _plan_http_calls(driver: EngineDriver, context: EngineContext, launch: EngineLaunch) -> EngineTalk:
-    """Asks the driver for the generation, flush and L3 requests. An engine without HTTP gets none."""
+    """Asks the driver for the generation, flush and L3 requests. An engine without HTTP gets none.
+
+    A flush or switch that the driver declines is recorded with the reason. A served name in the config file is used.
+    """
     if not launch.serves_http:
         return EngineTalk()
     names = served_names_in(args_in_effect(context, launch.argv))
@@ -305,7 +308,7 @@ def engine_unit(
     directories: tuple[str, ...] = (),
     resources: Resources = NO_RESOURCES,
 ) -> UnitSpec:
-    """Builds the unit specification of a planned engine.
+    """Builds the unit specification of a planned engine. The operator's ``ready_within`` replaces the deadline.
 
     ``after`` are the units that must be ready first. ``directories`` are kvtierd's own that a container must see.
     """

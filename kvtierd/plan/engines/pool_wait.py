@@ -56,7 +56,10 @@ def why_needs_pool(spec: UnitSpec, settings: Settings, driver: EngineDriver | No
 
 
 def spanned_nodes(spec: UnitSpec, settings: Settings, driver: EngineDriver | None) -> tuple[str, ...]:
-    """Returns the known nodes of a multi-host engine, its head first; empty for any other engine."""
+    """Returns the known nodes of a multi-host engine, its head first; empty for any other engine.
+
+    An engine that names no nodes gets those of the cluster, or ``("",)`` without a cluster.
+    """
     if _driver_options(driver, "multi_host_options").isdisjoint(spec.argv):
         return ()
     engine_nodes = next((engine.nodes for engine in settings.engine if engine.name == spec.name), ())
@@ -87,7 +90,9 @@ def _drop_options(
 ) -> tuple[str, ...]:
     """Returns ``argv`` without these options, except what ``value_to_keep`` leaves of their values.
 
-    If that function raises or hangs, nothing is dropped.
+    Each option's value is the next word; ``--name=value`` is not recognised.
+
+    If ``value_to_keep`` raises or hangs, nothing is dropped.
     """
     new_argv: list[str] = []
     words = iter(argv)

@@ -61,7 +61,10 @@ def _without_placement(table: Mapping[str, object]) -> dict[str, object]:
 
 
 def _normalize_value(value: object) -> object:
-    """Returns one form for a number and its text, or a table and its JSON. IPv4 addresses are masked."""
+    """Returns one form for a number and its text, or a table and its JSON. IPv4 addresses are masked.
+
+    Tables lose the entries that say where an engine runs.
+    """
     if isinstance(value, Mapping):
         return _without_placement(value)
     if isinstance(value, list | tuple):

@@ -40,7 +40,7 @@ GATEWAY_USER = "kvtier-gateway"  # the packages make it
 def plan_gateway(
     node: NodeContext, engines: Sequence[PlannedEngine]
 ) -> tuple[GatewayPlan | None, list[UnitSpec], list[FileSpec]]:
-    """Returns the gateway's plan (``None`` without [gateway]), and its unit and files if it runs on this node.
+    """Returns the gateway's plan (``None`` without [gateway]), and its unit and files if this node is to have one.
 
     Claims the gateway's ports, and adds notes and refusals to ``node``. A missing or failing driver gives no unit.
     """

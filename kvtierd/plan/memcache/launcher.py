@@ -98,7 +98,10 @@ class MemcacheLauncher:
         directories: tuple[str, ...] = (),
         stop_seconds: float,
     ) -> tuple[tuple[str, ...], dict[str, str]]:
-        """Returns the argv and complete environment of a unit that runs ``command``, on the host or in docker."""
+        """Returns the argv and complete environment of a unit that runs ``command``, on the host or in docker.
+
+        ``name`` is the unit's id. ``devices``, ``disks``, ``directories`` and ``stop_seconds`` matter only in docker.
+        """
         home = UnitHome(f"{self.homes}/{name}", self.start)
         env = home.extend_env(env)
         if self.container is None:

@@ -127,6 +127,8 @@ def fit_settings_to_release(
 ) -> PoolSettings:
     """Returns the pool's settings with a placement that this release supports, and notes the release's limits.
 
+    Holders over host_shm with MemCache 1.2.0 stay, with a note, although engines cannot join them.
+
     Adds a refusal if the settings demand pool holders and the release cannot have them.
     """
     if limits := [text for lifted_in, text in _LIMITS if _resolve_release(version) < lifted_in]:

@@ -170,7 +170,11 @@ def canonical_host(host: str) -> str:
 
 
 def allowed_engine_hosts(settings: Settings) -> dict[str, set[str]]:
-    """Returns the addresses at which the settings allow engines, for each node that is no witness."""
+    """Returns the addresses at which the settings allow engines, for each node that is no witness.
+
+    They are the peer's own, its ``engine_addresses``, and the ``host`` of each engine that names the node, unless that
+    host is loopback or a wildcard. A peer with a loopback address also gets 127.0.0.1.
+    """
     further = settings.gateway.engine_addresses if settings.gateway else {}
     hosts_by_node = {}
     for peer in settings.cluster.nodes:

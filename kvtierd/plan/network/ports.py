@@ -49,7 +49,7 @@ class PortPlan:
 
     @property
     def uses(self) -> tuple[PortUse, ...]:
-        """All claimed ports, in order."""
+        """All claimed ports, sorted by number."""
         return tuple(sorted(self._uses, key=lambda u: u.port))
 
     def is_free(self, port: int) -> bool:
@@ -57,7 +57,8 @@ class PortPlan:
         return port not in self._foreign_ports and all(use.port != port for use in self._uses)
 
     def claim(self, port: int, unit: str, purpose: str, *, address: str = "", setting: str = "") -> int:
-        """Claims and returns a port that is configured or fixed; a collision adds a refusal.
+        """Claims and returns a port that is configured or fixed; a collision adds a refusal, whose hint names
+        ``setting``.
 
         With ``address``, another process that listens on the port at a different address is no conflict.
         """

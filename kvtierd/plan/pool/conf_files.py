@@ -184,6 +184,7 @@ class MemcacheConf:
         return files
 
     def _file_in_conf_dir(self, name: str, content: str) -> FileSpec:
+        """Returns the specification of a file in the conf directory. Writes nothing."""
         return FileSpec(path=f"{self.directory}/{name}", content=content)
 
     def _render_endpoint_json(self) -> str:

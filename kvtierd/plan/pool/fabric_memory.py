@@ -35,7 +35,10 @@ def advised_pool_bytes(fabric_bytes: int) -> int:
 
 
 def note_fabric_memory(pool_bytes: int, fabric_bytes: int | None, version: str, remarks: Remarks) -> None:
-    """Notes the host's limit, with a code of its own if the pool exceeds it. ``fabric_bytes`` is ``None`` if unknown."""
+    """Notes the host's limit, with a code of its own if the pool exceeds it. ``fabric_bytes`` is ``None`` if unknown.
+
+    There is always exactly one note. ``version`` only decides whether the note mentions ``mfcli``.
+    """
     scan = ". mfcli mem scan shows how much of it is free" if has_mfcli(version) else ""
     if fabric_bytes is None:
         remarks.note(

@@ -185,7 +185,10 @@ def _format_rank_count(count: int) -> str:
 def _choose_world_size(
     pool: PoolSettings, ranks: int, spare_ranks: int, growth: int, nodes: int, remarks: Remarks
 ) -> int:
-    """Returns [pool] world_size, with a refusal if it is too small; else a power of two with room to grow."""
+    """Returns [pool] world_size, with a refusal if it is too small; else a power of two with room to grow.
+
+    The counts of ranks are per node. ``spare_ranks`` and ``growth`` enlarge only the default.
+    """
     needed = ranks * nodes
     if pool.world_size is not None:
         if pool.world_size < needed:
@@ -442,7 +445,10 @@ def check_memory(
 def note_low_available_memory(
     pool: PoolSettings, planned: PoolPlan, inventory: Inventory, remarks: Remarks, *, ssd_bytes: int
 ) -> None:
-    """Adds a note if a pool without hugepages does not fit now. It is no refusal: the memory may be free by the start."""
+    """Adds a note if a pool without hugepages would leave the host less than its reserve of the memory available now.
+
+    It is no refusal: the memory may be free by the start.
+    """
     needed_bytes = total_pool_bytes(planned) + ssd_bytes
     available_bytes = inventory.memory_available_bytes
     reserve_bytes = host_reserve_bytes(pool, inventory.memory_total_bytes)

@@ -102,7 +102,8 @@ def _with_extra_holders_that_fit(pool: PoolPlan, budget_bytes: int) -> PoolPlan:
 def pending_notes(pool: PoolPlan, *, older_peers: bool = False) -> list[str]:
     """Describes what of the settings is not in force yet, and what brings it.
 
-    ``older_peers``: a node before 0.3 is a member, which would bring the old ceilings back after a restart.
+    ``older_peers`` leaves out the note on new ceilings: a member before 0.3 would bring the old ones back after a
+    restart.
     """
     notes = []
     if pool.pending_bytes:

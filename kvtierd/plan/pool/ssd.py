@@ -34,7 +34,7 @@ def plan_ssd(node: NodeContext, pool: PoolPlan, holders: Sequence[str]) -> SsdPl
     Args:
         node: The planning pass.
         pool: This node's pool.
-        holders: The unit ids of all its holders, also of those that were added later.
+        holders: The unit ids of all its holders, also added ones; used only for a note on those without a disk.
     """
     if problem := _why_not_supported(node, pool):
         node.remarks.refusals.append(problem)

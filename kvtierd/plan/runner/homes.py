@@ -76,7 +76,8 @@ class UnitHome:
     def find_relative_path(self, words: Sequence[str]) -> str | None:
         """Returns the first path in these arguments that is relative to the start directory, or ``None``.
 
-        That is the directory in which the unit runs without a home.
+        That is the directory in which the unit runs without a home. A path has a slash or a dot, and begins with ".",
+        ".." or an entry of that directory. A served name or an adapter's name that begins with a dot is skipped.
         """
         for before, word in itertools.pairwise(("", *words)):
             # An imported model or adapter keeps its old relative path as its name.

@@ -249,6 +249,7 @@ def _collision_hint(plan: NodePlan, first: str, second: str, npu: Npu) -> str:
 
 
 def _describe_device_range(devices: set[int]) -> str:
+    """Returns "no devices", "device N", or "devices LOWEST to HIGHEST" regardless of gaps."""
     if not devices:
         return "no devices"
     ordered = sorted(devices)
