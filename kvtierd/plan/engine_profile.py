@@ -94,10 +94,7 @@ class EngineProfile(Record):
         return [name for name in names if name.startswith(written)]
 
     def has(self, name: str) -> bool | None:
-        """Returns whether the engine takes this option; ``None`` is unknown.
-
-        An option that is marked as removed gives false.
-        """
+        """Returns whether the engine takes this option; ``None`` is unknown."""
         option = self.option(name)
         return None if not self.options else option is not None and not option.removed
 

@@ -19,8 +19,5 @@ class Remarks:
         self.notes.append(Note(code=code, message=message))
 
     def refuse(self, code: str, message: str, hint: str = "") -> None:
-        """Adds an error that prevents the plan from being applied.
-
-        Does not raise, so planning goes on.
-        """
+        """Adds an error that prevents the plan from being applied."""
         self.refusals.append(Refusal(code=code, message=message, hint=hint))
