@@ -181,7 +181,10 @@ class _BundleCollector:
         self.parts.append(BundlePart(name, len(data)))
 
     def write(self, output: Path) -> int:
-        """Writes the manifest and the parts to a new archive of mode 0600, and returns its size in bytes."""
+        """Writes the manifest and the parts to a new archive of mode 0600, and returns its size in bytes.
+
+        Raises ``OSError`` if ``output`` exists or cannot be written.
+        """
         listing = f"Secrets are ***; {PROMPTS_WARNING}.\n\n" + "".join(
             f"{part.size_bytes:>10}  {part.name}{f'  NOT THERE: {part.problem}' if part.problem else ''}\n"
             for part in self.parts
@@ -208,7 +211,10 @@ class _BundleCollector:
         return [result.as_dict() for result in results]
 
     async def _read_settings_files(self) -> str:
-        """Returns the text of the settings file and its drop-ins, and the names of the ``KVTIERD_`` variables."""
+        """Returns the text of the settings file and its drop-ins, and the names of the ``KVTIERD_`` variables.
+
+        The text is not redacted yet. Raises ``KvtierError`` without a settings file.
+        """
         file = self._context.settings_file
         if file is None:
             raise KvtierError("there is no settings file")
@@ -218,7 +224,10 @@ class _BundleCollector:
         return "\n".join([*texts, f"# ---- variables that are set: {', '.join(variables) or 'none'}", ""])
 
     async def _fetch_plan(self) -> Any:
-        """Returns the daemon's plan as JSON values, or a locally made plan if asking the daemon fails."""
+        """Returns the daemon's plan as JSON values, or a locally made plan if asking the daemon fails.
+
+        Without a local plan, the ``KvtierError`` of that request is raised.
+        """
         try:
             return json.loads((await asyncio.to_thread(self._client.get_plan, all_fields=True)).plan_json)
         except KvtierError:
@@ -231,6 +240,7 @@ class _BundleCollector:
         return (await self._context.inventory()).model_dump(mode="json")
 
     async def _fetch_daemon_events(self) -> list[dict[str, Any]]:
+        """Returns the daemon's newest ``MAX_EVENTS`` events as dicts."""
         return await asyncio.to_thread(lambda: list(map(message_dict, self._client.events(last=MAX_EVENTS))))
 
     async def _read_journal(self) -> list[dict[str, Any]]:
@@ -250,7 +260,10 @@ class _BundleCollector:
         return await _fetch_text(f"http://{settings.observe.exporter}/metrics")
 
     async def _list_metrics_urls(self) -> list[tuple[str, str]]:
-        """Returns the metrics URL and name of each planned unit, MetaService and gateway; none without a plan."""
+        """Returns the metrics URL and name of each planned unit, MetaService and gateway; none without a plan.
+
+        A MetaService with TLS is left out.
+        """
         try:
             plan = await self._context.plan()
         except Exception:  # noqa: BLE001 - already reported for plan.json
@@ -263,7 +276,10 @@ class _BundleCollector:
         return urls
 
     async def _run_command(self, argv: tuple[str, ...]) -> str:
-        """Returns the command's stdout and stderr, after a comment line if it failed. Raises if it cannot be run."""
+        """Returns the command's stdout and stderr, after a comment line if it failed.
+
+        Raises ``KvtierError`` if the command cannot be run.
+        """
         result = await self._context.run(*argv, seconds=5.0)
         if result.error:
             raise KvtierError(result.error)
@@ -273,7 +289,8 @@ class _BundleCollector:
     def _list_logs_and_confs(self) -> list[tuple[Path, str]]:
         """Returns the path and archive name of the logs, newest first, and then of MemCache's rendered files.
 
-        No links are followed.
+        The log directory and the units' homes each give ``MAX_LOG_FILES`` at most. No links are followed. Empty without
+        settings.
         """
         settings = self._context.settings
         if settings is None:
@@ -333,6 +350,7 @@ def _make_json_fetcher(ask: Callable[[], Any]) -> Callable[[], Awaitable[dict[st
 
 
 async def _fetch_text(url: str) -> str:
+    """Returns the body of a GET request as text, whatever its HTTP status."""
     answer = await http_request(url, timeout_seconds=5.0)
     return answer.body.decode("utf-8", "replace")
 
@@ -343,7 +361,10 @@ def _state_files(state_dir: str) -> Iterator[Path]:
 
 
 def _walk_files(directory: Path, depth: int, skip: str = "") -> Iterator[Path]:
-    """Yields the regular files down to ``depth`` levels, by name, leaving out links and the directory ``skip``."""
+    """Yields the regular files down to ``depth`` levels, by name, leaving out links and unreadable directories.
+
+    The directory ``skip`` is left out only if it lies directly in ``directory``.
+    """
     try:
         entries = sorted(os.scandir(directory), key=lambda e: e.name)
     except OSError:

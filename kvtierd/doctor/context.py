@@ -51,6 +51,8 @@ def build_context(
 ) -> CheckContext:
     """Builds a check context. Only the settings are read now; inventory and plan are loaded on demand.
 
+    Invalid settings raise nothing: the context then has their problems, and neither settings nor a plan.
+
     Args:
         plugins: The engine drivers, for the plan.
         root: Where the host's ``/`` is; a recorded host has the output of its commands in ``ROOT/.commands``.

@@ -52,7 +52,10 @@ async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
 
 
 async def _load_engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
-    """Parses the given and the planned engine commands, and adds each model's kind and the packages' versions."""
+    """Parses the given and the planned engine commands, and adds each model's kind and the packages' versions.
+
+    A command that is not recognised as an engine's is left out.
+    """
     candidates = [read_line(context.engine_argv, "the command line", "given")]
     # "engine NAME" is not only for messages: ``_find_engine_settings`` finds the engine's settings by it.
     candidates += [

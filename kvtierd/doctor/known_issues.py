@@ -142,7 +142,8 @@ def parse_issues(text: str) -> tuple[KnownIssue, ...]:
 def parse_lenient_version(text: str) -> Version | None:
     """Parses a version as packages, driver and CANN write it; ``None`` if that fails.
 
-    Examples: ``0.22.1rc1``, ``25.0.rc1.1``, ``8.3.RC2``.
+    Examples: ``0.22.1rc1``, ``25.0.rc1.1``, ``8.3.RC2``. Of a text that is not PEP 440, only the leading numbers and
+    one suffix such as ``rc1`` are kept.
     """
     match = re.match(r"v?(\d+(?:\.\d+)*)[.-]?((?:rc|a|b|alpha|beta|post|dev)\.?\d+)?", text.strip().lower())
     try:

@@ -120,7 +120,7 @@ async def memcache_target(context: CheckContext) -> tuple[str, bool]:
 
 
 def is_memcache_file(conf: ConfFile) -> bool:
-    """Returns whether the file contains a conf key of MemCache.
+    """Returns whether the file has any key that begins with ``ock.`` or ``ubsio.``; false if it is unreadable.
 
     Other files are never quoted, since any user's process can name any file.
     """
@@ -164,7 +164,10 @@ def _problem_outcome(view: HostView, conf: ConfFile, problem: ConfProblem) -> Ou
 
 
 def merge_outcomes(outcomes: list[Outcome], good: str) -> Outcome:
-    """Merges outcomes: the worst severity, a limited number of its messages, and a count of the others."""
+    """Merges outcomes: the worst severity, a limited number of its messages, and a count of the others.
+
+    The fix is kept only if a single outcome has that severity. ``good`` is the text if there is no fault or note.
+    """
     for severity, make in (("fail", fail), ("warn", warn), ("unknown", unknown), ("note", note)):
         worst = [outcome for outcome in outcomes if outcome.severity == severity]
         if not worst:
@@ -181,7 +184,7 @@ def merge_outcomes(outcomes: list[Outcome], good: str) -> Outcome:
 def read_conf_values(conf: ConfFile) -> dict[str, str]:
     """Returns the file's values by conf key; none if the file is unreadable.
 
-    The names in SGLang's JSON that kvtierd checks become conf keys.
+    The names in SGLang's JSON that kvtierd checks become conf keys. In other files, a value is cut at ``#``.
     """
     try:
         with open(conf.path, "rb", opener=opener) as stream:

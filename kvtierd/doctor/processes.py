@@ -157,7 +157,10 @@ def ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[Pr
 
 
 def _read_process(view: HostView, pid: int) -> Process | None:
-    """Reads one process from /proc; ``None`` if it has ended or cannot be read."""
+    """Reads one process from /proc; ``None`` if it has ended or cannot be read.
+
+    Only an engine's process gets its ``container``, and doctor's own process only the first word of its command.
+    """
     command = (view.text(f"/proc/{pid}/cmdline") or "").strip("\0")
     argv = tuple(command.split("\0")) if command else ()
     if view.live and pid == os.getpid():

@@ -20,7 +20,10 @@ _LONG_WORD: Final = 60
 
 
 def recording_name(argv: Sequence[str]) -> str:
-    """Returns the name of the file that holds a command's recorded output."""
+    """Returns the name of the file that holds a command's recorded output: the words, joined by spaces.
+
+    A slash becomes ``%``, and a word with a line break or more than 60 characters becomes ``@``.
+    """
     words = ("@" if len(word) > _LONG_WORD or "\n" in word else word.replace("/", "%") for word in argv)
     return " ".join(words)
 
@@ -39,7 +42,10 @@ class DirectoryRunner:
         env: Mapping[str, str] | None = None,
         user: str | None = None,
     ) -> CommandResult:
-        """Returns the recorded result of this command; "not installed" if there is no recording."""
+        """Returns the recorded result of this command; "not installed" if there is no recording.
+
+        ``env`` and ``user`` are ignored, and ``timeout_seconds`` is only the duration of a recorded timeout.
+        """
         words = tuple(argv)
         file = self._directory / recording_name(argv)
         name_words = file.name.split(" ")

@@ -31,7 +31,10 @@ BLOCKING_MODULES = ("ascend", "memcache", "engine_processes")
 
 
 def built_in_checks(modules: Sequence[str] = BUILT_IN_MODULES) -> tuple[Check, ...]:
-    """Imports the named group modules and returns their checks, in display order."""
+    """Imports the named modules and returns the checks of their groups, in display order.
+
+    A group also has the checks that its other modules have added, if those are imported.
+    """
     groups = (importlib.import_module(f"kvtierd.doctor.groups.{name}").GROUP for name in modules)
     return tuple(check for group in groups for check in group.checks)
 

@@ -25,6 +25,8 @@ UNIT_DIRECTORIES: Final = (
 def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()) -> Unit:
     """Reads a systemd unit's file and drop-ins, and returns their assignments in the order in which they apply.
 
+    A unit that is not installed has ``None`` as its file. An unreadable file counts as empty.
+
     ``drop_in_directories`` are searched beside the unit's own, such as ``kvtier-.service.d``.
     """
     file = next((f"{d}/{name}" for d in UNIT_DIRECTORIES if view.exists(f"{d}/{name}")), None)

@@ -232,6 +232,7 @@ def _publish(building: Path, home: Path) -> None:
 
 
 def _fsync_paths(paths: Iterable[Path]) -> None:
+    """Syncs each file or directory. A failed sync is ignored, but a path that cannot be opened raises ``OSError``."""
     for path in paths:
         handle = os.open(path, os.O_RDONLY)
         try:

@@ -53,7 +53,7 @@ def redirected_paths(root: Path) -> dict[str, Path]:
 
 
 def prepare(root: Path, ascend_home: Path) -> None:
-    """Creates the files and directories that ``redirected_paths`` names.
+    """Creates the emulation's TMPDIR and all that ``redirected_paths`` names, except the directory of the delays.
 
     Each launch does so. Where units run as other users, who may not write to ``root``, its owner has to do it first.
 
@@ -143,7 +143,7 @@ def _ensure_redirect_library(ascend_home: Path) -> Path:
 
 
 def _with_redirection(env: Mapping[str, str], root: Path, library: Path) -> dict[str, str]:
-    """Returns ``env`` with the variables that load ``library`` and tell it the paths."""
+    """Returns a copy of ``env`` with the variables that load ``library`` and tell it the paths, and TMPDIR if unset."""
     # TMPDIR is a link because the path of a socket may have only 107 bytes.
     result = {"TMPDIR": str(short_link_for(root)), **env}
 

@@ -115,7 +115,7 @@ def _remove_memory_dir(name: Path) -> None:
 
 
 def make_shared_directory(directory: Path) -> None:
-    """Creates a directory that all users may write.
+    """Creates a directory that all users may write, or opens an existing directory of this user to them.
 
     The path is predictable, so a link, or a directory of neither this user nor root, raises ``EmulatorError``.
     """
@@ -144,7 +144,7 @@ def _choose_memory_place(root: Path, cache_dir: Path) -> Path:
 
 
 def _free_bytes(directory: Path) -> int:
-    """Returns how many bytes this user can write to a directory, which need not exist yet."""
+    """Returns how many bytes this user can write to a directory, which need not exist yet; 0 after an error."""
     try:
         existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
         status = os.statvfs(existing)

@@ -29,7 +29,10 @@ def detect_file_kind(file: Path, opener: Callable[[str, int], int] | None = None
 
 
 def path_info(path: str) -> PathInfo:
-    """Returns whether a path exists, and its target if it is a symbolic link, which MemCache rejects."""
+    """Returns whether a path exists, and its target if it is a symbolic link, which MemCache rejects.
+
+    A path that cannot be examined counts as missing.
+    """
     try:
         file = Path(path)
         target = str(file.resolve()) if file.is_symlink() else None
@@ -47,7 +50,7 @@ def check_conf_file(
     a3: bool = False,
     opener: Callable[[str, int], int] | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """Reads a configuration file, and returns all problems of its content and its own path.
+    """Reads a configuration file, and returns all problems of its content and, for "meta" and "local", its path.
 
     Args:
         file: the file.
@@ -58,7 +61,7 @@ def check_conf_file(
         opener: opens the file, as for ``open``.
 
     Raises:
-        ConfError: the file cannot be read, or the version is unknown.
+        ConfError: the file cannot be read or exceeds ``MAX_FILE_BYTES``, or the version is unknown.
     """
     try:
         with open(file, "rb", opener=opener) as stream:

@@ -276,7 +276,7 @@ def key_count(opcode: int, raw: bytes) -> int:
 def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
     """Returns the keys of a lookup, read or write, and for a write the bytes that each takes in the pool.
 
-    Both lists are empty for a damaged frame.
+    Sizes are rounded up to 4 KiB and include all copies. Both lists are empty for a damaged frame or returned leases.
     """
     try:
         is_single = opcode in _KEY_OFFSET
@@ -328,7 +328,10 @@ def parse_copy_request(opcode: int, raw: bytes) -> tuple[int, bool]:
 
 
 def finished_operations(opcode: int, raw: bytes, keys: int) -> dict[int, int]:
-    """Returns the number of keys by operation that a request ends. ``keys`` is from ``count_finished_keys``."""
+    """Returns the number of keys by operation that a request ends; empty for a damaged frame.
+
+    ``keys`` is from ``count_finished_keys``, and must not be 0.
+    """
     at = _ITEMS_AT if opcode == _LEASE else len(raw) - 8 * keys
     try:
         has_one_for_each_key = at >= _ITEMS_AT and _U64.unpack_from(raw, at - 8)[0] == keys
@@ -459,6 +462,8 @@ def _encode_results_body(message_id: int, keys: int, result: int) -> bytes:
 def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT_LINKED) -> bytes:
     """Returns a whole answer frame that wakes the caller of ``opcode`` with ``result`` for each of its keys.
 
+    A count of keys too large for a frame is taken as 0.
+
     Each kind of call has a body of its own; for QUERY and BATCH_QUERY, which have no result field, the
     answer is a miss. An opcode not known here gets the plain response body, which woke every kind tried.
     """
@@ -509,7 +514,10 @@ def miss_answer(opcode: int, sequence: int, keys: int) -> bytes:
 
 
 def count_lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
-    """Returns how many of a lookup's keys were found, from the answer frame; 0 for a damaged answer."""
+    """Returns how many of a lookup's keys were found, from the answer frame; 0 for a damaged answer.
+
+    ``keys`` is the request's count, and only a bound: an answer with more results counts as damaged.
+    """
     try:
         if opcode == _IS_EXIST:
             return int(_I32.unpack_from(raw, FIELDS_AT)[0] == RESULT_OK)

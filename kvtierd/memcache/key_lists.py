@@ -202,12 +202,15 @@ def copy_targets(opcode: int, request: bytes) -> list[Entry]:
 
 
 def has_copied(answer: bytes, key_count: int) -> bool:
-    """Returns whether a provider reports success for every key of a BATCH_BLOB_COPY."""
+    """Returns whether a provider reports success for every key of a BATCH_BLOB_COPY; false for another layout."""
     return answer.endswith(_encode_numbers("i", [framing.RESULT_OK] * key_count))
 
 
 def ended_writes(update: bytes) -> list[tuple[int, bytes, int, bool]]:
-    """Returns (rank, key, operation, succeeded) for each write to memory whose end a BATCH_UPDATE request reports."""
+    """Returns (rank, key, operation, succeeded) for each write to memory whose end a BATCH_UPDATE request reports.
+
+    Writes to SSDs, and keys for which the client has no save open, are left out.
+    """
     fields = _FieldReader(update)
     actions = fields.read_numbers("B")
     keys = fields.read_strings()
@@ -273,9 +276,11 @@ class _FieldReader:
         return int.from_bytes(self.read_bytes(_COUNT.size), "little")
 
     def read_string(self) -> bytes:
+        """Reads a string with a 32-bit length, undecoded. Raises ``FramingError`` if the frame ends before."""
         return self.read_bytes(int.from_bytes(self.read_bytes(_LENGTH.size), "little"))
 
     def read_strings(self) -> list[bytes]:
+        """Reads a vector of strings, undecoded. Raises ``FramingError`` if the frame ends before."""
         # Each saved key passes here four times, so the loop makes no calls of ours.
         count = self.read_count()
         frame = self._frame

@@ -43,7 +43,7 @@ async def release_free_ranks(
 async def _probe_rank_is_free(host: str, port: int, rank: int, tls: ssl.SSLContext) -> bool:
     """Connects to the config store as a new client with this rank, and returns whether the store accepts it.
 
-    A reconnect would not tell, since a garbled answer to it looks like a refusal.
+    A reconnect would not tell, since a garbled answer to it looks like a refusal. Other failures are raised.
     """
     reader, writer = await asyncio.open_connection(host, port)
     with contextlib.closing(writer):

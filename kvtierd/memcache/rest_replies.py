@@ -170,7 +170,7 @@ _Reply = TypeVar("_Reply", bound=BaseModel)
 
 
 def parse_health(body: bytes) -> MetaHealth:
-    """Parses the body of /health. Raises ``MemcacheError`` if it is invalid."""
+    """Parses the body of /health; MemCache 1.0's bare "OK" counts as ready. Raises ``MemcacheError`` if invalid."""
     if body == b"OK":  # 1.0 says no more
         return MetaHealth(status="ok", service_ready=True)
     return _parse_reply(MetaHealth, body, "/health")
@@ -203,7 +203,7 @@ def parse_all_segments(body: bytes) -> tuple[Segment, ...]:
 
 
 def capacity_from_segments(segments: Sequence[Segment]) -> Capacity:
-    """Returns the segments' sums by medium, for a MetaService that does not report its capacity."""
+    """Returns the sums of the DRAM and of the HBM segments, for a MetaService that does not report its capacity."""
 
     def sum_usage(medium: str) -> MediumUsage:
         of_medium = [segment for segment in segments if segment.medium == medium]
@@ -217,7 +217,10 @@ def capacity_from_segments(segments: Sequence[Segment]) -> Capacity:
 
 
 def cluster_status_from_segments(segments: Sequence[Segment]) -> ClusterStatus:
-    """Returns a status with the segments' owners as active providers, for a MetaService that lists no ranks."""
+    """Returns a status with the segments' owners as active providers, for a MetaService that lists no ranks.
+
+    Segments of size 0, or without a rank in their name, are left out.
+    """
     numbers = sorted(
         {segment.rank for segment in segments if segment.rank is not None and segment.total_bytes}
     )
@@ -226,7 +229,10 @@ def cluster_status_from_segments(segments: Sequence[Segment]) -> ClusterStatus:
 
 
 def parse_cluster_status(body: bytes) -> ClusterStatus:
-    """Parses /api/v1/mf/cluster_status, with the members sorted by rank. Raises ``MemcacheError``."""
+    """Parses /api/v1/mf/cluster_status, with the members sorted by rank. Raises ``MemcacheError``.
+
+    The servers of all stores are merged, and a store without a server is left out.
+    """
     answer = _parse_reply(_ClusterReply, body, "/api/v1/mf/cluster_status")
     servers = [store.server for store in answer.stores if store.server is not None]
     world_sizes = [server.world_size for server in servers if server.world_size != _NO_WORLD_SIZE]

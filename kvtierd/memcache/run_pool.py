@@ -122,7 +122,10 @@ def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
 
 
 def leave_pool(store: Any, deadline_seconds: float) -> int:
-    """Closes the LocalService, whose segment leaves the pool. Returns 0, or ``EXIT_UNCLEAN`` after the deadline."""
+    """Closes the LocalService, whose segment leaves the pool.
+
+    Returns ``EXIT_UNCLEAN`` after the deadline, and else 0, even if the close has failed.
+    """
     try:  # the C function behind close(), which itself keeps the interpreter lock past any deadline
         call = LibraryCallThread(ctypes.CDLL(inspect.getfile(type(store))).mmc_uninit)
     except (OSError, TypeError, AttributeError):

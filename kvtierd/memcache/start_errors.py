@@ -134,7 +134,10 @@ def find_start_error(lines: Iterable[str]) -> FirstMemcacheError | None:
 
 
 def parse_start_error(line: str) -> FirstMemcacheError | None:
-    """Returns MemCache's error in one line of output, with cause and remedy if known; ``None`` for other lines."""
+    """Returns MemCache's error in one line of output, with cause and remedy if known; ``None`` for other lines.
+
+    A failed import of MemCache counts too. The text is sanitized, and cut to about ``MAX_LINE_CHARS``.
+    """
     if "ERROR" not in line and "_hybrid" not in line:  # every line of an engine comes here
         return None
     match = _NATIVE_ERROR.search(line) or _IMPORT_ERROR.search(line)

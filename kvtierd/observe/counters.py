@@ -198,7 +198,7 @@ class Counters:
             ring.add(point)
 
     def increase_over(self, window_seconds: int, now_seconds: float) -> CounterIncrease | None:
-        """Returns the counters' increase in the last ``window_seconds``.
+        """Returns the counters' increase in the last ``window_seconds``, which must be a length given at construction.
 
         Returns ``None`` if the window is not full yet, or the source went silent. A counter that was not known at both
         ends of the window is left out.
@@ -267,7 +267,10 @@ class _WindowSamples:
 
 
 def _parse_count(value: object) -> tuple[float, str]:
-    """Returns ``(count, "")`` for a valid count, else ``(0.0, problem)``."""
+    """Returns ``(count, "")`` for an int or float from 0 to ``MAX_COUNT``, else ``(0.0, problem)``.
+
+    A bool or a string is no count.
+    """
     if type(value) is int and 0 <= value <= MAX_COUNT:  # nearly always
         return float(value), ""
     if isinstance(value, bool) or not isinstance(value, int | float):

@@ -118,7 +118,7 @@ class SnapshotBuilder:
         self._saved_tokens: int | None = None
 
     def record_sample(self, sample: NodeSample) -> Snapshot:
-        """Records the sample and returns the resulting snapshot."""
+        """Records the sample and returns the resulting snapshot. An engine that the sample lacks loses its history."""
         for gone in self._engines.keys() - {engine_sample.engine.unit for engine_sample in sample.engines}:
             del self._engines[gone]
         problems: list[str] = []
@@ -264,9 +264,9 @@ class _AllocationFailures:
     def correct_counters(
         self, counters: Mapping[str, float], log: MetaLogCounts | None
     ) -> Mapping[str, float]:
-        """Updates the count of real failures, and returns the counters with it as ``failed_allocations``.
+        """Updates the count of real failures, and returns a copy of the counters with it as ``failed_allocations``.
 
-        MemCache's own count becomes ``refused_allocations``.
+        MemCache's own count becomes ``refused_allocations``. Without that count, ``counters`` is returned unchanged.
         """
         refused = counters.get("failed_allocations", math.nan)
         if not math.isfinite(refused):
@@ -387,7 +387,10 @@ class _PoolSamples:
     def _activity_by_window(
         self, now_seconds: float, capacity_bytes: int | None, mean_value_bytes: float | None
     ) -> dict[int, PoolWindow]:
-        """Returns the pool's evictions, allocations and lookups for each full window, by its length in seconds."""
+        """Returns the pool's evictions, allocations and lookups for each full window, by its length in seconds.
+
+        Until the first scrape of metrics, the windows have only evictions, counted in the log.
+        """
         windows = {}
         for window in WINDOWS_SECONDS:
             change = self._counters.increase_over(window, now_seconds)
@@ -440,7 +443,7 @@ def _tokens_since_start(observation: EngineObservation) -> dict[Tier, TierWindow
 def _tokens_by_tier(change: CounterIncrease, unit: str, problems: list[str]) -> dict[Tier, TierWindow]:
     """Returns the token counts of the tiers that have any; implausible hits are dropped and added to ``problems``.
 
-    Hits that exceed the lookups within ``MAX_HITS_PER_LOOKUP`` are cut to the lookups instead.
+    Hits that exceed the lookups within ``MAX_HITS_PER_LOOKUP`` are cut to the lookups. ``unit`` only labels problems.
     """
     by_tier: dict[Tier, TierWindow] = {}
     for tier in TIERS:
@@ -459,7 +462,10 @@ def _tokens_by_tier(change: CounterIncrease, unit: str, problems: list[str]) -> 
 
 
 def _sum_windows(engines: Sequence[EngineSnapshot]) -> dict[int, dict[Tier, TierWindow]]:
-    """Returns the sums of all engines' token counts, by window length and tier."""
+    """Returns the sums of the engines' token counts, by window length and tier.
+
+    An engine counts for a tier only if it reports both lookups and hits.
+    """
     sums: dict[int, dict[Tier, TierWindow]] = {}
     for window in WINDOWS_SECONDS:
         for tier in TIERS:

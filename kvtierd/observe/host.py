@@ -37,7 +37,7 @@ def read_host(
 ) -> HostSnapshot:
     """Reads the host's memory from a few dozen small files. Blocks; never raises: unreadable values are unknown.
 
-    ``free_bytes`` returns the free space at a path, by default from statvfs.
+    ``free_bytes`` returns the free space at a path, by default from statvfs. ``headroom_bytes`` is only recorded.
     """
     meminfo = parse_meminfo(view.text("/proc/meminfo") or "")
     free_space = free_bytes or _free_bytes
@@ -142,5 +142,6 @@ class NpuWatch:
         self._schedule_next_poll(now_seconds, NPU_SECONDS if npus else longer)
 
     def _schedule_next_poll(self, now_seconds: float, pause_seconds: float) -> None:
+        """Sets the time of the next poll, and keeps ``pause_seconds`` as the base for further backoff."""
         self._pause_seconds = pause_seconds
         self._next_seconds = now_seconds + self._pause_seconds

@@ -84,7 +84,7 @@ class MetaMetrics:
 
 
 def parse_meta_metrics(text: str) -> MetaMetrics:
-    """Parses the body of one scrape.
+    """Parses the body of one scrape. MemCache 1.0 gives no counters and no count of stored keys.
 
     Args:
         text: The body, in Prometheus' text format.
@@ -158,7 +158,10 @@ def _set_usage(
     value: float,
     problems: list[str],
 ) -> None:
-    """Sets ``field`` of a medium's entry in ``usages`` to the metric's value, and adds any fault to ``problems``."""
+    """Sets ``field`` of a medium's entry in ``usages`` to ``value``, or to ``None`` if that is no valid count.
+
+    Nothing is set without a medium or beyond ``MAX_MEDIA`` media. Faults go to ``problems``; ``name`` only labels them.
+    """
     if not medium:
         problems.append(f"{name} has no medium label")
         return

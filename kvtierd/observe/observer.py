@@ -374,7 +374,10 @@ class _MetaLogReader:
             self._follower = None
 
     def _read_new_lines(self, path: Path | None, now_seconds: float) -> None:
-        """Adds the log's new lines to ``counts`` and saves the position, after switching files if ``path`` has changed."""
+        """Adds the log's new lines to ``counts`` and saves the position, after switching files if ``path`` has changed.
+
+        A file without a saved position is followed from its end. A ``path`` of ``None`` only closes the log.
+        """
         if path != self._path:
             self.close()
             self._path = path
@@ -394,5 +397,6 @@ class _MetaLogReader:
         self.problem = self._follower.problem or (self._store.problem if self._store else "")
 
     def _save_position(self, now_seconds: float, *, at_once: bool = False) -> None:
+        """Saves the log's position, if there is a store: at most every 30 s, unless ``at_once`` is set."""
         if self._store is not None and self._follower is not None and self._path is not None:
             self._store.save({self._path: self._follower}, now_seconds, at_once=at_once)

@@ -29,7 +29,7 @@ class SsdSamples:
     ) -> PoolSnapshot:
         """Records the count of stored keys, and returns ``pool`` with its SSD tier.
 
-        The result's windows count as evicted only what left both media.
+        The result's windows count as evicted only what left both media, and the mean value size is that of SSD writes.
         """
         assert metrics.ssd is not None
         self._record_stored_keys(pool)
@@ -67,7 +67,10 @@ class SsdSamples:
 
 
 def _lost_keys_per_second(change: CounterIncrease, moves: CounterIncrease | None) -> float | None:
-    """Returns the rate of keys written, less the growth of the pool; ``None`` if either is unknown."""
+    """Returns the rate of keys written, less the growth of the pool, but at least 0; ``None`` if either is unknown.
+
+    ``change`` has the MetaService's counters, and ``moves`` the rises and falls of the count of stored keys.
+    """
     allocations = change.rate("allocations")
     # Unlike "failed_allocations", this includes the puts of keys that exist, which write nothing either.
     failed = change.rate("refused_allocations")

@@ -187,7 +187,8 @@ class ActionHistory:
 def _trial_seconds(proposal: Proposal, action: AddHolder | ResizeEngine, policy: PolicySettings) -> float:
     """Returns how long to wait before a growth's effect on the hit rate is measured.
 
-    New memory helps only once it is filled; the pool's turnover rate gives the time for that.
+    New memory helps only once it is filled; the pool's turnover rate gives the time for that, up to an hour. The wait
+    is at least ``[policy] settle``, and one window is added.
     """
     turnovers = float(proposal.numbers.get("turnovers_per_hour", 0.0))
     capacity = float(proposal.numbers.get("capacity_bytes", 0))

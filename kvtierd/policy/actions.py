@@ -147,7 +147,10 @@ class NodeActions:
         return reply.note
 
     async def purge(self) -> float:
-        """Empties the pool and returns the seconds that took. Raises ``UnitError`` if no MetaService runs here."""
+        """Empties the pool and returns the seconds that took.
+
+        Raises ``KvtierError`` if the plan has no MetaService, another node is the master, or the purge fails.
+        """
         return await self._pool.purge(POLICY)
 
     async def change_remote_holder(
@@ -162,10 +165,13 @@ class NodeActions:
     ) -> tuple[str, int]:
         """Asks another node's daemon to add or remove a pool holder, or to resize an engine.
 
+        With ``resize_unit``, ``add_bytes`` is the whole new share. A repeated ``token`` only gets the first answer
+        again.
+
         Returns the unit's id and its memory in bytes.
 
         Raises:
-            KvtierError: this node is not the master, or the other node refuses or cannot be reached.
+            KvtierError: this node is not the master, or the other node is unknown, refuses or cannot be reached.
         """
         membership = self._node.membership
         if not membership.is_master:

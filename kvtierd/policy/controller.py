@@ -233,7 +233,10 @@ class PolicyController:
         task.add_done_callback(lambda _: self._action_tasks.pop(proposal.id, None))
 
     async def _run_action(self, proposal: Proposal, unit: str) -> None:
-        """Executes the proposal, reports the outcome to counters, events and decider, and saves the state."""
+        """Executes the proposal, reports the outcome to counters, events and decider, and saves the state.
+
+        ``unit`` only labels the event. An exception counts as a failed action.
+        """
         try:
             outcome = await self._executor.execute(proposal)
         except Exception as error:
@@ -293,7 +296,7 @@ class PolicyController:
         """Carries out the master's request to add or remove a pool holder, or to resize an engine.
 
         Returns the unit's id and its memory in bytes. Raises ``KvtierError`` if the sender is not the known master,
-        this node is paused or in a dry run, or the change fails.
+        this node is paused or in a dry run, the size to add is not positive, or the change fails.
         """
         node = self._node
         if not node.membership.is_known_master(change.sender, change.epoch):

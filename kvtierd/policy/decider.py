@@ -146,7 +146,10 @@ class Decider:
         return self._explanations
 
     def why_rule_waits(self, rule: str) -> str:
-        """Returns the verdict that keeps a rule's proposal from firing; "" if none does, or while the rule acts."""
+        """Returns the first verdict that keeps a proposal of this rule from firing.
+
+        Returns "" if the rule has no proposal, if any of its proposals fires, or while the rule acts.
+        """
         if any(pending.proposal.rule == rule for pending in self.limits.pending.values()):
             return ""
         due = [e for e in self._explanations if e.rule == rule and e.proposal is not None]

@@ -140,7 +140,10 @@ class Executor:
         return outcome
 
     async def _dispatch_action(self, proposal: Proposal) -> str:
-        """Performs the proposal's action and returns a description of the result. Raises if the action fails."""
+        """Performs the proposal's action and returns a description of the result.
+
+        Raises the error of a failed action, and ``ActionError`` for advice.
+        """
         action = proposal.action
         match action:
             case SetThresholds():
@@ -229,8 +232,8 @@ class Executor:
     async def _add_holder_and_verify(self, action: AddHolder, proposal: Proposal) -> str:
         """Adds a pool holder, waits until the pool has grown, and describes the result.
 
-        Removes the holder again and raises ``UndoneError`` if the pool does not grow. If the pool's capacity is
-        unknown, nothing is verified.
+        If the pool does not grow, removes the holder again and raises ``UndoneError``, or ``PartiallyAppliedError`` if
+        that removal fails. If the pool's capacity is unknown, nothing is verified.
         """
         before = self._newest_pool_snapshot()
         unit, memory_bytes = await self._add_holder_on_node(action, proposal)
@@ -287,7 +290,10 @@ class Executor:
         return f"{added}; {removed}"
 
     async def _add_holder_on_node(self, action: AddHolder, proposal: Proposal) -> tuple[str, int]:
-        """Adds the holder here or on another node. Returns its unit id and the bytes that the plan gave it."""
+        """Adds the holder here or on another node. Returns its unit id and the bytes that the plan gave it.
+
+        Raises ``UndoneError`` after a local rollback, and ``PartiallyAppliedError`` if some effect may remain.
+        """
         if action.node == self._actions.node:
             try:
                 return await self._sizer.add_holder(action.bytes)
@@ -302,7 +308,10 @@ class Executor:
             )
 
     async def _remove_holder_on_node(self, action: RemoveHolder, proposal: Proposal) -> tuple[str, int]:
-        """Removes the holder here or on another node. Returns its unit id and its memory in bytes."""
+        """Removes the holder here or on another node. Returns its unit id and its memory in bytes.
+
+        Raises ``PartiallyAppliedError`` if the other node's reply is lost.
+        """
         if action.node == self._actions.node:
             return await self._sizer.remove_holder(action.unit)
         with _translate_remote_errors(action.node):
@@ -315,8 +324,8 @@ class Executor:
     async def _resize_engine_and_verify(self, action: ResizeEngine, proposal: Proposal) -> str:
         """Restarts an engine with a new share, waits until that memory is in the pool, and describes the result.
 
-        Raises if the memory does not appear. A growth is then rolled back, but a shrink is not. Without a snapshot of
-        the pool, nothing is verified.
+        If the memory does not appear, a growth is rolled back and raises ``UndoneError``; a shrink or a failed rollback
+        raises ``PartiallyAppliedError``. Without a snapshot of the pool, nothing is verified.
         """
         memory_bytes = await self._resize_engine_on_node(action, action.bytes, proposal)
         done = f"{action.unit} on {action.node} holds {format_size(memory_bytes)}"
@@ -348,7 +357,10 @@ class Executor:
         raise UndoneError(f"{problem}; it has its old size")
 
     async def _resize_engine_on_node(self, action: ResizeEngine, dram_bytes: int, proposal: Proposal) -> int:
-        """Restarts the engine, here or on another node, with a new share. Returns the bytes that it got."""
+        """Restarts the engine, here or on another node, with a share of ``dram_bytes``. Returns the bytes that it got.
+
+        ``action`` only names the node and the unit. Raises ``PartiallyAppliedError`` if the other node's reply is lost.
+        """
         if action.node == self._actions.node:
             _, memory_bytes = await self._sizer.resize_engine(action.unit, dram_bytes, proposal.reason)
             return memory_bytes
@@ -366,7 +378,10 @@ class Executor:
     # -- purging
 
     async def _purge(self, *, count_keys: bool) -> str:
-        """Empties the pool and describes the result. With ``count_keys``, raises unless most keys are then gone."""
+        """Empties the pool and describes the result.
+
+        With ``count_keys`` and a known count of keys, raises ``PartiallyAppliedError`` unless most keys are then gone.
+        """
         before = self._newest_pool_snapshot()
         seconds = await self._actions.purge()
         if not count_keys or before is None or before.stored_keys is None:

@@ -102,5 +102,9 @@ class ActionInterface(Protocol):
         remove_unit: str = "",
         resize_unit: str = "",
     ) -> tuple[str, int]:
-        """Asks another node to add or remove a holder, or to resize an engine (master only). Returns the unit and size."""
+        """Asks another node to add or remove a holder, or to resize an engine (master only).
+
+        Returns the unit and size. With ``resize_unit``, ``add_bytes`` is the whole new share. A repeated ``token`` only
+        gets the first answer again.
+        """
         ...

@@ -160,6 +160,7 @@ class ActionJournal:
         self._update(entry_id, state=state, outcome=outcome, ended_unix_seconds=self._now())
 
     def close(self) -> None:
+        """Closes the database. A later write may open it again."""
         with self._lock:
             self._disconnect()
 
@@ -407,6 +408,7 @@ def _truncate_column_value(name: str, value: Any) -> Any:
 
 
 def _entry_from_row(row: tuple[Any, ...]) -> JournaledAction:
+    """Converts a row to an entry with a read-only proposal, which is empty if its JSON is unreadable."""
     values = dict(zip((field.name for field in dataclasses.fields(JournaledAction)), row, strict=True))
     try:
         proposal = json.loads(values["proposal"])

@@ -86,7 +86,8 @@ class PoolSizer:
     ) -> None:
         """Waits for the pending change of the plan, then stops and removes the holder if it was added.
 
-        Raises ``PartiallyAppliedError`` if the wait or the removal fails.
+        Raises ``PartiallyAppliedError`` if the wait or the removal fails. ``error``, the cause of the rollback, is only
+        quoted in that exception.
         """
         done, _ = await asyncio.wait([adjusting], timeout=ADJUST_SECONDS)
         if not done:
@@ -131,6 +132,8 @@ class PoolSizer:
 
     async def resize_engine(self, unit: str, dram_bytes: int, reason: str) -> tuple[str, int]:
         """Restarts an engine with another share of the pool, hugepages first. Returns its unit id and its share.
+
+        A size that leaves the planned share unchanged is a failure. A cancellation is not rolled back.
 
         Raises:
             PartiallyAppliedError: it failed, and so did the rollback.
@@ -181,7 +184,10 @@ class PoolSizer:
             return unit, memory_bytes
 
     async def _restart_engine(self, unit: str, reason: str) -> None:
-        """Queues a drained, rolling restart with the planned share, and waits until the engine serves again."""
+        """Queues a drained, rolling restart with the planned share, and waits until the engine serves again.
+
+        Raises ``KvtierError`` if the restart fails, and ``TimeoutError`` if it takes too long.
+        """
         async with wait_timeout(
             WaitLimit(RESTART_SECONDS, follows_starts=True), self._actions.is_awaiting_start
         ):
@@ -243,7 +249,10 @@ class HolderRequests:
         return await run_shielded("changing pool holders for the master", task)
 
     async def _execute(self, change: HolderChange, report: Callable[[str], None]) -> tuple[str, int]:
-        """Resizes the engine, or removes or adds the holder, and reports the result. Returns unit id and bytes."""
+        """Resizes the engine, or removes or adds the holder, and reports the result. Returns unit id and bytes.
+
+        A ``KvtierError`` is reported too, and raised again.
+        """
         try:
             if change.resize_unit:
                 unit, memory_bytes = await self._sizer.resize_engine(

@@ -17,13 +17,13 @@ _SNAPSHOT = TypeAdapter(Snapshot)
 
 
 def format_snapshot_line(snapshot: Snapshot) -> str:
-    """Returns the snapshot as one line of JSON, without the newline."""
+    """Returns the snapshot as one line of JSON, without the newline. ``None`` and default values are left out."""
     values = _SNAPSHOT.dump_python(snapshot, exclude_defaults=True, exclude_none=True, warnings=False)
     return json.dumps(values, separators=(",", ":"))
 
 
 def parse_snapshot_line(line: str, number: int) -> Snapshot:
-    """Returns the snapshot on one line of a recording.
+    """Returns the snapshot on one line of a recording. Unknown fields are ignored, and types are not coerced.
 
     Raises:
         StateError: ``state.picture-unreadable``, with the line's number.

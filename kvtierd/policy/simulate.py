@@ -27,6 +27,7 @@ class SimulatedDecision:
     proposal: Proposal
 
     def as_dict(self) -> dict[str, Any]:
+        """Returns the time and the proposal's main fields as JSON values, for a report; they cannot be read back."""
         proposal = self.proposal
         return {
             "at_seconds": self.at_seconds,

@@ -69,7 +69,10 @@ class MetaServiceState:
 
 
 def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -> str:
-    """Returns what a client's registration lacks, or "" if the client is connected as far as can be seen."""
+    """Returns what a client's registration lacks, or "" if the client is connected as far as can be seen.
+
+    ``ranks`` are all members of the pool; with ``None``, only fencing and the link are checked.
+    """
     if client.fenced:
         return FENCED_REASON
     if client.linked is False:

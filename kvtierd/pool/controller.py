@@ -104,6 +104,7 @@ class PoolController:
         purge_ended: Callable[[], None] = lambda: None,
         host: HostView | None = None,
     ) -> None:
+        """Raises ``MemcacheError`` if the plan has no MetaService address."""
         if plan.meta is None:
             raise MemcacheError("the plan has no MetaService address")
         self.pool: PoolState | None = None
@@ -282,7 +283,7 @@ class PoolController:
         Only a serving pool with an endpoint first waits for loads, saves and writes to SSDs. Its endpoint serves again
         afterwards, unless another action needs it closed.
 
-        ``keys_can_return``: an endpoint that has missed the purge would let the providers replay their keys.
+        ``keys_can_return``: an endpoint that misses the purge would let providers replay their keys, so it must answer.
 
         Raises:
             MemcacheError: the MetaService refused, it or the endpoint did not answer, or writes to SSDs did not end.
@@ -368,7 +369,10 @@ class PoolController:
         return True
 
     async def _remove_all_keys(self, *, keys_can_return: bool) -> float:
-        """Has the endpoint forget and the MetaService remove all keys, records when, and returns the seconds taken."""
+        """Has the endpoint forget and the MetaService remove all keys, records when, and returns the seconds taken.
+
+        Raises ``MemcacheError`` if the removal fails, or if the endpoint fails and ``keys_can_return`` is set.
+        """
         started = monotonic_seconds()
         is_recovering = self.view.phase == "recovering"
         keys_are_forgotten = await self._forget_keys(keys_can_return=keys_can_return)
@@ -450,7 +454,10 @@ class PoolController:
             await endpoint.cut()
 
     async def _purge_and_report(self, why: str | None) -> None:
-        """Purges the pool, reports the outcome to the state machine and in an event, and calls the purge callback."""
+        """Purges the pool, reports the outcome to the state machine and in an event, and calls the purge callback.
+
+        A failed purge raises nothing. ``why`` is the event's reason, unless the pool is suspected of wrong blocks.
+        """
         doubt = self.doubt  # the purge's end clears it
         try:
             seconds = await self.purge()

@@ -193,6 +193,7 @@ class PoolDrains:
         """Begins the drain at ``nodes``, waits for their loads, and returns the nodes that have drained.
 
         All begin first, so a node that is out of reach costs little time. A failure at the master adds a warning event.
+        ``pid`` is the local process that leaves, which only an endpoint without named drains needs.
         """
         problems = await self._request_step(DrainStep.BEGIN, drain, nodes)
         problems |= await self._request_step(
@@ -275,7 +276,10 @@ class PoolDrains:
     async def _request_step(
         self, step: DrainStep, drain: PoolDrain, nodes: Collection[str], pid: int | None = None
     ) -> dict[str, str]:
-        """Asks ``nodes`` to take a step, all at once. Returns the problem of each node that failed, by name."""
+        """Asks ``nodes`` to take a step, all at once. Returns the problem of each node that failed, by name.
+
+        ``pid`` is the local process that leaves, and is not sent to peers.
+        """
         problems = {}
 
         async def request_at_node(name: str) -> None:

@@ -62,5 +62,6 @@ def endpoint_notes(status: EndpointStatus, drain_actions: Sequence[str]) -> list
 
 
 def _describe_drain(actions: Sequence[str]) -> str:
+    """Returns a clause on what the pool is drained for; without ``actions``, another node or an earlier daemon."""
     purpose = join_names(actions) if actions else "an action of another node or an earlier kvtierd"
     return f"the pool is drained for {purpose}"

@@ -81,7 +81,10 @@ class JoinWait:
         self._node.events.add("info", "tier.waits-for-join", message, unit=unit)
 
     def _why_wait(self, *, is_endpoint: bool = False) -> str | None:
-        """Returns a reason that names the joining ranks or processes, or ``None`` if there are none."""
+        """Returns a reason that names the joining ranks or processes, or ``None`` if there are none.
+
+        ``is_endpoint``: the endpoint is to stop, not the MetaService. On a follower, only that breaks off a join.
+        """
         joiners = self._joiner_names(is_endpoint=is_endpoint)
         return f"it would break off the join of {join_names(joiners)} to the pool" if joiners else None
 

@@ -122,7 +122,7 @@ class PoolLink:
             await self.controller.close()
 
     async def fetch_status(self) -> EndpointStatus | None:
-        """Returns the endpoint's present status; ``None`` without an endpoint.
+        """Asks the endpoint and returns its answer, without storing it in ``status``; ``None`` without an endpoint.
 
         Raises ``EndpointError`` if the endpoint does not answer.
         """
@@ -194,7 +194,7 @@ class PoolLink:
         """Drains the pool, removes every block, and returns the removal's seconds. A warning event names ``by``.
 
         Raises:
-            KvtierError: no MetaService runs on this node, another node is the master, or the purge failed.
+            KvtierError: this node's plan has no MetaService, another node is the master, or the purge failed.
         """
         if self.controller is None:
             raise UnitError("no MetaService runs on this node", code="unit.missing")
@@ -328,7 +328,10 @@ class PoolLink:
         return is_stopped and others_run and not self._node.supervisor.is_suspended(META_ID)
 
     def _readiness_problems(self, views: Sequence[UnitView]) -> list[str]:
-        """Returns why the pool accepts no clients or is not reached; empty if an operator stopped the MetaService."""
+        """Returns why the pool accepts no clients or is not reached; empty if an operator stopped the MetaService.
+
+        A pool that accepts clients counts as not reached only after ``UNREACHED_SECONDS``.
+        """
         if self._has_operator_stopped_meta(views):
             return []  # ``report.partial_stop_problems`` names that cause and its command
         if not self.is_unready:

@@ -57,7 +57,9 @@ class PoolMonitor:
         await self._sample_and_step()
 
     def _may_have_live_clients(self) -> bool:
-        """Returns whether a local pool holder or engine runs; always true in a cluster or without an endpoint."""
+        """Returns whether a local pool holder or engine is running now; always true in a cluster or without an
+        endpoint.
+        """
         if self._pool.endpoint is None or self._node.membership.is_clustered:
             return True  # there may be clients on other nodes, which only the MetaService knows
         return any(view.kind in {"pool", "engine"} and view.pid for view in self._node.supervisor.views())

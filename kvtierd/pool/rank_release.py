@@ -173,7 +173,10 @@ def _uses_direct_release(pool: PoolLink, plan: NodePlan) -> bool:
 
 
 async def _try_release(plan: NodePlan, only: Collection[int] = ()) -> str:
-    """Has the pool's clients unmap all unused ranks, or ``only`` these. Returns why that failed, or ""."""
+    """Has the pool's clients unmap the unused ranks among ``only``, or all if that is empty.
+
+    Returns why that failed, or "".
+    """
     # Every path to this function has passed ``_uses_direct_release``, which checks it.
     assert plan.meta is not None
     url = plan.meta.client_config_store_url

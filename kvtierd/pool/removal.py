@@ -68,7 +68,11 @@ class KeyRemoval:
             self.keys_left = None
 
     async def _repeat_until_empty(self, *, replays_may_go_on: bool) -> None:
-        """Repeats the removal until no old keys are left. Raises ``MemcacheError`` if ``MAX_PASSES`` leave some."""
+        """Repeats the removal until no old keys are left. Raises ``MemcacheError`` if ``MAX_PASSES`` leave some.
+
+        Keys in an open pool count as new. A removal's own error is raised only if the removal made no progress. With
+        ``replays_may_go_on``, a replay during a pass causes another pass.
+        """
         passes = 0
         while passes < MAX_PASSES:
             before = await self._fetch_counts()
@@ -91,7 +95,7 @@ class KeyRemoval:
         raise _purge_error(f"the pool still has keys after {MAX_PASSES} purges")
 
     async def _remove_with_progress(self, key_count: int | None) -> None:
-        """Calls ``remove_all`` once, and keeps ``keys_left`` up to date meanwhile.
+        """Calls ``remove_all`` once, and keeps ``keys_left`` up to date, starting from the pool's ``key_count``.
 
         Raises ``MemcacheError`` if the removal fails or stalls, or the MetaService restarts.
         """

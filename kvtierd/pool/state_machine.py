@@ -217,7 +217,10 @@ class PoolStateMachine:
     # -- saved state
 
     def dump_state(self) -> dict[str, Any]:
-        """Returns the state as JSON values, for the next daemon."""
+        """Returns the instance, the members, any doubt, and whether a purge or recovery is due, as JSON values.
+
+        The next daemon restores them. Timers and counts of cuts are left out.
+        """
         saved = {
             "instance": self._instance,
             "purge_due": self._purge_due,
@@ -321,7 +324,8 @@ class PoolStateMachine:
     def _begin_recovery(self, sample: PoolInputs, *, unclean: bool) -> None:
         """Enters the phase "recovering" and restarts the wait for survivors.
 
-        With ``unclean`` a purge becomes due, unless ``purge_on_unclean`` is off.
+        With ``unclean`` a purge becomes due, unless ``purge_on_unclean`` is off. The members are forgotten if no client
+        is alive or the pool spans nodes.
         """
         self._phase = "recovering"
         self._waiting_since_seconds = sample.now_seconds
@@ -434,7 +438,9 @@ class PoolStateMachine:
         ]
 
     def _ranks_with_lost_role(self, sample: PoolInputs, pool: PoolState) -> list[int]:
-        """Returns the ranks that had a role, and whose role report is overdue."""
+        """Returns the ranks that had a role, and whose role report is overdue; all overdue ranks if no endpoint
+        answers.
+        """
         overdue = self._ranks_with_overdue_role(sample)
         if sample.endpoint_mode is None:
             return overdue  # nothing tells which had joined, and nothing can be cut

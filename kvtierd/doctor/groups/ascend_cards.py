@@ -323,7 +323,10 @@ async def _planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
 
 
 def _worst_with_all_findings(outcomes: Sequence[Outcome], good: str) -> Outcome:
-    """Returns the worst outcome with the texts of all outcomes, so that every card is named; else ok, ``good``."""
+    """Returns the worst outcome with the texts of all outcomes, so that every card is named.
+
+    Without outcomes, returns an ok outcome with the text ``good``.
+    """
     return worst(outcomes, good)._replace(found="; ".join(outcome.found for outcome in outcomes) or good)
 
 
@@ -355,7 +358,7 @@ class _ListedFile(NamedTuple):
 
 
 def _parse_listing(text: str) -> dict[str, _ListedFile]:
-    """Returns the rows of the output of ``ls -ln``, by file name."""
+    """Returns the rows of the output of ``ls -ln`` by their last word: a file's name, or a link's target."""
     files = {}
     for line in text.splitlines():
         columns = line.split()
@@ -368,7 +371,7 @@ def _parse_listing(text: str) -> dict[str, _ListedFile]:
 def _can_read_and_write(row: _ListedFile, uid: int, groups: frozenset[int]) -> bool:
     """Returns whether the user may read and write the file. As in the kernel, the first matching class decides.
 
-    The classes are owner, group and other.
+    The classes are owner, group and other. Root gets no special rights.
     """
     mode = row.mode
     if row.uid == str(uid):

@@ -322,7 +322,10 @@ async def _own_node_name(context: CheckContext) -> str:
 
 
 def _why_unreachable(address: str) -> str:
-    """Returns "loopback" or "an unspecified address" for such an address; "" for any other, or a host name."""
+    """Returns "loopback" or "an unspecified address" for such an address, else "".
+
+    Host names are not resolved; only "localhost" counts as loopback.
+    """
     if address == "localhost":
         return "loopback"
     try:

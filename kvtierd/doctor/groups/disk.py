@@ -117,7 +117,10 @@ class _DiskUsage(NamedTuple):
 
 
 async def _disk_usages(context: CheckContext, option: str) -> list[_DiskUsage | Outcome]:
-    """Returns the usage of each file system that kvtierd writes to, and an outcome for each failed ``df``."""
+    """Returns the usage of each file system that kvtierd writes to, and an outcome for each failed ``df``.
+
+    ``option`` is passed to ``df``, and decides whether the figures are KiB or inodes.
+    """
     usages: dict[str, _DiskUsage] = {}
     failures: list[Outcome] = []
     for path, uses in _uses_by_directory(context).items():
@@ -131,7 +134,10 @@ async def _disk_usages(context: CheckContext, option: str) -> list[_DiskUsage | 
 
 
 async def _run_df(context: CheckContext, option: str, path: str) -> _DiskUsage | Outcome:
-    """Runs ``df`` for one directory and returns its figures, or an unknown outcome with the reason."""
+    """Runs ``df`` for one directory and returns its figures, or an unknown outcome with the reason.
+
+    A figure of "-" becomes 0.
+    """
     result = await context.run("df", option, path)
     line = result.stdout.strip().splitlines()[-1:] if result.ok else []
     match = re.fullmatch(r".*?\s(\d+|-)\s+(\d+|-)\s+(\d+|-)\s+(\d+%|-)\s+(/.*)", line[0]) if line else None

@@ -130,7 +130,10 @@ async def check_memcache_import(context: CheckContext) -> Outcome:
 
 
 async def _try_in_images(images: list[PlannedImage], statement: str, success: str) -> Outcome:
-    """Runs a Python statement in each image. The outcome fails if it raises, and is unknown without an answer."""
+    """Runs a Python statement in each image. The outcome fails if it raises, and is unknown without an answer.
+
+    ``success`` is only the text of a passing outcome. Does not apply without images.
+    """
     if not images:
         return absent("no such unit is planned in an image that can be run here")
     program = _TRY_STATEMENT.format(statement=statement, mark=_RESULT_MARK)

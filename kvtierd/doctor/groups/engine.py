@@ -49,7 +49,10 @@ async def check_with_driver_rule(context: CheckContext, name: str, kind: str, do
 
 
 async def _run_driver_rule(context: CheckContext, name: str, lines: Sequence[EngineLine]) -> list[Outcome]:
-    """Returns the outcomes of each driver's rule ``name`` for these lines; unknown if a plugin is missing or old."""
+    """Returns the outcomes of each driver's rule ``name`` for these lines; unknown if a plugin is missing or old.
+
+    A driver that has rules, but not this rule, gives no outcome.
+    """
     outcomes: list[Outcome] = []
     for kind in dict.fromkeys(line.kind for line in lines):
         lines_of_kind = [line for line in lines if line.kind == kind]
@@ -265,7 +268,7 @@ async def check_port(context: CheckContext) -> Outcome:
 
 
 def _metrics_ports(context: CheckContext) -> dict[int, str]:
-    """Maps each MetaService HTTP port in the ``--conf`` files to the file that sets it."""
+    """Maps each MetaService HTTP port in the ``--conf`` files to the file that sets it. Skips unreadable files."""
     ports: dict[int, str] = {}
     for path in context.confs:
         try:

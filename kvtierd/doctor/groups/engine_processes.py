@@ -62,7 +62,10 @@ async def check_hash_seed(context: CheckContext) -> Outcome:
 
 
 def _find_seed_problem(line: EngineLine, unit_id: str | None) -> Outcome | None:
-    """Returns a failure for an invalid PYTHONHASHSEED, a warning or note if a vLLM has none, else ``None``."""
+    """Returns a failure for an invalid PYTHONHASHSEED, a warning or note if a vLLM has none, else ``None``.
+
+    ``unit_id`` only names the unit that a failure blocks.
+    """
     seed = line.env.get(SEED_VARIABLE)
     if seed is None:
         if line.kind != "vllm":

@@ -25,7 +25,10 @@ NO_GATEWAY_REASON: Final = "no gateway runs on this node"
 
 
 async def _local_gateway(context: CheckContext) -> GatewaySettings | None:
-    """Returns the gateway's settings with its default user filled in; ``None`` if no gateway runs on this node."""
+    """Returns the gateway's settings with its default user filled in; ``None`` unless they place it on this node.
+
+    The gateway need not be running.
+    """
     if context.settings is None or context.settings.gateway is None:
         return None
     gateway = context.settings.gateway

@@ -249,7 +249,10 @@ def _find_hugepage_pool(inventory: Inventory, page_bytes: int | None) -> Hugepag
 
 
 def _count_contiguous_blocks(buddyinfo: str, page_bytes: int, wanted_bytes: int) -> int:
-    """Returns how many blocks of ``wanted_bytes`` the kernel's free lists hold; a larger block counts as several."""
+    """Returns how many blocks of ``wanted_bytes`` the kernel's free lists hold; a larger block counts as several.
+
+    ``page_bytes`` is the kernel's base page size, not that of a hugepage.
+    """
     total = 0
     for line in buddyinfo.splitlines():
         counts = re.findall(r"(?<=\s)\d+", line.partition("zone")[2])
@@ -266,7 +269,7 @@ def _format_page_counts(settings: list[_PageCountSetting]) -> str:
 def _parse_boot_page_counts(cmdline: str, default_bytes: int | None) -> list[int | None]:
     """Returns the total of each ``hugepages=N`` or ``hugepages=0:N,1:N`` that is for pages of the default size.
 
-    A malformed value gives ``None``.
+    A malformed value gives ``None``. Without ``default_bytes``, all sizes count. Words after ``--`` are ignored.
     """
     counts: list[int | None] = []
     of_default_size = True
@@ -286,7 +289,7 @@ def _parse_boot_page_counts(cmdline: str, default_bytes: int | None) -> list[int
 def _read_page_count_settings(context: CheckContext) -> list[_PageCountSetting]:
     """Returns the places that set vm.nr_hugepages: the kernel command line, then the sysctl files by name.
 
-    They are applied in this order, so the last wins.
+    They are applied in this order, so the last wins. /etc/sysctl.conf counts only through a link in sysctl.d.
     """
     view = context.view
     default_bytes = parse_meminfo(view.text("/proc/meminfo") or "").get("Hugepagesize")

@@ -58,7 +58,7 @@ def _issue_outcome(issue: KnownIssue, version: str, undecided_conditions: list[s
 
 
 def installed_versions(inventory: Inventory, settings: Settings | None) -> dict[str, list[str]]:
-    """Maps each component to its versions on this host: detected, or for containers taken from the settings."""
+    """Maps each component to its versions on this host: all that were detected, and all that the settings state."""
     by_package: dict[str, dict[str, None]] = {}
 
     def add_version(component: str, version: str | None) -> None:

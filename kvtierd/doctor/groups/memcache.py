@@ -371,7 +371,7 @@ def _has_private_lock(context: CheckContext) -> bool:
 def _shares_lock(context: CheckContext, process: Process) -> bool:
     """Returns whether the process and kvtierd's MetaService would use the same lock file.
 
-    They do if both run on the host, and neither in a container or the emulation.
+    They do if both run on the host, and neither in a container or the emulation. False without settings.
     """
     if context.settings is None or _has_private_lock(context):
         return False
@@ -566,6 +566,7 @@ async def check_http_exposure(context: CheckContext) -> Outcome:
 
 
 def _parse_http_url_or_none(text: str | None) -> MmcUrl | None:
+    """Parses a URL with the scheme http, https or none; ``None`` for an empty or invalid text."""
     try:
         return parse_url(text, ("http", "https", ""), min_port=1) if text else None
     except UrlError:

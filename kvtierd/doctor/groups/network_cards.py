@@ -84,7 +84,7 @@ async def _query_all_cards(context: CheckContext, *words: str) -> dict[int, Comm
 
     Calls are serialised across all checks, since the tool serves one at a time.
 
-    Raises ``CannotTellError`` when the tool is not there.
+    Raises ``CannotTellError`` if no NPU is listed, or if the tool is missing or stays busy for every card.
     """
 
     async def new_lock() -> asyncio.Lock:

@@ -231,7 +231,11 @@ async def check_listeners(context: CheckContext) -> Outcome:
 
 
 async def _loopback_only_ports(context: CheckContext) -> dict[int, str]:
-    """Maps each port that must stay on loopback to its purpose."""
+    """Maps each port that must stay on loopback to its purpose; MemCache's two default ports without settings.
+
+    The ports of MetaService and config store are left out with TLS or in a cluster of direct clients, and the
+    exporter's port with TLS.
+    """
     settings = context.settings
     if settings is None:
         return {5000: "MetaService", 6000: "config store"}
@@ -329,6 +333,7 @@ def secret_flags(argv: tuple[str, ...]) -> list[str]:
 
 
 def _is_loopback(address: str) -> bool:
+    """Returns whether the text is a loopback address, also IPv4-mapped, or "localhost". Resolves no name."""
     try:
         return ipaddress.ip_address(address.removeprefix("::ffff:")).is_loopback
     except ValueError:

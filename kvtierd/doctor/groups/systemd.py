@@ -223,7 +223,10 @@ async def check_service_commands(context: CheckContext) -> Outcome:
 
 
 def _may_write_output(unit: Unit) -> bool:
-    """Returns whether the unit's sandbox lets it write to the directory for commands' output."""
+    """Returns whether the unit's sandbox lets it write to the directory for commands' output.
+
+    Only ``ProtectSystem=strict`` counts as a restriction.
+    """
     protection = unit.last("ProtectSystem")
     if protection is None or protection.value != "strict":
         return True

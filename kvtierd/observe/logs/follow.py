@@ -359,7 +359,7 @@ class PositionStore:
     def save(self, followers: dict[Path, LogFollower], now_seconds: float, *, at_once: bool = False) -> None:
         """Writes the followers' positions if they have changed: at most every 30 s, unless ``at_once`` is set.
 
-        A failure only sets ``problem``.
+        The saved positions of all other files are dropped. A failure only sets ``problem``.
         """
         if now_seconds < self._next_seconds and not at_once:
             return

@@ -238,7 +238,7 @@ class Healer:
         return None
 
     def _is_pool_empty(self) -> bool:
-        """Returns whether every node is known to run no member of the pool, as after a reboot."""
+        """Returns whether it is known that no member of the pool is running now on any node, as after a reboot."""
         peers = self._fresh_peer_facts()
         knows_all_peers = len(peers) == len(self._node.membership.network.links)
         members_run = self._node.pool_members() or any(peer.members_run or peer.ranks for peer in peers)

@@ -40,7 +40,10 @@ class EngineRun(NamedTuple):
 
 
 def suspects_on_peer(peer: NodeFacts, incident: Incident) -> list[str]:
-    """Returns the engines of another node that may still hold the incident's blocks."""
+    """Returns the engines of another node that may still hold the incident's blocks.
+
+    On a peer that does not track the incident, each running engine that may have its identity counts.
+    """
     report = _find_peer_report(peer, incident)
     if report is not None:
         return sorted(report.suspects)
@@ -82,7 +85,10 @@ class Incidents:
         return [incident for incident in self.all if not incident.healed]
 
     def record_ignored_load(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> bool:
-        """Opens an incident for the run's ignored load, unless the run is a suspect. Returns whether it opened one."""
+        """Opens an incident for the run's ignored load, unless the run is a suspect. Returns whether it opened one.
+
+        The suspects are those of ``runs`` that may share the run's identity.
+        """
         known = self._by_identity.get((run.plugin, run.weights))
         if known is not None and known.suspects.get(run.unit) == run.instance:
             return False
@@ -91,7 +97,10 @@ class Incidents:
         return True
 
     def record_changed_weights(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> None:
-        """Opens an incident for a run that may have saved blocks of other weights than its keys name."""
+        """Opens an incident for a run that may have saved blocks of other weights than its keys name.
+
+        The suspects are those of ``runs`` that may share the run's identity.
+        """
         cause = f"{run.unit} on {node} may have loaded other weights than its keys named"
         self._open_with_next_number(node, Incident(run.plugin, run.weights, cause=cause), runs)
 
@@ -109,7 +118,11 @@ class Incidents:
     def update(
         self, node: str, runs: Sequence[EngineRun], peers: Sequence[NodeFacts], *, pool_is_readable: bool
     ) -> None:
-        """Merges the incidents that the peers report, and brings the suspects and ``exposed`` up to date."""
+        """Merges the incidents that the peers report, and brings the suspects and ``exposed`` up to date.
+
+        With ``pool_is_readable``, each run that may share an open incident's identity is a suspect. A missed healing,
+        or a new suspect of an incident that had none, opens a new incident in the name of ``node``.
+        """
         # Newest first, so that a healing which is already superseded is not taken for one that was missed.
         reports = [report for peer in peers for report in peer.incidents]
         for report in sorted(reports, key=lambda report: report.id, reverse=True):
@@ -214,6 +227,9 @@ def _find_peer_report(peer: NodeFacts, incident: Incident) -> Incident | None:
 
 
 def _may_hand_over(peer: NodeFacts, incident: Incident) -> bool:
-    """Returns whether a suspect on the peer may hand wrong KV to a decode engine."""
+    """Returns whether a suspect on the peer may hand wrong KV to a decode engine.
+
+    On a peer that does not track the incident, a suspect of any role counts.
+    """
     report = _find_peer_report(peer, incident)
     return bool(suspects_on_peer(peer, incident)) if report is None else report.hands_over

@@ -151,5 +151,6 @@ class ReplacedWeights:
         return spec is not None and spec.uses_pool and not is_detached
 
     def _find_running_spec(self, unit: str) -> UnitSpec | None:
+        """Returns the spec that the unit runs with, or its planned spec while it is down; ``None`` if not planned."""
         planned = self._node.plan.unit(unit) if self._node.plan else None
         return self._node.supervisor.running_spec(planned) if planned else None

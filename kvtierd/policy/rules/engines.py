@@ -166,6 +166,8 @@ def _find_failing_engines(snapshot: Snapshot, policy: PolicySettings) -> tuple[l
 def _is_spared_restart(engine: EngineSnapshot, policy: PolicySettings, failed: float) -> bool:
     """Returns whether an engine that cannot detach L3 keeps running, as one pool fault explains its failures.
 
+    ``failed`` counts the engine's failed loads in the policy's window.
+
     Such a fault fails all open loads at once. Loads keep failing if many did so both in the last minute and before.
     """
     if not _needs_lasting_failures(engine, policy):

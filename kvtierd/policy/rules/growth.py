@@ -52,7 +52,10 @@ def _current_hit_rate(curve: PoolCurve) -> float | None:
 
 
 def _forecast_at_size(curve: PoolCurve, size_bytes: float, steps: int = 0) -> GrowthForecast:
-    """Returns the gain in hit rate, never negative, that the curve predicts for a pool of ``size_bytes``."""
+    """Returns a forecast of the gain in hit rate, never negative, for a pool of ``size_bytes`` in all.
+
+    ``steps`` is only recorded, and named in the text. Beyond its last point, the curve counts as flat.
+    """
     current_rate = _current_hit_rate(curve) or 0.0
     # ``usable_curve`` passes no curve of capacity 0. The curve ends at ``FACTORS[-1]`` times the pool's size, and
     # counts as flat beyond.
@@ -122,7 +125,7 @@ def _reachable_sizes(
 
 
 def _with_holder(host: HostSnapshot, place: AddHolder) -> HostSnapshot:
-    """Returns the host with one more holder and less room, or unchanged if ``place`` is on another node."""
+    """Returns a copy of the host with one more holder and less room, or the host itself if ``place`` is elsewhere."""
     if host.node != place.node:
         return host
     # ``choose_holder_placement`` only counts the holders, so this one needs no name.

@@ -227,7 +227,10 @@ def _propose_new_holder(
 
 
 def _no_room_advice(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: str) -> str:
-    """Returns the advice when no holder can be placed: memory is lacking, or ``[pool] dram`` should be raised."""
+    """Returns the advice when no holder can be placed: memory is lacking, or ``[pool] dram`` should be raised.
+
+    The latter needs a host with ``step_bytes`` to spare beyond twice its reserve. ``obstacle`` is only quoted.
+    """
     # Growth leaves a host twice its reserve; this must match ``NodeSources._room_bytes``.
     spare_bytes = max(((host.available_bytes or 0) - 2 * host.headroom_bytes for host in hosts), default=0)
     if spare_bytes < step_bytes:
@@ -424,7 +427,10 @@ def _finding_with_proposal(
     expected: str = "",
     verified_by: str = "",
 ) -> Finding:
-    """Returns a finding about the pool, in the state ``HOLDS``, that proposes the action."""
+    """Returns a finding about the pool, in the state ``HOLDS``, that proposes the action.
+
+    The proposal of a resize has the engine as its target, not the pool.
+    """
     # An engine takes long to start, and must not hold up other actions on the pool, such as a MetaService's restart.
     target = f"{action.unit} on {action.node}" if isinstance(action, ResizeEngine) else POOL
     proposal = Proposal(

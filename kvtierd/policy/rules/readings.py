@@ -53,7 +53,7 @@ def why_stale(what: str, at_seconds: float | None, snapshot: Snapshot, policy: P
 
 
 def pool_or_reason(snapshot: Snapshot, policy: PolicySettings) -> PoolSnapshot | str:
-    """Returns the pool's snapshot if this node is the master and the snapshot is fresh; else the reason why not."""
+    """Returns the pool's snapshot if it is fresh, this node is the master and the MetaService answers; else why not."""
     pool = snapshot.pool
     if not snapshot.is_master:
         return "the master decides about the pool"

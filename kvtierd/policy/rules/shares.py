@@ -203,7 +203,10 @@ def _describe_gain(curve: PoolCurve, added_bytes: int) -> str:
 def _advise_larger_setting(
     hosts: Sequence[HostSnapshot], curve: PoolCurve, policy: PolicySettings, *, has_candidates: bool
 ) -> EngineGrowth | None:
-    """Returns advice to raise ``[pool] dram`` if the hosts have room for a size that gains enough, or ``None``."""
+    """Returns advice to raise ``[pool] dram`` if the hosts have room for a size that gains enough, or ``None``.
+
+    ``has_candidates`` only changes the wording.
+    """
     wanted_bytes = _worthwhile_bytes(curve, _total_room_bytes(hosts), policy)
     if not wanted_bytes:
         return None
@@ -261,7 +264,10 @@ def _grown_host_sizes(hosts: Sequence[HostSnapshot], growth_fraction: float) -> 
 
 
 def _advice_text(sizes: Sequence[_HostSize], hosts: Sequence[HostSnapshot], *, has_candidates: bool) -> str:
-    """Returns the advice on which ``[pool] dram`` to write on each host, and which restarts that costs."""
+    """Returns the advice on which ``[pool] dram`` to write on each host, and which restarts that costs.
+
+    ``has_candidates`` only makes the text say to raise ``dram_max`` instead of to write it.
+    """
     values = [f'"{size_setting(size.dram_bytes)}" on {size.host.node}' for size in sizes[:MAX_NAMED_HOSTS]]
     advice = f"write [pool] dram = {', '.join(values)}"
     if len(sizes) > MAX_NAMED_HOSTS:

@@ -71,7 +71,7 @@ def _evaluate_lowering(
 ) -> Finding:
     """Returns a finding that proposes lower thresholds if allocations fail in a nearly full pool.
 
-    At the lowest threshold that the policy allows, the finding gives advice.
+    At the lowest threshold that the policy allows, the finding gives advice. ``need`` is the headroom in percent.
     """
     allocations = valid_reading(window.allocations)
     failing = fraction_of(window.failed_allocations, window.allocations or window.failed_allocations)
@@ -125,7 +125,7 @@ def _evaluate_raising(
 ) -> Finding:
     """Returns a finding that proposes higher thresholds if the pool has evicted for an hour without failures.
 
-    Enough headroom must remain, and a pool that has flushed blocks to an SSD is left alone.
+    Twice the headroom ``need``, in percent, must remain, and a pool that has flushed blocks to an SSD is left alone.
     """
     if pool.totals.get("flushed_bytes"):
         return Finding(
@@ -183,7 +183,10 @@ def _finding_with_proposal(
     expected: str,
     severity: Severity = "warning",
 ) -> Finding:
-    """Returns a finding about the pool, in the state ``HOLDS``, that proposes the action."""
+    """Returns a finding about the pool, in the state ``HOLDS``, that proposes the action.
+
+    ``high`` is the present threshold, and only decides the proposal's direction.
+    """
     proposal = Proposal(
         RULE,
         POOL,

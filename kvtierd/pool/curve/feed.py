@@ -172,12 +172,18 @@ class CurveFeed:
         return unread_bytes
 
     def _queue_accesses(self, accesses: list[KeyAccess], level: int) -> None:
-        """Queues accesses for the model, and raises the sampling level to ``level``, or higher if too many wait."""
+        """Queues accesses for the model, and raises the sampling level to ``level``.
+
+        If too many accesses wait, the level rises further and some are dropped.
+        """
         self._received += accesses
         self._level = thin_out(self._received, max(self._level, level))
 
     async def _send_to_master(self, accesses: list[KeyAccess], level: int) -> None:
-        """Sends sampled accesses to the master, if there is a link, and adopts the sampling level in the answer."""
+        """Sends sampled accesses to the master, if there is a link, and adopts the sampling level in the answer.
+
+        Sorts ``accesses`` in place.
+        """
         membership = self._node.membership
         # ``asked_level`` is the level that the master last asked for; ``level`` is higher if the sample was thinned.
         asked_level = self._level

@@ -98,7 +98,10 @@ class CurveModel:
         self._clear_counts()
 
     def add(self, accesses: Sequence[KeyAccess], level: int) -> None:
-        """Queues accesses for ``predict``, and raises the sampling level to ``level``, or higher if too many wait."""
+        """Queues accesses for ``predict``, and raises the sampling level to ``level``.
+
+        If too many accesses wait, the level rises further and some are dropped.
+        """
         self._lookups += sum(access.amount for access in accesses if access.kind == AccessKind.ALL_LOOKUPS)
         self.queued += accesses
         self.level = thin_out(self.queued, max(self.level, level))
@@ -167,7 +170,10 @@ class CurveModel:
                 self._looked_up = {}
 
     def _record_load_or_store(self, key: int, size_bytes: int, pool: PoolSnapshot, *, loaded: bool) -> None:
-        """Moves a key to the top of the stack, and tallies a reference unless another rank has just made it."""
+        """Moves a key to the top of the stack, and tallies a reference if the key is new or was looked up.
+
+        Any other load or store is another rank's repeat.
+        """
         tally = self._groups[key % GROUPS]
         weight = 1 << self.level
         tally.counts["loads"] += loaded * weight
@@ -188,7 +194,7 @@ class CurveModel:
         tally.counts["sampled"] += 1
 
     def _compact_stack(self, max_bytes: float) -> None:
-        """Drops keys that are not sampled or lie below ``max_bytes``, raising the level until ``MAX_KEYS`` fit."""
+        """Drops unsampled keys and keys deeper than ``max_bytes``, raising the level until ``MAX_KEYS`` fit."""
         while True:
             self._stack.compact(key_limit(self.level), max_bytes / (1 << self.level))
             if len(self._stack.slots) <= MAX_KEYS or self.level >= MAX_LEVEL:
@@ -274,7 +280,10 @@ def _depth_bucket(depth_bytes: int) -> int:
 
 
 def _depth_distribution(counts: Mapping[int, float], missing: float = 0.0) -> DepthDistribution:
-    """Converts counts by depth bucket to a cumulative distribution over depths in bytes."""
+    """Converts counts by depth bucket to a cumulative distribution over depths in bytes.
+
+    ``missing`` is the number of hits that the sample lacks.
+    """
     # Each bucket's lower edge is added, so that its count is not spread over the empty buckets below it.
     edges = sorted({*counts, *(bucket - 1 for bucket in counts)})
     return DepthDistribution(

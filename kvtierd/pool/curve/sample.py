@@ -57,7 +57,8 @@ def thin_out(accesses: list[KeyAccess], level: int) -> int:
 def sample_requests(requests: Iterable[tuple[float, int, bytes]], level: int) -> tuple[list[KeyAccess], int]:
     """Returns the sampled accesses of requests (time, opcode, frame), and the level used: ``level`` or higher.
 
-    The accesses end with the totals of lookups and loads in each second.
+    The accesses end with the totals of lookups and loads in each second. A lookup that is part of a layer-wise load
+    counts only in the totals, and a removal of all keys becomes a ``PURGE``.
     """
     accesses: list[KeyAccess] = []
     totals: collections.Counter[tuple[int, int]] = collections.Counter()

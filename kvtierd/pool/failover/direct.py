@@ -94,7 +94,7 @@ class DirectClients:
         Adds an event. Does nothing without direct clients, and saves nothing if a reload replaces the plan meanwhile.
 
         Raises:
-            KvtierError: it failed and must be retried; completed steps are not undone.
+            KvtierError: ``master`` has no address in the plan, or a step failed. Retry; completed steps are not undone.
         """
         node = self._node
         plan = self._node.plan

@@ -200,7 +200,7 @@ class Mastership:
             self.switchover_state.record_prepared(meta.instance)
 
     async def _wait_until_electable(self, master: str) -> None:
-        """Sleeps until this node may stand for election. Raises ``ClusterError`` if that would take too long.
+        """Sleeps until this node may stand to succeed ``master``. Raises ``ClusterError`` if that would take too long.
 
         This keeps the master from stepping down for a node that cannot campaign.
         """
@@ -265,7 +265,7 @@ class Mastership:
         )
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
-        """Returns the heartbeat's facts with the state of this node's clients added."""
+        """Returns a copy of the heartbeat's facts with this node's client state, clean epoch and crash safety added."""
         endpoint = self._pool.status
         instance = endpoint.meta_instance if endpoint is not None else None
         return dataclasses.replace(
@@ -577,7 +577,11 @@ class Mastership:
 
 
 def _endpoint_sample(status: EndpointStatus | None, node: str) -> EndpointSample | None:
-    """Converts the endpoint's status to the input of ``reconcile``."""
+    """Converts the endpoint's status to the input of ``reconcile``.
+
+    ``node`` is this node's name, which stands for a local target. The target is "" in epoch 0, and once a peer has
+    named a later epoch.
+    """
     if status is None:
         return None
     # Once a peer has named a later epoch, the endpoint relays nothing until it gets a target again, even the same one.

@@ -199,7 +199,7 @@ def _master_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
 
 
 def _redirect_actions(inputs: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
-    """Returns a ``PointClients`` action, unless direct clients point at this master or a later epoch already.
+    """Returns a ``PointClients`` action if direct clients point at an earlier epoch, or at another master in this one.
 
     No delay is needed: a client stays until its MetaService ends.
     """

@@ -397,7 +397,9 @@ class SwitchoverSteps:
 
 
 def _process_if_listening(pid: int, url: str) -> psutil.Process | None:
-    """Returns the process if it listens at ``url`` itself, unlike docker's client or a wrapper; else ``None``."""
+    """Returns the process if it listens on the port of ``url`` itself, unlike docker's client or a wrapper; else
+    ``None``.
+    """
     inodes = socket_inodes(pid) or ()
     if any(
         listener.inode in inodes and url.endswith(f":{listener.port}") for listener in listeners_on(ALL_PORTS)

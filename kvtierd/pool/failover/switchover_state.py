@@ -73,6 +73,7 @@ class SwitchoverState:
         self.clean_epoch = clean_epoch
 
     def record_meta_end(self, instance: str | None) -> None:
+        """Stores ``instance`` as ``ended_instance``; the phase stays as it is."""
         self.ended_instance = instance
 
     def record_failure(self) -> None:

@@ -15,7 +15,10 @@ def ssd_tier_figures(snapshot: Snapshot) -> SsdSnapshot:
 
 
 def ssd_problems(snapshot: Snapshot) -> list[str]:
-    """Describes failed, failing, hot and unreadable disks. Disks that are switched off are reported by the plan instead."""
+    """Describes failed, failing and hot disks, and those that no longer answer smartctl.
+
+    Disks that are switched off are reported by the plan instead.
+    """
     problems = [
         f"the SSD {disk.name} {problem}"
         for disk in snapshot.disks
@@ -36,7 +39,7 @@ def ssd_problems(snapshot: Snapshot) -> list[str]:
 
 
 def _describe_disk_problem(disk: DiskSnapshot) -> str:
-    """Returns the problem and remedy of a failing, unreadable or hot disk, or ""."""
+    """Returns the first problem and remedy of a disk that fails, no longer answers smartctl or is hot; else ""."""
     if disk.healthy is False:
         return f"fails its SMART check{f' ({disk.complaints})' if disk.complaints else ''}; replace it"
     if disk.smart_up is False:

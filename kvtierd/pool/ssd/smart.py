@@ -42,9 +42,9 @@ _LIFE_LEFT = (
 
 
 async def read_health(view: HostView, path: str, seconds: float = SMARTCTL_SECONDS) -> DiskHealth:
-    """Returns a disk's SMART figures, and never raises.
+    """Returns a disk's SMART figures, or a result with only ``problem`` set. ``seconds`` is smartctl's timeout.
 
-    Call it rarely: it starts a process, and the figures change slowly.
+    Never raises. Call it rarely: it starts a process, and the figures change slowly.
     """
     argv = [system_program(view, "smartctl"), *SMARTCTL_OPTIONS, path]
     # SMART commands need two capabilities that the daemon must not have.
@@ -64,7 +64,7 @@ async def read_health(view: HostView, path: str, seconds: float = SMARTCTL_SECON
 
 
 def parse_health(report: dict[str, Any]) -> DiskHealth:
-    """Returns the figures of an NVMe, SATA or SAS disk from smartctl's JSON report.
+    """Returns the figures of an NVMe, SATA or SAS disk from smartctl's JSON report; without any, only a ``problem``.
 
     A SAS disk's count of bytes written may have been reset, so it is not used.
     """
@@ -123,7 +123,10 @@ def _ata_attribute_rows(report: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _parse_ata_wear_and_writes(report: dict[str, Any]) -> tuple[int | None, int | None]:
-    """Returns a SATA disk's used endurance in percent and its bytes written; ``None`` for what is unknown."""
+    """Returns a SATA disk's used endurance in percent and its bytes written; ``None`` for what is unknown.
+
+    Vendor attributes count only for a model that smartctl knows, and implausible values of theirs are dropped.
+    """
     pages = report.get("ata_device_statistics", {}).get("pages", ())
     statistics = {row["name"]: row.get("value") for page in pages for row in page.get("table", ())}
     # For a model that smartctl does not know, the names are defaults and say nothing of meaning or unit.

@@ -101,7 +101,10 @@ class DiskWatch:
                 samples.record_health(now_seconds, await read_health(self._view, disk.path))
 
     def snapshot(self, disk: SsdDisk) -> DiskSnapshot:
-        """Returns a disk's writes, health and remaining life as of the last poll."""
+        """Returns a disk's writes, health and remaining life as of the last poll; all unknown for a disk not polled.
+
+        The remaining life counts the writes to all polled partitions of the drive.
+        """
         samples = self._samples_by_disk.get(disk) or _DiskSamples()
         # The partitions of a drive wear it together.
         drive_bytes_per_day = sum(
