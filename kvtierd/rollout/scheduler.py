@@ -73,6 +73,7 @@ class RestartScheduler:
         self._poll_at_seconds = 0.0
 
     def cancel(self) -> None:
+        """Cancels the jobs that ask the peers for the turn. Restarts that are under way go on."""
         for job in (*self._ask_jobs.values(), self._poll_job):
             job.cancel()
 

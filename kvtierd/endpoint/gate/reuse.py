@@ -90,7 +90,10 @@ class ReuseGate:
         return not self._providers or any(provider.is_paused for provider in self._providers.values())
 
     def begin_rebuild(self) -> None:
-        """Records that the MetaService is a new one. Nobody reads from it until the daemon has decided whether to purge."""
+        """Records that the MetaService is new, so that each rank's first replay can be taken again.
+
+        The caller must keep the pool closed until the daemon has decided whether to purge.
+        """
         self._rebuilding = True
         self._rebuilt_ranks.clear()
 

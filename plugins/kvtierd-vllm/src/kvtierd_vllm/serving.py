@@ -98,7 +98,7 @@ class VllmServer:
         return _served_names(model, args)
 
     def generation(self, context: EngineContext) -> HttpCall:
-        """Returns a request that generates one token after a short prompt."""
+        """Returns a request that generates one token after a short prompt. The caller adds the API key."""
         body = {
             "model": served_name(context),
             "prompt": "kvtierd",
