@@ -7,11 +7,8 @@ import os
 _MFD_CLOEXEC = 1
 
 
-def create_memory_file(name: str) -> int:
-    """Returns the descriptor of a new file from memfd_create(2), closed on exec. Raises ``OSError``.
-
-    A Python that was built for an old C library, as conda's is, lacks the call and uses ctypes.
-    """
+def memory_file(name: str) -> int:
+    """The descriptor of a new file. A Python that was built for an old C library, as conda's is, lacks the call."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     import ctypes

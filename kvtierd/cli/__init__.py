@@ -17,11 +17,7 @@ INTERRUPTED = 130  # the exit code after Ctrl-C
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Runs kvtierctl and exits: 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable, 130 Ctrl-C.
-
-    A pipe that its reader has closed counts as ok. Without ``arguments``, reads ``sys.argv`` and makes the process
-    collect garbage less often.
-    """
+    """Entry point of kvtierctl. Exit 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable."""
     if arguments is None:
         # Imports make many objects and little garbage: collect less often, and not at exit.
         gc.set_threshold(GC_THRESHOLD_OBJECTS)
@@ -30,7 +26,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
     from kvtierd.cli.app import app
     from kvtierd.cli.common import final_warnings, piped_width, warn
-    from kvtierd.cli.interruption import clear_interrupt_notice, print_interrupt_notice
+    from kvtierd.cli.interruption import forget_interruption, report_interruption
 
     usage_error: type[Exception] = typer.BadParameter.__bases__[0]  # typer brings a click of its own
 
@@ -51,7 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except typer.Abort:
         code = INTERRUPTED
     except KvtierError as error:
-        _print_error(error, as_json="--json" in argv)
+        _show(error, as_json="--json" in argv)
         code = error.exit_code
     except KeyboardInterrupt:
         code = INTERRUPTED
@@ -60,15 +56,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 0
     if code == INTERRUPTED:
-        print_interrupt_notice()
-    clear_interrupt_notice()
+        report_interruption()
+    forget_interruption()
     while final_warnings:
         warn(final_warnings.pop())
     sys.exit(code)
 
 
-def _print_error(error: KvtierError, *, as_json: bool) -> None:
-    """Prints the error as JSON on stdout, or else as text on stderr."""
+def _show(error: KvtierError, *, as_json: bool) -> None:
     from kvtierd.cli.common import print_raw, print_text
 
     if as_json:

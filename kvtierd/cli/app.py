@@ -77,11 +77,10 @@ GROUPS = {
 _TARGETS = {name: target for group in GROUPS.values() for name, (target, _) in group.items()}
 
 
-class _VerbCommand(TyperCommand):
+class _Verb(TyperCommand):
     """A verb with both spellings of --wait, and plain help: description, options by ``rich_help_panel``, JSON fields."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parses the arguments with either spelling of --wait, and records a bare --wait for ``is_wait_bare``."""
         options: dict[str, Any] = {
             name: param for param in self.params if param.param_type_name == "option" for name in param.opts
         }
@@ -95,14 +94,14 @@ class _VerbCommand(TyperCommand):
         return super().parse_args(ctx, args)
 
     def format_help_text(self, ctx: Any, formatter: Any) -> None:
-        description, _ = self._split_help()
+        description, _ = self._help_parts()
         _write_paragraphs(formatter, description)
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
-        _, json_fields = self._split_help()
+        _, json_fields = self._help_parts()
         _write_paragraphs(formatter, json_fields)
 
-    def _split_help(self) -> tuple[str, str]:
+    def _help_parts(self) -> tuple[str, str]:
         """Splits the docstring before the first paragraph that begins with "JSON"."""
         description, word, rest = inspect.cleandoc(self.help or "").partition("\n\nJSON")
         return description, (word + rest).strip()
@@ -126,7 +125,7 @@ def _write_paragraphs(formatter: Any, text: str) -> None:
 
 
 @functools.cache
-def _load_verb_command(name: str) -> Any:
+def _load(name: str) -> Any:
     module, _, attribute = _TARGETS[name].partition(":")
     target = getattr(importlib.import_module(f"kvtierd.cli.{module}"), attribute)
     # Typer builds commands only from an app, so each verb gets one of its own. An app with a single command and no
@@ -135,16 +134,16 @@ def _load_verb_command(name: str) -> Any:
     if isinstance(target, typer.Typer):
         for command in target.registered_commands:
             if command.cls in {None, TyperCommand}:  # a verb may parse its arguments itself
-                command.cls = _VerbCommand
+                command.cls = _Verb
         parent.add_typer(target, name=name)
         return typer.main.get_group(parent).commands[name]
-    parent.command(name, cls=_VerbCommand)(target)
+    parent.command(name, cls=_Verb)(target)
     return get_command(parent)
 
 
 class _LazyVerbs(Mapping[str, Any]):
     def __getitem__(self, name: str) -> Any:
-        return _load_verb_command(name)
+        return _load(name)
 
     def __iter__(self) -> Iterator[str]:
         return iter(_TARGETS)
@@ -153,7 +152,7 @@ class _LazyVerbs(Mapping[str, Any]):
         return len(_TARGETS)
 
 
-class _RootGroup(TyperGroup):
+class _Root(TyperGroup):
     def __init__(self, **attributes: Any) -> None:
         # Typer looks verbs up in ``commands``. Reading its values imports every verb, so the help uses only the names.
         super().__init__(**attributes | {"commands": _LazyVerbs()})
@@ -170,7 +169,7 @@ class _RootGroup(TyperGroup):
 
 app = typer.Typer(
     name="kvtierctl",
-    cls=_RootGroup,
+    cls=_Root,
     help="Manage the tiered KV cache of this host. Exit 0: ok; 1: failure or problem found; 2: usage error;"
     " 3: the daemon cannot be reached.",
     no_args_is_help=True,
@@ -180,22 +179,20 @@ app = typer.Typer(
 )
 
 
-def _print_version_and_exit(is_requested: bool) -> None:
-    if is_requested:
+def _print_version(wanted: bool) -> None:
+    if wanted:
         common.print_text(f"kvtierctl {__version__}")
         raise typer.Exit
 
 
 @app.callback()
-def _store_global_options(
+def _global(
     settings: common.SettingsOption = None,
     socket: common.SocketOption = None,
     _version: Annotated[
         bool,
-        typer.Option(
-            "--version", callback=_print_version_and_exit, is_eager=True, help="Show kvtierctl's version."
-        ),
+        typer.Option("--version", callback=_print_version, is_eager=True, help="Show kvtierctl's version."),
     ] = False,
 ) -> None:
-    common.global_options["settings"] = settings
-    common.global_options["socket"] = socket
+    common.chosen["settings"] = settings
+    common.chosen["socket"] = socket

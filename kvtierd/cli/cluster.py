@@ -7,7 +7,6 @@ from typing import Annotated
 
 import typer
 
-from kvtierd.cli import compat
 from kvtierd.cli.cluster_status import role_text
 from kvtierd.cli.common import (
     JsonOption,
@@ -19,13 +18,15 @@ from kvtierd.cli.common import (
     was_given,
 )
 from kvtierd.cli.completion import node_names
-from kvtierd.cli.interruption import set_interrupt_notice
+from kvtierd.cli.interruption import if_interrupted
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, UsageError
 from kvtierd.quantities import format_duration
 
 MAX_WAIT_SECONDS = 600
+# Up to 0.3.0, a daemon reports a failed switchover only by these words, also when another node has won.
+OLD_FAILURE_NOTE = "does not serve yet"
 
 
 def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
@@ -40,7 +41,7 @@ def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json:
     """
     with connect(settings, socket) as client:
         reply = client.peers()
-    _print_peers(reply, as_json)
+    _show(reply, as_json)
     if reply.problems:
         raise typer.Exit(1)
 
@@ -72,9 +73,9 @@ def switchover(
     """
     max_wait_seconds = wait if was_given(context, "wait") else MAX_WAIT_SECONDS
     with connect(settings, socket) as client:
-        set_interrupt_notice(f"the switchover to {node} goes on", "kvtierctl peers shows who the master is")
+        if_interrupted(f"the switchover to {node} goes on", "kvtierctl peers shows who the master is")
         reply = client.switchover(node, wait, max_wait_seconds)
-    if compat.says_switchover_failed(reply.note):
+    if OLD_FAILURE_NOTE in reply.note:
         raise ClusterError(
             f"this node has stepped down, but {node} does not serve as the master",
             hint="kvtierctl peers shows who the master is, and kvtierctl status there what it waits for",
@@ -107,11 +108,9 @@ def promote(
             " with it alive, on it: kvtierctl switchover NODE",
         )
     with connect(settings, socket) as client:
-        set_interrupt_notice(
-            "this node goes on becoming the master", "kvtierctl peers shows who the master is"
-        )
+        if_interrupted("this node goes on becoming the master", "kvtierctl peers shows who the master is")
         reply = client.promote(force=force)
-    _print_peers(reply, as_json)
+    _show(reply, as_json)
 
 
 def pause(
@@ -126,7 +125,7 @@ def pause(
     """
     with connect(settings, socket) as client:
         reply = client.pause(on=True, reason=reason)
-    _print_pause_state(reply, as_json)
+    _show_pause(reply, as_json)
 
 
 def resume(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
@@ -136,14 +135,13 @@ def resume(settings: SettingsOption = None, socket: SocketOption = None, as_json
     """
     with connect(settings, socket) as client:
         reply = client.pause(on=False)
-    _print_pause_state(reply, as_json)
+    _show_pause(reply, as_json)
 
 
-def _print_pause_state(reply: pb.PeersReply, as_json: bool) -> None:
-    """Prints the peers, in a cluster or with ``as_json``; then, unless ``as_json``, whether the node is paused."""
+def _show_pause(reply: pb.PeersReply, as_json: bool) -> None:
     clustered = reply.mode != "standalone"
     if as_json or clustered:
-        _print_peers(reply, as_json)
+        _show(reply, as_json)
     if as_json:
         return
     if not reply.paused:
@@ -156,15 +154,14 @@ def _print_pause_state(reply: pb.PeersReply, as_json: bool) -> None:
     )
 
 
-def _print_peers(reply: pb.PeersReply, as_json: bool) -> None:
-    """Prints the master, the nodes and the cluster's problems; with ``as_json``, the whole reply."""
+def _show(reply: pb.PeersReply, as_json: bool) -> None:
     if as_json:
         print_json(message_dict(reply))
         return
     from kvtierd.cli.console import Console, FittedTable
 
     console = Console()
-    print_text(_format_headline(reply))
+    print_text(_headline(reply))
     table = FittedTable(
         "NODE",
         "ADDRESS",
@@ -178,14 +175,14 @@ def _print_peers(reply: pb.PeersReply, as_json: bool) -> None:
         movable=("SETTINGS", "MEMCACHE", "KVTIERD", "ADDRESS"),
     )
     for peer in reply.peers:
-        table.add_row(*_format_peer_row(peer))
+        table.add_row(*_row(peer))
     if reply.peers:
         console.print(table)
     for problem in reply.problems:
         console.print(f"! {problem}", style="bold red")
 
 
-def _format_headline(reply: pb.PeersReply) -> str:
+def _headline(reply: pb.PeersReply) -> str:
     if reply.mode == "standalone":
         return "one host: there is no cluster"
     parts = [f"cluster {reply.cluster} (mode {reply.mode})"]
@@ -207,7 +204,7 @@ def _format_headline(reply: pb.PeersReply) -> str:
     return "; ".join(parts)
 
 
-def _format_peer_row(peer: pb.Peer) -> tuple[str, ...]:
+def _row(peer: pb.Peer) -> tuple[str, ...]:
     here = " *" if peer.this_node else ""
     if peer.this_node:
         contact = "here"

@@ -8,16 +8,8 @@ from typing import Annotated, Any
 
 import typer
 
-from kvtierd.cli.common import (
-    JsonOption,
-    SettingsOption,
-    load_selected_settings,
-    print_json,
-    print_text,
-    settings_path,
-    warn,
-)
-from kvtierd.cli.interruption import set_interrupt_notice
+from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text, settings_path, warn
+from kvtierd.cli.interruption import if_interrupted
 from kvtierd.quantities import format_size
 
 
@@ -42,17 +34,13 @@ def hugepages(
     reserve: asked_pages, got_pages, short_pages, page_size_bytes, complete, text; release: given_back_bytes,
     still_in_use_bytes. Exit 1 when fewer pages were granted than asked.
     """
-    loaded = (
-        _load_boot_settings(settings)
-        if action is HugepagesAction.RESERVE
-        else load_selected_settings(settings)
-    )
+    loaded = _settings_of_daemon(settings) if action is HugepagesAction.RESERVE else load(settings)
     if action is HugepagesAction.SHOW:
-        answer, text = _describe_hugepages(loaded)
+        answer, text = _show(loaded)
     elif action is HugepagesAction.RESERVE:
-        answer, text = _reserve_hugepages(loaded)
+        answer, text = _reserve(loaded)
     else:
-        answer, text = _release_hugepages(loaded)
+        answer, text = _release(loaded)
     if as_json:
         print_json(answer)
     else:
@@ -62,28 +50,24 @@ def hugepages(
         raise typer.Exit(1)
 
 
-def _load_boot_settings(option: Path | None) -> Any:
-    """Returns the settings that a daemon would start with now, and warns if they are a fallback.
-
-    During a boot, this runs before the network is up.
-    """
+def _settings_of_daemon(option: Path | None) -> Any:
+    """Returns the settings that a daemon would start with now. During a boot, this runs before the network is up."""
     from kvtierd.rollout.boot_settings import choose_settings
 
     settings, fallback = choose_settings(settings_path(option)[0].absolute(), has_network=False)
     if fallback is not None:
-        warn(f"the settings are not valid: {fallback.mistake}; going by {fallback.description}")
+        warn(f"the settings are not valid: {fallback.mistake}; going by {fallback.which}")
     return settings
 
 
-def _describe_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
-    """Returns the kernel's hugepages and kvtierd's reservations, as fields for --json and as text."""
-    from kvtierd.host.memory import read_hugepage_pools
+def _show(settings: Any) -> tuple[dict[str, Any], str]:
+    from kvtierd.host.memory import read_pools
     from kvtierd.host.view import HostView
-    from kvtierd.node.host_setup import hugepage_manager
+    from kvtierd.node.carry_out import hugepage_manager
 
-    pools = read_hugepage_pools(HostView())
+    pools = read_pools(HostView())
     # A read-only command must not create the state directory.
-    raised = hugepage_manager(settings, warn).ledger_entries() if Path(settings.paths.state).is_dir() else ()
+    raised = hugepage_manager(settings, warn).raised() if Path(settings.paths.state).is_dir() else ()
     answer = {
         "pools": [
             {"page_size_bytes": p.page_size_bytes, "total_pages": p.total_pages, "free_pages": p.free_pages}
@@ -104,19 +88,14 @@ def _describe_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
     return answer, "\n".join(lines) or "this kernel has no hugepages"
 
 
-def _reserve_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
-    """Plans this host, reserves the planned hugepages, and returns the outcome as JSON fields and as text.
-
-    Reserves nothing on a witness. If a refusal concerns the pages, goes by the last plan while NPUs of that plan are
-    missing, and otherwise raises ``PlanError``.
-    """
+def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
     import asyncio
 
     from kvtierd.errors import PlanError
-    from kvtierd.node.host_setup import hugepage_manager
-    from kvtierd.node.joining.witness import is_witness
-    from kvtierd.node.planning.early_hugepages import load_plan_for_early_pages, page_refusals
-    from kvtierd.node.planning.host_plan import plan_this_host
+    from kvtierd.node.carry_out import hugepage_manager
+    from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
+    from kvtierd.node.host_plan import plan_this_host
+    from kvtierd.node.witness import is_witness
     from kvtierd.plugins import load_plugins
 
     plan, inventory = asyncio.run(plan_this_host(settings, load_plugins()))
@@ -124,7 +103,7 @@ def _reserve_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
     stopping = () if witness else page_refusals(plan)
     if stopping:
         # During boot the driver may not list all NPUs yet. A last plan is returned only if some of its NPUs are missing.
-        last = asyncio.run(load_plan_for_early_pages(settings, inventory))
+        last = asyncio.run(fitting_last_plan(settings, inventory))
         if last is None:
             raise PlanError(stopping[0].message, hint=stopping[0].hint, code="plan.refused")
         warn(f"npu-smi lists {plan.dies} of {last.dies} NPUs so far: going by the last plan")
@@ -137,27 +116,26 @@ def _reserve_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
             "complete": True,
         }, "the plan needs no hugepages"
     Path(settings.paths.state).mkdir(parents=True, exist_ok=True)
-    set_interrupt_notice(
+    if_interrupted(
         "some of the pages may be reserved", "kvtierctl hugepages reserve; or release, to give them back"
     )
     report = hugepage_manager(settings, warn).reserve(plan.hugepages)
-    text = report.describe(plan.pool.dram_bytes_per_provider or None)
+    text = report.text(plan.pool.dram_bytes_per_provider or None)
     return {
         "asked_pages": report.asked_pages,
         "got_pages": report.got_pages,
         "short_pages": report.short_pages,
         "page_size_bytes": report.page_size_bytes,
-        "complete": report.is_complete,
+        "complete": report.complete,
         "text": text,
     }, text
 
 
-def _release_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
-    """Releases the hugepages that kvtierd reserved, and returns the outcome as JSON fields and as text."""
-    from kvtierd.node.host_setup import hugepage_manager
+def _release(settings: Any) -> tuple[dict[str, Any], str]:
+    from kvtierd.node.carry_out import hugepage_manager
 
     if not Path(settings.paths.state).is_dir():
         return {"given_back_bytes": 0, "still_in_use_bytes": 0}, "kvtierd has reserved nothing here"
-    set_interrupt_notice("some of the pages may still be reserved", "kvtierctl hugepages release")
+    if_interrupted("some of the pages may still be reserved", "kvtierctl hugepages release")
     report = hugepage_manager(settings, warn).release()
-    return report.model_dump(), report.describe()
+    return report.model_dump(), report.text()

@@ -14,7 +14,7 @@ plugin_app = typer.Typer(help="Write engine plugins.", no_args_is_help=True)
 
 
 @plugin_app.callback()
-def _group_callback() -> None:
+def _plugin() -> None:
     """Write engine plugins."""
 
 

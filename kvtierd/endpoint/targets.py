@@ -11,7 +11,7 @@ NO_HANDSHAKE = "does not answer a handshake"
 
 
 def config_error(message: str, *, hint: str = "") -> EndpointError:
-    """Returns an error about the configuration, with the code ``endpoint.config``."""
+    """An error about the configuration, code ``endpoint.config``."""
     return EndpointError(message, hint=hint, code="endpoint.config")
 
 
@@ -24,10 +24,7 @@ class Address:
 
     @classmethod
     def parse(cls, text: object, where: str = "address") -> Address:
-        """Parses ``"host:port"`` or ``"[v6]:port"``. Of the host, only the length is checked.
-
-        Raises ``EndpointError``, whose message begins with ``where``.
-        """
+        """From ``"host:port"`` or ``"[v6]:port"``. Raises ``EndpointError``."""
         if isinstance(text, str):
             host, colon, port = text.rpartition(":")
             host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
@@ -43,15 +40,15 @@ class Address:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class DirectTarget:
+class Target:
     """A MetaService that is reached without a hop: its own port and its config-store port."""
 
     meta: Address
     config_store: Address
 
     @classmethod
-    def parse(cls, value: object, where: str = "target") -> DirectTarget:
-        """Parses ``{"meta": "host:port", "config_store": "host:port"}``. Raises ``EndpointError``."""
+    def parse(cls, value: object, where: str = "target") -> Target:
+        """From ``{"meta": "host:port", "config_store": "host:port"}``. Raises ``EndpointError``."""
         if not isinstance(value, dict) or set(value) != {"meta", "config_store"}:
             raise config_error(
                 f'{where}: expected {{"meta": "host:port", "config_store": "host:port"}}, got {value!r}'
@@ -62,7 +59,7 @@ class DirectTarget:
         )
 
     def as_dict(self) -> dict[str, str]:
-        """Returns the form that ``parse`` reads."""
+        """The form that ``parse`` reads."""
         return {"meta": str(self.meta), "config_store": str(self.config_store)}
 
     def __str__(self) -> str:
@@ -76,27 +73,27 @@ class PeerTarget:
     peer: str
 
     def as_dict(self) -> dict[str, str]:
-        """Returns the form that ``parse_target`` reads."""
+        """The form that ``parse_target`` reads."""
         return {"peer": self.peer}
 
     def __str__(self) -> str:
         return f"the endpoint of {self.peer}"
 
 
-AnyTarget = DirectTarget | PeerTarget
+AnyTarget = Target | PeerTarget
 
 
 def parse_target(value: object, where: str = "target") -> AnyTarget | None:
-    """Parses two addresses, ``{"peer": "name"}``, or ``None`` for no master. Raises ``EndpointError``."""
+    """From ``Target``'s form, ``{"peer": "name"}``, or ``None``: no master at present. Raises ``EndpointError``."""
     if value is None:
         return None
     if isinstance(value, dict) and set(value) == {"peer"} and isinstance(value["peer"], str):
         return PeerTarget(value["peer"])
-    return DirectTarget.parse(value, where)
+    return Target.parse(value, where)
 
 
 def target_dict(target: AnyTarget | None) -> dict[str, str] | None:
-    """Returns the form that ``parse_target`` reads; ``None`` for no target."""
+    """The form that ``parse_target`` reads."""
     return None if target is None else target.as_dict()
 
 
@@ -108,18 +105,18 @@ class Peer:
     address: Address
 
     def as_dict(self) -> dict[str, str]:
-        """Returns the peer's entry in the configuration file."""
+        """The form in the configuration."""
         return {"name": self.name, "address": str(self.address)}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HopTlsFiles:
-    """PEM files, by absolute path: the authority, this node's certificate (and chain), its private key."""
+    """PEM files, by absolute path: the authority, this node's certificate (and chain), its key."""
 
     ca: str
     cert: str
     key: str
 
     def as_dict(self) -> dict[str, str]:
-        """Returns the paths as the configuration file has them."""
+        """The form in the configuration."""
         return dataclasses.asdict(self)

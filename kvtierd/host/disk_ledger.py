@@ -17,7 +17,7 @@ Entries = dict[str, dict[str, Any]]  # identity -> {"name": what it was prepared
 
 
 class DiskLedger:
-    """The ledger of prepared disks in a state directory. A damaged file counts as empty, and ``warn`` is called."""
+    """The ledger in a state directory. A damaged one counts as empty, and ``warn`` is told."""
 
     def __init__(self, state_dir: str, warn: Callable[[str], object] = lambda _: None) -> None:
         self._path = Path(state_dir, DISKS.name)
@@ -25,12 +25,9 @@ class DiskLedger:
         self._warn = warn
 
     def read(self) -> Entries:
-        """Returns the entries by disk identity; none for a missing or damaged file.
-
-        Raises ``StateError`` if unreadable.
-        """
+        """Raises ``StateError`` if the file may not be read."""
         try:
-            return self._file.read(_parse_entries) or {}
+            return self._file.read(_parse) or {}
         except StateError as error:
             if error.stable_code != "state.damaged":
                 raise
@@ -38,12 +35,12 @@ class DiskLedger:
             return {}
 
     def write(self, entries: Entries) -> None:
-        """Replaces the ledger's entries on disk. Call this inside ``locked()``."""
+        """Use it inside ``locked()``."""
         self._file.write({"disks": entries})
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[Entries]:
-        """Holds the lock file during the block and yields the entries. Raises ``HostError`` at once if it is taken."""
+        """The entries, which no other process changes during the block."""
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             handle = try_lock(self._path.with_suffix(".lock"))
@@ -62,5 +59,5 @@ class DiskLedger:
             os.close(handle)
 
 
-def _parse_entries(content: dict[str, Any]) -> Entries:
+def _parse(content: dict[str, Any]) -> Entries:
     return {identity: {**entry, "name": str(entry["name"])} for identity, entry in content["disks"].items()}

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from kvtierd.base.accounts import account_for_program
+from kvtierd.base.accounts import runs_as
 from kvtierd.base.openat import opener
 from kvtierd.errors import HostError
 from kvtierd.plan.inventory import CommandFault
@@ -50,12 +50,12 @@ class CommandResult:
 
     @classmethod
     def not_installed(cls, argv: tuple[str, ...]) -> CommandResult:
-        """Returns the result for a program that does not exist."""
+        """The result for a program that does not exist."""
         return cls(argv, error="is not installed, or not on PATH", missing=True)
 
     @property
     def fault(self) -> CommandFault | None:
-        """The kind of failure: "missing", "timeout" or "failed"; ``None`` after a success."""
+        """The kind of failure; ``None`` when it is ok."""
         if self.ok:
             return None
         if self.missing:
@@ -64,14 +64,14 @@ class CommandResult:
 
     @property
     def ok(self) -> bool:
-        """Whether the command ended with 0 and all of its output was kept."""
+        """Whether it ended with 0 and all of its output was kept."""
         return self.code == 0 and not self.truncated
 
     def describe(self) -> str:
-        """Returns one line with the command's first three words and why it failed; "" after a success."""
+        """Why it is not ok, in one line for an operator; empty when it is."""
         if self.ok:
             return ""
-        # ``describe_query_failure`` and ``probe_interpreter`` strip this prefix, and count on three words.
+        # environments.failure_of and interpreters.probe_interpreter strip this prefix, and count on three words.
         name = " ".join(self.argv[:3])
         if self.error:
             return f"{name}: {self.error}"
@@ -98,7 +98,7 @@ class CommandRunner(Protocol):
         """Runs ``argv`` without a shell; ``env`` is the whole environment, ``None`` inherits.
 
         ``user`` owns the unit that the program belongs to: where we are root it is run as that user
-        (``kvtierd.base.accounts.account_for_program``).
+        (``kvtierd.base.accounts.runs_as``).
         """
         ...
 
@@ -114,15 +114,12 @@ class SystemRunner:
         env: Mapping[str, str] | None = None,
         user: str | None = None,
     ) -> CommandResult:
-        """Runs the command as ``CommandRunner.run`` describes, and then kills what is left of its process group.
-
-        It takes at most ``timeout_seconds`` plus one second for the kill.
-        """
+        """See ``CommandRunner.run``. Takes at most ``timeout_seconds`` plus one second for the kill."""
         started = time.monotonic()
         words = tuple(argv)
         who = ""
         try:
-            account = await asyncio.to_thread(account_for_program, words[0], user)
+            account = await asyncio.to_thread(runs_as, words[0], user)
             if account is not None:
                 who = f" as {account.name}"
                 # Do not leak root's environment to that user.
@@ -130,13 +127,13 @@ class SystemRunner:
                     {n: v for n, v in os.environ.items() if n in _INHERITED_VARIABLES} if env is None else env
                 )
             transport, collector = await asyncio.get_running_loop().subprocess_exec(
-                _OutputCollector,
+                _Collector,
                 *words,
                 stdin=asyncio.subprocess.DEVNULL,
                 env=None if env is None else dict(env),
                 cwd="/",
                 start_new_session=True,
-                **(account.popen_arguments if account else {}),
+                **(account.process if account else {}),
             )
         except FileNotFoundError:
             return CommandResult.not_installed(words)
@@ -174,7 +171,7 @@ class SystemRunner:
         )
 
 
-class _OutputCollector(asyncio.SubprocessProtocol):
+class _Collector(asyncio.SubprocessProtocol):
     """Keeps the first ``OUTPUT_LIMIT_BYTES`` of each stream.
 
     ``finished`` is set when the process has ended and its output is complete, or when it exceeds the limit (``full``).
@@ -228,14 +225,14 @@ class HostView:
 
     @property
     def machine(self) -> str:
-        """The architecture, such as ``aarch64`` or ``x86_64``. ``uname -i`` is not asked: it often says ``unknown``."""
+        """``aarch64`` or ``x86_64``. ``uname -i`` is not asked: it says ``unknown`` on many systems."""
         if self._machine:
             return self._machine
         # The kernel has this file since 6.1.
         return self.text("/proc/sys/kernel/arch") or platform.machine()
 
     def path(self, name: str) -> Path:
-        """Returns the local path of an absolute name on the host; below another root, with links resolved inside it.
+        """The real path of an absolute name on that host.
 
         Raises:
             OSError: too many symbolic links.
@@ -265,7 +262,7 @@ class HostView:
         return self.root.joinpath(*done)
 
     def read(self, name: str) -> str:
-        """Returns a file's text, at most ``READ_LIMIT_BYTES``, with undecodable bytes replaced.
+        """A file's text, at most ``READ_LIMIT_BYTES``, undecodable bytes replaced.
 
         Raises:
             OSError: it cannot be read.
@@ -276,14 +273,14 @@ class HostView:
             return file.read(READ_LIMIT_BYTES).decode("utf-8", "replace")
 
     def text(self, name: str) -> str | None:
-        """Returns a file's text without surrounding blanks; ``None`` when it cannot be read."""
+        """A file's text without surrounding blanks, ``None`` when it cannot be read."""
         try:
             return self.read(name).strip()
         except OSError:
             return None
 
     def integer(self, name: str) -> int | None:
-        """Returns a file's content as an integer; ``None`` when it cannot be read or parsed."""
+        """A file's content as a number, ``None`` when it cannot be read or is none."""
         text = self.text(name)
         try:
             return None if text is None else int(text)
@@ -291,14 +288,14 @@ class HostView:
             return None
 
     def names(self, directory: str) -> list[str]:
-        """Returns the sorted names in a directory; empty when the directory is missing or may not be read."""
+        """The sorted names in a directory; empty when there is none or it may not be read."""
         try:
             return sorted(entry.name for entry in self.path(directory).iterdir())
         except OSError:
             return []
 
     def exists(self, name: str) -> bool:
-        """Returns whether the path exists and this process may see it."""
+        """Whether there is something at this path that we may see."""
         try:
             return self.path(name).exists()
         except OSError:

@@ -11,21 +11,21 @@ from http import HTTPStatus
 
 from kvtierd.base.http import HttpError, TlsFiles, http_request
 from kvtierd.errors import MemcacheError
-from kvtierd.memcache.health import PoolState
-from kvtierd.memcache.rest_replies import (
+from kvtierd.memcache.answers import (
     Capacity,
     ClusterStatus,
     MetaHealth,
     Segment,
-    capacity_from_segments,
-    cluster_status_from_segments,
+    capacity_of,
     parse_all_segments,
     parse_capacity,
     parse_cluster_status,
     parse_health,
     parse_keys,
     parse_segments,
+    providers_of,
 )
+from kvtierd.memcache.health import PoolState
 
 _HINTS = {
     "http.url": "write metrics_url as http://HOST:PORT, or https:// with [meta] tls",
@@ -55,32 +55,27 @@ class MetaClient:
         self._timeout_seconds = timeout_seconds
 
     async def health(self) -> MetaHealth:
-        """Fetches and parses /health."""
         return parse_health(await self.get("/health"))
 
     async def capacity(self) -> Capacity:
-        """Fetches the pool's size and use by medium, in bytes."""
+        """The pool's size and use by medium, in bytes."""
         body = await self._get_if_offered("/api/v1/capacity/usage")
-        return capacity_from_segments(await self.segments()) if body is None else parse_capacity(body)
+        return capacity_of(await self.segments()) if body is None else parse_capacity(body)
 
     async def segments(self) -> tuple[Segment, ...]:
-        """Fetches the capacity and usage of each rank's memory."""
+        """The capacity and usage of each rank's memory."""
         body = await self._get_if_offered("/api/v1/capacity/segment_remaining")
         return (
             parse_all_segments(await self.get("/get_all_segments")) if body is None else parse_segments(body)
         )
 
     async def cluster_status(self) -> ClusterStatus:
-        """Fetches the pool's ranks and their roles; before MemCache 1.3, only the providers."""
+        """Which ranks are in the pool, in which role."""
         body = await self._get_if_offered("/api/v1/mf/cluster_status")
-        return (
-            cluster_status_from_segments(await self.segments())
-            if body is None
-            else parse_cluster_status(body)
-        )
+        return providers_of(await self.segments()) if body is None else parse_cluster_status(body)
 
     async def pool_state(self) -> PoolState:
-        """Fetches capacity, segments and ranks, one after another (the service has no snapshot of all)."""
+        """Capacity, segments and ranks, asked one after another (the service has no snapshot of all)."""
         return PoolState(
             capacity=await self.capacity(),
             segments=await self.segments(),
@@ -88,22 +83,22 @@ class MetaClient:
         )
 
     async def metrics_text(self) -> str:
-        """Fetches the metrics in Prometheus text format."""
+        """The metrics in Prometheus text format."""
         return (await self.get("/metrics")).decode(errors="replace")
 
     async def keys(self) -> tuple[str, ...]:
-        """Fetches all keys of the pool, in no order. For tests and small pools: a large pool exceeds the body limit."""
+        """All keys of the pool, in no order. For tests and small pools: a large one exceeds the body limit."""
         return parse_keys(await self.get("/get_all_keys"))
 
     async def get(self, path: str) -> bytes:
-        """Sends a GET request and returns the body. Raises ``MemcacheError``."""
+        """The body of one GET. Raises ``MemcacheError``."""
         body = await self._get_if_offered(path)
         if body is None:
             raise self._status_error(path, HTTPStatus.NOT_FOUND)
         return body
 
     async def _get_if_offered(self, path: str) -> bytes | None:
-        """Sends a GET request and returns the body, or ``None`` for status 404. Raises ``MemcacheError``."""
+        """The body of one GET; ``None`` if the MetaService has no such route."""
         try:
             # On a kept connection, since 1.3.0 never frees 1.1 KiB of each.
             answer = await http_request(

@@ -31,10 +31,7 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 def lock_problem() -> str | None:
-    """Returns why MemCache's existing lock file cannot be opened, or ``None``.
-
-    MemCache says "already running" whatever the reason is.
-    """
+    """Why the lock file cannot be opened; MemCache says "already running" whatever the reason is."""
     try:
         owner = LOCK.lstat().st_uid
     except OSError:
@@ -48,13 +45,9 @@ def lock_problem() -> str | None:
 
 
 def exit_at_stop_signal() -> None:
-    """Blocks SIGTERM and SIGINT, and starts a thread that ends the process at once when either arrives.
-
-    Call it before the library starts its threads. Does nothing with MemCache 1.0.
-    """
+    """Takes the stop signals away from MemCache. Call it before the library starts its threads."""
 
     def wait_and_exit() -> None:
-        """Waits for a stop signal, flushes the C streams, and ends the process with status 0."""
         signal.sigwait(STOP_SIGNALS)
         ctypes.CDLL(None).fflush(None)  # the last second of MemCache's log
         os._exit(0)

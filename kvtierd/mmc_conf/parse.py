@@ -46,11 +46,9 @@ class ParsedConf:
 
 
 def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
-    """Returns a conf file's entries and its syntax and encoding problems. Never raises; takes linear time.
+    """Entries and text problems of a conf file. Never raises; takes time linear in the file's size.
 
-    Unknown and repeated keys are kept, and so is a comment after a value. Parsing stops at ``MAX_PROBLEMS``.
-    ``drops_foreign_keys`` says that the release ignores keys with an unknown prefix, as 1.2 and later do; that only
-    decides how a byte order mark is reported.
+    ``drops_foreign_keys``: the release ignores keys with an unknown prefix, as 1.2 and later do.
     """
     whole = _whole_file_problem(data)
     if whole is not None:
@@ -59,9 +57,7 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
     entries: list[ConfEntry] = []
     if data.startswith(_UTF8_BOM):
         data = data.removeprefix(_UTF8_BOM)
-        problems.append(
-            _byte_order_mark_problem(data.partition(b"\n")[0].strip(), drops_foreign_keys=drops_foreign_keys)
-        )
+        problems.append(_bom(data.partition(b"\n")[0].strip(), drops_foreign_keys=drops_foreign_keys))
     crlf_lines = data.count(b"\r\n")
     if crlf_lines:
         first = data[: data.index(b"\r\n")].count(b"\n") + 1
@@ -75,7 +71,7 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
                 "warning",
             )
         )
-    for number, raw in _numbered_lines(data):
+    for number, raw in _lines(data):
         entry = _parse_line(number, raw, problems)
         if entry is not None:
             entries.append(entry)
@@ -84,8 +80,7 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
     return ParsedConf(tuple(entries), tuple(problems))
 
 
-def _byte_order_mark_problem(first_line: bytes, *, drops_foreign_keys: bool) -> ConfProblem:
-    """Returns an error if the byte order mark spoils a first line that MemCache reads; else a warning."""
+def _bom(first_line: bytes, *, drops_foreign_keys: bool) -> ConfProblem:
     hint = "save the file as UTF-8 without a byte order mark"
     if b"=" not in first_line or (first_line.startswith(b"#") and drops_foreign_keys):
         message = (
@@ -99,7 +94,6 @@ def _byte_order_mark_problem(first_line: bytes, *, drops_foreign_keys: bool) -> 
 
 
 def _whole_file_problem(data: bytes) -> ConfProblem | None:
-    """Returns the problem of a file that is too big, or is UTF-16 or UTF-32; else ``None``."""
     if len(data) > MAX_FILE_BYTES:
         return ConfProblem(
             None,
@@ -121,7 +115,7 @@ def _whole_file_problem(data: bytes) -> ConfProblem | None:
     return None
 
 
-def _numbered_lines(data: bytes) -> Iterator[tuple[int, bytes]]:
+def _lines(data: bytes) -> Iterator[tuple[int, bytes]]:
     number = start = 0
     while start <= len(data):
         number += 1
@@ -133,7 +127,6 @@ def _numbered_lines(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEntry | None:
-    """Returns the line's entry; ``None`` for a blank line, a comment, or a bad line, which adds to ``problems``."""
     line = raw.strip(_BLANKS)
     if not line or (line.startswith(b"#") and b"\rock." not in line):  # a lone CR does not end a comment
         return None
@@ -148,12 +141,12 @@ def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEnt
             )
         )
         return None
-    text = _decode_line(number, line, problems)
+    text = _decode(number, line, problems)
     if text is None:
         return None
     left, equals, right = text.partition("=")
     if not equals:
-        problems.append(_missing_equals_problem(number, text))
+        problems.append(_no_equals(number, text))
         return None
     key = left.strip(" \t\r")
     value = right.strip(" \t\r")
@@ -168,11 +161,11 @@ def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEnt
             )
         )
         return None
-    return ConfEntry(key, value, number, shown=escape_for_message(key))
+    return ConfEntry(key, value, number, shown=printable(key))
 
 
-def _decode_line(number: int, line: bytes, problems: list[ConfProblem]) -> str | None:
-    """Returns the line as text; adds a problem and returns ``None`` for a NUL, a lone CR or invalid UTF-8."""
+def _decode(number: int, line: bytes, problems: list[ConfProblem]) -> str | None:
+    """The line as text, or None if it cannot be decoded."""
     if b"\x00" in line:
         problems.append(
             ConfProblem(
@@ -211,18 +204,16 @@ def _decode_line(number: int, line: bytes, problems: list[ConfProblem]) -> str |
 
 
 def is_foreign_comment(text: str) -> bool:
-    """Returns whether the text looks like a comment or an empty line to a person, though not to MemCache."""
+    """Whether it looks like a comment or an empty line to a person, though not to MemCache."""
     text = text.replace("\u200b", "").replace("\ufeff", "").strip()
     return not text or text.startswith((";", "//", "#", "\uff03", "```"))
 
 
-def _missing_equals_problem(number: int, text: str) -> ConfProblem:
-    """Returns the error for a line that MemCache drops; only a warning for a foreign comment or section header."""
+def _no_equals(number: int, text: str) -> ConfProblem:
+    """A line that MemCache drops. It is harmless when it is only a comment in another language's style."""
     if is_foreign_comment(text) or (text.startswith("[") and text.endswith("]")):
         what = (
-            "a section header"
-            if text.startswith("[")
-            else f"a line that begins with '{escape_for_message(text[0])}'"
+            "a section header" if text.startswith("[") else f"a line that begins with '{printable(text[0])}'"
         )
         return ConfProblem(
             number,
@@ -234,7 +225,7 @@ def _missing_equals_problem(number: int, text: str) -> ConfProblem:
         )
     lookalike_note = " (only a full-width one, U+FF1D)" if "\uff1d" in text else ""
     # A line with a private key is a secret and is not quoted.
-    shown = "the line" if "private_key" in text else repr(escape_for_message(text))
+    shown = "the line" if "private_key" in text else repr(printable(text))
     return ConfProblem(
         number,
         None,
@@ -244,14 +235,14 @@ def _missing_equals_problem(number: int, text: str) -> ConfProblem:
     )
 
 
-def escape_for_message(text: str, limit: int = 120) -> str:
-    """Returns the text with control and invisible characters escaped, and cut off with "..." after ``limit``."""
+def printable(text: str, limit: int = 120) -> str:
+    """Text for a message: control and invisible characters escaped, cut off when long."""
     shown = "".join(c if c.isprintable() and c != "\xa0" else f"\\u{ord(c):04x}" for c in text[:limit])
     return shown + "..." if len(text) > limit else shown
 
 
-def describe_odd_character(text: str) -> str | None:
-    """Returns the code point and name of the first character outside printable ASCII, or ``None``."""
+def odd_character(text: str) -> str | None:
+    """A description of the first character outside printable ASCII, or None."""
     for character in text:
         if not " " <= character <= "~":
             name = unicodedata.name(character, "a control character")

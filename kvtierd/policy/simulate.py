@@ -15,19 +15,18 @@ from kvtierd.policy.decider import Decider
 from kvtierd.policy.finding import FindingState
 from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import Proposal, action_to_json
-from kvtierd.policy.recording import parse_snapshot_line
+from kvtierd.policy.recorded import read_line
 from kvtierd.settings.policy import PolicySettings
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class SimulatedDecision:
+class Simulated:
     """A proposal that would have fired, at a time of the recording's clock."""
 
     at_seconds: float
     proposal: Proposal
 
     def as_dict(self) -> dict[str, Any]:
-        """Returns the time and the proposal's main fields as JSON values, for a report; they cannot be read back."""
         proposal = self.proposal
         return {
             "at_seconds": self.at_seconds,
@@ -43,7 +42,7 @@ class SimulatedDecision:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class SimulationResult:
+class Replay:
     """The result of replaying a recording.
 
     Attributes:
@@ -57,16 +56,16 @@ class SimulationResult:
     snapshots: int
     first_seconds: float | None
     last_seconds: float | None
-    decided: tuple[SimulatedDecision, ...]
+    decided: tuple[Simulated, ...]
     kept_back: dict[str, dict[str, int]]
 
 
-def simulate_policy(
+def replay(
     snapshots: Iterable[Snapshot], policy: PolicySettings, context: DecisionContext | None = None
-) -> SimulationResult:
-    """Returns what a new decider would decide on the snapshots, assuming that every action succeeds at once."""
+) -> Replay:
+    """Feeds the snapshots to a new decider, assuming that every action succeeds at once."""
     decider = Decider(policy)
-    decided: list[SimulatedDecision] = []
+    decided: list[Simulated] = []
     kept_back: dict[str, dict[str, int]] = {}
     count = 0
     first = None
@@ -76,26 +75,24 @@ def simulate_policy(
         first = snapshot.now_seconds if first is None else first
         last = snapshot.now_seconds
         for proposal in decider.step(snapshot, context):
-            decided.append(SimulatedDecision(snapshot.now_seconds, proposal))
-            decider.record_outcome(
-                proposal.id, ok=True, text="taken to succeed", now_seconds=snapshot.now_seconds
-            )
+            decided.append(Simulated(snapshot.now_seconds, proposal))
+            decider.outcome(proposal.id, ok=True, text="taken to succeed", now_seconds=snapshot.now_seconds)
         for explanation in decider.explain():
             if explanation.state == FindingState.HOLDS and not explanation.fires:
                 # Cuts off the changing figures, as in "budget: ..." and "holds for ...", so that like
-                # verdicts count together. The wording comes from ``Decider`` and ``ActionLimits``.
+                # verdicts count together. The wording comes from ``Decider`` and ``Limits``.
                 why = explanation.verdict.partition(":")[0].partition(" for ")[0]
                 counts = kept_back.setdefault(explanation.rule, {})
                 counts[why] = counts.get(why, 0) + 1
-    return SimulationResult(count, first, last, tuple(decided), kept_back)
+    return Replay(count, first, last, tuple(decided), kept_back)
 
 
-def parse_recording(lines: Iterable[str]) -> Iterator[Snapshot]:
-    """Yields the snapshots of a recording; empty lines are skipped.
+def snapshots_of(lines: Iterable[str]) -> Iterator[Snapshot]:
+    """The snapshots of a recording; empty lines are skipped.
 
     Raises:
         StateError: ``state.picture-unreadable``, with the line's number.
     """
     for number, line in enumerate(lines, 1):
         if line.strip():
-            yield parse_snapshot_line(line, number)
+            yield read_line(line, number)

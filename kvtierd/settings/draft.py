@@ -23,11 +23,8 @@ class SyntaxFault:
     message: str
 
 
-class SettingsDraft:
-    """The text of a settings file, which is corrected line by line in memory.
-
-    ``rewrites`` has the suggestions by line number. Corrections never move a line.
-    """
+class Draft:
+    """``rewrites`` holds the suggestions by line number. Corrections never move a line."""
 
     def __init__(self, text: str) -> None:
         self._lines = text.split("\n")
@@ -39,7 +36,6 @@ class SettingsDraft:
         return "\n".join(self._lines)
 
     def parse(self) -> dict[str, Any] | SyntaxFault:
-        """Returns the values of the current text, or its first syntax error."""
         try:
             return tomllib.loads(self.text + "\n")
         except (ValueError, RecursionError) as error:
@@ -48,7 +44,7 @@ class SettingsDraft:
             return SyntaxFault(line, re.sub(r"\s*\(at .*\)$", "", str(error)))
 
     def correct_syntax(self) -> list[SyntaxFault]:
-        """Corrects syntax errors in turn. Returns them, up to and including the first that cannot be corrected."""
+        """Corrects line after line. Returns their faults, up to the first that cannot be corrected."""
         faults: list[SyntaxFault] = []
         while isinstance(fault := self.parse(), SyntaxFault):
             headers = self.correct_headers()  # a second [engine] is a syntax error, the first is not
@@ -56,7 +52,7 @@ class SettingsDraft:
                 faults += [SyntaxFault(line, "wrong brackets") for line in headers]
                 continue
             faults.append(fault)
-            if not self.correct_line(fault.line):
+            if not self.correct(fault.line):
                 break
         # A line that failed more than once is reported with its last fault.
         return sorted({fault.line: fault for fault in faults}.values(), key=lambda fault: fault.line)
@@ -70,20 +66,17 @@ class SettingsDraft:
                 path = tuple(header[2].split("."))
                 # [engine] is wrong because its items are tables, and [[pool]] because it is a table itself.
                 wrong = type_at((*path, 0) if header[1] == "[" else path) is dict
-                if wrong and self._replace_line(number):
+                if wrong and self._replace(number):
                     corrected[number] = header[2]
         return corrected
 
-    def correct_line(self, number: int) -> bool:
-        """Applies the suggestion for this line if the file is then TOML up to and including it.
-
-        Returns whether the line was replaced. Each line is tried only once, and none after ``MAX_REPARSED_CHARS``.
-        """
+    def correct(self, number: int) -> bool:
+        """Applies the suggestion for this line if the file is then TOML up to and including it."""
         if self._attempts_left <= 0 or number in self.rewrites:
             return False
         before = self._lines[number - 1]
         was_valid = not isinstance(self.parse(), SyntaxFault)
-        if not self._replace_line(number):
+        if not self._replace(number):
             return False
         after = self.parse()
         if isinstance(after, SyntaxFault) and (was_valid or after.line <= number):
@@ -93,7 +86,7 @@ class SettingsDraft:
             return False
         return True
 
-    def _replace_line(self, number: int) -> bool:
+    def _replace(self, number: int) -> bool:
         """Uses up one attempt, and records and applies the suggestion unchecked. Returns whether it replaced the line."""
         self._attempts_left -= 1
         context = context_after(self._lines[: number - 1]) if self._attempts_left >= 0 else None

@@ -130,8 +130,7 @@ class EngineSettings(RunnerSettings):
     )
 
     @model_validator(mode="after")
-    def _check_placement(self) -> Self:
-        """Raises ``ValueError`` for an invalid ``host`` or ``cpus``, a repeated device, or ``cann_home`` with docker."""
+    def _host(self) -> Self:
         try:
             ipaddress.ip_address(self.host)
         except ValueError:

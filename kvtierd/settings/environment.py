@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from pydantic import create_model
-from pydantic.fields import FieldInfo
 from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsConfigDict
 
 from kvtierd.settings.model import Settings
@@ -18,7 +17,7 @@ from kvtierd.settings.model import Settings
 PREFIX = "KVTIERD_"
 
 
-class _EnvironmentBase(BaseSettings):
+class _Base(BaseSettings):
     model_config = SettingsConfigDict(
         env_prefix=PREFIX, env_nested_delimiter="__", env_ignore_empty=True, extra="ignore"
     )
@@ -26,29 +25,18 @@ class _EnvironmentBase(BaseSettings):
 
 _FIELDS: dict[str, Any] = {name: (field.annotation, field) for name, field in Settings.model_fields.items()}
 # Only a carrier of the fields, whose names and nesting the reader must know.
-_Environment = create_model("_Environment", __base__=_EnvironmentBase, **_FIELDS)
+_Environment = create_model("_Environment", __base__=_Base, **_FIELDS)
 
 
-class _MappingEnvSource(EnvSettingsSource):
+class _Source(EnvSettingsSource):
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
         super().__init__(_Environment)
 
-    def decode_complex_value(self, field_name: str, field: FieldInfo, value: Any) -> Any:
-        """Parses a list or table as JSON. Other text is returned unchanged, so that validation reports the variable."""
-        try:
-            return super().decode_complex_value(field_name, field, value)
-        except ValueError:
-            return value
-
     def _load_env_vars(self) -> Mapping[str, str | None]:
-        """Returns the given variables with their names in lower case, in place of the process's own."""
         return {name.lower(): value for name, value in self._environment.items()}
 
 
 def environment_values(environment: Mapping[str, str]) -> dict[str, Any]:
-    """Returns the settings in ``KVTIERD_*`` variables as nested dictionaries, not validated.
-
-    Lists and tables are read as JSON. A variable of an unknown section is ignored.
-    """
-    return dict(_MappingEnvSource(environment)())
+    """The values as nested dictionaries, section by section; JSON where a key takes a list or a table."""
+    return dict(_Source(environment)())

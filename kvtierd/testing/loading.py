@@ -30,7 +30,7 @@ class PluginOptions:
 
 
 def plugin_options(config: pytest.Config) -> PluginOptions | None:
-    """Returns the plugin options of this pytest run; ``None`` without ``--kvtierd-plugin``.
+    """The options of this pytest run; ``None`` without ``--kvtierd-plugin``.
 
     Paths count from where pytest was started, else from its root directory (for options in a project's addopts).
     """
@@ -38,8 +38,7 @@ def plugin_options(config: pytest.Config) -> PluginOptions | None:
     if not name:
         return None
 
-    def resolve_paths(option: str) -> tuple[Path, ...]:
-        """Returns the option's paths, below pytest's start directory if they exist there, else below its root."""
+    def paths(option: str) -> tuple[Path, ...]:
         given = [Path(p) for p in config.getoption(option)]
         started = config.invocation_params.dir
         return tuple(started / p if (started / p).exists() else config.rootpath / p for p in given)
@@ -47,14 +46,14 @@ def plugin_options(config: pytest.Config) -> PluginOptions | None:
     return PluginOptions(
         name,
         config.getoption("kvtierd_plugin_module") or "",
-        resolve_paths("kvtierd_plugin_metrics"),
-        resolve_paths("kvtierd_plugin_output"),
-        resolve_paths("kvtierd_plugin_args"),
+        paths("kvtierd_plugin_metrics"),
+        paths("kvtierd_plugin_output"),
+        paths("kvtierd_plugin_args"),
     )
 
 
 def load_subject(options: PluginOptions) -> tuple[Subject | None, str]:
-    """Loads the driver and its recorded files. Returns (subject, ""), or (``None``, the reason) on a failure."""
+    """The driver with its texts, or why there is none."""
     entries = [EntryPoint(options.name, options.module, ENTRY_POINT_GROUP)] if options.module else None
     installed = load_plugins(entries)
     try:

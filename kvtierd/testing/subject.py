@@ -46,16 +46,13 @@ class ConformanceRule:
 
 
 def expect(holds: object, message: str) -> None:
-    """Raises ``NonconformityError`` with the message unless ``holds`` is true."""
+    """Raises NonconformityError unless it holds."""
     if not holds:
         raise NonconformityError(message)
 
 
 def ask(what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS) -> ResultT:
-    """Returns the result of a call to the driver. Raises ``NonconformityError`` on an exception or a timeout.
-
-    ``seconds`` is processor time; the wall-clock limit is ten times that.
-    """
+    """Calls the driver; an exception or a timeout is a nonconformity."""
     try:
         return timed(call, seconds)
     except TookTooLongError as error:
@@ -67,10 +64,7 @@ def ask(what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS
 def ask_or_refusal(
     what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS
 ) -> ResultT | None:
-    """Returns the result of a call to the driver, or ``None`` for a ``ValueError``, such as pydantic's.
-
-    Raises ``NonconformityError`` on any other exception or a timeout. ``seconds`` is processor time, as in ``ask``.
-    """
+    """The driver's answer, or ``None`` for a ValueError (pydantic's ValidationError is one)."""
     try:
         return timed(call, seconds)
     except ValueError:
@@ -84,12 +78,12 @@ def ask_or_refusal(
 
 
 def same_type(what: str, answer: object, expected: type) -> None:
-    """Raises ``NonconformityError`` unless ``answer`` is an instance of ``expected``."""
+    """Asserts that the result has the type that the protocol declares."""
     expect(isinstance(answer, expected), f"{what} returned {type(answer).__name__}, not {expected.__name__}")
 
 
 def known_versions(driver: EngineDriver) -> tuple[str, ...]:
-    """Returns versions that ``driver.versions`` admits, taken from its own bounds; empty when it admits any."""
+    """Versions that ``driver.versions`` admits, taken from its own bounds; empty when it admits any."""
     from packaging.specifiers import SpecifierSet
 
     if not driver.versions:
@@ -102,7 +96,7 @@ def known_versions(driver: EngineDriver) -> tuple[str, ...]:
 
 
 def situations(subject: Subject) -> Iterator[tuple[str, EngineContext]]:
-    """Yields (name, context) for every situation in which the planner may ask for a launch."""
+    """(name, context) of every situation in which the planner may ask for a launch."""
     versions = known_versions(subject.driver)
     context_with = functools.partial(
         engine_context, version=versions[-1] if versions else None, args=dict(subject.args)
@@ -129,10 +123,7 @@ def situations(subject: Subject) -> Iterator[tuple[str, EngineContext]]:
 
 
 def launches(subject: Subject) -> Iterator[tuple[str, EngineContext, EngineLaunch]]:
-    """Calls the driver's ``launch`` in every situation, and yields (situation, context, launch).
-
-    Refused launches are included. An exception, a timeout or a wrong type raises ``NonconformityError``.
-    """
+    """(situation, context, launch) of all situations."""
     for name, context in situations(subject):
         launch = ask(f"launch() with {name}", functools.partial(subject.driver.launch, context))
         same_type(f"launch() with {name}", launch, EngineLaunch)
@@ -140,10 +131,7 @@ def launches(subject: Subject) -> Iterator[tuple[str, EngineContext, EngineLaunc
 
 
 def accepted(subject: Subject) -> EngineContext:
-    """Returns the first context that the driver launches without a refusal.
-
-    Raises ``NonconformityError`` if there is none.
-    """
+    """A context that the driver launches without a refusal."""
     refusals = []
     for name, context, launch in launches(subject):
         if not launch.refusals:

@@ -1,4 +1,4 @@
-"""The supervisor's public types: unit views, events, and callbacks for start preconditions and extra checks."""
+"""The supervisor's public types: unit views, events, and the start gate and extra check callbacks."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class UnitView:
 
     @property
     def started(self) -> bool:
-        """Whether the unit has become ready and still runs; it may be degraded by now."""
+        """Whether it has become ready and still runs; it may be degraded by now."""
         return self.state in {UnitState.READY, UnitState.DEGRADED}
 
 
@@ -62,16 +62,13 @@ class UnitEvent:
     severity: Severity
 
 
-StartPrecondition = Callable[[UnitSpec, Mapping[str, UnitView]], str | None]
+Gate = Callable[[UnitSpec, Mapping[str, UnitView]], str | None]
 ExtraCheck = Callable[[UnitSpec, UnitProcess], Awaitable[str | None]]
 ExplainCrash = Callable[[UnitSpec, UnitProcess, Sequence[str]], Awaitable[str]]
 
 
-def why_not_dependencies_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-    """Returns a reason naming the first unit in ``spec.after`` that is missing or not ready, or ``None``.
-
-    This is the default start precondition.
-    """
+def after_units_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+    """The default gate: all units named in ``after`` are ready."""
     for unit_id in spec.after:
         view = views.get(unit_id)
         if view is None:
@@ -82,10 +79,7 @@ def why_not_dependencies_ready(spec: UnitSpec, views: Mapping[str, UnitView]) ->
 
 
 def placeholder_spec(unit_id: str) -> UnitSpec:
-    """Returns a specification without a command, for a running unit that is not in the plan (yet).
-
-    Kind and name come from the id, ``kvtier-<kind>-<name>``; any other id counts as an engine's.
-    """
+    """A placeholder for a running unit that is not in the plan (yet); ids are ``kvtier-<kind>-<name>``."""
     parts: list[Any] = unit_id.split("-", 2)
     is_usual_id = (
         len(parts) == 3

@@ -8,34 +8,27 @@ from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError
 
 
-def fetch_change_number(client: ControlClient) -> int | None:
-    """Has the daemon save the settings history, and returns the number of the change just applied.
-
-    If the daemon cannot say, returns ``None`` and, unless the daemon is too old, queues a warning.
-    """
+def change_number(client: ControlClient) -> int | None:
+    """Identifies the change that has just been applied; ``None`` if the daemon cannot say."""
     try:
         return client.save_history().change
     except KvtierError as error:
-        _queue_not_recorded_warning(error)
+        _warn(error)
         return None
 
 
 def record_verdict(
     client: ControlClient, change: int, verdict: RolloutVerdict, refusing_engines: list[str]
 ) -> None:
-    """Tells the daemon whether the verdict is "bad"; a failure only queues a warning.
-
-    "unproven" and "unchanged" prove nothing, so they are not sent and an earlier verdict stands.
-    """
+    """A verdict that proves nothing leaves an earlier one standing."""
     if verdict in {RolloutVerdict.UNPROVEN, RolloutVerdict.UNCHANGED}:
         return
     try:
         client.report_verdict(change, bad=verdict == RolloutVerdict.BAD, refusing_engines=refusing_engines)
     except KvtierError as error:
-        _queue_not_recorded_warning(error)
+        _warn(error)
 
 
-def _queue_not_recorded_warning(error: KvtierError) -> None:
-    """Adds to ``final_warnings``, unless the daemon is too old to keep a history."""
+def _warn(error: KvtierError) -> None:
     if error.stable_code != "control.unsupported":  # an older daemon keeps no history
         final_warnings.add(f"the verdict was not recorded for kvtierctl rollback: {error.message}")

@@ -17,10 +17,10 @@ import structlog
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
-from kvtierd.cluster.certificates.validation import (
-    CertificateProblem,
+from kvtierd.cluster.certificates.identity import (
+    IdentityProblem,
     OwnCertificate,
-    read_own_certificate,
+    read_identity,
     validity_problems,
 )
 from kvtierd.endpoint.peers.names import certificate_names, matches_node
@@ -51,7 +51,7 @@ class PeerTls:
     """
 
     def __init__(self, cluster: ClusterSettings, grpc_api: GrpcApi = grpc.aio) -> None:
-        """Stores the settings; the certificate files are read on first use.
+        """Reads nothing yet.
 
         Args:
             cluster: May be replaced (``self.cluster``) when the settings are read again.
@@ -62,30 +62,30 @@ class PeerTls:
         self.problem = ""
         self._generation = 0
         self.handshakes = 0
-        self._files: _TlsFiles | None = None
+        self._files: _Files | None = None
         self._checked_at = float("-inf")
         self._lock = threading.Lock()  # gRPC asks for certificates in a thread of its own
 
     @property
     def generation(self) -> int:
-        """The number of certificate loads so far. Reading it reloads changed files, at most once a second."""
+        """The number of reloads. Checks the files at most once a second."""
         if not self.cluster.insecure:
-            self._reload_if_changed()
+            self._poll()
         return self._generation
 
     @property
-    def own_certificate(self) -> OwnCertificate | None:
-        """The certificate in use, reloaded if changed; ``None`` without TLS, peers or a usable certificate."""
+    def own(self) -> OwnCertificate | None:
+        """The certificate in use; ``None`` without TLS or peers, or while there is no usable one."""
         # Reading ``generation`` loads the files, so it must come before the test of ``_files``.
         return self._files.own if self.cluster.peers and self.generation and self._files is not None else None
 
-    def validity_problems(self) -> list[CertificateProblem]:
-        """Returns a problem each for the certificate in use and its CA if not valid now or expiring soon."""
-        identity = self.own_certificate
+    def validity_problems(self) -> list[IdentityProblem]:
+        """Says whether the certificate in use or its CA is not valid now, or expires soon."""
+        identity = self.own
         return [] if identity is None else validity_problems(self.cluster.tls, identity, unix_seconds())
 
     def add_port(self, server: grpc.aio.Server, address: str) -> int:
-        """Binds the server to ``host:port``, with mutual TLS unless insecure, and returns the bound port.
+        """Lets the server listen at ``host:port``; the port, when that was 0.
 
         Raises:
             ClusterError: a certificate cannot be used (``certs.*``); ``cluster.listen``: the port is unavailable.
@@ -94,17 +94,17 @@ class PeerTls:
             if self.cluster.insecure:
                 port = server.add_insecure_port(address)
             else:
-                port = server.add_secure_port(address, self._make_server_credentials())
+                port = server.add_secure_port(address, self._server_credentials())
         except RuntimeError as error:
-            raise _cannot_listen_error(address, str(error)) from None
+            raise _cannot_listen(address, str(error)) from None
         if port == 0:
-            raise _cannot_listen_error(address, "")
+            raise _cannot_listen(address, "")
         return port
 
     def channel(
         self, peer: str, *, port: int | None = None, options: Sequence[tuple[str, Any]] = ()
     ) -> grpc.aio.Channel:
-        """Opens an authenticated channel to a configured peer.
+        """An authenticated channel to a configured peer.
 
         Args:
             peer: Its name.
@@ -116,14 +116,14 @@ class PeerTls:
         """
         return cast("grpc.aio.Channel", self._open_channel(self._grpc_api, peer, port, options))
 
-    def probe_health(self, peer: str, timeout_seconds: float) -> bool:
-        """Sends a blocking health check and returns whether it succeeded, which with TLS proves mutual trust.
+    def answers(self, peer: str, timeout_seconds: float) -> bool:
+        """Whether the peer's daemon answers a health check, so that each trusts the other. It blocks.
 
-        Try this before a bare connection, which the peer logs as a failed handshake.
+        Try this before a bare connection, which that daemon logs as a failed handshake.
         """
         try:
             if not self.cluster.insecure:
-                read_own_certificate(self.cluster.tls)  # fails without the warning that a reload would log
+                read_identity(self.cluster.tls)  # fails without the warning that a reload would log
             with self._open_channel(grpc, peer, None, [("grpc.use_local_subchannel_pool", 1)]) as channel:
                 health = health_pb2_grpc.HealthStub(channel)
                 health.Check(health_pb2.HealthCheckRequest(), timeout=timeout_seconds)
@@ -132,10 +132,7 @@ class PeerTls:
         return True
 
     def _open_channel(self, api: Any, peer: str, port: int | None, options: Sequence[tuple[str, Any]]) -> Any:
-        """Opens a channel to a configured peer, with mutual TLS unless insecure. Raises ``ClusterError``.
-
-        ``api`` is ``grpc.aio``, or ``grpc`` for a channel whose calls block.
-        """
+        """``api`` is ``grpc.aio``, or ``grpc`` for a channel whose calls block."""
         listed = next((p for p in self.cluster.peers if p.name == peer), None)
         if listed is None:
             raise ClusterError(f"{peer} is not among the peers", code="cluster.no-such-node")
@@ -144,13 +141,13 @@ class PeerTls:
         arguments: list[tuple[str, Any]] = [("grpc.enable_http_proxy", 0), *options]
         if self.cluster.insecure:
             return api.insecure_channel(target, options=arguments)
-        files = self._require_files()
-        arguments.append(("grpc.ssl_target_name_override", files.expected_peer_name(peer, self.cluster.name)))
+        files = self._usable()
+        arguments.append(("grpc.ssl_target_name_override", files.name_of(peer, self.cluster.name)))
         credentials = grpc.ssl_channel_credentials(files.ca, files.key, files.certificate)
         return api.secure_channel(target, credentials, options=arguments)
 
     def identify(self, auth_context: Mapping[str, Iterable[bytes]], claimed: str = "") -> str:
-        """Authenticates a caller and returns its peer name. With ``insecure``, any listed name is believed.
+        """Authenticates a caller and returns its peer name.
 
         Args:
             auth_context: Of the call.
@@ -162,15 +159,15 @@ class PeerTls:
         """
         listed = [peer.name for peer in self.cluster.peers]
         if claimed and claimed not in listed:
-            raise _not_listed_error(claimed)
+            raise _not_listed(claimed)
         if self.cluster.insecure:
             if not claimed:
                 raise ClusterError("the caller does not say who it is", code="cluster.no-certificate")
             return claimed
-        names = _decode_ascii(auth_context.get("peer_dns", ()))
+        names = _texts(auth_context.get("peer_dns", ()))
         # A resumed session does not verify the certificate again.
-        resumed = "true" in _decode_ascii(auth_context.get("ssl_session_reused", ()))
-        has_certificate = bool(_decode_ascii(auth_context.get("x509_pem_cert", ())))
+        resumed = "true" in _texts(auth_context.get("ssl_session_reused", ()))
+        has_certificate = bool(_texts(auth_context.get("x509_pem_cert", ())))
         if resumed or not has_certificate:
             raise ClusterError("the caller has shown no certificate", code="cluster.no-certificate")
         if claimed and matches_node(names, claimed, self.cluster.name):
@@ -184,25 +181,24 @@ class PeerTls:
                 code="cluster.not-that-node",
             )
         if len(known_by) != 1:
-            raise _not_listed_error(shown)
+            raise _not_listed(shown)
         return known_by[0]
 
     # -- internals
 
-    def _make_server_credentials(self) -> grpc.ServerCredentials:
-        """Returns credentials that require a client certificate and pick up renewed files at a handshake."""
-        served = self._require_files()
+    def _server_credentials(self) -> grpc.ServerCredentials:
+        served = self._usable()
 
-        def on_handshake() -> grpc.ServerCertificateConfiguration | None:
-            """Counts the handshake and returns the reloaded certificate, or ``None`` to keep the current one."""
+        def renewed() -> grpc.ServerCertificateConfiguration | None:
+            """Called for every handshake; ``None`` keeps the current certificate."""
             nonlocal served
             self.handshakes += 1
             try:
-                self._reload_if_changed()
+                self._poll()
                 files = self._files
                 if files is None or files is served:
                     return None
-                configuration = files.server_configuration()
+                configuration = files.configuration()
             except (OSError, ValueError, KvtierError) as error:
                 _log.warning("certificates cannot be used", error=str(error))
                 return None
@@ -210,32 +206,30 @@ class PeerTls:
             return configuration
 
         return grpc.dynamic_ssl_server_credentials(
-            served.server_configuration(),
-            on_handshake,  # type: ignore[arg-type]  # the stubs do not know of None
+            served.configuration(),
+            renewed,  # type: ignore[arg-type]  # the stubs do not know of None
             require_client_authentication=True,
         )
 
-    def _require_files(self) -> _TlsFiles:
-        """Returns the TLS files, reloaded if changed. Raises ``ClusterError`` if none have ever been usable."""
-        self._reload_if_changed()
+    def _usable(self) -> _Files:
+        self._poll()
         if self._files is None:
-            self._files = _TlsFiles.read(self.cluster.tls)  # says what is wrong
+            self._files = _Files.read(self.cluster.tls)  # says what is wrong
             self._generation += 1
         return self._files
 
-    def _reload_if_changed(self) -> None:
-        """Reloads changed TLS files, at most once a second. A failure sets ``problem`` and keeps the old files."""
+    def _poll(self) -> None:
         with self._lock:
             now = monotonic_seconds()
             if now - self._checked_at < RELOAD_INTERVAL_SECONDS:
                 return
             self._checked_at = now
             tls = self.cluster.tls
-            if self._files is not None and self._files.stamp == _stat_tls_files(tls):
+            if self._files is not None and self._files.stamp == _stamp(tls):
                 self.problem = ""
                 return
             try:
-                files = _TlsFiles.read(tls)
+                files = _Files.read(tls)
             except ClusterError as error:
                 if error.message != self.problem:
                     _log.warning("certificates cannot be read", error=error.message)
@@ -248,7 +242,7 @@ class PeerTls:
             self._generation += 1
 
 
-class _TlsFiles:
+class _Files:
     """A consistent snapshot of the CA, certificate and key files."""
 
     def __init__(self, stamp: object, ca: bytes, certificate: bytes, key: bytes, own: OwnCertificate) -> None:
@@ -257,32 +251,30 @@ class _TlsFiles:
         self.certificate = certificate
         self.key = key
         self.own = own
-        self._issued_by_kvtierd = any(name.endswith(NAME_SUFFIX) for name in own.dns_names)
+        self._ours = any(name.endswith(NAME_SUFFIX) for name in own.dns_names)
 
     @classmethod
-    def read(cls, tls: TlsSettings) -> _TlsFiles:
-        """Reads and validates the files. Raises ``ClusterError`` (``certs.*``) if they are unusable or being replaced."""
-        stamp = _stat_tls_files(tls)
-        identity = read_own_certificate(tls)
+    def read(cls, tls: TlsSettings) -> _Files:
+        """Raises ``ClusterError`` (``certs.*``) when they cannot be used, or are just being replaced."""
+        stamp = _stamp(tls)
+        identity = read_identity(tls)
         try:
             ca, certificate, key = (Path(path).read_bytes() for path in (tls.ca, tls.cert, tls.key))
         except OSError as error:
             raise ClusterError(f"{error.filename}: {error.strerror}", code="certs.unreadable") from None
         # The files were read twice, to validate them and to keep them. Only an unchanged stamp shows that the bytes
         # kept are the ones that were validated.
-        if stamp is None or _stat_tls_files(tls) != stamp:
+        if stamp is None or _stamp(tls) != stamp:
             raise ClusterError("the certificate files are just being replaced", code="certs.unreadable")
         return cls(stamp, ca, certificate, key, identity)
 
-    def server_configuration(self) -> grpc.ServerCertificateConfiguration:
+    def configuration(self) -> grpc.ServerCertificateConfiguration:
         return grpc.ssl_server_certificate_configuration(
             [(self.key, self.certificate)], root_certificates=self.ca
         )
 
-    def expected_peer_name(self, peer: str, cluster: str) -> str:
-        """Returns the name that a peer's certificate must carry.
-
-        Raises ``ClusterError`` (``cluster.names``) if the names cannot be in a certificate.
+    def name_of(self, peer: str, cluster: str) -> str:
+        """The name that a peer's certificate must carry.
 
         With kvtierd's certificates it includes the cluster, since clusters that share a CA may have nodes of the
         same name. Externally issued certificates have only the plain name.
@@ -291,11 +283,10 @@ class _TlsFiles:
             plain, full = certificate_names(peer, cluster)
         except EndpointError as error:
             raise ClusterError(error.message, hint=error.hint, code="cluster.names") from None
-        return full if self._issued_by_kvtierd else plain
+        return full if self._ours else plain
 
 
-def _stat_tls_files(tls: TlsSettings) -> object:
-    """Returns the path, mtime, size and inode of each file, to detect changes; ``None`` if a stat fails."""
+def _stamp(tls: TlsSettings) -> object:
     try:
         return [
             (path, stat.st_mtime_ns, stat.st_size, stat.st_ino)
@@ -306,11 +297,11 @@ def _stat_tls_files(tls: TlsSettings) -> object:
         return None
 
 
-def _decode_ascii(values: Iterable[bytes]) -> list[str]:
+def _texts(values: Iterable[bytes]) -> list[str]:
     return [value.decode("ascii", "replace") for value in values]
 
 
-def _not_listed_error(who: str) -> ClusterError:
+def _not_listed(who: str) -> ClusterError:
     return ClusterError(
         f"the caller is not among the peers: {who}",
         hint="all nodes need the same [cluster] name and peers",
@@ -318,7 +309,7 @@ def _not_listed_error(who: str) -> ClusterError:
     )
 
 
-def _cannot_listen_error(address: str, why: str) -> ClusterError:
+def _cannot_listen(address: str, why: str) -> ClusterError:
     return ClusterError(
         f"cannot listen at {address}",
         why=why,

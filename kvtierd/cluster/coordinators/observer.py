@@ -5,31 +5,31 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvtierd.cluster.coordinators.master_tracker import MasterTracker
+from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 
 
 class ObserverCoordinator:
-    """The coordinator of a non-voting node in mode lease.
+    """Mode lease, for nodes that are no voters.
 
     Args:
-        network: This node's peer network; the caller runs it.
-        following: Tracks the master and applies the epoch fence.
+        network: This node's; the caller runs it.
+        following: What is followed, and the fence.
     """
 
     mode = "lease"
 
-    def __init__(self, network: PeerNetwork, following: MasterTracker) -> None:
+    def __init__(self, network: PeerNetwork, following: Following) -> None:
         self._network = network
-        self._master_tracker = following
+        self._following = following
 
     @property
     def leadership(self) -> LeadershipState:
-        """The state of a follower of the newest view, however old; role unknown without a usable view."""
-        view = self._master_tracker.view
-        problem = self._master_tracker.problem
+        """Follows the newest view, regardless of its age."""
+        view = self._following.view
+        problem = self._following.problem
         if problem:
             return LeadershipState(NodeRole.UNKNOWN, why=problem)
         if view is None:
@@ -46,20 +46,18 @@ class ObserverCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        """Follows the master until cancelled; calls ``changed`` at the start and after each change."""
 
-        def publish_leadership() -> None:
+        def notify() -> None:
             self._network.leadership = self.leadership
             changed(self.leadership)
 
-        publish_leadership()
-        await self._master_tracker.run(publish_leadership)
+        notify()
+        await self._following.run(notify)
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
-        """Does nothing: a non-voting node never becomes the master."""
+        """It never becomes the master."""
 
     def peers(self) -> tuple[PeerContact, ...]:
-        """Returns the last contact with each voter."""
         voters = self._network.settings.voters
         return tuple(self._network.contact(name) for name in voters if name != self._network.node)
 
@@ -75,12 +73,11 @@ class ObserverCoordinator:
         raise cannot_promote_error()
 
     async def close(self) -> None:
-        """Does nothing: the network owns the connections."""
         await asyncio.sleep(0)
 
 
 def cannot_promote_error() -> ClusterError:
-    """Returns the ``cluster.elects`` error, with which mode lease refuses a promotion."""
+    """Why nobody can be promoted in this mode."""
     return ClusterError(
         "the voters of this cluster elect its master; nobody can be promoted",
         hint="kvtierctl switchover NODE moves mastership; if no master is elected, kvtierctl peers says what is missing",

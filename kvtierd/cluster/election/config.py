@@ -18,7 +18,7 @@ MAX_DRIFT = 0.2
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ElectorConfig:
-    """The election parameters that all voters must agree on, and this voter's name.
+    """What every voter of a cluster must agree on, and who this one is.
 
     Attributes:
         cluster: Name of the cluster; requests of another one are refused.
@@ -49,24 +49,23 @@ class ElectorConfig:
     promise_seconds: float = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
-        """Validates the parameters and fills in the derived fields."""
         self.check()
-        derived = {
+        follows = {
             "others": tuple(voter for voter in self.voters if voter != self.node),
             "quorum": self.majority(),
-            "digest": self._compute_digest(),
+            "digest": self._digest(),
             "stretch": (1.0 + self.drift) / (1.0 - self.drift),
         }
-        derived["promise_seconds"] = self.lease_seconds * derived["stretch"]  # type: ignore[operator]
-        for name, value in derived.items():
+        follows["promise_seconds"] = self.lease_seconds * follows["stretch"]  # type: ignore[operator]
+        for name, value in follows.items():
             object.__setattr__(self, name, value)
 
     def majority(self) -> int:
-        """Returns the quorum size: any two quorums share a voter."""
+        """The quorum size: any two quorums share a voter."""
         return len(self.voters) // 2 + 1
 
     def check(self) -> None:
-        """Raises ``ClusterError`` for voters or times with which an election would be unsafe or impossible."""
+        """Refuses voters and times with which an election would not be safe, or not work."""
         self._check_voters()
         if not MIN_LEASE_SECONDS <= self.lease_seconds <= MAX_LEASE_SECONDS:
             raise ClusterError(
@@ -89,7 +88,6 @@ class ElectorConfig:
             )
 
     def _check_voters(self) -> None:
-        """Raises ``cluster.voters`` unless there are 3 or 5 distinct voters, including this node."""
         count = len(self.voters)
         listed = ", ".join(self.voters) or "none"
         if len(set(self.voters)) != count:
@@ -125,8 +123,8 @@ class ElectorConfig:
                 code="cluster.voters",
             )
 
-    def _compute_digest(self) -> str:
-        """Returns a hash of the settings that all voters must share. Voter order and lease length may differ."""
+    def _digest(self) -> str:
+        """A hash of the settings that all voters must share. Voter order and lease length may differ."""
         # Epoch files store the digest and every message carries it. With another formula, or another default for
         # drift or kill margin, an upgraded voter would refuse its own file and all older voters.
         agreed = [self.cluster, f"{self.drift:g}", f"{self.kill_margin_seconds:g}", *sorted(self.voters)]
@@ -136,17 +134,17 @@ class ElectorConfig:
 
     @property
     def renew_seconds(self) -> float:
-        """The time from sending the last granted request to a master's next renewal."""
+        """A master renews this long after it sent the request that was granted last."""
         return self.lease_seconds / 3
 
     @property
     def retry_seconds(self) -> float:
-        """The time after which a master repeats a renewal that got no majority."""
+        """A master that got no majority sends again after this."""
         return self.lease_seconds / 6
 
     @property
     def round_seconds(self) -> float:
-        """The time that a candidate waits for answers, including a voter's fsync. Failed attempts multiply it."""
+        """A candidate waits this long for answers, longer with every attempt that failed; a voter's fsync is in it."""
         return self.lease_seconds / 12
 
     @property
@@ -156,5 +154,5 @@ class ElectorConfig:
 
     @property
     def head_start_seconds(self) -> float:
-        """The time after a switchover in which only the successor may campaign."""
+        """After a switchover only its target may campaign for this long."""
         return self.lease_seconds / 3

@@ -24,17 +24,14 @@ class StoreHandshake:
         self.answered = False
 
     def feed(self, data: bytes) -> bytes:
-        """Buffers the server's bytes, and returns the two-byte reply once, as soon as it is found.
-
-        Other bytes wait for ``take_rest``. A refusal or an unknown protocol is returned whole.
-        """
+        """Bytes from the server; gives those for the client now."""
         self._buffer += data
         if self.answered:
             return b""
         if not framing.HANDSHAKE_ACCEPTED.startswith(self._buffer[: framing.SERVER_HANDSHAKE_BYTES]):
             self.answered = True  # a refusal, or a protocol not known here: nothing to put in order
-            return self.take_rest()
-        start = self._find_reply_offset()
+            return self.finish()
+        start = self._answer_at()
         if start is None:
             return b""
         end = start + framing.SERVER_HANDSHAKE_BYTES
@@ -43,14 +40,13 @@ class StoreHandshake:
         self.answered = True
         return answer
 
-    def take_rest(self) -> bytes:
-        """Removes and returns the bytes that were kept back."""
+    def finish(self) -> bytes:
+        """Returns the bytes that were held back."""
         rest = self._buffer
         self._buffer = b""
         return rest
 
-    def _find_reply_offset(self) -> int | None:
-        """Returns where the two-byte reply begins in the buffer, or ``None`` if more bytes are needed."""
+    def _answer_at(self) -> int | None:
         size = len(self._buffer)
         if size == framing.SERVER_HANDSHAKE_BYTES:
             return 0

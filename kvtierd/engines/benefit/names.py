@@ -26,7 +26,7 @@ class BenefitReason(enum.StrEnum):
     SLOW_BUT_BUSY = "slow-but-busy"
 
 
-class EstimationMethod(enum.StrEnum):
+class Method(enum.StrEnum):
     """How a saving was estimated. A trial compares with L3 off; the others compare hits with misses."""
 
     PAIRS = "pairs"

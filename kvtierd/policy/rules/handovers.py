@@ -6,20 +6,17 @@ from collections.abc import Iterator
 
 from kvtierd.base.wording import unit_name
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
-from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
+from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import HANDOVER_FAILING, Proposal, RestartUnit
 from kvtierd.policy.rules.readings import unit_group
 from kvtierd.settings.policy import PolicySettings
 
 
-def evaluate_handover_failing(
+def handover_failing(
     snapshot: Snapshot, _policy: PolicySettings, history: ActionHistory
 ) -> Iterator[Finding]:
-    """Yields a finding for each engine, proposing one restart if all handovers to the engine fail.
-
-    A further restart needs a handover that has succeeded since.
-    """
+    """Restarts each such engine once. A further restart needs a handover that has succeeded since."""
     for engine in snapshot.engines:
         if engine.handovers != "failing":
             yield Finding(
@@ -30,7 +27,6 @@ def evaluate_handover_failing(
 
 
 def _judge_failing_engine(engine: EngineSnapshot, *, was_restarted: bool) -> Finding:
-    """Returns a finding that proposes an undrained restart, or that only waits if a restart has not helped."""
     text = f"every handover to {engine.unit} fails"
     if was_restarted:
         waiting = (

@@ -10,9 +10,9 @@ from kvtierd.base.wording import EMULATED_NOTICE
 Row = dict[str, Any]
 
 
-def build_comparison_rows(results: Sequence[Mapping[str, Any]]) -> list[Row]:
-    """Returns one row per run; the first is the baseline. ``no_speed_up_because`` explains an omitted speed-up."""
-    rows = [_build_row(result, number) for number, result in enumerate(results, 1)]
+def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:
+    """One row per run; the first is the baseline. ``no_speed_up_because`` explains an omitted speed-up."""
+    rows = [_row(result, number) for number, result in enumerate(results, 1)]
     if not rows:
         return rows
     base = rows[0]
@@ -30,10 +30,9 @@ def build_comparison_rows(results: Sequence[Mapping[str, Any]]) -> list[Row]:
 
 
 def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> str:
-    """Returns why a speed-up of ``other`` over ``base`` would mislead; "" if the runs are comparable.
+    """Why a speed-up of ``other`` over ``base`` would mislead; "" if the runs are comparable.
 
-    Both runs must be complete, have a success and the same load, and not be known to differ in emulation. A speed-up is
-    attributed to the cache, so ``other`` must have had more hits.
+    A speed-up is attributed to the cache, so ``other`` must have had more hits.
     """
     for name, run in (("this run", other), ("the first run", base)):
         summary = run["summary"]
@@ -43,7 +42,7 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
             return f"{name} is not complete ({run['ended']})"
     if {was_emulated(base), was_emulated(other)} == {True, False}:
         return "only one of the two runs was emulated"
-    if _load_signature(base) != _load_signature(other):
+    if _sent(base) != _sent(other):
         return "the two runs did not do the same work (requests, concurrency, length of answers or arrival differ)"
     tiers = other.get("tiers")
     if not tiers or tiers.get("hit_rate") is None:
@@ -57,10 +56,7 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
 
 
 def was_emulated(result: Mapping[str, Any]) -> bool | None:
-    """Returns whether a run was emulated; ``None`` if unknown, as for a foreign server or a run up to 0.3.0.
-
-    Without a record, a run on the reference engine counts as emulated.
-    """
+    """Whether a run was emulated. ``None`` is unknown, as for a foreign server or a run of 0.3.0 or earlier."""
     recorded: bool | None = result.get("emulated")
     source = (result.get("tiers") or {}).get("source", "")
     if recorded is None and source.endswith("read as refengine"):
@@ -69,7 +65,7 @@ def was_emulated(result: Mapping[str, Any]) -> bool | None:
 
 
 def emulation_notice(rows: Sequence[Mapping[str, Any]]) -> str:
-    """Returns the warning that these runs, or some of them, were emulated; "" if no run is known to be."""
+    """The warning for whatever shows these runs; "" if none of them is known to be emulated."""
     labels = [row["label"] for row in rows if row.get("emulated")]
     if not labels:
         return ""
@@ -78,22 +74,19 @@ def emulation_notice(rows: Sequence[Mapping[str, Any]]) -> str:
     return f"EMULATED, not measured on an NPU: {', '.join(labels)}"
 
 
-def _load_signature(run: Mapping[str, Any]) -> tuple[Any, ...]:
-    """Returns the session count and load settings that must be equal for two runs to be comparable."""
+def _sent(run: Mapping[str, Any]) -> tuple[Any, ...]:
     settings = run["settings"]
     names = ("concurrency", "arrival", "rate", "max_tokens", "model")
     return (run["sessions"]["planned"], *(settings.get(n) for n in names))
 
 
-def _build_row(result: Mapping[str, Any], number: int) -> Row:
-    """Returns a run's row of the comparison, with empty speed-up fields. ``number`` names a run without a label."""
+def _row(result: Mapping[str, Any], number: int) -> Row:
     summary = result["summary"]
     tiers = result.get("tiers") or {}
 
-    def summary_statistic(name: str, statistic: str) -> float | None:
-        """Returns one statistic, such as "p50", of the summary's named distribution; ``None`` if not measured."""
+    def figure(name: str, which: str) -> float | None:
         values = summary.get(name)
-        return values[statistic] if values else None
+        return values[which] if values else None
 
     return {
         "label": result.get("label") or f"run {number}",
@@ -104,11 +97,11 @@ def _build_row(result: Mapping[str, Any], number: int) -> Row:
         "failed": summary["failed"],
         "hit_rate": tiers.get("hit_rate"),
         **{f"{t}_share": (tiers.get(t) or {}).get("share") for t in ("l1", "l2", "l3")},
-        "ttft_mean_seconds": summary_statistic("ttft_seconds", "mean"),
-        "ttft_p50_seconds": summary_statistic("ttft_seconds", "p50"),
-        "ttft_p99_seconds": summary_statistic("ttft_seconds", "p99"),
-        "tpot_mean_seconds": summary_statistic("tpot_seconds", "mean"),
-        "e2e_mean_seconds": summary_statistic("e2e_seconds", "mean"),
+        "ttft_mean_seconds": figure("ttft_seconds", "mean"),
+        "ttft_p50_seconds": figure("ttft_seconds", "p50"),
+        "ttft_p99_seconds": figure("ttft_seconds", "p99"),
+        "tpot_mean_seconds": figure("tpot_seconds", "mean"),
+        "e2e_mean_seconds": figure("e2e_seconds", "mean"),
         "requests_per_second": summary["requests_per_second"],
         "output_tokens_per_second": summary["output_tokens_per_second"],
         "ttft_reduction": None,

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import MemcacheError
-from kvtierd.memcache.rest_replies import (
+from kvtierd.memcache.answers import (
     ACTIVE,
     Rank,
     Segment,

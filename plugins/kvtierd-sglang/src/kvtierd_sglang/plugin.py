@@ -13,5 +13,5 @@ __all__ = ["SglangCpuDriver", "SglangDriver", "kvtierd_engine_drivers"]
 
 @hookimpl
 def kvtierd_engine_drivers() -> Sequence[EngineDriver]:
-    """Returns the drivers ``sglang`` and ``sglang-cpu``."""
+    """The drivers ``sglang`` and ``sglang-cpu``."""
     return [SglangDriver(), SglangCpuDriver()]

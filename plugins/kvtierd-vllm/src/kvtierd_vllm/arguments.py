@@ -13,10 +13,10 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import EngineContext, Remarks
 
-_OPTION_NAME: Final = re.compile(r"[A-Za-z](?:[A-Za-z0-9]|[-_.](?=[A-Za-z0-9]))+")
+_KEY: Final = re.compile(r"[A-Za-z](?:[A-Za-z0-9]|[-_.](?=[A-Za-z0-9]))+")
 
 # Options that kvtierd sets, each with a hint on what to write instead.
-MANAGED_OPTIONS: Final[Mapping[str, str]] = {
+OWNED: Final[Mapping[str, str]] = {
     "model": "write model = ... in [[engine]]",
     "model-tag": "write model = ... in [[engine]]",
     "host": "write host = ... in [[engine]]",
@@ -26,32 +26,26 @@ MANAGED_OPTIONS: Final[Mapping[str, str]] = {
 }
 
 
-def canonical_name(key: str) -> str:
-    """Returns the option's name in lower case with dashes: ``max_num-seqs`` -> ``max-num-seqs``.
-
-    What follows a dot (an entry of a table) stays as it is.
-    """
+def canonical(key: str) -> str:
+    """``max_num-seqs`` -> ``max-num-seqs``; what follows a dot (a key inside a table) stays as it is."""
     name, dot, rest = key.partition(".")
     return name.replace("_", "-").lower() + dot + rest
 
 
-def with_canonical_names(args: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a copy of the arguments, keyed by canonical name."""
-    return {canonical_name(key): value for key, value in args.items()}
+def by_name(args: Mapping[str, Any]) -> dict[str, Any]:
+    """The arguments keyed by canonical name."""
+    return {canonical(key): value for key, value in args.items()}
 
 
 def options_in_effect(context: EngineContext) -> dict[str, Any]:
     """Returns the options of the engine's ``config`` file and of its args, which win, by canonical name."""
-    return context.file_args | with_canonical_names(context.args)
+    return context.file_args | by_name(context.args)
 
 
-def read_count(
+def count_of(
     args_by_name: Mapping[str, Any], name: str, remarks: Remarks, default: int = 1, *, minimum: int = 1
 ) -> int:
-    """Returns the named argument, an integer or a string of digits, as an integer; the default if absent.
-
-    Any other value, or one below ``minimum``, adds a refusal and gives the default.
-    """
+    """A whole number from the arguments; a wrong one is refused and counts as the default."""
     value = args_by_name.get(name, default)
     if isinstance(value, str) and value.isascii() and value.isdigit():
         value = int(value)
@@ -63,22 +57,20 @@ def read_count(
     return value
 
 
-def render_args(
+def command_line(
     args: Mapping[str, Any], remarks: Remarks, *, handled: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """Returns the arguments as words of vLLM's command line, in order; false becomes ``--no-KEY``.
-
-    An invalid, empty, repeated or managed argument adds a refusal and is left out.
+    """vLLM's options for these arguments, in their order.
 
     Args:
         args: the operator's ``[engine.args]``.
         remarks: where refusals go.
-        handled: options (with dashes) that the driver has dealt with itself; they are left out.
+        handled: options (with dashes) that the driver has dealt with itself.
     """
     argv: list[str] = []
     spellings: dict[str, str] = {}
     for key, value in args.items():
-        name = canonical_name(key)
+        name = canonical(key)
         if name in spellings:
             remarks.refuse(
                 "engine.argument-twice", f"args.{key} and args.{spellings[name]} are the same option"
@@ -87,25 +79,21 @@ def render_args(
         spellings[name] = key
         if name in handled:
             continue
-        if name in MANAGED_OPTIONS:
-            remarks.refuse("engine.owned-argument", f"kvtierd sets --{name} itself", MANAGED_OPTIONS[name])
-        elif not _OPTION_NAME.fullmatch(key):
+        if name in OWNED:
+            remarks.refuse("engine.owned-argument", f"kvtierd sets --{name} itself", OWNED[name])
+        elif not _KEY.fullmatch(key):
             remarks.refuse("engine.bad-argument", f"args.{key} is not the name of an option of vLLM")
         else:
-            argv += _render_option(key, value, remarks)
+            argv += _option(key, value, remarks)
     return tuple(argv)
 
 
 def compact_json(value: object) -> str:
-    """Returns the value as JSON without blanks, with non-ASCII text unescaped."""
+    """JSON without blanks, non-ASCII text as it is."""
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
 
 
-def _render_option(key: str, value: Any, remarks: Remarks) -> list[str]:
-    """Returns the command-line words of one option. An empty or unusable value adds a refusal and gives no words.
-
-    A boolean becomes ``--KEY`` or ``--no-KEY``, a list of scalars one word each, and a table or other list JSON.
-    """
+def _option(key: str, value: Any, remarks: Remarks) -> list[str]:
     if isinstance(value, bool):
         return [f"--{key}" if value else f"--no-{key}"]
     if isinstance(value, list | tuple) and value and all(_is_scalar(v) for v in value):
@@ -128,5 +116,4 @@ def _render_option(key: str, value: Any, remarks: Remarks) -> list[str]:
 
 
 def _is_scalar(value: object) -> bool:
-    """Returns whether the value is a string or a number, and no boolean."""
     return isinstance(value, str | int | float) and not isinstance(value, bool)

@@ -16,28 +16,20 @@ from collections.abc import Iterator
 from typing import Final
 
 _log = logging.getLogger(__name__)
-_PRESERVED_SIGNALS: Final = (
-    signal.SIGTERM,
-    signal.SIGINT,
-    signal.SIGHUP,
-    signal.SIGQUIT,
-    signal.SIGABRT,
-    signal.SIGSEGV,
-)
+_KEPT: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGABRT, signal.SIGSEGV)
 _PERIOD_SECONDS: Final = 0.05
 # struct sigaction takes 152 bytes on x86_64 and aarch64 (glibc, musl); it is copied as it is, never looked into.
 _SIGACTION_BYTES: Final = 512
 
 
-class _SavedSignalHandlers:
+class _Handlers:
     """A copy of this process' handlers."""
 
     def __init__(self) -> None:
         self._libc = ctypes.CDLL(None, use_errno=True)
-        self._saved = {number: self._read_sigaction(number) for number in _PRESERVED_SIGNALS}
+        self._saved = {number: self._read(number) for number in _KEPT}
 
-    def _read_sigaction(self, number: int) -> bytes:
-        """Returns the signal's raw ``struct sigaction``; empty if it cannot be read."""
+    def _read(self, number: int) -> bytes:
         now = ctypes.create_string_buffer(_SIGACTION_BYTES)
         return now.raw if self._libc.sigaction(int(number), None, now) == 0 else b""
 
@@ -45,7 +37,7 @@ class _SavedSignalHandlers:
         """Restores the handlers; returns the names of the signals whose handler had changed."""
         changed = []
         for number, saved in self._saved.items():
-            if saved and self._read_sigaction(number) != saved:
+            if saved and self._read(number) != saved:
                 self._libc.sigaction(int(number), ctypes.create_string_buffer(saved, _SIGACTION_BYTES), None)
                 changed.append(number.name)
         return changed
@@ -54,7 +46,7 @@ class _SavedSignalHandlers:
 @contextlib.contextmanager
 def kept_handlers() -> Iterator[None]:
     """Preserves the current signal handlers during and after the block. Works in any thread."""
-    handlers = _SavedSignalHandlers()
+    handlers = _Handlers()
     over = threading.Event()
     restored_signals: set[str] = set()
 

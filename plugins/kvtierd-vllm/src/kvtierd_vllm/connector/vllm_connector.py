@@ -1,7 +1,7 @@
 """The connector class that vLLM loads; it delegates to the other modules of this package.
 
 Written for vLLM 0.32 and 0.35 on a CPU. Loads are asynchronous in vLLM's sense: a request waits for its blocks
-outside the running batch, failed blocks are never computed on, and a pool that hangs delays no other request.
+outside the running batch, failed blocks are never computed on, and a tier that hangs holds up no other request.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class StepMetadata(KVConnectorMetadata):  # type: ignore[misc]
     plan: StepPlan
 
 
-class _ConnectorClient:
+class _Tier:
     """This process's MemCache client with its guard and membership."""
 
     def __init__(self, name: str, options: Options, *, lookups_only: bool) -> None:
@@ -74,11 +74,10 @@ class _ConnectorClient:
         self._membership.start()
 
     def joined(self) -> bool:
-        """Returns whether this process is in the pool."""
         return self._membership is not None and self._membership.state == State.JOINED
 
     def leave(self) -> None:
-        """Refuses all further calls, and leaves the pool within a few seconds.
+        """Leaves the pool within a few seconds.
 
         Closing a client during a call can crash, so it is left open if a call is stuck.
         """
@@ -97,7 +96,6 @@ class _ConnectorClient:
             _log.warning("kvtierd: MemCache close has not returned for %.0f s", _LEAVE_SECONDS)
 
     def _probe(self) -> None:
-        """Looks up a dummy key, and raises ``RuntimeError`` if the pool answers with an error code."""
         (code,) = self.store.exists([_PROBE_KEY])
         if code < 0:
             raise RuntimeError(f"exist answered {code}")
@@ -108,17 +106,15 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         super().__init__(vllm_config=vllm_config, role=role, kv_cache_config=kv_cache_config)
-        _use_vllm_log_handlers()
-        _require_supported_config(vllm_config, kv_cache_config)
+        _log_as_vllm_does()
+        _refuse_what_cannot_work(vllm_config, kv_cache_config)
         self._options = Options.read(self._kv_transfer_config.kv_connector_extra_config or {})
         self._block_tokens = int(vllm_config.cache_config.block_size)
         parallel = vllm_config.parallel_config
         self._ranks = int(parallel.tensor_parallel_size)
         self._invalid: set[int] = set()
         worker = role == KVConnectorRole.WORKER
-        self._tier = _ConnectorClient(
-            "worker" if worker else "scheduler", self._options, lookups_only=not worker
-        )
+        self._tier = _Tier("worker" if worker else "scheduler", self._options, lookups_only=not worker)
         self._transfers: Transfers | None = None
         # A worker has no keys, planner or lookups. It joins the pool in register_kv_caches, once its lanes exist.
         if worker:
@@ -126,7 +122,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
             return
         self._keys = KeyMaker(
             self._options.namespace,
-            _build_model_identity(vllm_config, kv_cache_config, self._options.weights),
+            _identity(vllm_config, kv_cache_config, self._options.weights),
             self._block_tokens,
         )
         self._planner = Planner(
@@ -147,7 +143,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
 
     @property
     def requires_kv_delivery(self) -> bool:
-        """Always False: a dropped save is a future miss, nothing worse."""
+        """A dropped save is a future miss, nothing worse."""
         return False
 
     def shutdown(self) -> None:
@@ -157,11 +153,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
     # --- scheduler ---------------------------------------------------------------------------------------------------
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
-        """Tracks the request, and starts or polls its lookup in the pool.
-
-        Returns how many tokens the pool has after the computed ones (``None``: not known yet), and whether an
-        asynchronous load will follow.
-        """
+        """How many tokens the pool has after the computed ones. None: not known yet."""
         self._planner.track(request.request_id, request.block_hashes)
         if reads_no_external_kv(request):
             return 0, False
@@ -171,28 +163,28 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         return blocks * self._block_tokens, blocks > 0
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
-        """Schedules the load of the accepted tokens, if any, into the blocks that vLLM has allocated."""
+        """The blocks for the tokens that were offered."""
         if num_external_tokens > 0:
             (block_ids,) = blocks.get_block_ids()
             self._planner.allocated(request.request_id, block_ids, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> StepMetadata:
-        """Takes this step's loads and saves from the planner, and returns them for the workers."""
-        return StepMetadata(self._planner.step(_scheduled_requests(scheduler_output)))
+        """The plan for one step."""
+        return StepMetadata(self._planner.step(_scheduled(scheduler_output)))
 
     def update_connector_output(self, connector_output: Any) -> None:
-        """Tells the planner which loads have ended, and which blocks have failed."""
+        """Learns which loads have ended, and how."""
         for request_id in connector_output.finished_recving or ():
             self._planner.loaded(request_id, connector_output.invalid_block_ids or ())
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
-        """Forgets the request, and tells vLLM to free its blocks at once: pending saves were copied to lanes."""
+        """The blocks can be freed at once: pending saves were copied to lanes."""
         self._lookups.forget(request.request_id)
         self._planner.finished(request.request_id)
         return False, None
 
     def reset_cache(self) -> bool:
-        """Switches to a random key prefix, which hides the pool's blocks from this engine. Returns True.
+        """Makes the pool's blocks unknown to this engine, until it ends.
 
         This is asked for when the weights have changed under the model's name: then other engines must not find what
         is saved from now on, and this one not what was saved before. The old objects age out of the pool.
@@ -206,7 +198,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
     # --- worker ------------------------------------------------------------------------------------------------------
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
-        """Allocates lanes for these KV caches, starts the transfer threads and begins to join the pool."""
+        """Learns where the KV cache is, makes the lanes and joins the pool."""
         memory = KvMemory(kv_caches, self._kv_cache_config.num_blocks, self._options.lane_bytes)
         self._transfers = Transfers(
             self._tier.store,
@@ -228,7 +220,6 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         self._tier.join((memory.span,))
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        """Queues this step's loads without waiting for them. Does nothing before ``register_kv_caches``."""
         if self._transfers is not None:
             for job in self._get_connector_metadata().plan.loads:
                 self._transfers.submit_load(job)
@@ -240,10 +231,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         """No-op: blocks are saved whole, after the step."""
 
     def wait_for_save(self) -> None:
-        """Copies the blocks that the step has completed to lanes. The pool gets them in the background.
-
-        Blocks are dropped if the pool is unavailable or no lane gets free in time.
-        """
+        """Copies what the step has completed; the pool gets it in the background."""
         blocks = self._get_connector_metadata().plan.saves
         if blocks and self._transfers is not None:
             dropped = self._transfers.save(blocks)
@@ -251,10 +239,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
                 _log.debug("kvtierd: %d of %d blocks are not saved", dropped, len(blocks))
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        """Returns ``None`` for saves, and the requests whose loads have ended since the last call (or ``None``).
-
-        Keeps their failed blocks for ``get_block_ids_with_load_errors``. Ignores ``finished_req_ids``.
-        """
+        """The requests whose loads have ended, well or not."""
         if self._transfers is None:
             return None, None
         finished = self._transfers.finished_loads()
@@ -263,15 +248,15 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         return None, {load.request_id for load in finished} or None
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """Returns and forgets the failed blocks of the loads that ``get_finished`` has reported."""
+        """The failed blocks of the loads that ``get_finished`` named last."""
         invalid = self._invalid
         self._invalid = set()
         return invalid
 
 
-def _scheduled_requests(output: Any) -> Iterator[ScheduledRequest]:
-    """Yields the new and the continuing requests in one step's output of vLLM's scheduler."""
-    # vLLM lists block ids by KV cache group. [0] is the only group: _require_supported_config allows no more.
+def _scheduled(output: Any) -> Iterator[ScheduledRequest]:
+    """The requests of one step, in vLLM's form."""
+    # vLLM lists block ids by KV cache group. [0] is the only group: _refuse_what_cannot_work allows no more.
     tokens = output.num_scheduled_tokens
     for new in output.scheduled_new_reqs:
         yield ScheduledRequest(
@@ -285,8 +270,7 @@ def _scheduled_requests(output: Any) -> Iterator[ScheduledRequest]:
         yield ScheduledRequest(request_id, added[0] if added else (), replaces, computed, tokens[request_id])
 
 
-def _build_model_identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIdentity:
-    """Returns the identity of the engine's blocks on this CPU. A non-empty ``weights`` replaces the model's path."""
+def _identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIdentity:
     model = vllm_config.model_config
     cache = vllm_config.cache_config
     # vLLM's kernels choose the order of numbers within a block by what the CPU can do.
@@ -311,12 +295,8 @@ def _build_model_identity(vllm_config: Any, kv_cache_config: Any, weights: str) 
     )
 
 
-def _require_supported_config(vllm_config: Any, kv_cache_config: Any) -> None:
-    """Raises ValueError for settings under which the connector would be useless or wrong.
-
-    The connector needs ``MMC_LOCAL_CONFIG_PATH``, the policy "recompute", no pipeline or context parallelism, and one
-    group of full attention layers with one block size.
-    """
+def _refuse_what_cannot_work(vllm_config: Any, kv_cache_config: Any) -> None:
+    """Raises ValueError for settings under which the connector would be useless or wrong."""
     if not os.environ.get(CONF_VARIABLE):
         raise ValueError(
             f"KvtierConnector needs {CONF_VARIABLE} in the environment: the path of mmc-local.conf"
@@ -339,7 +319,7 @@ def _require_supported_config(vllm_config: Any, kv_cache_config: Any) -> None:
         raise ValueError("KvtierConnector needs blocks of one size for hashing and for storing")
 
 
-def _use_vllm_log_handlers() -> None:
+def _log_as_vllm_does() -> None:
     """Sends this package's log lines where vLLM's go, in the same form."""
     ours = logging.getLogger("kvtierd_vllm")
     theirs = logging.getLogger("vllm")

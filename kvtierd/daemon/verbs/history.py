@@ -1,0 +1,57 @@
+"""The daemon's part of a rollback. It writes no settings file, and no reply has the content of one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvtierd.control.handlers import shielded, verb
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.errors import SettingsError
+from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.state import Node
+from kvtierd.rollout.client_verdicts import ClientVerdicts
+from kvtierd.rollout.settings_keeper import SettingsKeeper
+
+
+class HistoryVerbs:
+    """The RPCs about the settings that proved good."""
+
+    def __init__(
+        self, node: Node, keeper: SettingsKeeper, applier: SettingsApplier, verdicts: ClientVerdicts
+    ) -> None:
+        self._verdicts = verdicts
+        self._node = node
+        self._keeper = keeper
+        self._applier = applier
+
+    @verb("SaveHistory")
+    @shielded
+    async def save_history(self, returning_to: int) -> pb.HistoryReply:
+        await self._keeper.update(lambda history: history.returning_to(returning_to or history.returned_to))
+        return self._reply()
+
+    @verb("ReportVerdict")
+    @shielded
+    async def report_verdict(
+        self, change: int, *, bad: bool, refusing_engines: Sequence[str] = ()
+    ) -> pb.HistoryReply:
+        if bad and change == self._keeper.history.change:
+            self._verdicts.record_turned_away(refusing_engines, "nearly all of its clients were turned away")
+        await self._keeper.update(lambda history: history.with_verdict(change, is_bad=bad))
+        return self._reply()
+
+    @verb("PreviewRollback")
+    async def preview_rollback(self, to: int) -> pb.ReloadReply:
+        entry = self._keeper.history.entry(to)
+        if entry is None:
+            raise SettingsError(
+                f"no settings with the id {to} are kept",
+                hint="kvtierctl rollback --list",
+                code="rollback.no-such-id",
+            )
+        if self._node.witness:
+            return pb.ReloadReply(dry_run=True)
+        return await self._applier.preview(entry.files)
+
+    def _reply(self) -> pb.HistoryReply:
+        return pb.HistoryReply(state_directory=str(self._node.state), change=self._keeper.history.change)

@@ -1,1 +1,0 @@
-"""Connects local clients to the MetaService: listening, admission, dialling and health checks."""

@@ -1,1 +1,0 @@
-"""Reserves and releases the kernel's hugepages, with a ledger of kvtierd's share."""

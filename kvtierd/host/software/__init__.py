@@ -1,1 +1,0 @@
-"""Probes interpreters and images for MemCache, CANN's variables and the engines' options."""

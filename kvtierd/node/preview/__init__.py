@@ -1,1 +1,0 @@
-"""Predicts what a new plan changes on a running node, and what that costs in cached blocks and requests."""

@@ -1,1 +1,0 @@
-"""Compares a new plan with the plan in force, to find the units that need a restart."""

@@ -1,1 +1,0 @@
-"""Plans a node's engines: builds each driver's context, checks its launch and makes a unit of it."""

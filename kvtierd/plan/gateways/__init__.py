@@ -1,1 +1,0 @@
-"""Plans the gateway's unit, its workers and the models that it serves."""

@@ -1,1 +1,0 @@
-"""Describes what each MemCache release needs and can do, and how its processes are launched."""

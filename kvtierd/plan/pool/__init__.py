@@ -1,1 +1,0 @@
-"""Plans a node's part of the pool: its ranks, memory, SSDs and configuration files."""

@@ -1,1 +1,0 @@
-"""Refuses cards, cluster settings and combinations of versions with which a plan cannot work."""

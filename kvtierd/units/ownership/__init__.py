@@ -1,1 +1,0 @@
-"""Finds out which processes and listening ports belong to units."""

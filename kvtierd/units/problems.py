@@ -1,0 +1,50 @@
+"""The problems that degrade units, apart from failed probes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+
+class UnitProblems:
+    """At most one text for each unit and source. Every change sets ``wake``."""
+
+    def __init__(self, *, wake: asyncio.Event) -> None:
+        self._wake = wake
+        self._problems: dict[str, dict[str, str]] = {}
+        self._outage_sources: set[str] = set()
+        self._sources_with_event: set[str] = set()
+
+    def report(
+        self, unit_id: str, source: str, text: str | None, *, outage: bool = False, has_event: bool = False
+    ) -> None:
+        """Sets or clears a problem; see ``Supervisor.set_problem``."""
+        if has_event:
+            self._sources_with_event.add(source)
+        if outage:
+            self._outage_sources.add(source)
+        problems = self._problems.setdefault(unit_id, {})
+        if problems.get(source) == text:
+            return
+        if text is None:
+            del problems[source]
+        else:
+            problems[source] = text
+        if not problems:
+            del self._problems[unit_id]
+        self._wake.set()
+
+    def of(self, unit_id: str) -> Mapping[str, str]:
+        """The unit's problems by source."""
+        return self._problems.get(unit_id, {})
+
+    def has_outage(self, unit_id: str) -> bool:
+        """Whether a problem keeps the unit from serving requests."""
+        return not self._outage_sources.isdisjoint(self.of(unit_id))
+
+    def has_own_event(self, unit_id: str, text: str) -> bool:
+        """Whether the text is a problem whose source reports it by an event itself."""
+        return any(self.of(unit_id).get(source) == text for source in self._sources_with_event)
+
+    def forget(self, unit_id: str) -> None:
+        self._problems.pop(unit_id, None)

@@ -1,1 +1,0 @@
-"""The parts of the supervisor: the state of each unit, sampling, probing and actions."""
