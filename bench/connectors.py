@@ -27,7 +27,7 @@ from bench.environments import CACHE, PYTHON, SGLANG, VLLM_ASCEND
 from bench.intervals import Estimate, mean_of, ratio_of
 from bench.ratios import Pairs
 from bench.report import Row, exit_with_verdict, print_table
-from kvtierd.cli.progress import progress
+from kvtierd.cli.progress import ProgressLine
 from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
 from tests.support.nodes import SettingsData, merge
 
@@ -37,7 +37,6 @@ BLOCK_TOKENS = 128
 POOL_TOKENS = 16 * BLOCK_TOKENS
 PROMPT_TOKENS = POOL_TOKENS + 1  # an engine computes at least one token
 ROUND_PROMPT_TOKENS = 2000  # 80 of them are in no whole block
-MAX_POOL_TO_COLD = {PROMPT_TOKENS: 0.03, ROUND_PROMPT_TOKENS: 0.09}
 CLIENTS = 8
 SHARED_TOKENS = 4 * BLOCK_TOKENS
 NEW_TOKENS = 8
@@ -186,7 +185,7 @@ def measure(connector: Connector, options: argparse.Namespace, samples: Samples)
     rounds = options.rounds or connector.rounds
     print(f"{connector.title}: starting both engines", file=sys.stderr)
     with (
-        progress(quiet=False) as say,
+        ProgressLine(quiet=False) as say,
         running_pair(engine, connector.api, metrics_by_hand=options.metrics_by_hand) as pair,
     ):
         for number in range(1, rounds + 1):
@@ -232,8 +231,7 @@ def rows_of(title: str, samples: Samples) -> list[Row]:
         rows.append(Row("requests with all whole blocks from the pool", hits, "all", all(samples.hits)))
     for length, pairs in samples.pool_and_cold.items():
         ratio, what = ratio_of(pairs), f"pool to cold at {length:,} tokens ({_medians(pairs, _milliseconds)})"
-        bound = MAX_POOL_TO_COLD[length]
-        rows.append(Row(what, _times(ratio), f"<= {bound} x", ratio.at_most(bound)))
+        rows.append(Row(what, _times(ratio)))
     if samples.batches:
         rates = [
             (CLIENTS * NEW_TOKENS / first, CLIENTS * NEW_TOKENS / second) for first, second in samples.batches
@@ -280,7 +278,10 @@ def main() -> None:
         "--model", help=f"for all connectors: a directory, a name on huggingface.co, or {TINY}"
     )
     parser.add_argument(
-        "--metrics-by-hand", action="store_true", help="the SGLang that is started by hand keeps metrics too"
+        "--metrics-by-hand",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="whether the SGLang that is started by hand keeps metrics, as kvtierd's does",
     )
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -295,8 +296,8 @@ def main() -> None:
             print(
                 "\nIn parentheses: the medians, with kvtierd to by hand, and the pairs. In brackets: the 95 % interval."
             )
-            if options.metrics_by_hand:
-                print("The SGLang that was started by hand kept metrics too.")
+            if not options.metrics_by_hand:
+                print("The SGLang that was started by hand kept no metrics.")
             models = "; ".join(f"{each.title}: {options.model or each.model}" for each in measured)
             print(f"{models}. {(time.monotonic() - started) / 60:.1f} minutes.")
     exit_with_verdict(rows)

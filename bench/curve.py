@@ -29,7 +29,7 @@ from bench.cpu import on_one_core
 from bench.endpoint import _ask, _Bench
 from bench.intervals import Estimate
 from kvtierd.endpoint.access_log import AccessLogReader
-from kvtierd.endpoint.commands import Commands
+from kvtierd.endpoint.commands.handlers import CommandHandlers
 from kvtierd.pool.curve.sample import AccessKind, sample_requests
 
 MAX_SHARE = 0.05
@@ -68,18 +68,18 @@ def _worker() -> None:
 
 def _switchable_endpoint() -> None:
     """The endpoint with one more command, which switches the log and tells the CPU time so far."""
-    handle = Commands.handle
+    handle = CommandHandlers.handle
 
-    async def switch(self: Commands, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    async def switch(self: CommandHandlers, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
         if command != "switch":
             return await handle(self, command, arguments)
         clients = self._service.state.clients
         for client in clients:
-            client.catch_up()
+            client.flush_batch()
             client.log_accesses = clients.log_accesses if arguments["on"] else None
         return {"cpu_seconds": time.thread_time()}
 
-    Commands.handle = switch  # type: ignore[method-assign]
+    CommandHandlers.handle = switch  # type: ignore[method-assign]
     runpy.run_module("kvtierd.endpoint", run_name="__main__")
 
 

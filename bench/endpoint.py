@@ -3,7 +3,7 @@
 ``python -m bench.endpoint``: needs the real wheel and the emulated driver. Prints p50 and cost of lookups, put
 and get of 1 KB, and how many lookups one core of the endpoint carries. "hop" is what a client on another node has: its
 own endpoint, mutual TLS, the master's endpoint; both on this machine, so that no network is in it. The ways are
-measured in turns, so that a busy machine hurts all alike. "bare" is the guards' reference, a relay that only copies bytes.
+measured in turns, so that a busy machine hurts all alike. The guards compare with the endpoint of the last release.
 """
 
 from __future__ import annotations
@@ -26,27 +26,14 @@ import trustme
 
 from bench import report
 from bench.cpu import cpu_seconds, on_one_core
-from bench.ratios import ratio_guard
+from bench.ratios import Pairs, ratio_guard
 from kvtierd.endpoint.peers.names import certificate_names
 from kvtierd.workload.demo import free_ports
+from tests.support import releases
 
-
-class MaxRatios(NamedTuple):
-    """Bounds for a call, as multiples of the same through the bare relay."""
-
-    latency: float
-    hop_latency: float
-    cpu: float
-
-
-MAX_RATIOS = {
-    "exist": MaxRatios(
-        latency=1.2, hop_latency=2.1, cpu=1.5
-    ),  # MemCache 1.3.0 logs each, which slows every way
-    "batch-exist": MaxRatios(latency=1.2, hop_latency=2.25, cpu=1.45),
-    "put": MaxRatios(latency=1.65, hop_latency=2.9, cpu=3.3),
-    "get": MaxRatios(latency=1.35, hop_latency=2.45, cpu=2.1),
-}
+LAST_RELEASE = list(releases.RELEASES)[-1]
+MAX_RATIO = 1.15  # beside the last release
+CALL_KINDS = ("exist", "batch-exist", "put", "get")  # MemCache 1.3.0 logs each "exist", which slows every way
 MAX_RESIDENT_MB = 60
 CALLS = 50
 ROUNDS = 20  # on all cores, and again on one; all their puts fit into the pool
@@ -60,7 +47,6 @@ PORTS = (
     "meta-endpoint",
     "store-endpoint",
     "meta-bare",
-    "store-bare",
     "meta-hop",
     "store-hop",
     "peers-endpoint",
@@ -108,11 +94,14 @@ def _worker(kind: str) -> None:
 
 
 class _Bench:
-    def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
+    def __init__(
+        self, folder: Path, stack: contextlib.ExitStack, endpoint_python: str = sys.executable
+    ) -> None:
         from kvtierd.emulator.build import ensure_driver
         from kvtierd.emulator.memory import cleanup
 
         self.folder, self.stack = folder, stack
+        self.endpoint_python = endpoint_python
         self.authority = trustme.CA()
         self.root = folder / "emulation"
         self.driver = ensure_driver(folder / "cache")
@@ -168,9 +157,10 @@ class _Bench:
         }
         path = self.folder / f"{way}.json"
         path.write_text(json.dumps(config))
-        process = self.spawn(
-            [sys.executable, "-m", "kvtierd.endpoint", "--config", str(path)], {}, emulated=False
-        )
+        # Without -P, a release's interpreter would import the kvtierd of the working directory.
+        options = [] if self.endpoint_python == sys.executable else ["-P"]
+        argv = [self.endpoint_python, *options, "-m", "kvtierd.endpoint", "--config", str(path)]
+        process = self.spawn(argv, {}, emulated=False)
         _await_port(self.ports[f"meta-{way}"])
         _await_port(self.ports[f"peers-{way}"])
         time.sleep(0.5)
@@ -187,7 +177,7 @@ class _Bench:
         return pid
 
     def start_bare_relay(self, service: str, *tls_files: str) -> int:
-        """In front of "meta" or "store". Its process id."""
+        """Starts a relay that only copies bytes, and returns its process id."""
         port = self.ports[f"{service}-bare"]
         argv = [sys.executable, "-m", "bench.bare_relay", str(port), str(self.ports[service]), *tls_files]
         process = self.spawn(argv, {}, emulated=False)
@@ -312,26 +302,44 @@ def _turn(call: str, client: subprocess.Popen[str], relay_pid: int) -> Turn:
     return Turn(statistics.median(microseconds) / 1e6, (cpu_seconds(relay_pid) - before) / CALLS)
 
 
-def guard_rows(
-    call: str, clients: dict[str, subprocess.Popen[str]], endpoint_pid: int, bare_pid: int
-) -> list[report.Row]:
-    """Latency is guarded beside processor time, because a relay that waits uses none."""
-    latency = []
-    hop_latency = []
-    cpu = []
+class Setup(NamedTuple):
+    """A MetaService with two endpoints of one version, and a client for each way."""
+
+    bench: _Bench
+    endpoint_pid: int
+    clients: dict[str, subprocess.Popen[str]]
+
+
+def _start_setup(folder: Path, stack: contextlib.ExitStack, endpoint_python: str) -> Setup:
+    folder.mkdir()
+    bench = _Bench(folder, stack, endpoint_python)
+    bench.start_meta()
+    endpoint_pid = bench.start_endpoints()
+    clients = {way: bench.client("F", way) for way in WAYS}
+    _ask(clients["direct"], "seed", 1)
+    return Setup(bench, endpoint_pid, clients)
+
+
+def guard_rows(call: str, today: Setup, released: Setup) -> list[report.Row]:
+    """Compares a call with the last release. Latency counts beside processor time, since a relay that waits uses none."""
+    latency: dict[str, Pairs] = {"endpoint": [], "hop": []}
+    cpu: Pairs = []
     with on_one_core():
         for _ in range(ROUNDS):
-            endpoint = _turn(call, clients["endpoint"], endpoint_pid)
-            bare = _turn(call, clients["bare"], bare_pid)
-            hop = _turn(call, clients["hop"], endpoint_pid)
-            latency.append((endpoint.seconds, bare.seconds))
-            hop_latency.append((hop.seconds, bare.seconds))
-            cpu.append((endpoint.cpu_seconds, bare.cpu_seconds))
-    bounds = MAX_RATIOS[call]
+            for way, pairs in latency.items():
+                new = _turn(call, today.clients[way], today.endpoint_pid)
+                old = _turn(call, released.clients[way], released.endpoint_pid)
+                pairs.append((new.seconds, old.seconds))
+                if way == "endpoint":
+                    cpu.append((new.cpu_seconds, old.cpu_seconds))
+    figures = {
+        "p50 through the endpoint": latency["endpoint"],
+        "p50 with the hop": latency["hop"],
+        "the endpoint's CPU": cpu,
+    }
     return [
-        ratio_guard(f"{call} on one core: p50 through the endpoint", latency, "bare relay", bounds.latency),
-        ratio_guard(f"{call} on one core: p50 with the hop", hop_latency, "bare relay", bounds.hop_latency),
-        ratio_guard(f"{call} on one core: the endpoint's CPU", cpu, "bare relay", bounds.cpu),
+        ratio_guard(f"{call} on one core: {what}", pairs, LAST_RELEASE, MAX_RATIO)
+        for what, pairs in figures.items()
     ]
 
 
@@ -358,19 +366,19 @@ def load_rows(bench: _Bench, endpoint_pid: int) -> Iterator[report.Row]:
 def rows() -> list[report.Row]:
     """All rows. Starts everything and ends it again."""
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        bench = _Bench(Path(folder), stack)
-        bench.start_meta()
-        endpoint_pid = bench.start_endpoints()
-        bare_pid = bench.start_bare_relay("meta")
-        bench.start_bare_relay("store")
-        clients = {way: bench.client("F", way) for way in (*WAYS, "bare")}
-        _ask(clients["direct"], "seed", 1)
+        source = releases.unpack(LAST_RELEASE, Path(folder, "source"))
+        released_python = releases.install(source, Path(folder, "environment"))
+        today = _start_setup(Path(folder, "today"), stack, sys.executable)
         found: list[report.Row] = []
-        for call in MAX_RATIOS:
-            found += latency_rows(call, clients, endpoint_pid)
-            found += guard_rows(call, clients, endpoint_pid, bare_pid)
-        found += load_rows(bench, endpoint_pid)
-        resident_mb = psutil.Process(endpoint_pid).memory_info().rss / 1e6
+        # The guards come first, while both pools have had the same calls.
+        with contextlib.ExitStack() as released_stack:
+            released = _start_setup(Path(folder, "released"), released_stack, released_python)
+            for call in CALL_KINDS:
+                found += guard_rows(call, today, released)
+        for call in CALL_KINDS:
+            found += latency_rows(call, today.clients, today.endpoint_pid)
+        found += load_rows(today.bench, today.endpoint_pid)
+        resident_mb = psutil.Process(today.endpoint_pid).memory_info().rss / 1e6
         holds = resident_mb <= MAX_RESIDENT_MB
         return [
             *found,

@@ -41,7 +41,7 @@ def _full_gate(rng: random.Random, slots_by_rank: list[int]) -> ReuseGate:
         gate.receive(rank, Side.SERVER, frames.success(Opcode.UNREGISTER, 0), 0.0)
         gate.receive(rank, Side.CLIENT, frames.register(2, rank=rank), 0.0)
         gate.receive(rank, Side.SERVER, frames.success(Opcode.REGISTER, 2), 0.0)
-    gate.review_copies(copying_since=math.inf, seen_at=1.0, now=1.0)
+    gate.resume_if_copies_ended(copying_since=math.inf, seen_at=1.0, now=1.0)
     gate.outbox.clear()
     return gate
 

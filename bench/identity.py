@@ -14,7 +14,7 @@ from pathlib import Path
 
 from bench.report import Row, report_and_exit
 from kvtierd.host.weight_samples import SAMPLE_BYTES, SETTLED_SECONDS
-from kvtierd.node.identities import READ_SECONDS, Identities
+from kvtierd.node.stores.identities import READ_SECONDS, IdentityStore
 from kvtierd.plan.model import KeyPlan
 
 SHARDS = 200
@@ -44,10 +44,10 @@ def rows() -> list[Row]:
             for shard in range(SHARDS):
                 write_shard(Path(directory, f"model-{shard:05}.safetensors"), tensors)
             time.sleep(SETTLED_SECONDS)
-            identities = Identities(Path(directory), print)
+            identities = IdentityStore(Path(directory), print)
             for when, limit_seconds in (("first start", READ_SECONDS), ("later starts", 1.0)):
                 began = time.monotonic()
-                identity = asyncio.run(identities.read(KeyPlan(weights=(directory,)), None))
+                identity = asyncio.run(identities.sample(KeyPlan(weights=(directory,)), None))
                 seconds = time.monotonic() - began
                 what = f"identity of {SHARDS} shards, {SHARDS * tensors:,} tensors ({kind}), {when}"
                 holds = bool(identity.weights) and seconds <= limit_seconds

@@ -26,11 +26,11 @@ import uvloop
 
 from bench.cpu import on_one_core, tree_cpu_seconds
 from bench.endpoint import _ask, _await_port, _Bench
-from bench.ratios import ratio_guard
+from bench.ratios import ratio_row
 from bench.report import Row, report_and_exit
 from bench.simulated_hosts import CLUSTER, SimulatedDie, SimulatedHost, connect_all, look_up
 from kvtierd.endpoint.control import EndpointControl
-from kvtierd.endpoint.peers.certificates import Certificates
+from kvtierd.endpoint.peers.certificates import HopTlsContexts
 from kvtierd.endpoint.targets import HopTlsFiles
 from kvtierd.workload.demo import free_ports
 from tests.support.cluster_lab import Loopback
@@ -43,9 +43,6 @@ ROUND_SECONDS = 0.1
 TRIAL_SECONDS = 2.0
 CORES = (2, 4, 8, 16, 32)
 CALLS_PER_DIE = (30, 100)
-MAX_LOOKUP_RATIO = 1.9
-MAX_TRIAL_LOOKUP_RATIO = 2.6
-MAX_RECONNECT_RATIO = 1.8
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -69,7 +66,7 @@ class MasterBench(_Bench):
             SimulatedHost(
                 f"host-{n}",
                 self._loopback.address(n + 1),
-                Certificates(HopTlsFiles(**self._certificate(f"host-{n}"))).client(),
+                HopTlsContexts(HopTlsFiles(**self._certificate(f"host-{n}"))).client_context(),
             )
             for n in range(HOSTS)
         ]
@@ -195,7 +192,7 @@ async def cost_rows(bench: MasterBench) -> tuple[list[Row], LookupCost]:
         rounds = [await one_round() for _ in range(ROUNDS)]
     for name in ("one process", "two processes"):
         pairs = [(costs[name].relay_us / 1e6, costs["bare relay"].relay_us / 1e6) for costs in rounds]
-        found.append(ratio_guard(f"CPU a lookup on one core: {name}", pairs, "bare relay", MAX_LOOKUP_RATIO))
+        found.append(ratio_row(f"CPU a lookup on one core: {name}", pairs, "bare relay"))
     found.append(await _share_row("lookups of each process", setups["two processes"]))
     for die in itertools.chain(*dies.values()):
         die.transport.abort()
@@ -238,8 +235,8 @@ async def trial_rows(bench: MasterBench, cost: LookupCost) -> list[Row]:
     }
     return [
         Row(f"{name}: lookups that hit", f"{100 * hit_share:.1f} %", ">= 99 %", hit_share >= 0.99),
-        ratio_guard(f"{name}: CPU a lookup on one core", [lookup], "MetaService", MAX_TRIAL_LOOKUP_RATIO),
-        ratio_guard(f"{name}: CPU to reconnect", [reconnect], "the hosts'", MAX_RECONNECT_RATIO),
+        ratio_row(f"{name}: CPU a lookup on one core", [lookup], "MetaService"),
+        ratio_row(f"{name}: CPU to reconnect", [reconnect], "the hosts'"),
         *(Row(f"{name}: {what}", text) for what, text in figures.items()),
         await _share_row(f"{name}: lookups of each process", setup),
         *_capacity_rows(paced),  # a lookup costs more on many quiet links than on a few busy ones

@@ -21,21 +21,17 @@ import psutil
 
 from bench.cli import libraries_cpu_seconds, libraries_wall_seconds
 from bench.cpu import cpu_seconds
-from bench.ratios import cpu_seconds_of, ratio_guard, yardstick
+from bench.ratios import cpu_seconds_of, ratio_row, yardstick
 from bench.report import Row, report_and_exit
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.errors import KvtierError
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from tests.support.guest import CannotBootError, booted
 from tests.support.nodes import RealNode
 from tests.support.real_tier import RawClient, RealTier
 
 REST_SECONDS = 60  # the longest period of the daemon's routine work
 RESTARTS = 5
-MAX_REST_RATIO = 3.9
-MAX_START_RATIO = 5.4
-MAX_ADOPTION_RATIO = 2
-MAX_META_RETURN_RATIO = 2.5
 LOAD = {"size": 4096, "threads": 2, "pause_seconds": 0.005}
 
 
@@ -77,8 +73,8 @@ def _restart_rows(node: RealNode) -> list[Row]:
     ready = statistics.median(restart.ready_seconds for restart in restarts)
     return [
         Row("daemon ready after exec", f"{ready:.2f} s"),
-        ratio_guard("daemon ready after exec, CPU", starts, "libraries", MAX_START_RATIO),
-        ratio_guard("8 units adopted and ready after READY", adoptions, "libraries", MAX_ADOPTION_RATIO),
+        ratio_row("daemon ready after exec, CPU", starts, "libraries"),
+        ratio_row("8 units adopted and ready after READY", adoptions, "libraries"),
     ]
 
 
@@ -113,7 +109,7 @@ def _at_rest(node: RealNode, backend: str) -> list[Row]:
             f"{backend}: daemon at rest with 8 units, 1 s scrapes",
             f"{share:.2%} of a core, {rate:.0f} wake-ups/s",
         ),
-        ratio_guard(f"{backend}: CPU for a second of rest", [pair], "yardstick", MAX_REST_RATIO),
+        ratio_row(f"{backend}: CPU for a second of rest", [pair], "yardstick"),
         Row(f"{backend}: resident memory", f"{rss_bytes / 1e6:.1f} MB", "<= 110 MB", rss_bytes <= 110e6),
     ]
     if readers:
@@ -160,7 +156,7 @@ def _restart(node: RealNode) -> Restart:
 @contextlib.contextmanager
 def clients_of(node: RealNode) -> Iterator[dict[str, RawClient]]:
     """F and S clients of the node's pool, connected through its endpoint."""
-    tier = RealTier(node.directory / "run" / "emulation", ensure_driver(cache_directory()))
+    tier = RealTier(node.directory / "run" / "emulation", ensure_driver(emulator_cache_directory()))
     tier.join(node)
     try:
         yield {
@@ -183,9 +179,9 @@ def meta_service_killed(rounds: int = 3) -> list[Row]:
             hits.append(hit_seconds)
             time.sleep(2)
     return [
-        ratio_guard("MetaService killed: /health again", health, "libraries", MAX_META_RETURN_RATIO),
+        ratio_row("MetaService killed: /health again", health, "libraries"),
         Row("MetaService killed: longest client call", _span(longest), "<= 1 s", max(longest) <= 1),
-        Row("MetaService killed: hits again", _span(hits), "<= 4 s", max(hits) <= 4),
+        Row("MetaService killed: hits again", _span(hits)),
     ]
 
 

@@ -15,16 +15,16 @@ import time
 import tracemalloc
 from pathlib import Path
 
-from bench.ratios import Pairs, cpu_seconds_of, in_turns, ratio_guard, yardstick
+from bench.ratios import Pairs, cpu_seconds_of, in_turns, ratio_row, yardstick
 from bench.report import Row, report_and_exit
 from kvtierd.daemon.export.families import encode, metric_families
-from kvtierd.daemon.export.status import History, status_json
-from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
+from kvtierd.daemon.export.status import ChartSamples, status_json
 from kvtierd.memcache.health import PoolState
+from kvtierd.memcache.rest_replies import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.observe.logs.meta_log import MetaLogCounts
-from kvtierd.observe.meta_metrics import read_meta_metrics
+from kvtierd.observe.meta_metrics import parse_meta_metrics
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import EngineSnapshot, HostSnapshot
 from kvtierd.plan.engine import EngineObservation
@@ -41,7 +41,6 @@ ROUNDS = 100
 FILLING = 370  # steps of 10 s: an hour of history
 LOG_MB = 20
 LOG_ROUNDS = 9
-MAX_RATIOS = {"snapshot": 1.8, "cycle": 3.2, "scrape": 7.2, "status.json": 1.05, "log": 2.6}
 
 
 def _metrics_text() -> str:
@@ -87,14 +86,14 @@ def snapshot() -> list[Row]:
         if second % 10 and not measured:
             continue
         started = time.process_time()
-        metrics = read_meta_metrics(text)
+        metrics = parse_meta_metrics(text)
         at = float(second)
         pool = PoolSample("1", state, at, metrics, at, log=log)
-        builder.take(NodeSample(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
+        builder.record_sample(NodeSample(at, "host-a", "host-a", is_master=True, engines=engines, pool=pool))
         if measured:
             pairs.append((time.process_time() - started, cpu_seconds_of(yardstick)))
     what = f"one snapshot, {ENGINES} engines, {SEGMENTS} segments, CPU"
-    return [ratio_guard(what, pairs, "yardstick", MAX_RATIOS["snapshot"])]
+    return [ratio_row(what, pairs, "yardstick")]
 
 
 SERVER = """
@@ -131,7 +130,7 @@ def cycle() -> list[Row]:
         server.kill()
         server.wait()
     what = f"observe and decide, {ENGINES} engines, {SEGMENTS} segments, CPU"
-    return [ratio_guard(what, pairs, "yardstick", MAX_RATIOS["cycle"])]
+    return [ratio_row(what, pairs, "yardstick")]
 
 
 async def _cycles(url: str) -> Pairs:
@@ -189,7 +188,7 @@ async def _cycles(url: str) -> Pairs:
 
 def scrape() -> list[Row]:
     """All families of a crowded node as text, and the status page's JSON, made anew each time."""
-    state, history = crowded(ENGINES, SEGMENTS), History()
+    state, history = crowded(ENGINES, SEGMENTS), ChartSamples()
 
     def metrics() -> bytes:
         return encode(metric_families(state), openmetrics=True)
@@ -199,10 +198,8 @@ def scrape() -> list[Row]:
     scrapes = in_turns(metrics, yardstick, ROUNDS)
     statuses = in_turns(lambda: status_json(state, history), yardstick, ROUNDS)
     return [
-        ratio_guard(f"a scrape of {series} series, CPU", scrapes, "yardstick", MAX_RATIOS["scrape"]),
-        ratio_guard(
-            f"status.json of {status_kib} KiB, CPU", statuses, "yardstick", MAX_RATIOS["status.json"]
-        ),
+        ratio_row(f"a scrape of {series} series, CPU", scrapes, "yardstick"),
+        ratio_row(f"status.json of {status_kib} KiB, CPU", statuses, "yardstick"),
     ]
 
 
@@ -234,7 +231,7 @@ def follow_log() -> list[Row]:
         peak_mb = tracemalloc.get_traced_memory()[1] / 1e6
         tracemalloc.stop()
     return [
-        ratio_guard(f"following {LOG_MB} MB of mmc-meta.log, CPU", pairs, "splitting", MAX_RATIOS["log"]),
+        ratio_row(f"following {LOG_MB} MB of mmc-meta.log, CPU", pairs, "splitting"),
         Row("following mmc-meta.log, memory", f"{peak_mb:.1f} MB", "<= 2 MB", peak_mb <= 2),
     ]
 

@@ -80,14 +80,14 @@ def _certificates(directory: Path, observers: int) -> None:
 
 async def _voter(directory: Path, observers: int, port: int, node: str) -> None:
     from kvtierd.cluster.certificates.tls import PeerTls
-    from kvtierd.cluster.coordinators.following import Following
     from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
+    from kvtierd.cluster.coordinators.master_tracker import MasterTracker
     from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
     from kvtierd.cluster.peers.network import PeerNetwork
 
     settings = _settings(directory, observers, port, node)
     network = PeerNetwork(settings, node, PeerTls(settings))
-    following = Following(
+    following = MasterTracker(
         network.leader_cache, SeenEpochStore(directory / f"{node}-seen", "bench"), network.refusals
     )
     config = elector_config(settings, node)
@@ -109,10 +109,10 @@ async def _voter(directory: Path, observers: int, port: int, node: str) -> None:
 async def _observers(directory: Path, observers: int, port: int) -> None:
     from kvtierd.cluster.certificates.tls import PeerTls
     from kvtierd.cluster.peers.facts import NodeFacts
-    from kvtierd.cluster.peers.heartbeat import Heartbeat, round_seconds
+    from kvtierd.cluster.peers.heartbeat import HeartbeatSender, round_seconds
     from kvtierd.cluster.peers.leader_cache import LeaderCache
     from kvtierd.cluster.peers.link import PeerLink
-    from kvtierd.cluster.peers.refusals import Refusals
+    from kvtierd.cluster.peers.refusals import RefusalCounter
     from kvtierd.cluster.peers.view_stream import ViewStream
     from kvtierd.cluster.peers.wire import LARGE_CLUSTER_KEEPALIVE_SECONDS
 
@@ -122,7 +122,7 @@ async def _observers(directory: Path, observers: int, port: int) -> None:
         for number in range(observers):
             node = f"o{number}"
             settings = base.model_copy(update={"tls": base.tls.model_copy(update=_tls(directory, node))})
-            security, refusals = PeerTls(settings), Refusals()
+            security, refusals = PeerTls(settings), RefusalCounter()
             links = {
                 name: PeerLink(
                     node, "bench", name, security, refusals, keepalive_seconds=LARGE_CLUSTER_KEEPALIVE_SECONDS
@@ -131,7 +131,7 @@ async def _observers(directory: Path, observers: int, port: int) -> None:
             }
             leader_cache = LeaderCache(node, names, refusals)
             facts = NodeFacts(node, "0.2.0", "1.3.0", "0", 16, "device_rdma", "0123456789abcdef")
-            heartbeat = Heartbeat(
+            heartbeat = HeartbeatSender(
                 "bench", links, leader_cache, lambda facts=facts: facts,  # type: ignore[misc]
                 round_seconds=round_seconds(len(names)),
             )  # fmt: skip

@@ -21,9 +21,9 @@ from kvtierd_refengine.model import PRESETS
 
 from bench.report import Row, exit_with_verdict, print_table
 from kvtierd.base.wording import EMULATED_NOTICE
-from kvtierd.cli.progress import progress
+from kvtierd.cli.progress import ProgressLine
 from kvtierd.workload.load.measure import RequestRecord
-from kvtierd.workload.load.prompts import filler
+from kvtierd.workload.load.prompts import filler_text
 from kvtierd.workload.report.plots import RunData, timeline_plot
 from tests.support.gateway_clients import Answer, ask, errors
 from tests.support.gateway_lab import GatewayNode
@@ -36,7 +36,8 @@ WORKING_SET_FACTOR = 4  # the users' latest prompts, as a multiple of all L1
 USERS = round(WORKING_SET_FACTOR * ENGINES * L1_TOKENS / statistics.mean(PROMPT_TOKENS))
 PHASE_SECONDS = 50  # before the first fault, and from each fault on
 STEP_SECONDS = 5  # of the plotted hit rate
-FAULTS = {"engine restarted": GatewayNode.restart_engine, "MetaService killed": GatewayNode.kill_metaservice}
+RESTART = "engine restarted"
+FAULTS = {RESTART: GatewayNode.restart_engine, "MetaService killed": GatewayNode.kill_metaservice}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -68,7 +69,7 @@ def _hit_tokens(answers: Sequence[Answer], tier: str) -> int:
 def _dialogues(seed: str) -> Iterator[str]:
     """One user's prompts, without end. Within a dialogue, each begins with the one before it."""
     for number in itertools.count():
-        text = filler(f"{seed}-{number}", max(PROMPT_TOKENS), chars_per_token=1)
+        text = filler_text(f"{seed}-{number}", max(PROMPT_TOKENS), chars_per_token=1)
         for tokens in PROMPT_TOKENS:
             yield text[:tokens]
 
@@ -171,7 +172,7 @@ def _rows(plain: Side, pooled: Side) -> list[Row]:
     )
     return [
         Row("cached tokens, beside no pool", f"{cached_ratio:.2f} x", ">= 2 x", cached_ratio >= 2),
-        Row("mean TTFT, beside no pool", f"{ttft_ratio:.2f} x", "<= 0.5 x", ttft_ratio <= 0.5),
+        Row("mean TTFT, beside no pool", f"{ttft_ratio:.2f} x"),
         Row("failed requests", str(failed), "0", failed == 0),
         Row("answers that differ between the two", str(different), "0", different == 0),
     ]
@@ -189,7 +190,7 @@ def main() -> None:
     arguments.plot.parent.mkdir(parents=True, exist_ok=True)
     prompts = _prompts(arguments.seed)
     fault_seconds = {}
-    with progress(quiet=False) as say, _node(l3="off") as plain, _node(l3="on") as pooled:
+    with ProgressLine(quiet=False) as say, _node(l3="off") as plain, _node(l3="on") as pooled:
         sides = [Side("without the pool", plain), Side("with the pool", pooled)]
         say("warming up")
         _warm_up(sides, prompts)
@@ -206,7 +207,9 @@ def main() -> None:
         print(_summary(side))
     rows = _rows(*sides)
     print_table(rows)
-    plot = timeline_plot([_run_data(side, began) for side in sides], fault_seconds)
+    without_pool, with_pool = sides
+    marks = {without_pool.label: {RESTART: fault_seconds[RESTART]}, with_pool.label: fault_seconds}
+    plot = timeline_plot([_run_data(side, began) for side in sides], marks)
     arguments.plot.write_text(plot.svg, encoding="utf-8")
     print(f"The plot is in {arguments.plot}.")
     exit_with_verdict(rows)

@@ -19,7 +19,7 @@ from pathlib import Path
 from bench.report import Row, report_and_exit
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache import framing
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from tests.e2e.refengine_lab import TEXT, Engine
 from tests.support.real_tier import RealTier
 
@@ -109,7 +109,7 @@ def _rank_row(tier: RealTier, recorder: _Recorder) -> Row:
 def rows() -> list[Row]:
     with (
         tempfile.TemporaryDirectory() as folder,
-        contextlib.closing(RealTier(Path(folder), ensure_driver(cache_directory()))) as tier,
+        contextlib.closing(RealTier(Path(folder), ensure_driver(emulator_cache_directory()))) as tier,
         _Recorder(tier.meta_port) as recorder,
     ):
         tier.start_meta()

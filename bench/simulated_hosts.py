@@ -11,8 +11,8 @@ import time
 from collections.abc import Sequence
 from typing import cast
 
-from kvtierd.endpoint.admission import DIAL_SECONDS, HOP_RETRY_SECONDS
-from kvtierd.endpoint.dial import concurrent_handshakes
+from kvtierd.endpoint.connect.admission import DIAL_SECONDS, HOP_RETRY_SECONDS
+from kvtierd.endpoint.connect.dial import concurrent_handshakes
 from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Hello, HopReply, HopVerdict, Port
 from kvtierd.endpoint.relay.pump import Receiver
 from kvtierd.memcache import framing
@@ -71,7 +71,7 @@ class SimulatedDie(Receiver):
                 self._reply.set_result(data)
             return
         # Only the MetaService has the key, so a miss made up on the way does not count.
-        if framing.lookup_hits(framing.Opcode.BATCH_IS_EXIST, data, 1):
+        if framing.count_lookup_hits(framing.Opcode.BATCH_IS_EXIST, data, 1):
             self.latencies_seconds.append(time.perf_counter() - self.sent_at)
         else:
             self.misses += 1

@@ -25,7 +25,7 @@ from bench.environments import CACHE, PYTHON
 from bench.report import Row, report_and_exit
 from kvtierd.workload.demo import free_ports
 from kvtierd.workload.load.client import Dialect, OpenAiClient
-from kvtierd.workload.load.http_stream import read_origin
+from kvtierd.workload.load.http_stream import parse_origin
 from kvtierd.workload.load.measure import quantile
 from kvtierd.workload.load.runner import TICK_SECONDS, LoadSettings
 from kvtierd.workload.load.start import RunRequest, run_load
@@ -66,7 +66,7 @@ def capacity(url: str, directory: Path) -> tuple[float, float, int]:
 
 async def exactness(url: str) -> list[float]:
     """TTFT as measured minus the delay as the server has measured it itself, ascending."""
-    client = OpenAiClient(read_origin(url))
+    client = OpenAiClient(parse_origin(url))
     dialect = Dialect(usage=False)
     chance = random.Random(1)
     left = iter(range(EXACT_REQUESTS))
@@ -76,7 +76,7 @@ async def exactness(url: str) -> list[float]:
         await asyncio.sleep(number * 0.005)
         for _ in left:
             prompt = f"delay={chance.uniform(0.05, 0.5):.3f} gap={EXACT_GAP_SECONDS}"
-            answer = await client.ask(
+            answer = await client.send_request(
                 dialect,
                 "fake",
                 [{"role": "user", "content": prompt}],

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.command_lines.engine import EngineLine
 from kvtierd.errors import KvtierError, PluginError
-from kvtierd.host.outside import DRIVER_TOOLS, run_outside
+from kvtierd.host.sandbox import DRIVER_TOOLS, run_outside
 from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
@@ -46,44 +46,50 @@ class UnitFailure(Outcome):
 
 
 def units_at_fault(outcome: Outcome) -> frozenset[str]:
-    """The ids of the units that a failure is limited to; empty if it concerns all."""
+    """Returns the ids of the units that a failure is limited to; empty if it concerns all."""
     return outcome.units if isinstance(outcome, UnitFailure) else frozenset()
 
 
 def ok(found: str) -> Outcome:
-    """The check passed, with these findings."""
+    """Returns the outcome of a check that passed, with these findings."""
     return Outcome("ok", found)
 
 
 def note(found: str, fix: str = "") -> Outcome:
-    """Worth knowing, but nothing needs fixing."""
+    """Returns the outcome for something that is worth knowing but needs no fix."""
     return Outcome("note", found, fix)
 
 
 def warn(found: str, fix: str = "") -> Outcome:
-    """It works now but is likely to cause problems."""
+    """Returns the outcome for something that works now but is likely to cause problems."""
     return Outcome("warn", found, fix)
 
 
 def fail(found: str, fix: str = "", *, units: Iterable[str] = ()) -> Outcome:
-    """It does not work, or gives wrong results. With ``units``, the ids of those at fault, it blocks no others."""
+    """Returns the outcome for something that does not work, or gives wrong results.
+
+    With ``units``, the ids of the units at fault, it blocks no others.
+    """
     failure = UnitFailure("fail", found, fix)
     failure.units = frozenset(units)
     return failure
 
 
 def unknown(found: str, fix: str = "") -> Outcome:
-    """It could not be found out; ``found`` says why."""
+    """Returns the outcome of a check that could not find its answer; ``found`` says why."""
     return Outcome("unknown", found, fix)
 
 
 def absent(reason: str) -> Outcome:
-    """The check does not apply to this host."""
+    """Returns an ``ok`` outcome which says that the check does not apply to this host."""
     return Outcome("ok", f"does not apply: {reason}")
 
 
 def worst(outcomes: Iterable[Outcome], good: str) -> Outcome:
-    """Combines the outcomes of the worst severity into one; ``ok(good)`` if all passed."""
+    """Combines the outcomes of the worst severity into one, with their first fix; ``ok(good)`` if all passed.
+
+    A failure stays limited to units only if each of the failures is.
+    """
     not_ok = [o for o in outcomes if o.severity != "ok"]
     if not not_ok:
         return ok(good)
@@ -155,7 +161,7 @@ class CheckContext:
         self._blocking_calls = DeadlineCalls()
 
     def read(self, name: str) -> str:
-        """A file's text, as ``HostView.read``. Raises ``CannotTellError``."""
+        """Returns a file's text, as ``HostView.read``. Raises ``CannotTellError``."""
         try:
             return self.view.read(name)
         except OSError as error:
@@ -169,30 +175,32 @@ class CheckContext:
         ``user``: whose program it is. Without one, a program named by its path is run as whoever could change it.
         """
 
-        async def compute() -> CommandResult:
+        async def run_uncached() -> CommandResult:
             if Path(argv[0]).name in DRIVER_TOOLS:
                 return await run_outside(self.view, argv, timeout_seconds=seconds, user=user)
             return await self.view.runner.run(argv, timeout_seconds=seconds, user=user)
 
-        result: CommandResult = await self.once(argv, compute)
+        result: CommandResult = await self.once(argv, run_uncached)
         return result
 
     async def inventory(self) -> Inventory:
-        """The host's hardware and software. Raises ``CannotTellError``."""
+        """Returns the host's hardware and software, which are read once. Raises ``CannotTellError``."""
 
-        async def compute() -> Inventory:
+        async def take_inventory() -> Inventory:
+            """Takes the inventory, and turns a ``KvtierError`` into a ``CannotTellError``."""
             try:
                 return await self._take_inventory()
             except KvtierError as error:
                 raise CannotTellError(f"there is no inventory: {error.message}") from None
 
-        result: Inventory = await self.once("inventory", compute)
+        result: Inventory = await self.once("inventory", take_inventory)
         return result
 
     async def plan(self) -> NodePlan | None:
-        """The plan for this host, ``None`` without settings. Raises ``CannotTellError``."""
+        """Returns the plan for this host, which is made once; ``None`` without settings. Raises ``CannotTellError``."""
 
-        async def compute() -> NodePlan | None:
+        async def make_plan() -> NodePlan | None:
+            """Makes the plan (``None`` without a planner), and turns a ``KvtierError`` into a ``CannotTellError``."""
             if self._make_plan is None:
                 return None
             try:
@@ -200,7 +208,7 @@ class CheckContext:
             except KvtierError as error:
                 raise CannotTellError(f"there is no plan: {error.message}") from None
 
-        result: NodePlan | None = await self.once("plan", compute)
+        result: NodePlan | None = await self.once("plan", make_plan)
         return result
 
     async def look(self, what: str, function: Callable[[], T]) -> T:
@@ -278,7 +286,7 @@ class Group:
         blocks: Iterable[str] = (),
         unless: Unless | None = None,
     ) -> Callable[[Examine], Examine]:
-        """Makes a check of a function.
+        """Returns a decorator that adds a function to this group as a check.
 
         Raises:
             ValueError: The name is not of the form ``[a-z0-9-]+`` or is taken.
@@ -286,12 +294,13 @@ class Group:
         if not re.fullmatch(r"[a-z0-9-]+", name) or any(c.id == f"{self.name}.{name}" for c in self.checks):
             raise ValueError(f"{name!r} is no name for a check of {self.name}")
 
-        def add(examine: Examine) -> Examine:
+        def register_check(examine: Examine) -> Examine:
+            """Adds the function to the group as a check, and returns it unchanged."""
             new_check = Check(f"{self.name}.{name}", title, why, fix, examine, frozenset(blocks), unless)
             self.checks.append(new_check)
             return examine
 
-        return add
+        return register_check
 
 
 Patient = CheckContext  # its name in the released plugin API

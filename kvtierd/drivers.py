@@ -40,7 +40,9 @@ T = TypeVar("T")
 
 @functools.cache
 def recorded_profile(files: str, package: str, version: str | None) -> EngineProfile:
-    """The profile of the nearest version among a plugin's files, ``PACKAGE-VERSION.json``; the newest where it is unknown.
+    """Loads the nearest version's profile from a plugin's ``PACKAGE-VERSION.json`` files; empty without any.
+
+    For an unknown version it is the newest.
 
     Args:
         files: The Python package that has them, such as ``kvtierd_vllm.profiles``.
@@ -90,18 +92,21 @@ class BoundedDriver:
         self.package = driver.package
         self.versions = driver.versions
 
-    def _call(self, method: str, *arguments: Any, **named: Any) -> Any:
+    def _call_with_deadline(self, method: str, *arguments: Any, **named: Any) -> Any:
         function: Callable[..., Any] = getattr(self._driver, method)
         return self._calls.call(
             f"{self.name}'s {method}()", lambda: function(*arguments, **named), seconds=self._seconds
         )
 
     def profile(self, version: str | None) -> ProfileSource:
-        """Empty for a driver without this optional method. Any fault of the driver is raised as a ``PluginError``."""
+        """Calls the driver's optional ``profile``; the result is empty without one.
+
+        Any fault of the driver is raised as a ``PluginError``.
+        """
         if not hasattr(self._driver, "profile"):
             return ProfileSource()
         try:
-            source = self._call("profile", version)
+            source = self._call_with_deadline("profile", version)
         except PluginError:
             raise
         except Exception as error:
@@ -111,43 +116,43 @@ class BoundedDriver:
         return source
 
     def import_command(self, command: EngineCommand) -> ImportedEngine | None:
-        """``None`` for a driver without this optional method."""
+        """Calls the driver's optional ``import_command``; returns ``None`` without one."""
         if getattr(self._driver, "import_command", None) is None:
             return None
-        return self._call("import_command", command)  # type: ignore[no-any-return]
+        return self._call_with_deadline("import_command", command)  # type: ignore[no-any-return]
 
     def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
-        """Empty for a driver without this optional method."""
+        """Calls the driver's optional ``served_names``; returns no names without one."""
         if not hasattr(self._driver, "served_names"):
             return ()
-        return tuple(self._call("served_names", model, args))
+        return tuple(self._call_with_deadline("served_names", model, args))
 
     def launch(self, context: EngineContext) -> EngineLaunch:
-        return self._call("launch", context)  # type: ignore[no-any-return]
+        return self._call_with_deadline("launch", context)  # type: ignore[no-any-return]
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        return self._call("metrics_url", context)  # type: ignore[no-any-return]
+        return self._call_with_deadline("metrics_url", context)  # type: ignore[no-any-return]
 
     def observe(self, metrics_text: str) -> EngineObservation:
-        return self._call("observe", metrics_text)  # type: ignore[no-any-return]
+        return self._call_with_deadline("observe", metrics_text)  # type: ignore[no-any-return]
 
     def read_line(self, line: str) -> EngineObservation | None:
-        return self._call("read_line", line)  # type: ignore[no-any-return]
+        return self._call_with_deadline("read_line", line)  # type: ignore[no-any-return]
 
     def generation(self, context: EngineContext) -> HttpCall:
-        return self._call("generation", context)  # type: ignore[no-any-return]
+        return self._call_with_deadline("generation", context)  # type: ignore[no-any-return]
 
     def generated(self, body: bytes) -> str:
-        return self._call("generated", body)  # type: ignore[no-any-return]
+        return self._call_with_deadline("generated", body)  # type: ignore[no-any-return]
 
     def tokens(self, body: bytes) -> TierTokens:
-        return self._call("tokens", body)  # type: ignore[no-any-return]
+        return self._call_with_deadline("tokens", body)  # type: ignore[no-any-return]
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        return self._call("flush", context, tiers)  # type: ignore[no-any-return]
+        return self._call_with_deadline("flush", context, tiers)  # type: ignore[no-any-return]
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        return self._call("l3_switch", context, on=on)  # type: ignore[no-any-return]
+        return self._call_with_deadline("l3_switch", context, on=on)  # type: ignore[no-any-return]
 
 
 class BoundedGateway:
@@ -159,19 +164,19 @@ class BoundedGateway:
         self.name = driver.name
         self.api_version = driver.api_version
 
-    def _call(self, method: str, function: Callable[[], T]) -> T:
+    def _call_with_deadline(self, method: str, function: Callable[[], T]) -> T:
         return self._calls.call(
             f"the gateway driver {self.name}'s {method}()", function, seconds=GATEWAY_CALL_SECONDS
         )
 
     def launch(self, context: GatewayContext) -> GatewayLaunch:
-        return self._call("launch", lambda: self._driver.launch(context))
+        return self._call_with_deadline("launch", lambda: self._driver.launch(context))
 
     def render_workers(self, workers: Sequence[Worker]) -> str:
-        return self._call("render_workers", lambda: self._driver.render_workers(workers))
+        return self._call_with_deadline("render_workers", lambda: self._driver.render_workers(workers))
 
     def read_workers(self, body: bytes) -> dict[str, WorkerState]:
-        return self._call("read_workers", lambda: self._driver.read_workers(body))
+        return self._call_with_deadline("read_workers", lambda: self._driver.read_workers(body))
 
     def observe(self, metrics_text: str) -> GatewayObservation:
-        return self._call("observe", lambda: self._driver.observe(metrics_text))
+        return self._call_with_deadline("observe", lambda: self._driver.observe(metrics_text))

@@ -40,15 +40,15 @@ class KvtierError(Exception):
         return "\n".join(parts)
 
     def message_with_reason(self) -> str:
-        """The message, followed by ``why`` in parentheses if there is one."""
+        """Returns the message, followed by ``why`` in parentheses if there is one."""
         return f"{self.message} ({self.why})" if self.why else self.message
 
     def one_line(self) -> str:
-        """The message, its reason and the advice, for a place that has one line, such as the status."""
+        """Returns the message, its reason and the advice, for a place that has one line, such as the status."""
         return f"{self.message_with_reason()}; {self.hint}" if self.hint else self.message_with_reason()
 
     def as_dict(self) -> dict[str, Any]:
-        """The error as documented JSON: code, message, why, hint."""
+        """Returns the error as documented JSON: code, message, why, hint."""
         return {"code": self.stable_code, "message": self.message, "why": self.why, "hint": self.hint}
 
 

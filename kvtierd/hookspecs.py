@@ -28,7 +28,7 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 
 @hookspec
 def kvtierd_engine_drivers() -> Sequence[EngineDriver]:
-    """The engine drivers this plugin provides.
+    """Returns the engine drivers that this plugin provides.
 
     Called once when plugins are loaded. A driver's ``name`` is what ``[[engine]] plugin = "..."`` selects.
     """
@@ -37,7 +37,7 @@ def kvtierd_engine_drivers() -> Sequence[EngineDriver]:
 
 @hookspec
 def kvtierd_gateway_drivers() -> Sequence[GatewayDriver]:
-    """The gateway drivers this plugin provides.
+    """Returns the gateway drivers that this plugin provides.
 
     Optional. Called once when plugins are loaded. A driver's ``name`` is what ``[gateway] plugin = "..."`` selects.
     """
@@ -46,7 +46,7 @@ def kvtierd_gateway_drivers() -> Sequence[GatewayDriver]:
 
 @hookspec
 def kvtierd_doctor_checks() -> Sequence[Check]:
-    """Checks that ``kvtierctl doctor`` runs beside its own; ``kvtierd.checks`` says what a check is.
+    """Returns checks that ``kvtierctl doctor`` runs beside its own; ``kvtierd.checks`` says what a check is.
 
     Optional. Called once when plugins are loaded. Ids are ``group.name``; a group of the plugin's own name is usual.
     """

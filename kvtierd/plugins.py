@@ -39,7 +39,7 @@ LOAD_SECONDS = 20.0  # an import reads many files, perhaps over a network
 _CALLS = DeadlineCalls()
 
 
-def _builtin_gateways() -> dict[str, GatewayDriver]:
+def _load_builtin_gateways() -> dict[str, GatewayDriver]:
     driver: GatewayDriver = pkgutil.resolve_name(DEFAULT_GATEWAY)()
     return {driver.name: driver}
 
@@ -71,10 +71,10 @@ class PluginSet:
     plugins: tuple[PluginInfo, ...]
     bounded: dict[str, BoundedDriver] = dataclasses.field(default_factory=dict)
     checks: tuple[Check, ...] = ()
-    gateways: dict[str, GatewayDriver] = dataclasses.field(default_factory=_builtin_gateways)
+    gateways: dict[str, GatewayDriver] = dataclasses.field(default_factory=_load_builtin_gateways)
 
     def driver(self, name: str) -> EngineDriver:
-        """The driver with this name.
+        """Returns the engine driver with this name.
 
         Raises:
             PluginError: there is none; says which exist and which is nearest.
@@ -93,14 +93,17 @@ class PluginSet:
 
 
 def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = None) -> PluginSet:
-    """Loads all plugins of the entry point group. Never raises for a plugin's fault."""
+    """Loads all plugins of the entry point group. Never raises for a plugin's fault.
+
+    A plugin that fails, hangs or repeats another's driver name contributes nothing, and is listed with its ``problem``.
+    """
     if entry_points is None:
         entry_points = importlib.metadata.entry_points(group=hookspecs.ENTRY_POINT_GROUP)
     drivers: dict[str, EngineDriver] = {}
     bounded: dict[str, BoundedDriver] = {}
     plugins: list[PluginInfo] = []
     checks: list[Check] = []
-    gateways = _builtin_gateways()
+    gateways = _load_builtin_gateways()
     for entry in sorted(entry_points, key=lambda e: e.name):
         info = PluginInfo(
             entry.name,
@@ -119,20 +122,24 @@ def load_plugins(entry_points: Iterable[importlib.metadata.EntryPoint] | None = 
                 raise PluginError(f"the driver {duplicates[0]!r} is already brought by another plugin")
         except Exception as error:  # noqa: BLE001 - foreign code: anything may come out of it
             plugins.append(
-                dataclasses.replace(info, problem=_for_another_python(entry) or describe_exception(error))
+                dataclasses.replace(
+                    info, problem=_describe_python_mismatch(entry) or describe_exception(error)
+                )
             )
             continue
         checks += plugin_checks
         gateways.update(plugin_gateways)
         drivers.update({name: driver for name, (driver, _) in plugin_drivers.items()})
         bounded.update({name: guarded for name, (_, guarded) in plugin_drivers.items()})
-        warnings = tuple(text for driver, _ in plugin_drivers.values() for text in warnings_about(driver))
+        warnings = tuple(
+            text for driver, _ in plugin_drivers.values() for text in deprecation_warnings(driver)
+        )
         plugins.append(dataclasses.replace(info, drivers=tuple(plugin_drivers), warnings=warnings))
     return PluginSet(drivers, tuple(plugins), bounded, tuple(checks), gateways)
 
 
-def _for_another_python(entry: importlib.metadata.EntryPoint) -> str:
-    """Says what to do if the plugin, or a library that was installed beside it, has the machine code of another Python."""
+def _describe_python_mismatch(entry: importlib.metadata.EntryPoint) -> str:
+    """Returns advice if the plugin, or a dependency installed beside it, was built for another Python; else ""."""
     from packaging.tags import parse_tag, sys_tags
 
     if entry.dist is None:
@@ -141,7 +148,7 @@ def _for_another_python(entry: importlib.metadata.EntryPoint) -> str:
     for dist in importlib.metadata.distributions(path=[str(entry.dist.locate_file(""))]):
         lines = re.findall(r"(?m)^Tag: (\w+-\w+-[\w.]+)", dist.read_text("WHEEL") or "")
         built = {(tag.interpreter, tag.abi) for line in lines for tag in parse_tag(line)}
-        if built and not built & usable and _belongs_to(dist, entry.dist):
+        if built and not built & usable and _is_plugin_or_dependency(dist, entry.dist):
             command = pip_command("--force-reinstall", f"{dist.name}=={dist.version}")
             return (
                 f"{dist.name} was built for {min(built)[0]}, and kvtierd runs in Python {platform.python_version()};"
@@ -150,7 +157,9 @@ def _for_another_python(entry: importlib.metadata.EntryPoint) -> str:
     return ""
 
 
-def _belongs_to(dist: importlib.metadata.Distribution, plugin: importlib.metadata.Distribution) -> bool:
+def _is_plugin_or_dependency(
+    dist: importlib.metadata.Distribution, plugin: importlib.metadata.Distribution
+) -> bool:
     from packaging.utils import canonicalize_name
 
     names = [plugin.name, *(re.split(r"[^\w.-]", line)[0] for line in plugin.requires or ())]
@@ -161,6 +170,8 @@ def _load_plugin(
     entry: importlib.metadata.EntryPoint,
 ) -> tuple[dict[str, tuple[EngineDriver, BoundedDriver]], list[Check], dict[str, GatewayDriver]]:
     """Loads one plugin. Returns its engine drivers (plain, and with deadlines), checks and gateway drivers.
+
+    Raises ``PluginError`` if the plugin brings nothing, a check with a malformed id, or an invalid driver.
 
     Each plugin gets its own manager, so that its faults cannot affect the hooks of others.
     """
@@ -187,14 +198,18 @@ def _load_plugin(
     return engines, checks, {gateway.name: BoundedGateway(gateway, _CALLS) for gateway in gateways}
 
 
-def members_of(api_version: int) -> tuple[str, ...]:
-    """What a driver written for this version of the plugin API must have."""
+def required_driver_members(api_version: int) -> tuple[str, ...]:
+    """Returns the attributes that an engine driver written for this version of the plugin API must have."""
     return tuple(name for name in DRIVER_MEMBERS if MEMBERS_SINCE.get(name, 0) <= api_version)
 
 
 def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...] = ()) -> None:
+    """Raises ``PluginError`` if the driver lacks a required member or is written for an unsupported API.
+
+    ``members``, if given, replace those that an engine driver must have.
+    """
     version = getattr(driver, "api_version", API_VERSION)
-    missing = [name for name in members or members_of(version) if not hasattr(driver, name)]
+    missing = [name for name in members or required_driver_members(version) if not hasattr(driver, name)]
     if missing:
         raise PluginError(f"the driver {getattr(driver, 'name', driver)!r} lacks {', '.join(missing)}")
     if not OLDEST_API_VERSION <= version <= API_VERSION:
@@ -206,8 +221,8 @@ def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...]
         )
 
 
-def warnings_about(driver: EngineDriver) -> list[str]:
-    """Deprecation warnings for a driver written for an older plugin API."""
+def deprecation_warnings(driver: EngineDriver) -> list[str]:
+    """Returns one warning if the driver is written for an older plugin API, else none."""
     if driver.api_version == API_VERSION:
         return []
     lacking = [name for name, since in MEMBERS_SINCE.items() if since > driver.api_version]

@@ -31,7 +31,7 @@ _DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|min|m|h|d)\s*")
 
 
 def parse_size(value: object) -> int:
-    """Bytes from a written size.
+    """Returns the bytes of a size such as "256GiB", or of a whole number.
 
     Raises:
         ValueError: what is wrong and what would be right; the text is fit for an operator.
@@ -57,7 +57,7 @@ def parse_size(value: object) -> int:
 
 
 def parse_duration(value: object) -> float:
-    """Seconds from a written duration.
+    """Returns the seconds of a duration such as "1m30s". A number without a unit is refused.
 
     Raises:
         ValueError: what is wrong and what would be right.
@@ -79,7 +79,7 @@ def parse_duration(value: object) -> float:
 
 
 def format_size(size_bytes: int) -> str:
-    """A size for people: exact in the largest binary unit that divides it, else two decimals."""
+    """Formats a size in the largest binary unit that it reaches: whole if exact, else with two decimals."""
     for unit, factor in (("TiB", TIB), ("GiB", GIB), ("MiB", MIB), ("KiB", KIB)):
         if size_bytes >= factor:
             whole, rest = divmod(size_bytes, factor)
@@ -88,12 +88,12 @@ def format_size(size_bytes: int) -> str:
 
 
 def size_setting(size_bytes: int) -> str:
-    """A size as it is written in settings: whole GiB, else MiB rounded up."""
+    """Formats a size as it is written in settings: whole GiB, else MiB rounded up."""
     return f"{size_bytes // GIB}GiB" if size_bytes % GIB == 0 else f"{-(-size_bytes // MIB)}MiB"
 
 
 def format_duration(seconds: float) -> str:
-    """A duration for people: ``0.4s``, ``12s``, ``3m05s``, ``2h07m``, ``4d03h``."""
+    """Formats a duration for people: ``0.4s``, ``12s``, ``3m05s``, ``2h07m``, ``4d03h``."""
     if seconds < 10:
         return f"{seconds:.1f}s"
     whole = int(seconds)
@@ -107,12 +107,12 @@ def format_duration(seconds: float) -> str:
 
 
 def align_down(value: int, step: int) -> int:
-    """The largest multiple of ``step`` that is not above ``value``."""
+    """Returns the largest multiple of ``step`` that is not above ``value``."""
     return value - value % step
 
 
 def parse_cpu_list(text: str) -> tuple[int, ...]:
-    """The kernel's CPU list format, ``"0-3,8"``, as sorted numbers.
+    """Parses the kernel's CPU list format, ``"0-3,8"``, into sorted numbers.
 
     Raises:
         ValueError: it is malformed or empty, or names a CPU beyond 8191 (the most that Linux can have).
@@ -131,7 +131,7 @@ def parse_cpu_list(text: str) -> tuple[int, ...]:
 
 
 def format_cpu_list(cpus: Iterable[int]) -> str:
-    """The numbers in the kernel's CPU list format."""
+    """Formats the numbers as a CPU list of the kernel, such as ``"0-3,8"``."""
     parts: list[list[int]] = []
     for cpu in sorted(set(cpus)):
         if parts and parts[-1][1] == cpu - 1:

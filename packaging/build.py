@@ -132,18 +132,21 @@ def build(
 ) -> None:
     """All packages of one architecture, with ``noarch`` also those without machine code."""
     lock = SOURCE / "requirements.lock"
-    daemon = closure.closure(["kvtierd"], extras=frozenset({"memcache"}))
-    base = closure.closure(["kvtierd"], extras=frozenset({"memcache", "workload"}))
+    daemon = closure.dependency_closure(["kvtierd"], extras=frozenset({"memcache"}))
+    base = closure.dependency_closure(["kvtierd"], extras=frozenset({"memcache", "workload"}))
     # The released kvtierd-plugin-refengine has these in site-packages, and dpkg lets no two packages own one path.
-    http = closure.closure(["aiohttp"]) - {"idna", "typing-extensions"}
+    http = closure.dependency_closure(["aiohttp"]) - {"idna", "typing-extensions"}
     root = work / arch / "kvtierd"
     stage.stage_interpreter(root, arch, cache, own=release.own_python)
     own = wheels.build([SOURCE], work / "own", release.epoch)
-    libraries = wheels.download(closure.locked(lock, daemon - http), arch, cache)
-    pip = wheels.download(closure.locked(SOURCE / "packaging/bundled.txt", ["pip"]), arch, cache)
+    libraries = wheels.download(closure.read_lock_entries(lock, daemon - http), arch, cache)
+    pip = wheels.download(closure.read_lock_entries(SOURCE / "packaging/bundled.txt", ["pip"]), arch, cache)
     stage.stage_distributions(root, [*libraries, *pip, *own], arch)
     stage.stage_distributions(
-        root, wheels.download(closure.locked(lock, http), arch, cache), arch, directory="http-libraries"
+        root,
+        wheels.download(closure.read_lock_entries(lock, http), arch, cache),
+        arch,
+        directory="http-libraries",
     )
     contents.stage_system(root, SOURCE, version=release.version, epoch=release.epoch)
     package = Package(
@@ -151,7 +154,7 @@ def build(
     )
     workload = work / arch / "workload"
     stage.stage_distributions(
-        workload, wheels.download(closure.locked(lock, base - daemon), arch, cache), arch
+        workload, wheels.download(closure.read_lock_entries(lock, base - daemon), arch, cache), arch
     )
     # The same name with a lower version: changing to the full package is an upgrade, which stops no engine.
     # The reference engine uses the full package's NumPy.
@@ -164,8 +167,8 @@ def build(
         write(minimal, forms, lower, [root], work / "minimal", out / "minimal")
         full.result()
     for name, (summary, description) in PLUGINS.items():
-        extra = closure.closure([f"kvtierd-{name}"]) - base
-        entries = closure.locked(lock, extra)
+        extra = closure.dependency_closure([f"kvtierd-{name}"]) - base
+        entries = closure.read_lock_entries(lock, extra)
         # The reference engine's packages were released with the architecture in their names, which scripts rely on.
         by_arch = bool(entries) or name == "refengine"
         plugin = Package(
@@ -196,8 +199,8 @@ def build_gateway(
         "kvtierd-gateway", arch, "Gateway in front of the engines of kvtierd", GATEWAY,
         depends_on_base=True, postremove="gateway-postremove",
     )  # fmt: skip
-    names = closure.closure(["smg"]) - base
-    libraries = wheels.download(closure.locked(SOURCE / "requirements.lock", names), arch, cache)
+    names = closure.dependency_closure(["smg"]) - base
+    libraries = wheels.download(closure.read_lock_entries(SOURCE / "requirements.lock", names), arch, cache)
     root = work / arch / package.name
     stage.stage_distributions(root, libraries, arch)
     contents.stage_components(root, SOURCE, package.name)
@@ -217,7 +220,7 @@ def write(
         )  # fmt: skip
         if release.own_python and package.name == "kvtierd":
             own_python.link_authorities(extra, form)
-        path = nfpm.make(
+        path = nfpm.build_package(
             package, release, form, [*roots, extra], SOURCE / "packaging/scripts", work / "nfpm", out
         )
         print(f"{path.stat().st_size / 1_000_000:8.1f} MB  {path}")

@@ -25,18 +25,18 @@ class Account:
         name: For messages.
         owner: The uid and gid, for chown.
         ids: The uid, the gid and then the groups.
-        process: Keyword arguments for ``subprocess`` to run a child as this user.
+        popen_arguments: Keyword arguments for ``subprocess`` to run a child as this user.
     """
 
     def __init__(self, name: str, uid: int, gid: int, groups: list[int]) -> None:
         self.name = name
         self.owner = uid, gid
         self.ids = [uid, gid, *groups]
-        self.process: dict[str, Any] = {"user": uid, "group": gid, "extra_groups": groups}
+        self.popen_arguments: dict[str, Any] = {"user": uid, "group": gid, "extra_groups": groups}
 
 
 def find_account(user: str) -> Account:
-    """The account with this name or number.
+    """Returns the account with this name or number.
 
     Raises:
         HostError: ``host.no-user``.
@@ -54,7 +54,7 @@ def find_account(user: str) -> Account:
 
 
 def file_owner(user: str | None) -> Account | None:
-    """The owner for the files of a unit of this user; ``None`` (no chown) for root, or if we are not root.
+    """Returns the owner for the files of this user's unit; ``None`` (no chown) for root, or if we are not root.
 
     Raises:
         HostError: ``host.no-user``.
@@ -63,10 +63,10 @@ def file_owner(user: str | None) -> Account | None:
     return account if account and account.owner[0] else None
 
 
-def runs_as(program: str, user: str | None = None) -> Account | None:
-    """The account to run a program as: the unit's user, else the first non-root owner along its path.
+def account_for_program(program: str, user: str | None = None) -> Account | None:
+    """Returns the account to run a program as: ``user``, else the first non-root owner along the program's path.
 
-    ``None`` means the current user.
+    ``None`` means the current user, and is always the result unless this process runs as root.
 
     Programs without a directory are found on root's own PATH, and the interpreter that we run in is trusted already.
 
@@ -82,8 +82,8 @@ def runs_as(program: str, user: str | None = None) -> Account | None:
         return Account(f"user {owner_uid}", owner_uid, NO_GROUP, [])
 
 
-def who_can_change(program: str) -> str:
-    """The first party other than root that can write to a program or a directory on its path; "" if none."""
+def find_non_root_writer(program: str) -> str:
+    """Returns who besides root can write to a program or a directory on its path, such as "user 7"; else ""."""
     for component in stat_components(program):
         if component.st_uid:
             return f"user {component.st_uid}"

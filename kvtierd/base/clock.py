@@ -1,7 +1,7 @@
 """The daemon's clocks, and the boot to which their values belong.
 
 The functions read the system's clocks, unless the caller runs under another :class:`Clock`, as a simulation
-does. Each unit's keeper imports this module, so it imports nothing that costs memory.
+does. Each unit's shim imports this module, so it imports nothing that costs memory.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Clock:
         return time.time()
 
     def boot_id(self) -> str:
-        # Not pathlib, which would cost each unit's keeper 1 MB.
+        # Not pathlib, which would cost each unit's shim 1 MB.
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:  # noqa: PTH123
             return file.read().strip()
 
@@ -43,20 +43,20 @@ def context_with_clock(clock: Clock) -> contextvars.Context:
 
 
 def monotonic_seconds() -> float:
-    """The clock of deadlines and durations. It is never set, and stands still while the host is suspended."""
+    """Returns the time for deadlines and durations. This clock is never set, and stops while the host is suspended."""
     return _clock.get().monotonic_seconds()
 
 
 def boottime_seconds() -> float:
-    """The time since boot. This clock is never set, and keeps counting while the host is suspended."""
+    """Returns the time since boot. This clock is never set, and keeps counting while the host is suspended."""
     return _clock.get().boottime_seconds()
 
 
 def unix_seconds() -> float:
-    """The time of day, for records and for people. This clock may be set, and differs between hosts."""
+    """Returns the time of day, for records and for people. This clock may be set, and differs between hosts."""
     return _clock.get().unix_seconds()
 
 
 def kernel_boot_id() -> str:
-    """The kernel's random id of this boot. Raises ``OSError``."""
+    """Returns the kernel's random id of this boot. Raises ``OSError``."""
     return _clock.get().boot_id()

@@ -41,13 +41,17 @@ class Deadline:
 
 @contextlib.asynccontextmanager
 async def wait_timeout(limit: WaitLimit, awaits_start: Callable[[], bool]) -> AsyncIterator[None]:
-    """Cancels the block at its deadline and raises ``TimeoutError``, as ``asyncio.timeout`` does."""
+    """Cancels the block at its deadline and raises ``TimeoutError``, as ``asyncio.timeout`` does.
+
+    A limit that follows starts counts anew for as long as ``awaits_start`` returns True.
+    """
     loop = asyncio.get_running_loop()
     deadline = Deadline(limit, loop.time())
     interval_seconds = min(CHECK_SECONDS, limit.seconds / 4)
     next_check: asyncio.TimerHandle
 
     def check_for_start() -> None:
+        """Extends the deadline if a start is still awaited, and schedules the next check."""
         nonlocal next_check
         # An expired timeout cannot be moved, and the block may still be cleaning up.
         if awaits_start() and not timeout.expired():

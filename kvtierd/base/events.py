@@ -50,16 +50,16 @@ class EventLog:
         self._followers: set[asyncio.Queue[Event]] = set()
         self.unwritten = 0
         lost = self._load()
-        self._next = self._events[-1].id + 1 if self._events else 1
+        self._next_id = self._events[-1].id + 1 if self._events else 1
         if lost:
-            self.damaged(
+            self.report_damaged_file(
                 f"{lost} lines of {self._path} and {self._path.name}.1 are damaged: their events are lost"
             )
 
     def add(self, severity: Severity, kind: str, message: str, *, unit: str = "") -> Event:
-        """Records an event and hands it to the followers; never blocks, never raises."""
-        event = Event(self._next, self._now(), severity, kind, unit, message)
-        self._next += 1
+        """Stores, logs and returns a new event, and hands it to the followers; never blocks, never raises."""
+        event = Event(self._next_id, self._now(), severity, kind, unit, message)
+        self._next_id += 1
         self._events.append(event)
         self.unwritten = min(self.unwritten + 1, MAX_EVENTS)
         self.flush()
@@ -70,16 +70,19 @@ class EventLog:
         emit(message, kind=kind, **({"unit": unit} if unit else {}))
         return event
 
-    def damaged(self, text: str) -> None:
-        """Records that a stored file is unusable."""
+    def report_damaged_file(self, text: str) -> None:
+        """Adds a ``state.damaged`` warning, which says that a stored file is unusable."""
         self.add("warning", "state.damaged", text)
 
     def last(self, count: int = 0) -> list[Event]:
-        """The last ``count`` events, oldest first; 0: all that are kept."""
+        """Returns the last ``count`` events, oldest first; for 0, all that are kept."""
         return list(self._events)[-count:] if count else list(self._events)
 
     async def follow(self, count: int) -> AsyncIterator[Event]:
-        """The last ``count`` events, then new ones as they come."""
+        """Yields the last ``count`` events (0: all), then new events as they come.
+
+        A reader that falls ``QUEUE_LIMIT`` events behind loses events.
+        """
         queue: asyncio.Queue[Event] = asyncio.Queue(QUEUE_LIMIT)
         # No await between this and ``last``, so that no event is missed or delivered twice.
         self._followers.add(queue)
@@ -92,7 +95,7 @@ class EventLog:
             self._followers.discard(queue)
 
     def flush(self) -> None:
-        """Appends the events that are not in the file yet, all or none of them; never raises."""
+        """Appends the events that are not in the file yet, all or none, after rotating a full file; never raises."""
         if not self.unwritten:
             return
         # The unwritten events are the newest. ``add`` caps their count at the number that ``_events`` keeps.

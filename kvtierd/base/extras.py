@@ -16,29 +16,32 @@ LOCAL_PLUGINS: Final = "/usr/local/lib/kvtierd/plugins"
 
 
 def is_packaged() -> bool:
-    """Whether this kvtierd comes from a .deb or an .rpm."""
+    """Returns whether this kvtierd comes from a .deb or an .rpm."""
     return sys.prefix == PACKAGE_PREFIX
 
 
 def pip_command(*arguments: str) -> str:
-    """The shell command that installs these requirements where this kvtierd finds them."""
+    """Returns the shell command that installs these requirements where this kvtierd finds them.
+
+    For a .deb or an .rpm, the command leaves out the requirements' dependencies.
+    """
     if is_packaged():
         pip = [f"{PACKAGE_PREFIX}/bin/python", "-Im", "pip"]
         return shlex.join([*pip, "install", "--no-deps", "--upgrade", "--target", LOCAL_PLUGINS, *arguments])
     if importlib.util.find_spec("pip") is not None:
         return shlex.join([sys.executable, "-m", "pip", "install", *arguments])
-    if _metadata("INSTALLER").strip() == "uv":
+    if _read_metadata_file("INSTALLER").strip() == "uv":
         return shlex.join(["uv", "pip", "install", "--python", sys.executable, *arguments])
     return shlex.join(["pip", "--python", sys.executable, "install", *arguments])
 
 
 def install_hint(*extras: str, plugin: str = "") -> str:
-    """One command that adds these extras and one of kvtierd's own plugins, such as ``refengine``."""
+    """Returns one command that adds these extras and one of kvtierd's own plugins, such as ``refengine``."""
     if is_packaged():
         if extras == ("stacks",):  # py-spy is in no package
-            return pip_command(*_requirements(extras))
+            return pip_command(*_requirements_of_extras(extras))
         return _package_hint(extras, plugin)
-    origin = json.loads(_metadata("direct_url.json") or "{}")  # PEP 610
+    origin = json.loads(_read_metadata_file("direct_url.json") or "{}")  # PEP 610
     url = origin.get("url", "")
     parts = urlsplit(url)
     path = Path(unquote(parts.path))
@@ -55,8 +58,11 @@ def install_hint(*extras: str, plugin: str = "") -> str:
 
 
 def _hint_without_source(extras: tuple[str, ...], plugin: str) -> str:
-    """For a source that cannot be used again. Libraries come from the index, but a plugin needs a checkout."""
-    requirements = _requirements(extras)
+    """Returns the install command for when kvtierd's own source cannot be used again.
+
+    Libraries come from the index, but a plugin needs a checkout.
+    """
+    requirements = _requirements_of_extras(extras)
     if requirements and not plugin:
         return pip_command(*requirements)
     arguments = [_with_extras(".", extras)]
@@ -66,7 +72,7 @@ def _hint_without_source(extras: tuple[str, ...], plugin: str) -> str:
 
 
 def _directory_hint(checkout: Path, extras: tuple[str, ...], plugin: str, *, editable: bool) -> str:
-    """For an installation from a local directory."""
+    """Returns the pip command that installs the extras and the plugin from a local directory."""
     arguments = ["--editable"] if editable else []
     arguments.append(_with_extras(str(checkout), extras))
     if plugin:
@@ -75,7 +81,7 @@ def _directory_hint(checkout: Path, extras: tuple[str, ...], plugin: str, *, edi
 
 
 def _url_hint(url: str, extras: tuple[str, ...], plugin: str) -> str:
-    """For an installation from an archive or a repository."""
+    """Returns the pip command that installs the extras and the plugin from an archive or a repository."""
     arguments = [f"{_with_extras('kvtierd', extras)} @ {url}"]
     if plugin:
         arguments.append(f"kvtierd-{plugin} @ {url}#subdirectory={_plugin_directory(plugin)}")
@@ -91,7 +97,7 @@ def _plugin_directory(plugin: str) -> str:
 
 
 def _package_hint(extras: tuple[str, ...], plugin: str) -> str:
-    """For an installation from a .deb or an .rpm. The file names are those of packaging/build.py."""
+    """Returns the apt or dnf command that installs the needed packages, as packaging/build.py names the files."""
     import platform
 
     machine = platform.machine()
@@ -113,20 +119,23 @@ def _package_hint(extras: tuple[str, ...], plugin: str) -> str:
     return f"in the directory of the full packages (dist): {' '.join(command)}"
 
 
-def _metadata(file: str) -> str:
+def _read_metadata_file(file: str) -> str:
+    """Returns the text of a file in kvtierd's distribution metadata; "" if the file is missing."""
     try:
         return importlib.metadata.distribution("kvtierd").read_text(file) or ""
     except importlib.metadata.PackageNotFoundError:
         return ""
 
 
-def _requirements(extras: tuple[str, ...]) -> list[str]:
-    """The libraries that these extras stand for."""
+def _requirements_of_extras(extras: tuple[str, ...]) -> list[str]:
+    """Returns the libraries that these extras require, with their version specifiers."""
     from email import message_from_string
 
     from packaging.requirements import Requirement
 
-    requirements = map(Requirement, message_from_string(_metadata("METADATA")).get_all("Requires-Dist", []))
+    requirements = map(
+        Requirement, message_from_string(_read_metadata_file("METADATA")).get_all("Requires-Dist", [])
+    )
     return [
         f"{requirement.name}{requirement.specifier}"
         for requirement in requirements

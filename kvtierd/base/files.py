@@ -32,7 +32,7 @@ def write_atomic(
     owner: tuple[int, int] | None = None,
     attributes: Mapping[str, bytes] | None = None,
 ) -> None:
-    """Replaces ``path`` by a real file with this content, as ``replacing`` does.
+    """Atomically replaces ``path`` by a real file with this content; see ``open_atomic``.
 
     ``owner`` is the file's uid and gid. ``attributes`` are extended attributes, set as far as the
     file system and our rights allow them.
@@ -40,7 +40,7 @@ def write_atomic(
     Raises:
         StateError: no space, no permission; the old content is then untouched. Its cause is the ``OSError``.
     """
-    with replacing(path, mode=mode, owner=owner) as stream:
+    with open_atomic(path, mode=mode, owner=owner) as stream:
         stream.write(data)
         for name, value in (attributes or {}).items():
             with contextlib.suppress(OSError):
@@ -48,10 +48,12 @@ def write_atomic(
 
 
 @contextlib.contextmanager
-def replacing(
+def open_atomic(
     path: Path | str, *, mode: int = 0o644, owner: tuple[int, int] | None = None
 ) -> Iterator[BinaryIO]:
-    """A stream whose content becomes ``path`` at the end of the block; a reader sees the old or the new file, never a part.
+    """Yields a stream whose content atomically replaces ``path`` at the end of the block.
+
+    A reader sees the old or the new file, never a part. Missing directories are created.
 
     A symbolic link at ``path`` is replaced by the file, not followed: MemCache refuses links. Nobody else can read it
     before it has its mode. After an exception in the block the old file is untouched and nothing is left behind.
@@ -81,11 +83,11 @@ def replacing(
                 raise
             os.fsync(directory)
     except OSError as error:
-        raise _write_error(path, error) from error
+        raise _to_state_error(path, error) from error
 
 
 def write_even_if_full(path: Path | str, data: bytes, *, mode: int) -> None:
-    """Like ``write_atomic``; but on a full file system it overwrites the file, whose blocks it then reuses.
+    """Writes the file atomically, or, on a full file system, overwrites it in place to reuse its blocks.
 
     A reader may see a mix of both contents for a moment then. Raises ``StateError``.
     """
@@ -103,8 +105,10 @@ def write_even_if_full(path: Path | str, data: bytes, *, mode: int) -> None:
             raise full from None
 
 
-def holds(path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | None = None) -> bool:
-    """Whether ``path`` is a real file with this content, mode and owner (``None``: any), so that it need not be written."""
+def is_file_up_to_date(
+    path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | None = None
+) -> bool:
+    """Returns whether ``path`` is a real file with this content, mode and owner (``None``: any)."""
     try:
         with open(path, "rb", opener=strict_opener) as stream:
             status = os.fstat(stream.fileno())
@@ -118,8 +122,8 @@ def holds(path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | 
         return False
 
 
-def aside_name(path: Path, mark: str, unix_seconds: float) -> Path:
-    """An unused name ``NAME.MARK-DATE[-N]`` next to ``path``, under which to preserve a damaged file."""
+def unused_backup_path(path: Path, mark: str, unix_seconds: float) -> Path:
+    """Returns an unused path ``NAME.MARK-DATE[-N]`` next to ``path``, under which to preserve a damaged file."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(unix_seconds))
     first = target = path.with_name(f"{path.name}.{mark}-{stamp}")
     number = 1
@@ -129,7 +133,7 @@ def aside_name(path: Path, mark: str, unix_seconds: float) -> Path:
     return target
 
 
-def _write_error(path: Path | str, error: OSError) -> StateError:
+def _to_state_error(path: Path | str, error: OSError) -> StateError:
     if error.errno in {errno.ENOSPC, errno.EDQUOT}:
         return StateError(
             f"no space to write {path}",
@@ -148,7 +152,9 @@ def _write_error(path: Path | str, error: OSError) -> StateError:
 
 
 def try_lock(path: Path | str) -> int:
-    """Takes the lock of this file (flock) without waiting: a descriptor, or -1 when somebody else holds it.
+    """Locks this file (flock) without waiting, and returns the descriptor, or -1 if the lock is taken.
+
+    A missing file is created.
 
     The file can be removed together with its directory while we wait for it; a lock on a file that is no longer there would
     protect nothing, hence the comparison. The caller releases the lock by closing the descriptor. Raises ``OSError``.
@@ -181,7 +187,7 @@ class DirectoryLock:
         self._descriptor: int | None = None
 
     def acquire(self) -> None:
-        """Takes the lock or says who has it.
+        """Takes the lock without waiting, and writes this process's id into the lock file.
 
         Raises:
             StateError: ``state.locked`` with the owner's process id, or why the directory cannot be used.
@@ -190,7 +196,7 @@ class DirectoryLock:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise _write_error(self._path, error) from error
+            raise _to_state_error(self._path, error) from error
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:

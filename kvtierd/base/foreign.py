@@ -61,7 +61,7 @@ def run_in_worker(worker: _Worker, job: Callable[[], None]) -> None:
 class DeadlineCalls:
     """Runs calls with a deadline and tracks the hung ones by key.
 
-    A call owns the worker that ``_start`` gives it, and returns it to ``_idle`` once it has the result. After a timeout
+    A call owns the worker that ``_start_call`` gives it, and returns it to ``_idle`` once it has the result. After a timeout
     or a cancellation the worker may still be busy, so it is sent ``None`` and ends when its job does.
     """
 
@@ -82,11 +82,11 @@ class DeadlineCalls:
             Exception: whatever the call raised.
         """
         answer: queue.SimpleQueue[_CallResult[T]] = queue.SimpleQueue()
-        thread = self._start(key, function, answer.put)
+        thread = self._start_call(key, function, answer.put)
         try:
             outcome = answer.get(timeout=seconds)
         except queue.Empty:
-            raise self._give_up(key, thread, seconds) from None
+            raise self._abandon_hung_call(key, thread, seconds) from None
         except BaseException:
             thread.jobs.put(None)
             raise
@@ -94,17 +94,17 @@ class DeadlineCalls:
         return _unwrap(outcome)
 
     async def ask(self, key: str, function: Callable[[], T], *, seconds: float) -> T:
-        """Like ``call``, without blocking the event loop."""
+        """Runs the function in a thread and awaits the result; like ``call``, without blocking the event loop."""
         import asyncio  # lazy: commands that only load plugins start faster without it
 
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[_CallResult[T]] = loop.create_future()
 
-        def deliver(outcome: _CallResult[T]) -> None:
+        def deliver_to_loop(outcome: _CallResult[T]) -> None:
             with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
                 loop.call_soon_threadsafe(answer.set_result, outcome)
 
-        thread = self._start(key, function, deliver)
+        thread = self._start_call(key, function, deliver_to_loop)
         try:
             # If the loop was held up and sees both the answer and the deadline, the answer counts.
             await asyncio.wait([answer], timeout=seconds)
@@ -112,20 +112,24 @@ class DeadlineCalls:
             thread.jobs.put(None)
             raise
         if not answer.done():
-            raise self._give_up(key, thread, seconds)
+            raise self._abandon_hung_call(key, thread, seconds)
         self._idle.append(thread)
         return _unwrap(answer.result())
 
-    def _start(
+    def _start_call(
         self, key: str, function: Callable[[], T], deliver: Callable[[_CallResult[T]], None]
     ) -> _Worker:
+        """Runs the function in an idle or new worker, which passes the outcome to ``deliver``. Returns the worker.
+
+        Raises ``PluginError`` if an earlier call with this key still hangs.
+        """
         hung = self._hung.get(key)
         if hung is not None:
             if hung.is_alive():
                 raise PluginError(f"{key} still hangs on an earlier call", code="plugin.hangs")
             del self._hung[key]
 
-        def run() -> None:
+        def call_and_deliver() -> None:
             try:
                 outcome: _CallResult[T] = _CallResult(function(), None)
             except BaseException as error:  # noqa: BLE001 - foreign code; passed to the caller
@@ -139,21 +143,23 @@ class DeadlineCalls:
         except IndexError:
             thread = _Worker(self._idle)
         thread.name = key
-        run_in_worker(thread, run)
+        run_in_worker(thread, call_and_deliver)
         return thread
 
-    def _give_up(self, key: str, thread: _Worker, seconds: float) -> PluginError:
+    def _abandon_hung_call(self, key: str, thread: _Worker, seconds: float) -> PluginError:
+        """Records the call as hung, tells the worker to end afterwards, and returns the timeout error."""
         thread.jobs.put(None)
         self._hung[key] = thread
         return PluginError(f"{key} has not come back within {seconds:g} s", code="plugin.hangs")
 
 
 def describe_exception(error: BaseException) -> str:
-    """An exception as a message, prefixed with its type unless it is a ``KvtierError``."""
+    """Returns the exception's message, prefixed with the type unless it is a ``KvtierError``."""
     return error.message if isinstance(error, KvtierError) else f"{type(error).__name__}: {error}"
 
 
 def _unwrap(outcome: _CallResult[T]) -> T:
+    """Returns the call's value or raises its exception. ``SystemExit`` and the like become ``RuntimeError``."""
     if outcome.error is None:
         return cast("T", outcome.value)
     if isinstance(outcome.error, Exception):

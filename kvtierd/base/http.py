@@ -26,7 +26,7 @@ from kvtierd.errors import KvtierError
 MAX_BODY_BYTES = 8 * 1024**2
 IDLE_SECONDS = 75.0  # after which a kept connection is closed
 
-_kept: contextvars.ContextVar[aiohttp.ClientSession] = contextvars.ContextVar("kept connections")
+_kept_session: contextvars.ContextVar[aiohttp.ClientSession] = contextvars.ContextVar("kept connections")
 
 
 class HttpError(KvtierError):
@@ -62,11 +62,11 @@ class HttpAnswer(NamedTuple):
 async def kept_connections() -> AsyncIterator[None]:
     """Lets requests with ``keep`` reuse connections, in this block and in the tasks that it starts."""
     async with _new_session() as session:
-        token = _kept.set(session)
+        token = _kept_session.set(session)
         try:
             yield
         finally:
-            _kept.reset(token)
+            _kept_session.reset(token)
 
 
 @system_call
@@ -83,26 +83,26 @@ async def http_request(
     keep: bool = False,
     headers: Mapping[str, str] | None = None,
 ) -> HttpAnswer:
-    """Sends one request, by default a GET, and returns the response.
+    """Sends one request, by default a GET, and returns the response with any status. Follows no redirect.
 
     Args:
         url: ``http://HOST:PORT/PATH``, already quoted; ``https://`` with ``tls``, and only with it.
         timeout_seconds: The limit of the whole call, from connecting to the last byte; ``None`` if the caller has one.
         max_body_bytes: A longer body is an error.
-        body_of_status: Read the body only of an answer with this status; ``None``: of any.
+        body_of_status: Read the body only with this status; with any for ``None`` or on a kept connection.
         bearer: A key for ``Authorization: Bearer``. It never appears in errors.
         keep: Use a connection that stays open; see ``kept_connections``.
 
     Raises:
         HttpError: There was no answer; see its codes.
     """
-    address = _checked(url, "https" if tls is not None else "http")
+    address = _parse_url(url, "https" if tls is not None else "http")
     headers = dict(headers or {})
     if method != "GET":
         headers["Content-Type"] = "application/json"
     if bearer is not None:
         headers["Authorization"] = f"Bearer {bearer}"
-    kept_session = _kept.get(None) if keep else None
+    kept_session = _kept_session.get(None) if keep else None
     try:
         async with (
             asyncio.timeout(timeout_seconds),
@@ -127,11 +127,11 @@ async def http_request(
             raise
         raise HttpError(f"{url} did not answer within {timeout_seconds:g} s", code="http.timeout") from error
     except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError) as error:
-        raise _described(url, error) from None  # aiohttp's errors hold the request's headers
+        raise _to_http_error(url, error) from None  # aiohttp's errors hold the request's headers
 
 
 async def fetch_text(url: str, *, timeout_seconds: float = 2.0, keep: bool = False) -> str:
-    """The body of a 200 answer as text, undecodable bytes replaced: for metrics.
+    """Gets the URL and returns the body of a 200 answer as text, undecodable bytes replaced: for metrics.
 
     Raises:
         HttpError: No answer, or another status (``http.status``).
@@ -143,7 +143,10 @@ async def fetch_text(url: str, *, timeout_seconds: float = 2.0, keep: bool = Fal
 
 
 def tls_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
-    """A new client context with these files. Raises ``HttpError`` if one of them cannot be used."""
+    """Returns a new client context. Without a CA, the context verifies nothing and has no client certificate.
+
+    Raises ``HttpError`` for an unusable file; ``url`` is used only in that error.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if not tls.ca:
@@ -164,7 +167,10 @@ def tls_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
 
 
 def _current_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
-    """The same object until a file changes, since only requests with the same context share a connection."""
+    """Returns the server's cached TLS context, or a new context once a certificate file has changed.
+
+    Only requests with the same context share a connection.
+    """
     try:
         stats = [Path(path).stat() for path in (tls.ca, tls.cert, tls.key) if path]
     except OSError:
@@ -180,19 +186,21 @@ def _current_context(url: str, tls: TlsFiles) -> ssl.SSLContext:
 
 @functools.lru_cache(maxsize=32)
 def _cached_context(origin: str, tls: TlsFiles, _file_versions: object) -> ssl.SSLContext:
+    """Returns a cached ``tls_context``. ``_file_versions`` is only a part of the cache's key."""
     return tls_context(origin, tls)
 
 
 def _session_for_request(
     kept_session: aiohttp.ClientSession | None,
 ) -> contextlib.AbstractAsyncContextManager[aiohttp.ClientSession]:
-    """The kept session, which stays open, or a new one that is closed after the request."""
+    """Returns a context manager for the kept session, which stays open, or for a new session, which it closes."""
     if kept_session is None or kept_session.closed:  # a task may outlive the block of kept_connections
         return _new_session()
     return contextlib.nullcontext(kept_session)
 
 
 def _new_session() -> aiohttp.ClientSession:
+    """Returns a session without time limits, connection limit, cookies, DNS cache or decompression."""
     return aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_SECONDS, use_dns_cache=False),
         # Turns aiohttp's own time limits off; ``http_request`` or its caller has the deadline.
@@ -203,7 +211,8 @@ def _new_session() -> aiohttp.ClientSession:
     )
 
 
-def _checked(url: str, scheme: str) -> yarl.URL:
+def _parse_url(url: str, scheme: str) -> yarl.URL:
+    """Returns the parsed URL. Raises ``HttpError`` unless it is plain ASCII with this scheme and a host."""
     with contextlib.suppress(ValueError):  # a port that is no number, or too large
         plain = url.startswith(f"{scheme}://") and url.isascii() and url.isprintable() and " " not in url
         if plain and (parts := urlsplit(url)).hostname and parts.port != 0:
@@ -214,6 +223,7 @@ def _checked(url: str, scheme: str) -> yarl.URL:
 
 
 async def _read_body(response: aiohttp.ClientResponse, max_body_bytes: int) -> bytes:
+    """Returns the whole body. Raises ``ValueError`` if it exceeds ``max_body_bytes``."""
     body = bytearray()
     while (length := max(len(body), response.content_length or 0)) <= max_body_bytes:
         if not (block := await response.content.readany()):
@@ -222,7 +232,7 @@ async def _read_body(response: aiohttp.ClientResponse, max_body_bytes: int) -> b
     raise ValueError(f"the body has {length} bytes or more; the limit is {max_body_bytes}")
 
 
-def _described(url: str, error: Exception) -> HttpError:
+def _to_http_error(url: str, error: Exception) -> HttpError:
     cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
     if isinstance(cause, ssl.SSLError):
         return HttpError(

@@ -9,7 +9,7 @@ _THREADS_FIELD = 17
 
 
 def is_zombie(stat: str | None) -> bool:
-    """Whether this content of ``/proc/PID/stat`` is that of a process that has ended with all its threads."""
+    """Returns whether this content of ``/proc/PID/stat`` shows a process that has ended with all its threads."""
     fields = (stat or "").rpartition(")")[2].split()
     if len(fields) <= _THREADS_FIELD:
         return False
@@ -18,7 +18,7 @@ def is_zombie(stat: str | None) -> bool:
 
 
 def is_running(pid: int) -> bool:
-    """Whether a process has this id and has not ended."""
+    """Returns whether a process has this id and has not ended."""
     try:
         return not is_zombie(Path(f"/proc/{pid}/stat").read_text(errors="replace"))
     except (FileNotFoundError, ProcessLookupError):

@@ -7,8 +7,11 @@ import os
 _MFD_CLOEXEC = 1
 
 
-def memory_file(name: str) -> int:
-    """The descriptor of a new file. A Python that was built for an old C library, as conda's is, lacks the call."""
+def create_memory_file(name: str) -> int:
+    """Returns the descriptor of a new file from memfd_create(2), closed on exec. Raises ``OSError``.
+
+    A Python that was built for an old C library, as conda's is, lacks the call and uses ctypes.
+    """
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     import ctypes

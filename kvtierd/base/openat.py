@@ -23,11 +23,13 @@ _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def opener(path: str, flags: int) -> int:
-    """For ``open(..., opener=opener)``: regular files only, so that no pipe and no device is ever opened.
+    """Opens an existing regular file symlink-safely, for ``open(..., opener=opener)``; never creates a file.
+
+    Raises ``OSError`` for anything else, without opening a pipe or device.
 
     With ``O_NOFOLLOW`` the file itself must not be a link, whoever made it.
     """
-    path_fd = _walk(path, [], follow=not flags & os.O_NOFOLLOW)
+    path_fd = _resolve_path(path, [], follow=not flags & os.O_NOFOLLOW)
     try:
         if not stat.S_ISREG(os.fstat(path_fd).st_mode):
             raise OSError(errno.EINVAL, "it is no regular file", path)
@@ -38,23 +40,25 @@ def opener(path: str, flags: int) -> int:
 
 
 def strict_opener(path: str, flags: int) -> int:
-    """Like ``opener``, but refuses a symlink as the last component."""
+    """Opens a regular file as ``opener`` does, but refuses a symlink as the last component."""
     return opener(path, flags | os.O_NOFOLLOW)
 
 
 def stat_components(path: str) -> list[os.stat_result]:
-    """The ``stat`` of each existing component of a path, including the directories that symlinks pass through.
+    """Returns the ``stat`` of each existing component of a path, with the directories that symlinks pass through.
 
     A user's link in a sticky directory is listed itself, since the directory does not show who can replace it.
     """
     visited: list[os.stat_result] = []
     with contextlib.suppress(OSError):
-        os.close(_walk(path, visited))
+        os.close(_resolve_path(path, visited))
     return visited
 
 
 def make_directory(path: str, owner: tuple[int, int] | None = None, mode: int | None = None) -> None:
-    """Creates a directory with its parents. An existing one keeps its content.
+    """Creates a directory with its parents, and sets the mode and, if run as root, the owner.
+
+    An existing directory keeps its content, but gets that mode and owner too.
 
     Args:
         path: The directory.
@@ -77,8 +81,8 @@ def make_directory(path: str, owner: tuple[int, int] | None = None, mode: int | 
         raise HostError(f"{path} cannot be made: {error.strerror}", code="host.directory") from None
 
 
-def hand_over(path: str, owner: tuple[int, int]) -> None:
-    """Chowns a root-owned directory inside a user's directory to that user, if it exists.
+def chown_to_user(path: str, owner: tuple[int, int]) -> None:
+    """Gives a root-owned directory to a user. Meant for one inside that user's directory; errors are ignored.
 
     Only if it is world-readable: the user could rename a private directory to this name to gain access to it.
     """
@@ -90,8 +94,8 @@ def hand_over(path: str, owner: tuple[int, int]) -> None:
 
 @contextlib.contextmanager
 def open_directory(path: str, *, make: bool = False) -> Iterator[int]:
-    """A descriptor of a directory, for ``dir_fd``; with ``make`` it and those above it are made where they are missing."""
-    path_fd = _walk(path, [], make=make)
+    """Yields a directory's descriptor, for ``dir_fd``. ``make`` creates the directory and missing parents."""
+    path_fd = _resolve_path(path, [], make=make)
     try:
         directory = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=path_fd)
     finally:
@@ -103,7 +107,7 @@ def open_directory(path: str, *, make: bool = False) -> Iterator[int]:
 
 
 def entries_below(path: str, dir_fd: int | None = None) -> Iterator[tuple[str, int, os.stat_result]]:
-    """All that is below a directory, deepest first: its path from there, its directory's descriptor, and its ``lstat``.
+    """Yields the relative path, parent's descriptor and ``lstat`` of each entry below a directory, deepest first.
 
     Neither ``path`` nor anything below it is followed if it is a link, and what cannot be read is left out. ``os.fwalk``
     and ``shutil.rmtree`` open a name before they know what it is, so a pipe blocks them for ever on some versions of Python.
@@ -132,8 +136,16 @@ def remove_tree(path: str, dir_fd: int | None = None) -> None:
         os.rmdir(path, dir_fd=dir_fd)
 
 
-def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make: bool = False) -> int:
-    """Resolves a path to an ``O_PATH`` descriptor and appends the ``stat`` of each component to ``visited``."""
+def _resolve_path(
+    path: str, visited: list[os.stat_result], *, follow: bool = True, make: bool = False
+) -> int:
+    """Resolves a path to an ``O_PATH`` descriptor and appends the ``stat`` of each component to ``visited``.
+
+    ``follow`` applies only to a link in the last component.
+
+    ``make`` creates missing components as directories. As root, raises ``OSError`` if a user's link leads to a target
+    of another owner.
+    """
     with contextlib.suppress(OSError):
         os.stat(path)  # triggers automounts
     procfs_device = os.stat("/proc").st_dev
@@ -142,29 +154,30 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
     pending = path.split("/")[::-1]  # a stack: the next component is the last
     with contextlib.ExitStack() as opened:
 
-        def enter(part: str, flags: int, directory: int | None) -> tuple[int, os.stat_result]:
+        def open_component(part: str, flags: int, directory: int | None) -> tuple[int, os.stat_result]:
+            """Returns the descriptor and ``stat`` of one component. The descriptor is closed when the walk ends."""
             descriptor = os.open(part, flags, dir_fd=directory)
             opened.callback(os.close, descriptor)
             return descriptor, os.fstat(descriptor)
 
-        here, status = enter("/" if path.startswith("/") else ".", _PATH, None)
+        here, status = open_component("/" if path.startswith("/") else ".", _PATH, None)
         while pending:
             part = pending.pop()
             if part in {"", "."}:
                 continue
             visited.append(status)
             try:
-                entry, entry_status = enter(part, _PATH, here)
+                entry, entry_status = open_component(part, _PATH, here)
             except FileNotFoundError:
                 # Nothing is created behind a user's link: who owns its target is checked only at the end.
                 if not make or link_owners:
                     raise
                 os.mkdir(part, 0o755, dir_fd=here)
-                entry, entry_status = enter(part, _PATH, here)
+                entry, entry_status = open_component(part, _PATH, here)
             # ``follow`` applies to the last component only. A link before it is always resolved.
             if stat.S_ISLNK(entry_status.st_mode) and (follow or any(pending)):
                 if status.st_dev == procfs_device:  # magic links cannot be resolved by their text
-                    here, status = enter(part, _PATH & ~os.O_NOFOLLOW, here)
+                    here, status = open_component(part, _PATH & ~os.O_NOFOLLOW, here)
                     continue
                 links += 1
                 if links > MAX_LINKS:
@@ -177,7 +190,7 @@ def _walk(path: str, visited: list[os.stat_result], *, follow: bool = True, make
                 target = os.readlink("", dir_fd=entry)
                 pending += target.split("/")[::-1]
                 if target.startswith("/"):
-                    here, status = enter("/", _PATH, None)
+                    here, status = open_component("/", _PATH, None)
                 continue
             here = entry
             status = entry_status

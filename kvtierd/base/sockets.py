@@ -42,7 +42,7 @@ class Listener(NamedTuple):
 
 @system_call
 def listeners_on(ports: Collection[int]) -> list[Listener]:
-    """The sockets that listen on these ports in this network namespace, whoever has them."""
+    """Returns the sorted sockets that listen on these ports in this network namespace, of any process."""
     with contextlib.suppress(OSError):
         all_listeners = map(Listener._make, listening_sockets())
         return sorted(listener for listener in all_listeners if listener.port in ports)
@@ -60,7 +60,7 @@ def listeners_on(ports: Collection[int]) -> list[Listener]:
 
 @system_call
 def socket_inodes(pid: int) -> frozenset[int] | None:
-    """The sockets that a process has open, none when it has ended; ``None`` when access is denied."""
+    """Returns the inodes of a process's open sockets; empty if it has ended, ``None`` if access is denied."""
     inodes = set()
     try:
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
@@ -76,7 +76,7 @@ def socket_inodes(pid: int) -> frozenset[int] | None:
 
 
 def parse_listeners(text: str) -> list[tuple[str, int]]:
-    """(address, port) of the listening sockets in ``/proc/net/tcp`` or ``tcp6``; malformed lines are skipped."""
+    """Returns address and port of each listener in ``/proc/net/tcp`` or ``tcp6``; malformed lines are skipped."""
     addresses = []
     for line in text.splitlines()[1:]:
         fields = line.split()
@@ -85,25 +85,32 @@ def parse_listeners(text: str) -> list[tuple[str, int]]:
             continue
         match = re.fullmatch(r"([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4})", fields[1])
         if match:
-            addresses.append((_address(match[1]), int(match[2], 16)))
+            addresses.append((_parse_hex_address(match[1]), int(match[2], 16)))
     return addresses
 
 
-def _address(digits: str) -> str:
-    """The kernel prints addresses as 32-bit words in the order of the machine: little-endian on both of ours."""
+def _parse_hex_address(digits: str) -> str:
+    """Returns the IP address for the hexadecimal digits in ``/proc/net/tcp``.
+
+    The kernel prints 32-bit words in the order of the machine: little-endian on both supported architectures.
+    """
     words = [int(digits[start : start + 8], 16) for start in range(0, len(digits), 8)]
     return str(ipaddress.ip_address(struct.pack(f"<{len(words)}I", *words)))
 
 
 def listening_sockets() -> Iterator[tuple[int, str, int, int]]:
-    """Port, address, uid and inode of each. Raises ``OSError``, for example on a kernel without tcp_diag."""
+    """Yields port, address, uid and inode of each listening TCP socket.
+
+    Raises ``OSError``, for example on a kernel without tcp_diag.
+    """
     for family, address_bytes in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
-        for message in _dump(_REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_LISTEN)):
+        for message in _query_sock_diag(_REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_LISTEN)):
             port, address, uid, inode = _SOCKET.unpack_from(message)
             yield socket.ntohs(port), socket.inet_ntop(family, address[:address_bytes]), uid, inode
 
 
-def _dump(request: bytes) -> Iterator[bytes]:
+def _query_sock_diag(request: bytes) -> Iterator[bytes]:
+    """Sends a netlink dump request and yields the payload of each answer. Raises ``OSError``."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
         kernel.settimeout(TIMEOUT_SECONDS)
         kernel.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST) + request)

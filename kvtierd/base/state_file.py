@@ -19,7 +19,7 @@ import json
 import os
 
 from kvtierd.base.clock import unix_seconds
-from kvtierd.base.files import aside_name, write_atomic
+from kvtierd.base.files import unused_backup_path, write_atomic
 from kvtierd.errors import KvtierError, StateError
 
 TYPE_CHECKING = False
@@ -71,23 +71,23 @@ class StateFormat:
         return 1 + len(self.migrations)
 
     def encode(self, content: Content) -> bytes:
-        """The bytes of a file with this content."""
+        """Returns the file's bytes: the content as JSON, with version number and checksum if the format has them."""
         if self.numbered or self.version > 1:
             content = {"version": self.version, **content}
         text = json.dumps(content, sort_keys=self.sealed)
-        return (_sealed(text) if self.sealed else f"{text}\n").encode()
+        return (_append_checksum(text) if self.sealed else f"{text}\n").encode()
 
     def decode(self, data: bytes) -> Content:
-        """The content of these bytes, of the present version unless it is newer; without the version number.
+        """Returns the content without the version number, migrated to the present version unless it is newer.
 
         Raises:
-            ValueError: it is no such file; the text says why.
+            ValueError: the data is invalid, or a sealed file has a wrong checksum or a newer version.
         """
         text = data.decode()
         if self.sealed:
             whole = text
             text = whole.partition("\n")[0]
-            if whole != _sealed(text):
+            if whole != _append_checksum(text):
                 raise ValueError("it is damaged: its checksum does not fit")
         content = json.loads(text)
         if not isinstance(content, dict):
@@ -109,23 +109,23 @@ class StateFile:
     Args:
         path: Where it is.
         kind: Its format.
-        say: Called once with each problem of the file.
+        on_problem: Called once with each problem of the file.
 
     Attributes:
         problem: What is wrong with it, and what follows; "" when nothing is.
     """
 
     def __init__(
-        self, path: Path | str, kind: StateFormat, say: Callable[[str], object] = lambda _: None
+        self, path: Path | str, kind: StateFormat, on_problem: Callable[[str], object] = lambda _: None
     ) -> None:
         self.path = path
         self.kind = kind
         self.problem = ""
-        self._say = say
+        self._on_problem = on_problem
         self._is_damaged = False
 
     def read(self, parse: Callable[[Content], T]) -> T | None:
-        """The content as converted by ``parse``; ``None`` if there is no file.
+        """Returns the content as converted by ``parse``; ``None`` if there is no file.
 
         Raises:
             StateError: ``state.not-readable``; or ``state.damaged``, also when ``parse`` cannot use the content.
@@ -149,11 +149,11 @@ class StateFile:
             return parse(self.kind.decode(data))
         except _WRONG_CONTENT as error:
             self._is_damaged = True
-            why = _first_line(error) if data else "it is empty"
+            why = _summarise_error(error) if data else "it is empty"
             raise StateError(f"{self.path} cannot be used", why=why, code="state.damaged") from error
 
     def load(self, parse: Callable[[Content], T], default: T, *, if_damaged: T | None = None) -> T:
-        """Like ``read``, but reports errors through ``say`` and ``problem`` instead of raising.
+        """Returns the parsed content, and reports errors through ``on_problem`` and ``problem`` instead of raising.
 
         ``default`` is given when there is no file, and also for one that cannot be used unless there is ``if_damaged``.
         """
@@ -164,19 +164,22 @@ class StateFile:
             loaded = if_damaged
             problem = f"{error.message} ({error.why}): {self.kind.when_lost}"
         if problem and problem != self.problem:
-            self._say(problem)
+            self._on_problem(problem)
         self.problem = problem
         return default if loaded is None else loaded
 
     def write(self, content: Content) -> None:
-        """Replaces the file durably. On ``StateError`` the old content remains."""
-        self._set_damaged_aside()
+        """Replaces the file durably, with mode 0600. On ``StateError`` the old content remains.
+
+        A file that the last read found damaged is renamed first.
+        """
+        self._rename_if_damaged()
         write_atomic(self.path, self.kind.encode(content), mode=0o600)
         self.problem = ""
 
     def remove(self) -> None:
-        """Deletes the file if it exists. Raises ``StateError``."""
-        self._set_damaged_aside()
+        """Deletes the file if it exists; a damaged file is renamed instead. Raises ``StateError``."""
+        self._rename_if_damaged()
         try:
             os.unlink(self.path)
         except FileNotFoundError:
@@ -185,33 +188,34 @@ class StateFile:
             raise StateError(f"{self.path} cannot be removed: {error.strerror}") from error
         self.problem = ""
 
-    def _set_damaged_aside(self) -> None:
+    def _rename_if_damaged(self) -> None:
+        """Renames the file to ``NAME.damaged-DATE`` if the last read found it damaged. Errors are ignored."""
         if self._is_damaged:
             from pathlib import Path  # lazy, to keep the shims small
 
             with contextlib.suppress(OSError):
-                os.rename(self.path, aside_name(Path(self.path), "damaged", unix_seconds()))
+                os.rename(self.path, unused_backup_path(Path(self.path), "damaged", unix_seconds()))
             self._is_damaged = False
 
 
 def as_stored(content: Content) -> Content:
-    """For ``StateFile.load``: the content itself."""
+    """Returns the content unchanged, as a parser for ``StateFile.load``."""
     return content
 
 
 def from_stored(kind: type[T], values: Mapping[str, Any]) -> T:
-    """A dataclass from stored values, without the fields that this release does not know."""
+    """Builds a dataclass from stored values, without the fields that this release does not know."""
     field_names = kind.__dataclass_fields__  # type: ignore[attr-defined]
     return kind(**{name: value for name, value in values.items() if name in field_names})
 
 
-def _sealed(text: str) -> str:
+def _append_checksum(text: str) -> str:
     import hashlib  # lazy, to keep the shims small
 
     return f"{text}\n{hashlib.sha256(text.encode()).hexdigest()}\n"
 
 
-def _first_line(error: Exception) -> str:
+def _summarise_error(error: Exception) -> str:
     if isinstance(error, KeyError):
         return f"it has no {error}"
     lines = str(error).splitlines() or [type(error).__name__]

@@ -46,7 +46,7 @@ DECIDER = StateFormat(
     holds="what the policy has done and may still do",
     when_lost="the policy does nothing for one cool-down",
 )
-TIER = StateFormat(
+POOL_STATE = StateFormat(
     "tier.json",
     holds="whether the MetaService shut down cleanly",
     when_lost="its last shutdown counts as a crash",
@@ -69,13 +69,13 @@ LOG_POSITIONS = StateFormat(
     when_lost="logs are followed from their ends",
     numbered=False,
 )
-RETURNED = StateFormat(
+CLIENTS_RECONNECTED = StateFormat(
     "returned.json",
     holds="up to which master all clients have reconnected",
     when_lost="the clients are checked again",
     numbered=False,
 )
-DIRECT = StateFormat(
+DIRECT_CLIENTS_MASTER = StateFormat(
     "direct.json",
     holds="the master that clients without an endpoint were directed to",
     when_lost="they are directed to it again",
@@ -131,7 +131,7 @@ TRAFFIC = StateFormat(
 )
 
 # In [paths] runtime, gone after a reboot
-STOPPED = StateFormat(
+STOPPED_BY_OPERATOR = StateFormat(
     "stopped-by-operator.json",
     holds="units that an operator has stopped",
     when_lost="nothing counts as stopped by hand",

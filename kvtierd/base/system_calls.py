@@ -30,12 +30,15 @@ def context_with_system(system: object) -> contextvars.Context:
 
 
 def system_call(function: F) -> F:
-    """Marks a function of a module, which may be a coroutine function or a generator."""
+    """Wraps a function so that a simulated system in the context, if any, takes the call by the function's name.
+
+    The function belongs to a module, and may be a coroutine function or a generator.
+    """
 
     @functools.wraps(function)
-    def call(*arguments: Any, **named: Any) -> Any:
+    def call_real_or_simulated(*arguments: Any, **named: Any) -> Any:
         system = _system.get()
         implementation = function if system is None else getattr(system, function.__name__)
         return implementation(*arguments, **named)
 
-    return call  # type: ignore[return-value]  # it has the signature of ``function``
+    return call_real_or_simulated  # type: ignore[return-value]  # it has the signature of ``function``

@@ -1,7 +1,7 @@
 """Background and periodic work on the event loop. No failure of it is silent.
 
-Every task that nobody awaits is started by ``spawn``, directly or through ``Job`` or ``Background``. Its failure is
-logged at once. A loop runs each round inside ``surviving``, so that one failure does not end it. Work that fails
+Every task that nobody awaits is started by ``spawn``, directly or through ``Job`` or ``BackgroundTasks``. Its failure is
+logged at once. A loop runs each round inside ``survive_errors``, so that one failure does not end it. Work that fails
 several times in a row is listed by ``repeated_failures``, which the status shows.
 
 Periodic work is aligned to multiples of its period, so that one wake-up of the process serves all that is due.
@@ -47,7 +47,7 @@ _failures: dict[str, TaskFailure] = {}
 
 
 def repeated_failures() -> list[TaskFailure]:
-    """The background work of this process that keeps failing."""
+    """Returns the background work of this process that keeps failing, after dropping outdated failures."""
     _forget_old_failures()
     return [failure for failure in _failures.values() if failure.count >= REPEATED_FAILURES]
 
@@ -60,6 +60,7 @@ def _forget_old_failures() -> None:
 
 
 def _record_failure(name: str, error: Exception) -> None:
+    """Counts and logs a failure of the named work, with a traceback only if the error is new."""
     _forget_old_failures()
     earlier = _failures.get(name)
     count = earlier.count + 1 if earlier else 1
@@ -77,8 +78,10 @@ def _record_failure(name: str, error: Exception) -> None:
 
 
 @contextlib.contextmanager
-def surviving(name: str) -> Iterator[None]:
-    """Logs and counts an exception of the block instead of raising it. Cancellation passes.
+def survive_errors(name: str) -> Iterator[None]:
+    """Logs and counts an exception of the block instead of raising it; success resets the count.
+
+    Cancellation passes.
 
     A loop must wait outside the block, or it would spin while the block keeps failing.
 
@@ -94,18 +97,21 @@ def surviving(name: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def surviving_endless(name: str) -> Iterator[None]:
-    """Like ``surviving``, for a block that does not end while all is well. It has recovered once it has run for a while."""
+def survive_errors_endless(name: str) -> Iterator[None]:
+    """Logs and counts an exception as ``survive_errors`` does, for a block that does not end while all is well.
+
+    The count is reset once the block has run for ``RECOVERED_SECONDS``.
+    """
     recovery = asyncio.get_running_loop().call_later(RECOVERED_SECONDS, _failures.pop, name, None)
     try:
-        with surviving(name):
+        with survive_errors(name):
             yield
     finally:
         recovery.cancel()
 
 
 @contextlib.contextmanager
-def suppressed(what: str, *kinds: type[Exception]) -> Iterator[None]:
+def suppress_and_log(what: str, *kinds: type[Exception]) -> Iterator[None]:
     """Ignores expected errors like ``contextlib.suppress``, but names them and ``what`` was tried in the debug log."""
     try:
         yield
@@ -124,26 +130,27 @@ def spawn(name: str, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
 
 
 def _record_outcome(task: asyncio.Task[Any]) -> None:
+    """Logs and counts a finished task's failure, or resets the count on success. Ignores a cancelled task."""
     if not task.cancelled():
-        with surviving(task.get_name()):
+        with survive_errors(task.get_name()):
             task.result()
 
 
 async def repeat(name: str, period_seconds: float, work: Callable[[], Awaitable[object]]) -> None:
     """Does the work now and at every multiple of the period until it is cancelled, also after a failure."""
     while True:
-        with surviving(name):
+        with survive_errors(name):
             await work()
         await sleep_to_tick(period_seconds)
 
 
 def next_tick(now_seconds: float, period_seconds: float) -> float:
-    """The next multiple of the period; now if the period is zero."""
+    """Returns the next multiple of the period; ``now_seconds`` if the period is zero."""
     return (now_seconds // period_seconds + 1) * period_seconds if period_seconds else now_seconds
 
 
 def seconds_to_tick(period_seconds: float) -> float:
-    """The time until the next multiple of the period on the event loop's clock."""
+    """Returns the time until the next multiple of the period on the event loop's clock."""
     now = asyncio.get_running_loop().time()
     return next_tick(now, period_seconds) - now
 
@@ -154,14 +161,14 @@ async def sleep_to_tick(period_seconds: float) -> None:
     at_seconds = next_tick(loop.time(), period_seconds)
     if (loop, at_seconds) not in _sleepers:
         _sleepers[loop, at_seconds] = []
-        loop.call_at(at_seconds, _wake, loop, at_seconds)
+        loop.call_at(at_seconds, _wake_sleepers, loop, at_seconds)
     # Each sleeper has a future of its own, so that cancelling one does not cancel the others.
     woken = loop.create_future()
     _sleepers[loop, at_seconds].append(woken)
     await woken
 
 
-def _wake(loop: asyncio.AbstractEventLoop, at_seconds: float) -> None:
+def _wake_sleepers(loop: asyncio.AbstractEventLoop, at_seconds: float) -> None:
     for woken in _sleepers.pop((loop, at_seconds)):
         if not woken.cancelled():
             woken.set_result(None)
@@ -179,7 +186,7 @@ async def wait_until(condition: Callable[[], object], seconds: float, poll_secon
 
 
 async def write_in_thread(write: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> None:
-    """Like ``asyncio.to_thread``, but a cancelled caller goes on only when the thread has ended.
+    """Runs ``write`` in a thread. A cancelled caller goes on only when the thread has ended.
 
     A thread cannot be cancelled. Left to itself, it could replace a file that somebody has written since.
     """
@@ -231,14 +238,14 @@ class Job:
             await asyncio.gather(self._task, return_exceptions=True)
 
 
-class Background:
+class BackgroundTasks:
     """Runs any number of tasks, and keeps them from being garbage collected."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[object]] = set()
 
     def start(self, name: str, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
-        """Starts the work as ``spawn`` does."""
+        """Starts, keeps and returns a task whose failure is logged and counted."""
         task = spawn(name, work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -271,7 +278,11 @@ async def run_shielded(name: str, work: Awaitable[_T]) -> _T:
 
 
 def _record_abandoned(name: str, task: asyncio.Future[Any]) -> None:
+    """Releases finished shielded work whose caller was cancelled, and logs the work's failure.
+
+    A ``KvtierError`` does not count as a failure.
+    """
     _abandoned.discard(task)
     if not task.cancelled():
-        with surviving(name), suppressed(name, KvtierError):
+        with survive_errors(name), suppress_and_log(name, KvtierError):
             task.result()

@@ -16,7 +16,14 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvtierd.base.text_source import HEAD_BYTES, Progress, TextFileError, TextSource, is_clearly_utf8, slices
+from kvtierd.base.text_source import (
+    HEAD_BYTES,
+    Progress,
+    TextFileError,
+    TextSource,
+    is_clearly_utf8,
+    split_blocks,
+)
 from kvtierd.errors import KvtierError
 
 __all__ = [
@@ -26,13 +33,13 @@ __all__ = [
     "Progress",
     "TextFileError",
     "encoding_hint",
-    "errors_as",
     "json_start",
     "parse_json",
     "read_chunks",
     "read_json",
     "read_lines",
     "read_text",
+    "reraise_file_errors",
     "split_lines",
 ]
 
@@ -47,7 +54,7 @@ BadLine = Callable[[TextFileError], None]
 
 
 @contextlib.contextmanager
-def errors_as(
+def reraise_file_errors(
     error_type: type[KvtierError], code: str = "", by_kind: Mapping[str, str] | None = None
 ) -> Iterator[None]:
     """Raises a ``TextFileError`` as the caller's own error, with ``by_kind[kind]`` or else ``code``."""
@@ -59,13 +66,16 @@ def errors_as(
 
 
 def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES, content: bytes | None = None) -> str:
-    """The whole text, with CRLF as LF. Zero bytes are an error here: a part of the document may be lost.
+    """Returns the whole text, decompressed, without a byte order mark and with CRLF as LF.
+
+    Raises ``TextFileError`` if the file is unreadable, too large or not UTF-8. Zero bytes are an error here too: a part
+    of the document may be lost.
 
     ``content`` is read in place of the file.
     """
     source = TextSource(path, CHUNK_BYTES, content=content)
     data = bytearray()
-    for block in source.blocks():
+    for block in source.read_blocks():
         data += block
         if len(data) > max_bytes:
             raise TextFileError(
@@ -87,11 +97,11 @@ def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES, content: bytes | N
     try:
         return data.decode("utf-8-sig").replace("\r\n", "\n")
     except UnicodeDecodeError as error:
-        raise source.not_utf8(error, 1) from None
+        raise source.encoding_error(error, 1) from None
 
 
 def encoding_hint(data: bytes, path: Path) -> str:
-    """How to convert a file that the caller has read itself; empty if it is UTF-8."""
+    """Returns advice on converting a file that the caller has read itself; empty if the data is UTF-8."""
     source = TextSource(path, CHUNK_BYTES)
     try:
         source.check_is_text(data[:HEAD_BYTES])
@@ -99,17 +109,20 @@ def encoding_hint(data: bytes, path: Path) -> str:
     except TextFileError as error:
         return error.hint
     except UnicodeDecodeError as error:
-        return source.not_utf8(error, 1).hint
+        return source.encoding_error(error, 1).hint
     return ""
 
 
 def read_json(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> Any:
-    """The file's JSON document; see ``parse_json``."""
+    """Returns the file's JSON document; see ``parse_json``."""
     return parse_json(read_text(path, max_bytes=max_bytes), path)
 
 
 def parse_json(text: str, path: Path) -> Any:
-    """The one JSON document in the text of ``path``. A greeting above it, such as a login banner, is skipped."""
+    """Returns the one JSON document in the text of ``path``, or raises ``TextFileError``.
+
+    A greeting above the document, such as a login banner, is skipped.
+    """
     start = json_start(text)
     try:
         return json.loads(text[start:])
@@ -138,7 +151,7 @@ def parse_json(text: str, path: Path) -> Any:
 
 
 def json_start(text: str) -> int:
-    """The offset of the line that opens a JSON object or array below a greeting; 0 if there is no greeting."""
+    """Returns the offset of the line that opens a JSON object or array below a greeting; 0 without a greeting."""
     # The start of a document; a log prefix such as "[INFO]" does not match.
     opening = re.compile(r'\s*(?:\[\s*)*(?:\{\s*["}]|[\[{][ \t\r]*$|\[\s*"|\[\][ \t\r]*$)', re.MULTILINE)
     member = re.compile(r'"\s*:\s*[\[{"\d]')
@@ -161,7 +174,7 @@ def read_chunks(
     progress: Progress | None = None,
     split_long_lines: bool = False,
 ) -> Generator[tuple[int, bytes], None, None]:
-    """Valid UTF-8 in chunks of about ``CHUNK_BYTES`` that end at line ends, each with the number of its first line.
+    """Yields the first line's number and valid UTF-8 for chunks of about ``CHUNK_BYTES`` that end at line ends.
 
     CRLF becomes LF. A lone CR stays and may end a chunk, but only LF counts for line numbers, as in ``grep -n``.
     Dropped are zero bytes, a byte order mark at the start of a line, and a last character that was cut off.
@@ -176,23 +189,26 @@ def read_chunks(
     """
     source = TextSource(path, CHUNK_BYTES, progress)
     number = 1
-    for piece in _cut_at_line_ends(source.blocks(), None if split_long_lines else max_line_bytes):
+    for piece in _cut_at_line_ends(source.read_blocks(), None if split_long_lines else max_line_bytes):
         if piece is None:
             problem = f"is a line longer than {max_line_bytes:,} bytes"
             hint = "check that it is the right file"
-            _report(TextFileError(path, "long-line", problem, line=number, hint=hint), on_bad_line)
+            _report_or_raise(TextFileError(path, "long-line", problem, line=number, hint=hint), on_bad_line)
             continue
         chunk = piece.replace(b"\r\n", b"\n") if b"\r" in piece else piece
         if chunk.isascii():
             yield number, chunk
         else:
             chunk = chunk.removeprefix(codecs.BOM_UTF8).replace(b"\n" + codecs.BOM_UTF8, b"\n")
-            yield from _valid_parts(chunk, number, source, on_bad_line)
+            yield from _split_at_invalid_lines(chunk, number, source, on_bad_line)
         number += _count_lines(chunk)
 
 
 def _count_lines(chunk: bytes) -> int:
-    """``find`` is several times as fast as ``count`` on long lines, as datasets have them."""
+    """Returns the number of LF bytes.
+
+    ``find`` is several times as fast as ``count`` on long lines, as datasets have them.
+    """
     at = 0
     # If lines are left after one search for each 4 KiB, they are short, and ``count`` does the rest.
     tries = len(chunk) // 4096
@@ -211,7 +227,7 @@ def read_lines(
     on_bad_line: BadLine | None = None,
     progress: Progress | None = None,
 ) -> Generator[tuple[int, bytes], None, None]:
-    """Number (from 1) and valid UTF-8 of each line, without its ending; arguments as for ``read_chunks``."""
+    """Yields the number (from 1) and valid UTF-8 of each line, without its ending; see ``read_chunks``."""
     for first, chunk in read_chunks(
         path, max_line_bytes=max_line_bytes, on_bad_line=on_bad_line, progress=progress
     ):
@@ -219,22 +235,26 @@ def read_lines(
 
 
 def split_lines(first: int, chunk: bytes) -> Iterator[tuple[int, bytes]]:
-    """The numbered lines of one chunk. Lines that a lone CR separates share a number."""
+    """Yields the number and content of each line of a chunk. Lines that a lone CR separates share a number."""
     lines = enumerate(io.BytesIO(chunk), first)  # several times as fast as split() on long lines
     if b"\r" in chunk:
         return ((number, part) for number, line in lines for part in line.splitlines())
     return ((number, line.removesuffix(b"\n")) for number, line in lines)
 
 
-def _report(error: TextFileError, on_bad_line: BadLine | None) -> None:
+def _report_or_raise(error: TextFileError, on_bad_line: BadLine | None) -> None:
     if on_bad_line is None:
         raise error from None
     on_bad_line(error)
 
 
-def _valid_parts(
+def _split_at_invalid_lines(
     chunk: bytes, first: int, source: TextSource, on_bad_line: BadLine | None
 ) -> Iterator[tuple[int, bytes]]:
+    """Yields the chunk's valid UTF-8 parts with their first line numbers, and reports and empties each bad line.
+
+    Sets ``source.has_utf8`` when some text is clearly UTF-8.
+    """
     try:
         chunk.decode()
         source.has_utf8 = source.has_utf8 or is_clearly_utf8(chunk[:HEAD_BYTES])
@@ -248,7 +268,7 @@ def _valid_parts(
             except UnicodeDecodeError as error:
                 if valid_lines:
                     yield first, b"".join(valid_lines)
-                _report(source.not_utf8(error, number), on_bad_line)
+                _report_or_raise(source.encoding_error(error, number), on_bad_line)
                 # Only the end of the bad line is kept, so that later lines keep their numbers.
                 first = number
                 valid_lines = [b"\n"] if line.endswith(b"\n") else []
@@ -260,13 +280,15 @@ def _valid_parts(
 def _cut_at_line_ends(blocks: Iterator[bytes], max_line_bytes: int | None) -> Iterator[bytes | None]:
     """Regroups blocks into whole lines, with ``None`` in place of the content of a line that is too long.
 
+    Drops zero bytes, and a last character that is cut off.
+
     Without a limit, a line longer than a chunk comes in pieces of whole characters.
     """
     # No slice is longer than the limit, so only a line that spans slices can exceed it.
     step = min(max_line_bytes or CHUNK_BYTES, CHUNK_BYTES)
     pending = bytearray()  # the start of a line whose end has not come yet
     skipping = False  # inside a line that was reported as too long
-    for raw in slices(blocks, step):
+    for raw in split_blocks(blocks, step):
         block = raw.translate(None, b"\0") if b"\0" in raw else raw
         if pending.endswith(b"\r"):  # perhaps half of a CRLF
             block = b"\r" + block
@@ -294,20 +316,20 @@ def _cut_at_line_ends(blocks: Iterator[bytes], max_line_bytes: int | None) -> It
 
 
 def _first_line_bytes(block: bytes) -> int:
-    """The length up to the first CR or LF, or of the whole block."""
+    """Returns the length up to the first CR or LF, or of the whole block."""
     line_ends = (block.find(b"\n"), block.find(b"\r"))
     return min((offset for offset in line_ends if offset >= 0), default=len(block))
 
 
 def _whole_lines_bytes(block: bytes) -> int:
-    """The length through the last line end. A CR in the last byte does not count, since an LF may follow."""
+    """Returns the length through the last line end. A final CR does not count, since an LF may follow."""
     after_last_lf = block.rfind(b"\n") + 1
     after_last_cr = block.rfind(b"\r", after_last_lf, -1) + 1
     return max(after_last_lf, after_last_cr)
 
 
 def _whole_characters(data: bytearray) -> bytes:
-    """The data without a last character that is cut off."""
+    """Returns the data without a last character that is cut off."""
     # A character has at most four bytes, so a cut one has at most three. The decoder leaves those unconsumed.
     tail = bytes(data[-3:])
     _, consumed_bytes = codecs.utf_8_decode(tail, "ignore", False)

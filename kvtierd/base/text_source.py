@@ -90,11 +90,14 @@ class TextSource:
         self._compression = ""
         self.has_utf8 = False  # some text was clearly UTF-8, which changes the advice for a bad line
 
-    def blocks(self) -> Iterator[bytes]:
-        """Reads the file once. Its start is checked to be text before anything is delivered."""
-        blocks = self._stored_blocks()
+    def read_blocks(self) -> Iterator[bytes]:
+        """Yields the decompressed blocks of the file, read once.
+
+        Raises ``TextFileError`` if the file is unreadable or damaged, or does not begin as text.
+        """
+        blocks = self._read_raw_blocks()
         head = next(blocks, b"")
-        self._compression = _compression_of(head)
+        self._compression = _detect_compression(head)
         if self._compression:
             blocks = self._decompress(itertools.chain([head], blocks))
             head = b""
@@ -107,21 +110,21 @@ class TextSource:
         yield head
         yield from blocks
 
-    def not_utf8(self, error: UnicodeDecodeError, first_line: int) -> TextFileError:
-        """The error for data that could not be decoded and that begins at line ``first_line``."""
+    def encoding_error(self, error: UnicodeDecodeError, first_line: int) -> TextFileError:
+        """Returns the error, with advice on conversion, for undecodable data that begins at line ``first_line``."""
         data = bytes(error.object)
         line = first_line + data.count(b"\n", 0, error.start)
         start = data.rfind(b"\n", 0, error.start) + 1
         why = f"byte {error.start - start + 1} of the line is 0x{data[error.start]:02x}"
         encoding = _likely_encoding(data[start : error.start + HEAD_BYTES])
-        hint = f"if its encoding is {encoding}, convert it: {self._iconv(f'-f {encoding}')}"
+        hint = f"if its encoding is {encoding}, convert it: {self._iconv_command(f'-f {encoding}')}"
         if self.has_utf8 or is_clearly_utf8(data[: error.start]):  # converting it all would garble the rest
             why += ", although other text in the file is UTF-8"
-            hint = f"correct that line, or drop the invalid bytes: {self._iconv('-c -f UTF-8')}"
+            hint = f"correct that line, or drop the invalid bytes: {self._iconv_command('-c -f UTF-8')}"
         return TextFileError(self._path, "encoding", "is not UTF-8 text", line=line, why=why, hint=hint)
 
-    def _iconv(self, options: str) -> str:
-        """The command that converts this file or pipe to UTF-8."""
+    def _iconv_command(self, options: str) -> str:
+        """Returns the shell command that converts this file or pipe to UTF-8."""
         path = self._path
         command = f"iconv {options} -t UTF-8"
         if not path.is_file() or path.parent in (Path("/dev"), Path("/dev/fd")):
@@ -134,7 +137,8 @@ class TextSource:
             command = f"{command} < {name}"
         return f"{command} > {shlex.quote(str(path.with_suffix(f'.utf8{path.suffix}')))}"
 
-    def _stored_blocks(self) -> Iterator[bytes]:
+    def _read_raw_blocks(self) -> Iterator[bytes]:
+        """Yields the blocks before decompression, and reports progress. Raises ``TextFileError`` if reading fails."""
         path = self._path
         position = 0
         try:
@@ -148,7 +152,10 @@ class TextSource:
             raise unreadable_error(path, error) from None
 
     def _decompress(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
-        """Reads all frames. Small steps bound the output: gzip expands 1,000 times at most, zstd 32,000 times."""
+        """Yields the decompressed data of all frames. Raises ``TextFileError`` if the data is damaged or cut off.
+
+        Small steps bound the output: gzip expands 1,000 times at most, zstd 32,000 times.
+        """
         new_frame: Callable[[], Any]
         if self._compression == "zstd":
             zstandard = self._import_zstandard()
@@ -161,7 +168,7 @@ class TextSource:
             failure = zlib.error
         frame = None  # the decompressor of the frame that has begun and not ended
         try:
-            for piece in slices(blocks, step_bytes):
+            for piece in split_blocks(blocks, step_bytes):
                 packed = piece
                 while packed:
                     if frame is None:
@@ -184,6 +191,7 @@ class TextSource:
         raise TextFileError(self._path, "damaged", "is damaged or cut off", why=why, hint=hint)
 
     def _import_zstandard(self) -> Any:
+        """Returns the module ``zstandard``. Raises ``TextFileError`` (``missing-package``) if it is not installed."""
         try:
             return importlib.import_module("zstandard")
         except ImportError:
@@ -195,7 +203,10 @@ class TextSource:
             ) from None
 
     def check_is_text(self, head: bytes) -> None:
-        """Raises ``TextFileError`` if the first bytes show another format or encoding."""
+        """Raises ``TextFileError`` if the first bytes show a Git LFS pointer, binary data, UTF-16 or UTF-32.
+
+        Does not check that the bytes are valid UTF-8.
+        """
         path = self._path
         if head.startswith(_LFS):
             raise TextFileError(
@@ -211,7 +222,7 @@ class TextSource:
                 raise TextFileError(path, "encoding", f"is not UTF-8 text but {what}", hint=hint)
         for pattern, encoding in _WIDE_ENCODINGS:
             if re.match(pattern, head):
-                hint = f"convert it: {self._iconv(f'-f {encoding}')}"
+                hint = f"convert it: {self._iconv_command(f'-f {encoding}')}"
                 raise TextFileError(path, "encoding", f"is not UTF-8 text but {encoding}", line=1, hint=hint)
         if head.startswith(b"PAR1\x15"):
             script = "import sys, pandas; _, a, b = sys.argv; "
@@ -226,14 +237,14 @@ class TextSource:
 
 
 def is_clearly_utf8(valid: bytes) -> bool:
-    """Whether valid UTF-8 has characters that GBK or Latin-1 text is unlikely to form by chance."""
+    """Returns whether valid UTF-8 has characters that GBK or Latin-1 text is unlikely to form by chance."""
     # Two three-byte characters in a row, as in Chinese, or an accented Latin letter inside a word.
     pattern = rb"(?:[\xe2-\xef][\x80-\xbf]{2}){2}|[a-z]\xc3[\x80-\xbf][a-z]"
     return not valid.isascii() and re.search(pattern, valid) is not None
 
 
 def _likely_encoding(sample: bytes) -> str:
-    """The encoding to suggest. Chinese has pairs of high bytes; Western text has single ones among ASCII."""
+    """Returns the encoding to suggest. Chinese has pairs of high bytes; Western text has single ones among ASCII."""
     runs = re.findall(rb"[\x80-\xff]+", sample)
     # Two accented letters inside a Western word are not counted as a Chinese pair.
     in_words = len(re.findall(rb"[A-Za-z][\xdf-\xff]{2}[a-z]", sample))
@@ -247,8 +258,8 @@ def _likely_encoding(sample: bytes) -> str:
     return "ISO-8859-1"
 
 
-def _compression_of(head: bytes) -> str:
-    """The program that has compressed a file with this start; empty for a plain file."""
+def _detect_compression(head: bytes) -> str:
+    """Returns "gzip" or "zstd" by the file's first bytes; empty for a plain file."""
     if head.startswith(b"\x1f\x8b"):
         return "gzip"
     if head.startswith((b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")):  # pzstd writes the second
@@ -256,8 +267,8 @@ def _compression_of(head: bytes) -> str:
     return ""
 
 
-def slices(blocks: Iterator[bytes], max_bytes: int) -> Iterator[bytes]:
-    """The same bytes in pieces of at most ``max_bytes``."""
+def split_blocks(blocks: Iterator[bytes], max_bytes: int) -> Iterator[bytes]:
+    """Yields the same bytes in pieces of at most ``max_bytes``."""
     for block in blocks:
         for offset in range(0, len(block), max_bytes):
             yield block[offset : offset + max_bytes]

@@ -19,38 +19,41 @@ _STATES: Final = {"planned": "has not started", "backoff": "waits for its next t
 
 
 def unit_name(unit_id: str) -> str:
-    """What people call a unit: ``engine-a`` for the id ``kvtier-engine-a``."""
+    """Returns what people call a unit: ``engine-a`` for the id ``kvtier-engine-a``."""
     return unit_id.removeprefix(UNIT_PREFIX)
 
 
 def with_unit_names(text: str) -> str:
-    """The text with each unit's id replaced by its name. Messages keep the ids for programs, as JSON has them."""
+    """Returns the text with each unit's id replaced by its name. Messages keep the ids for programs, as in JSON.
+
+    An id stays in a path or an option, and as the name of a service or container.
+    """
     return _UNIT_ID.sub("", text) if UNIT_PREFIX in text else text
 
 
 def state_sentence(subject: str, state: str, reason: str = "") -> str:
-    """Says in which state a unit is, and why: ``engine-a has failed: exit status 1``."""
+    """Returns a sentence with a unit's state and the reason: ``engine-a has failed: exit status 1``."""
     sentence = f"{subject} {_STATES.get(state, f'is {state}')}"
     return f"{sentence}: {reason}" if reason else sentence
 
 
-def counted(number: int, noun: str) -> str:
-    """The number with its noun, which has a regular plural: ``1 process``, ``2 processes``."""
+def pluralize(number: int, noun: str) -> str:
+    """Returns the number with its noun, which has a regular plural: ``1 process``, ``2 processes``."""
     if number == 1:
         return f"{number} {noun}"
     ending = "es" if noun.endswith("s") else "s"
     return f"{number} {noun}{ending}"
 
 
-def listed(names: Sequence[str], at_most: int = 4) -> str:
-    """Names in a sentence: ``a, b and c``, or ``a, b, c and 5 others``."""
+def join_names(names: Sequence[str], at_most: int = 4) -> str:
+    """Returns the names for a sentence: ``a, b and c``, or ``a, b, c and 5 others``."""
     if len(names) > at_most:
         names = [*names[: at_most - 1], f"{len(names) - at_most + 1} others"]
     return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
-def merged_notes(notes: Iterable[str]) -> list[str]:
-    """The notes, with one line for all engines about which the same is noted."""
+def merge_engine_notes(notes: Iterable[str]) -> list[str]:
+    """Returns one line for each distinct note; ``engine NAME: TEXT`` notes with the same text share a line."""
     engines: dict[str, list[str]] = {}
     for note in notes:
         match = _ENGINE_NOTE.fullmatch(note)
@@ -62,5 +65,5 @@ def merged_notes(notes: Iterable[str]) -> list[str]:
     lines = []
     for text, names in engines.items():
         noun = "engines" if len(names) > 1 else "engine"
-        lines.append(f"{noun} {listed(names, len(names))}: {text}" if names else text)
+        lines.append(f"{noun} {join_names(names, len(names))}: {text}" if names else text)
     return lines

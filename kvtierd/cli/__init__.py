@@ -17,7 +17,11 @@ INTERRUPTED = 130  # the exit code after Ctrl-C
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Entry point of kvtierctl. Exit 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable."""
+    """Runs kvtierctl and exits: 0 ok, 1 failure or problem found, 2 usage, 3 daemon unreachable, 130 Ctrl-C.
+
+    A pipe that its reader has closed counts as ok. Without ``arguments``, reads ``sys.argv`` and makes the process
+    collect garbage less often.
+    """
     if arguments is None:
         # Imports make many objects and little garbage: collect less often, and not at exit.
         gc.set_threshold(GC_THRESHOLD_OBJECTS)
@@ -26,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
     from kvtierd.cli.app import app
     from kvtierd.cli.common import final_warnings, piped_width, warn
-    from kvtierd.cli.interruption import forget_interruption, report_interruption
+    from kvtierd.cli.interruption import clear_interrupt_notice, print_interrupt_notice
 
     usage_error: type[Exception] = typer.BadParameter.__bases__[0]  # typer brings a click of its own
 
@@ -47,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except typer.Abort:
         code = INTERRUPTED
     except KvtierError as error:
-        _show(error, as_json="--json" in argv)
+        _print_error(error, as_json="--json" in argv)
         code = error.exit_code
     except KeyboardInterrupt:
         code = INTERRUPTED
@@ -56,14 +60,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 0
     if code == INTERRUPTED:
-        report_interruption()
-    forget_interruption()
+        print_interrupt_notice()
+    clear_interrupt_notice()
     while final_warnings:
         warn(final_warnings.pop())
     sys.exit(code)
 
 
-def _show(error: KvtierError, *, as_json: bool) -> None:
+def _print_error(error: KvtierError, *, as_json: bool) -> None:
+    """Prints the error as JSON on stdout, or else as text on stderr."""
     from kvtierd.cli.common import print_raw, print_text
 
     if as_json:

@@ -77,10 +77,11 @@ GROUPS = {
 _TARGETS = {name: target for group in GROUPS.values() for name, (target, _) in group.items()}
 
 
-class _Verb(TyperCommand):
+class _VerbCommand(TyperCommand):
     """A verb with both spellings of --wait, and plain help: description, options by ``rich_help_panel``, JSON fields."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parses the arguments with either spelling of --wait, and records a bare --wait for ``is_wait_bare``."""
         options: dict[str, Any] = {
             name: param for param in self.params if param.param_type_name == "option" for name in param.opts
         }
@@ -94,14 +95,14 @@ class _Verb(TyperCommand):
         return super().parse_args(ctx, args)
 
     def format_help_text(self, ctx: Any, formatter: Any) -> None:
-        description, _ = self._help_parts()
+        description, _ = self._split_help()
         _write_paragraphs(formatter, description)
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
-        _, json_fields = self._help_parts()
+        _, json_fields = self._split_help()
         _write_paragraphs(formatter, json_fields)
 
-    def _help_parts(self) -> tuple[str, str]:
+    def _split_help(self) -> tuple[str, str]:
         """Splits the docstring before the first paragraph that begins with "JSON"."""
         description, word, rest = inspect.cleandoc(self.help or "").partition("\n\nJSON")
         return description, (word + rest).strip()
@@ -125,7 +126,7 @@ def _write_paragraphs(formatter: Any, text: str) -> None:
 
 
 @functools.cache
-def _load(name: str) -> Any:
+def _load_verb_command(name: str) -> Any:
     module, _, attribute = _TARGETS[name].partition(":")
     target = getattr(importlib.import_module(f"kvtierd.cli.{module}"), attribute)
     # Typer builds commands only from an app, so each verb gets one of its own. An app with a single command and no
@@ -134,16 +135,16 @@ def _load(name: str) -> Any:
     if isinstance(target, typer.Typer):
         for command in target.registered_commands:
             if command.cls in {None, TyperCommand}:  # a verb may parse its arguments itself
-                command.cls = _Verb
+                command.cls = _VerbCommand
         parent.add_typer(target, name=name)
         return typer.main.get_group(parent).commands[name]
-    parent.command(name, cls=_Verb)(target)
+    parent.command(name, cls=_VerbCommand)(target)
     return get_command(parent)
 
 
 class _LazyVerbs(Mapping[str, Any]):
     def __getitem__(self, name: str) -> Any:
-        return _load(name)
+        return _load_verb_command(name)
 
     def __iter__(self) -> Iterator[str]:
         return iter(_TARGETS)
@@ -152,7 +153,7 @@ class _LazyVerbs(Mapping[str, Any]):
         return len(_TARGETS)
 
 
-class _Root(TyperGroup):
+class _RootGroup(TyperGroup):
     def __init__(self, **attributes: Any) -> None:
         # Typer looks verbs up in ``commands``. Reading its values imports every verb, so the help uses only the names.
         super().__init__(**attributes | {"commands": _LazyVerbs()})
@@ -169,7 +170,7 @@ class _Root(TyperGroup):
 
 app = typer.Typer(
     name="kvtierctl",
-    cls=_Root,
+    cls=_RootGroup,
     help="Manage the tiered KV cache of this host. Exit 0: ok; 1: failure or problem found; 2: usage error;"
     " 3: the daemon cannot be reached.",
     no_args_is_help=True,
@@ -179,20 +180,22 @@ app = typer.Typer(
 )
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version_and_exit(is_requested: bool) -> None:
+    if is_requested:
         common.print_text(f"kvtierctl {__version__}")
         raise typer.Exit
 
 
 @app.callback()
-def _global(
+def _store_global_options(
     settings: common.SettingsOption = None,
     socket: common.SocketOption = None,
     _version: Annotated[
         bool,
-        typer.Option("--version", callback=_print_version, is_eager=True, help="Show kvtierctl's version."),
+        typer.Option(
+            "--version", callback=_print_version_and_exit, is_eager=True, help="Show kvtierctl's version."
+        ),
     ] = False,
 ) -> None:
-    common.chosen["settings"] = settings
-    common.chosen["socket"] = socket
+    common.global_options["settings"] = settings
+    common.global_options["socket"] = socket

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvtierd.base.deadline import WaitLimit
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.cli.apply_text import cost_lines, dry_run_lines, outcome_lines
 from kvtierd.cli.common import (
     JsonOption,
@@ -23,13 +23,13 @@ from kvtierd.cli.common import (
     warn,
     was_given,
 )
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.cli.wait_option import WAIT_SECONDS
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
 
 if TYPE_CHECKING:
-    from kvtierd.cli.rollback.own_change import OwnChange
+    from kvtierd.cli.rollback.own_change import OwnChangeTracker
     from kvtierd.cli.rollback.steps import Rollback
     from kvtierd.cli.rollout.verdict import RolloutCheck, RolloutVerdict, Thresholds
     from kvtierd.control.client import ControlClient
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 _WAIT_PANEL = "With --wait"
 _DAY_SECONDS = 86400
 _FAILED_VERDICTS = {"bad", "unproven"}
-_WITH_SECONDS = "--wait SECONDS also sets --timeout."
+_WAIT_SECONDS_HELP = "--wait SECONDS also sets --timeout."
 _TIMEOUT_HELP = "Time for all units to become ready. Unless given, it counts from the end of the last start."
 RetireOption = Annotated[
     list[str] | None,
@@ -51,7 +51,7 @@ RetireOption = Annotated[
 
 
 def _wait_option(metavar: str, text: str, low: float, high: float) -> Any:
-    """A numeric option that needs --wait. ``_check_usage`` recognizes these options by their help panel."""
+    """Declares a numeric option that needs --wait. ``_check_usage`` recognizes these options by their help panel."""
     return typer.Option(metavar=metavar, help=text, min=low, max=high, rich_help_panel=_WAIT_PANEL)
 
 
@@ -63,7 +63,7 @@ def apply(
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
     retire: RetireOption = None,
     wait: Annotated[
-        bool, typer.Option("--wait", help=f"Wait until the node is proven good or not. {_WITH_SECONDS}")
+        bool, typer.Option("--wait", help=f"Wait until the node is proven good or not. {_WAIT_SECONDS_HELP}")
     ] = False,
     take_back: Annotated[
         bool,
@@ -105,13 +105,15 @@ def apply(
     thresholds. After a rollback also rollback: what rollback --wait prints, or {error}.
     """
     _check_usage(context)
-    if_interrupted("nothing was changed")
+    set_interrupt_notice("nothing was changed")
     with connect(settings, socket, needs_settings=True) as client:
-        own_change = _prepare_way_back(settings, socket) if take_back else None
+        own_change = _prepare_auto_rollback(settings, socket) if take_back else None
         announced_lines: list[str] = []
         retired_names = list(retire or ())
         if not dry_run and not as_json:
-            announced_lines = _announce(client, retired_names, may_ask=not yes and _on_terminal())
+            announced_lines = _print_cost_and_confirm(
+                client, retired_names, may_ask=not yes and _is_interactive()
+            )
         if wait:
             from kvtierd.cli.rollout.verdict import Thresholds
 
@@ -127,7 +129,7 @@ def apply(
                 max_hit_rate_drop,
                 wait_limit.follows_starts,
             )
-            report = _judge_beforehand(
+            report = _reject_before_applying(
                 client, limits, retired_names, own_change, as_json=as_json
             ) or _apply_and_wait(
                 client,
@@ -141,14 +143,16 @@ def apply(
             if not as_json:
                 print_text(f"verdict: {report['verdict']}")
             if own_change is not None and report["verdict"] == "bad":
-                report["rollback"] = _take_back_bad(own_change, settings, socket, wait_limit, as_json=as_json)
+                report["rollback"] = _roll_back_own_change(
+                    own_change, settings, socket, wait_limit, as_json=as_json
+                )
             elif report["why"] and not as_json:
                 print_text("the settings stay in force; kvtierctl rollback takes the last change back")
             if as_json:
                 print_json(report)
             raise typer.Exit(1 if report["verdict"] in _FAILED_VERDICTS else 0)
         if not dry_run:
-            if_interrupted(
+            set_interrupt_notice(
                 "kvtierd goes on applying the settings", "kvtierctl apply --wait waits for the units"
             )
         reply = (
@@ -185,9 +189,11 @@ def reload(
     """
     with connect(settings, socket, needs_settings=True) as client:
         retired_names = list(retire or ())
-        if not yes and not as_json and _on_terminal():
+        if not yes and not as_json and _is_interactive():
             _confirm_lost_names(_try_preview(client), retired_names)
-        if_interrupted("kvtierd goes on reloading the settings", "kvtierctl reload says what is left to do")
+        set_interrupt_notice(
+            "kvtierd goes on reloading the settings", "kvtierctl reload says what is left to do"
+        )
         reply = client.reload(restart_changed=False, retired_names=retired_names)
     if as_json:
         print_json(message_dict(reply))
@@ -206,7 +212,11 @@ def rollback(
         int | None, typer.Option(metavar="ID", help="Return to these settings of the list.")
     ] = None,
     last_good: Annotated[
-        bool, typer.Option("--last-good", help="Keep the last change if it has proved good.")
+        bool,
+        typer.Option(
+            "--last-good",
+            help="Return to the newest settings that proved good, which may be the present ones.",
+        ),
     ] = False,
     state: Annotated[
         Path | None,
@@ -217,7 +227,7 @@ def rollback(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
     wait: Annotated[
-        bool, typer.Option("--wait", help=f"Wait until the units are ready. {_WITH_SECONDS}")
+        bool, typer.Option("--wait", help=f"Wait until the units are ready. {_WAIT_SECONDS_HELP}")
     ] = False,
     timeout: Annotated[float, _wait_option("SECONDS", _TIMEOUT_HELP, 1, _DAY_SECONDS)] = WAIT_SECONDS,
     as_json: JsonOption = False,
@@ -234,18 +244,18 @@ def rollback(
     file_differences [{key, old, new}], not_taken_back, and the fields of apply. With --list: in_force (an id, or null if
     those settings have not proved good), entries [{id, at, changes (against the newest)}], newest first.
     """
-    from kvtierd.cli.rollback.steps import Rollback, listing
-    from kvtierd.cli.rollback.store import open_history
+    from kvtierd.cli.rollback.steps import Rollback, list_kept_settings
+    from kvtierd.cli.rollback.store import open_settings_history
 
     _check_usage(context)
     if show_list and (to is not None or last_good or wait):
         raise UsageError("--list only lists", hint="leave out --to, --last-good and --wait")
     if to is not None and last_good:
         raise UsageError("--to and --last-good both choose the settings", hint="leave one out")
-    if_interrupted("nothing was changed")
-    with open_history(settings, socket, state) as store:
+    set_interrupt_notice("nothing was changed")
+    with open_settings_history(settings, socket, state) as store:
         if show_list:
-            report, lines = listing(store)
+            report, lines = list_kept_settings(store)
             if as_json:
                 print_json(report)
             else:
@@ -253,15 +263,15 @@ def rollback(
             return
         way_back = Rollback(store, to=to, last_good=last_good)
         if not as_json:
-            print_text(*way_back.announcement(cost_lines(way_back.preview)))
+            print_text(*way_back.announcement_lines(cost_lines(way_back.preview)))
         if dry_run:
             if as_json:
-                print_json(message_dict(way_back.preview) | way_back.report())
+                print_json(message_dict(way_back.preview) | way_back.json_fields())
             else:
                 print_text("dry run: nothing was changed")
             return
-        may_ask = not yes and not as_json and _on_terminal()
-        if may_ask and way_back.question and not typer.confirm(way_back.question):
+        may_ask = not yes and not as_json and _is_interactive()
+        if may_ask and way_back.confirmation_prompt and not typer.confirm(way_back.confirmation_prompt):
             raise KvtierError("not rolled back: nothing was changed", code="rollback.declined")
         wait_limit = _wait_limit(context, timeout) if wait else None
         report = _roll_back(way_back, store.client, wait_limit, as_json=as_json)
@@ -274,10 +284,15 @@ def rollback(
 
 
 def _wait_limit(context: typer.Context, timeout_seconds: float) -> WaitLimit:
+    """Returns the limit for --wait, which counts from the end of the last start unless --timeout is given."""
     return WaitLimit(timeout_seconds, follows_starts=not was_given(context, "timeout"))
 
 
 def _check_usage(context: typer.Context) -> None:
+    """Raises ``UsageError`` for --wait with --dry-run, or for an option of --wait without --wait.
+
+    Also raises for the value "nan", and for a --window between 0 and 1.
+    """
     # The keys are the names of the parameters of ``apply``.
     given = context.params
     if given["wait"] and given["dry_run"]:
@@ -294,7 +309,7 @@ def _check_usage(context: typer.Context) -> None:
 
 
 def _try_preview(client: ControlClient) -> pb.ReloadReply:
-    """Returns what apply would do; nothing if it would be refused. The change itself then reports the refusal."""
+    """Returns what apply would do, or an empty reply on an error. The change itself then reports a refusal."""
     from kvtierd.control.v1 import control_pb2
 
     try:
@@ -303,15 +318,19 @@ def _try_preview(client: ControlClient) -> pb.ReloadReply:
         return control_pb2.ReloadReply()
 
 
-def _judge_beforehand(
+def _reject_before_applying(
     client: ControlClient,
     limits: Thresholds,
     retired_names: list[str],
-    own_change: OwnChange | None,
+    own_change: OwnChangeTracker | None,
     *,
     as_json: bool,
 ) -> dict[str, Any] | None:
-    """Returns the fields for --json of a change that is sure to be rolled back, and so is not applied at all."""
+    """Reports the verdict "bad", without applying, for a change that --rollback is sure to take back.
+
+    Such a change takes the last engine from a name in use. Marks ``own_change`` as withheld and returns the fields for
+    --json. Returns ``None`` for any other change, and without --rollback.
+    """
     from kvtierd.cli.rollout.readiness import check_lost_names
     from kvtierd.cli.rollout.verdict import RolloutVerdict
 
@@ -321,7 +340,7 @@ def _judge_beforehand(
     loss = check_lost_names(preview, retired_names)
     if loss is None:
         return None
-    own_change.withhold()
+    own_change.record_withheld()
     return _report_verdict(preview, RolloutVerdict.BAD, [loss], limits, as_json=as_json)
 
 
@@ -333,29 +352,34 @@ def _apply_and_wait(
     *,
     as_json: bool,
     record: bool,
-    own_change: OwnChange | None = None,
+    own_change: OwnChangeTracker | None = None,
 ) -> dict[str, Any]:
-    """Returns the fields for --json. With ``record``, the verdict counts for the history of good settings."""
-    from kvtierd.cli.progress import progress
-    from kvtierd.cli.rollout.record import change_number, record_verdict
+    """Measures the traffic, applies the settings, waits for the verdict and returns the fields for --json.
+
+    Unless ``as_json``, prints the checks, and the changes that are not in ``announced_lines``. With ``record``, sets
+    the Ctrl-C notice and, if anything has changed, sends the verdict to the daemon for the history of good settings.
+    ``own_change`` is only told of the change: nothing is rolled back here.
+    """
+    from kvtierd.cli.progress import ProgressLine
+    from kvtierd.cli.rollout.record import fetch_change_number, record_verdict
     from kvtierd.cli.rollout.watch import RolloutWatch
 
-    with progress(quiet=as_json) as say:
+    with ProgressLine(quiet=as_json) as say:
         watch = RolloutWatch(client, limits, say, retired_names)
         watch.measure_baseline()
         if own_change is not None:
-            own_change.begin()  # after the measurement, during which somebody may have applied other settings
+            own_change.record_before_apply()  # after the measurement, during which somebody may have applied other settings
         if record:  # a rollback has said what its interruption leaves
-            _if_wait_is_interrupted(own_change)
+            _set_wait_interrupt_notice(own_change)
         reply = watch.apply()
-        change = change_number(client) if record else None
+        change = fetch_change_number(client) if record else None
         if own_change is not None:
-            own_change.applied(change)
+            own_change.record_applied(change)
         if not as_json:
             # An empty message removes the progress line before other text is printed.
             say("")
             _print_applied(reply, announced_lines)
-        verdict, checks = watch.wait()
+        verdict, checks = watch.wait_for_verdict()
     if change is not None and watch.has_changed:
         record_verdict(client, change, verdict, watch.refusing_engines)
     if watch.key_warning:
@@ -371,7 +395,7 @@ def _report_verdict(
     *,
     as_json: bool,
 ) -> dict[str, Any]:
-    """Prints the checks, and returns the fields for --json."""
+    """Prints the checks unless ``as_json``, and returns the fields for --json."""
     from kvtierd.cli.rollout.verdict import RolloutResult, RolloutVerdict
 
     decisive = RolloutResult.FAIL if verdict == RolloutVerdict.BAD else RolloutResult.UNKNOWN
@@ -382,39 +406,51 @@ def _report_verdict(
     return message_dict(reply) | report | {"thresholds": dataclasses.asdict(limits)}
 
 
-def _if_wait_is_interrupted(own_change: OwnChange | None) -> None:
+def _set_wait_interrupt_notice(own_change: OwnChangeTracker | None) -> None:
     lacking = "no verdict and no rollback" if own_change else "no verdict"
     way_back = own_change.rollback_command if own_change else "kvtierctl rollback"
-    if_interrupted(
+    set_interrupt_notice(
         f"the change goes on, with {lacking}",
         f"kvtierctl apply --wait waits for the units; {way_back} takes the change back",
     )
 
 
-def _prepare_way_back(settings: Path | None, socket: Path | None) -> OwnChange:
-    """Raises before anything is applied if this user, or this daemon, could not roll back."""
-    from kvtierd.cli.rollback.own_change import OwnChange
-    from kvtierd.cli.rollback.store import open_history
+def _prepare_auto_rollback(settings: Path | None, socket: Path | None) -> OwnChangeTracker:
+    """Returns the tracker of this command's change, and warns if there are no settings to return to.
 
-    with open_history(settings, socket) as store:
+    Raises before anything is applied if this user, or this daemon, could not roll back.
+    """
+    from kvtierd.cli.rollback.own_change import OwnChangeTracker
+    from kvtierd.cli.rollback.store import open_settings_history
+
+    with open_settings_history(settings, socket) as store:
         if store.client is not None and store.history.last_applied is None:
             warn("no settings have proved good on this node yet, so --rollback has none to return to")
-    return OwnChange(settings, socket)
+    return OwnChangeTracker(settings, socket)
 
 
-def _take_back_bad(
-    own_change: OwnChange, settings: Path | None, socket: Path | None, wait_limit: WaitLimit, *, as_json: bool
+def _roll_back_own_change(
+    own_change: OwnChangeTracker,
+    settings: Path | None,
+    socket: Path | None,
+    wait_limit: WaitLimit,
+    *,
+    as_json: bool,
 ) -> dict[str, Any]:
-    from kvtierd.cli.rollback.store import open_history
+    """Rolls this command's change back, waits for the units and returns the fields for --json.
 
-    if_interrupted(
+    With ``as_json``, an error is returned under "error" instead of being raised.
+    """
+    from kvtierd.cli.rollback.store import open_settings_history
+
+    set_interrupt_notice(
         "the bad settings stay in force: the rollback has not begun", f"{own_change.rollback_command} --wait"
     )
     try:
-        with open_history(settings, socket) as store:
-            way_back = own_change.way_back(store)
+        with open_settings_history(settings, socket) as store:
+            way_back = own_change.plan_rollback(store)
             if not as_json:
-                print_text("", *way_back.announcement(cost_lines(way_back.preview)))
+                print_text("", *way_back.announcement_lines(cost_lines(way_back.preview)))
             own_change.check_still_in_force(store)  # again, since planning the way back takes seconds
             return _roll_back(way_back, store.client, wait_limit, as_json=as_json)
     except KvtierError as error:
@@ -426,11 +462,15 @@ def _take_back_bad(
 def _roll_back(
     way_back: Rollback, client: ControlClient | None, wait_limit: WaitLimit | None, *, as_json: bool
 ) -> dict[str, Any]:
-    """Restores the files and applies them. Returns the fields for --json."""
+    """Restores and applies the files, prints the outcome unless ``as_json``, and returns the fields for --json.
+
+    With a ``wait_limit``, waits for the units. Without a ``client``, restores the files and raises
+    ``DaemonUnreachableError``.
+    """
     from kvtierd.cli.rollout.verdict import Thresholds
 
     command = f"kvtierctl rollback --to {way_back.settings_id} --wait"
-    if_interrupted("the rollback is not finished", command)
+    set_interrupt_notice("the rollback is not finished", command)
     kept_lines = way_back.restore_files()
     if not as_json:
         print_text("", *kept_lines)
@@ -451,8 +491,8 @@ def _roll_back(
             )
             del report["thresholds"]
             if not as_json:
-                print_text(_rollback_result(report["verdict"], way_back.settings_id))
-            return report | way_back.report()
+                print_text(_describe_rollback_result(report["verdict"], way_back.settings_id))
+            return report | way_back.json_fields()
         reply = client.reload(restart_changed=True, retired_names=retired_names)
     except KvtierError as error:
         error.message = f"the files are restored, but the rollback is not finished: {error.message}"
@@ -464,11 +504,14 @@ def _roll_back(
             print_text(
                 "this is still under way: kvtierctl status shows how far it is; rollback --wait waits for it"
             )
-    return message_dict(reply) | way_back.report()
+    return message_dict(reply) | way_back.json_fields()
 
 
-def _rollback_result(verdict: str, settings_id: int) -> str:
-    """Words the end of a rollback. Its verdict is "unchanged" if no unit had to restart, which reads like a failure."""
+def _describe_rollback_result(verdict: str, settings_id: int) -> str:
+    """Returns the closing sentence of a rollback.
+
+    The verdict itself is "unchanged" if no unit had to restart, which reads like a failure.
+    """
     if verdict in _FAILED_VERDICTS:
         return (
             f"the settings {settings_id} are in force, but not all units are ready; kvtierctl status says why"
@@ -477,15 +520,23 @@ def _rollback_result(verdict: str, settings_id: int) -> str:
 
 
 def _print_applied(reply: pb.ReloadReply, announced_lines: list[str]) -> None:
+    """Prints what apply has done, without repeating the settings, reasons and notes in ``announced_lines``."""
     print_text(*outcome_lines(reply, "unit restarting", announced_lines))
 
 
-def _on_terminal() -> bool:
+def _is_interactive() -> bool:
     return sys.stdin is not None and sys.stdin.isatty() and sys.stdout.isatty()
 
 
-def _announce(client: ControlClient, retired_names: list[str], *, may_ask: bool) -> list[str]:
-    """Prints the cost and asks for confirmation if needed; returns the lines printed."""
+def _print_cost_and_confirm(client: ControlClient, retired_names: list[str], *, may_ask: bool) -> list[str]:
+    """Prints what apply costs, and returns the printed lines.
+
+    With ``may_ask``, asks before the pool is emptied or a name in use is lost, and adds the confirmed names to
+    ``retired_names``. Raises ``KvtierError`` if the answer is no.
+
+    A failed preview is raised with ``may_ask`` or if the daemon is unreachable, and otherwise gives no lines. A daemon
+    too old for a preview causes only a warning.
+    """
     try:
         preview = client.preview_apply()
     except KvtierError as error:
@@ -505,10 +556,13 @@ def _announce(client: ControlClient, retired_names: list[str], *, may_ask: bool)
 
 
 def _confirm_lost_names(preview: pb.ReloadReply, retired_names: list[str]) -> None:
-    """Asks about each name in use that would lose its last engine, and adds it to ``retired_names`` if that is meant."""
+    """Asks about each name in use that would lose its last engine, and adds the name to ``retired_names``.
+
+    Skips names that are already in the list. Raises ``KvtierError`` if the answer is no.
+    """
     for name in preview.lost_names:
         if name in retired_names:
             continue
-        if not typer.confirm(f"Clients use {readable(name)}. Take its last engine away?"):
+        if not typer.confirm(f"Clients use {sanitize(name)}. Take its last engine away?"):
             raise KvtierError("not applied: nothing was changed", code="apply.declined")
         retired_names.append(name)

@@ -5,17 +5,21 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from kvtierd.base.wording import merged_notes
+from kvtierd.base.wording import merge_engine_notes
 from kvtierd.quantities import format_size
 
 if TYPE_CHECKING:
     from kvtierd.control.v1 import control_pb2 as pb
 
-_BLOCKS = {"kept": "kept in the pool", "partly_lost": "PARTLY LOST", "lost": "LOST, all that this node holds"}
+_CACHED_BLOCKS_TEXTS = {
+    "kept": "kept in the pool",
+    "partly_lost": "PARTLY LOST",
+    "lost": "LOST, all that this node holds",
+}
 
 
 def setting_lines(settings: Iterable[pb.ChangedSetting]) -> list[str]:
-    """A line for each setting, with its old and its new value."""
+    """Returns a line for each changed setting, with the old and the new value."""
     # Lazy: it compiles the patterns of secrets, which would slow the start of every command.
     from kvtierd.settings.difference import SettingDifference, difference_lines
 
@@ -23,7 +27,7 @@ def setting_lines(settings: Iterable[pb.ChangedSetting]) -> list[str]:
 
 
 def cost_lines(reply: pb.ReloadReply) -> list[str]:
-    """What apply would change and cost; empty when nothing would change."""
+    """Returns the lines that say what apply would change and cost; none if nothing would change."""
     units = {
         "restarts": reply.stale_units,
         "starts": reply.new_units,
@@ -40,9 +44,9 @@ def cost_lines(reply: pb.ReloadReply) -> list[str]:
     elif reply.pool_pending:
         rows["pool"] = ["its new size has to wait; the note says what brings it"]
     rows["keys"] = reply.key_changes
-    rows["cached blocks"] = [_cached_blocks(reply)]
+    rows["cached blocks"] = [_describe_cached_blocks(reply)]
     rows["other engines"] = reply.other_engines
-    rows["failed requests"] = reply.failing_requests or [_risk_to_requests(reply)]
+    rows["failed requests"] = reply.failing_requests or [_describe_request_risk(reply)]
     rows["names in use"] = [f"{name} LOSES ITS LAST ENGINE" for name in reply.lost_names]
     lines = []
     if reply.changed_settings:
@@ -50,29 +54,33 @@ def cost_lines(reply: pb.ReloadReply) -> list[str]:
     lines.append("what apply costs:")
     for label, texts in rows.items():
         lines += [f"  {'' if number else label:<18}{text}" for number, text in enumerate(texts)]
-    return [*lines, *_notes(reply)]
+    return [*lines, *_new_note_lines(reply)]
 
 
 def dry_run_lines(reply: pb.ReloadReply) -> list[str]:
-    """The whole text of a dry run."""
-    lines = cost_lines(reply) or ["there is nothing to apply", *_notes(reply)]
-    return [*lines, *_not_serving(reply), "dry run: nothing was changed"]
+    """Returns the whole output of ``apply --dry-run``."""
+    lines = cost_lines(reply) or ["there is nothing to apply", *_new_note_lines(reply)]
+    return [*lines, *_not_serving_lines(reply), "dry run: nothing was changed"]
 
 
 def outcome_lines(
     reply: pb.ReloadReply, stale_label: str, announced_lines: Collection[str] = ()
 ) -> list[str]:
-    """What was done. It does not repeat the settings, reasons and notes that ``cost_lines`` has announced."""
+    """Returns the lines that say what apply or reload has done. ``stale_label`` precedes each stale unit.
+
+    Leaves out the settings, reasons and notes in ``announced_lines``, which come from ``cost_lines``. Lists the lost
+    names only if nothing was announced.
+    """
     settings = [line for line in setting_lines(reply.changed_settings) if f"  {line}" not in announced_lines]
     lines = [f"setting changed  {line}" for line in settings]
     lines += [f"file written     {path}" for path in reply.changed_files]
     lines += [f"unit added       {unit}" for unit in reply.new_units]
     lines += [f"unit removed     {unit}" for unit in reply.removed_units]
-    halted_units = set(map(_halted_unit, reply.halted_restarts))
+    halted_units = set(map(_parse_halted_unit_id, reply.halted_restarts))
     lines += [f"{stale_label:<17}{unit}" for unit in reply.stale_units if unit not in halted_units]
     for sentence in reply.halted_restarts:
         is_announced = any(line.endswith(sentence) for line in announced_lines)
-        lines.append(f"held back        {_halted_unit(sentence) if is_announced else sentence}")
+        lines.append(f"held back        {_parse_halted_unit_id(sentence) if is_announced else sentence}")
     lines += [
         f"unit changed     {unit} (down; its next start uses the new command line and files)"
         for unit in reply.changed_down_units
@@ -90,22 +98,26 @@ def outcome_lines(
             if reply.changed_settings
             else "nothing changed in what runs"
         )
-    return [*lines, *_not_serving(reply), *(note for note in _notes(reply) if note not in announced_lines)]
+    return [
+        *lines,
+        *_not_serving_lines(reply),
+        *(note for note in _new_note_lines(reply) if note not in announced_lines),
+    ]
 
 
-def _halted_unit(sentence: str) -> str:
+def _parse_halted_unit_id(sentence: str) -> str:
     return sentence.partition(": ")[0]
 
 
-def _cached_blocks(reply: pb.ReloadReply) -> str:
+def _describe_cached_blocks(reply: pb.ReloadReply) -> str:
     if reply.cached_blocks == "kept" and reply.key_changes:
         return "NOT FOUND under new keys; they stay in the pool until they are evicted"
-    fate = _BLOCKS.get(reply.cached_blocks, reply.cached_blocks)
+    fate = _CACHED_BLOCKS_TEXTS.get(reply.cached_blocks, reply.cached_blocks)
     return f"{fate}: {reply.cached_blocks_why}" if reply.cached_blocks_why else fate
 
 
-def _risk_to_requests(reply: pb.ReloadReply) -> str:
-    """For a change by which no request has to fail."""
+def _describe_request_risk(reply: pb.ReloadReply) -> str:
+    """Returns "POSSIBLE" with a reason, or "none", for a change by which no request has to fail."""
     if reply.halted_restarts:
         return "POSSIBLE if the restart is forced: a change has already failed on another engine"
     if reply.other_engines:
@@ -113,10 +125,12 @@ def _risk_to_requests(reply: pb.ReloadReply) -> str:
     return "none"
 
 
-def _not_serving(reply: pb.ReloadReply) -> list[str]:
+def _not_serving_lines(reply: pb.ReloadReply) -> list[str]:
     return [f"not serving      {sentence}" for sentence in reply.not_serving]
 
 
-def _notes(reply: pb.ReloadReply) -> list[str]:
-    """Only what is new; kvtierctl plan shows all notes."""
-    return [f"note: {note}" for note in merged_notes(n for n in reply.notes if n not in reply.known_notes)]
+def _new_note_lines(reply: pb.ReloadReply) -> list[str]:
+    """Returns lines for the notes that the earlier plan did not have; kvtierctl plan shows all notes."""
+    return [
+        f"note: {note}" for note in merge_engine_notes(n for n in reply.notes if n not in reply.known_notes)
+    ]

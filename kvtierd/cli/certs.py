@@ -8,20 +8,27 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvtierd.base.wording import counted
-from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text, settings_path
+from kvtierd.base.wording import pluralize
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    load_selected_settings,
+    print_json,
+    print_text,
+    settings_path,
+)
 from kvtierd.cli.completion import node_names
 from kvtierd.errors import UsageError
 
 if TYPE_CHECKING:
-    from kvtierd.cluster.certificates.authority import Authority, Description
+    from kvtierd.cluster.certificates.authority import CertificateAuthority, CertificateDescription
     from kvtierd.settings import ClusterSettings
 
 certs_app = typer.Typer(help="Manage the certificates for mutual TLS between nodes.", no_args_is_help=True)
 
 
 @certs_app.callback()
-def _certs() -> None:
+def _group_callback() -> None:
     """Manage the certificates for mutual TLS between nodes."""
 
 
@@ -43,7 +50,7 @@ def init(
     from kvtierd.cluster.certificates import authority as certs
 
     certs.make_authority(directory, days=days, force=force)
-    (description,) = certs.describe(directory / certs.CA_CERTIFICATE)
+    (description,) = certs.describe_certificates(directory / certs.CA_CERTIFICATE)
     key = directory / certs.CA_KEY
     if as_json:
         print_json(
@@ -104,12 +111,14 @@ def issue(
         raise UsageError("say for whom: a node's name, or --all")
     if every and address:
         raise UsageError("--address is for one node; --all takes the addresses from the settings")
-    cluster_settings = _cluster_settings(settings, needed=every or cluster is None)
-    wanted = _wanted(name, address, cluster_settings)
+    cluster_settings = _load_cluster_settings(settings, needed=every or cluster is None)
+    wanted = _addresses_by_node(name, address, cluster_settings)
     cluster_name = cluster or (cluster_settings.name if cluster_settings else "")
-    authority = certs.Authority.load(ca)
+    authority = certs.CertificateAuthority.load(ca)
     directory = out or ca
-    issued = _issue(authority, wanted, cluster_name, directory, days=days, force=force, keep=every)
+    issued = _issue_certificates(
+        authority, wanted, cluster_name, directory, days=days, force=force, keep=every
+    )
     if as_json:
         print_json({"authority": str(ca / certs.CA_CERTIFICATE), "certificates": issued})
         return
@@ -158,10 +167,10 @@ def bundle(
 
     from kvtierd.cluster.certificates import authority as certs
     from kvtierd.cluster.certificates.bundle import NodeBundle
-    from kvtierd.cluster.certificates.identity import own_name
+    from kvtierd.cluster.certificates.validation import resolve_node_name
 
     file = settings_path(settings)[0]
-    loaded = load(settings)
+    loaded = load_selected_settings(settings)
     addresses = {peer.name: peer.address for peer in loaded.cluster.peers}
     if not addresses or loaded.cluster.insecure:
         raise UsageError(
@@ -172,7 +181,7 @@ def bundle(
             f"{', '.join(unknown)} is not among the peers: {', '.join(addresses)}",
             hint=f"add it to [cluster] peers in {file} first",
         )
-    authority = certs.Authority.load(ca)
+    authority = certs.CertificateAuthority.load(ca)
     files = [ca / certs.CA_CERTIFICATE, *(trust or ())]
     trusted = dict.fromkeys(
         c.public_bytes(Encoding.PEM).decode() for f in files for c in certs.read_certificates(f)
@@ -187,7 +196,9 @@ def bundle(
             certificate=issued.certificate_pem.decode(),
             key=issued.key_pem.decode(),
         )
-        left_out = node_bundle.add_settings(file, addresses[node], of_this_machine=node == own_name(loaded))
+        left_out = node_bundle.add_settings(
+            file, addresses[node], of_this_machine=node == resolve_node_name(loaded)
+        )
         path = (out or ca) / f"{node}.bundle"
         node_bundle.write(path)
         until = f"{issued.certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}"
@@ -233,11 +244,11 @@ def install(
     from kvtierd.cluster.certificates.bundle import NodeBundle
 
     new = NodeBundle.read(file)
-    loaded = load(settings)
+    loaded = load_selected_settings(settings)
     trusted_by = new.check(loaded, ask_peers=not force)
     new.install_certificates(loaded.cluster.tls)
-    # ``describe`` raises for a file without a certificate, and the node's own is the first in its file.
-    until = certs.describe(Path(loaded.cluster.tls.cert))[0].not_after
+    # ``describe_certificates`` raises for a file without a certificate, and the node's own is the first in its file.
+    until = certs.describe_certificates(Path(loaded.cluster.tls.cert))[0].not_after
     if as_json:
         print_json({"node": new.node, "not_after": until, "trusted_by": trusted_by})
     else:
@@ -265,15 +276,15 @@ def show(
     valid, key, serial, fingerprint_sha256}], problems [{code, message, hint, fatal}].
     """
     from kvtierd.cluster.certificates import authority as certs
-    from kvtierd.cluster.certificates import identity
+    from kvtierd.cluster.certificates import validation
 
-    problems: list[identity.IdentityProblem] = []
+    problems: list[validation.CertificateProblem] = []
     if not files:
-        loaded = load(settings)
+        loaded = load_selected_settings(settings)
         tls = loaded.cluster.tls
         files = [file for file in (Path(tls.ca), Path(tls.cert)) if file.exists()]
-        problems = identity.check_identity(loaded)
-    shown = [entry for file in files for entry in certs.describe(file)]
+        problems = validation.find_certificate_problems(loaded)
+    shown = [entry for file in files for entry in certs.describe_certificates(file)]
     if as_json:
         print_json(
             {
@@ -282,7 +293,7 @@ def show(
             }
         )
     else:
-        lines = [line for entry in shown for line in ("", *_lines(entry))]
+        lines = [line for entry in shown for line in ("", *_format_certificate(entry))]
         for problem in problems:
             lines += ["", f"{'WRONG' if problem.fatal else 'note'}: {problem.message}"]
             lines += [f"    do: {problem.hint}"] if problem.hint else []
@@ -292,7 +303,11 @@ def show(
         raise typer.Exit(1)
 
 
-def _cluster_settings(option: Path | None, *, needed: bool) -> ClusterSettings | None:
+def _load_cluster_settings(option: Path | None, *, needed: bool) -> ClusterSettings | None:
+    """Returns the settings' ``[cluster]`` table.
+
+    If no file is named and the default file is missing, raises ``UsageError`` if ``needed``, else returns ``None``.
+    """
     file, is_explicit = settings_path(option)
     if not is_explicit and not file.exists():
         if not needed:
@@ -301,13 +316,17 @@ def _cluster_settings(option: Path | None, *, needed: bool) -> ClusterSettings |
             f"there are no settings ({file}) to take the cluster's name and its peers from",
             hint="name the file with --settings FILE; or for a single node give NAME, --cluster and --address",
         )
-    return load(option).cluster
+    return load_selected_settings(option).cluster
 
 
-def _wanted(
+def _addresses_by_node(
     name: str | None, addresses: list[str] | None, cluster_settings: ClusterSettings | None
 ) -> dict[str, tuple[str, ...]]:
-    """The addresses of each node that needs a certificate."""
+    """Returns the addresses of each node that needs a certificate: ``name``, or all peers if that is ``None``.
+
+    Raises ``UsageError`` if all peers are wanted and there are none, or if ``name`` has no ``addresses`` and the
+    settings list only other peers.
+    """
     peers: dict[str, tuple[str, ...]] = (
         {p.name: (p.address,) for p in cluster_settings.peers} if cluster_settings else {}
     )
@@ -327,9 +346,9 @@ def _wanted(
     return {name: peers.get(name, ())}
 
 
-def _issue(
-    authority: Authority,
-    wanted: dict[str, tuple[str, ...]],
+def _issue_certificates(
+    authority: CertificateAuthority,
+    addresses_by_node: dict[str, tuple[str, ...]],
     cluster: str,
     directory: Path,
     *,
@@ -337,10 +356,15 @@ def _issue(
     force: bool,
     keep: bool,
 ) -> list[dict[str, Any]]:
+    """Writes a certificate and a private key for each node, and returns the entries for --json.
+
+    Without ``force``, an existing file raises before anything is written; but with ``keep``, a node that has both files
+    from this authority keeps them. Raises ``UsageError`` for a node whose certificate would be named ca.pem.
+    """
     from kvtierd.cluster.certificates import authority as certs
     from kvtierd.endpoint.peers.names import certificate_names
 
-    files = {node: (directory / f"{node}.pem", directory / f"{node}.key") for node in wanted}
+    files = {node: (directory / f"{node}.pem", directory / f"{node}.key") for node in addresses_by_node}
     for node, pair in files.items():
         certificate_names(node, cluster)  # validate all before the first is written
         if pair[0].name == certs.CA_CERTIFICATE:
@@ -349,18 +373,20 @@ def _issue(
     # With ``keep`` (--all), a node that has both files keeps them. Any other existing file is refused unless ``force``.
     already_issued = existing if keep and not force else set()
     for node in already_issued:
-        authority.refuse_foreign(files[node][0], node, cluster)
-    certs.refuse_existing(
+        authority.check_issued_to_node(files[node][0], node, cluster)
+    certs.check_files_absent(
         [file for node, pair in files.items() if node not in already_issued for file in pair], force=force
     )
     entries = []
     for node, (certificate_file, key_file) in files.items():
         shortened = False
         if node not in already_issued:
-            issued = authority.issue(node, cluster, wanted[node], days=days)
-            certs.write_pair(certificate_file, issued.certificate_pem, key_file, issued.key_pem)
+            issued = authority.issue(node, cluster, addresses_by_node[node], days=days)
+            certs.write_certificate_and_key(
+                certificate_file, issued.certificate_pem, key_file, issued.key_pem
+            )
             shortened = issued.shortened
-        description = certs.describe(certificate_file)[0]
+        description = certs.describe_certificates(certificate_file)[0]
         entries.append(
             {
                 "node": node,
@@ -376,9 +402,9 @@ def _issue(
     return entries
 
 
-def _lines(entry: Description) -> list[str]:
+def _format_certificate(entry: CertificateDescription) -> list[str]:
     if entry.valid:
-        state = f"valid until {entry.not_after[:10]}, {counted(entry.days_left, 'whole day')} left"
+        state = f"valid until {entry.not_after[:10]}, {pluralize(entry.days_left, 'whole day')} left"
     elif entry.days_left < 0:
         state = f"EXPIRED on {entry.not_after[:10]}"
     else:

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from kvtierd.cli import compat
 from kvtierd.cli.cluster_status import role_text
 from kvtierd.cli.common import (
     JsonOption,
@@ -18,15 +19,13 @@ from kvtierd.cli.common import (
     was_given,
 )
 from kvtierd.cli.completion import node_names
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, UsageError
 from kvtierd.quantities import format_duration
 
 MAX_WAIT_SECONDS = 600
-# Up to 0.3.0, a daemon reports a failed switchover only by these words, also when another node has won.
-OLD_FAILURE_NOTE = "does not serve yet"
 
 
 def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
@@ -41,7 +40,7 @@ def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json:
     """
     with connect(settings, socket) as client:
         reply = client.peers()
-    _show(reply, as_json)
+    _print_peers(reply, as_json)
     if reply.problems:
         raise typer.Exit(1)
 
@@ -73,9 +72,9 @@ def switchover(
     """
     max_wait_seconds = wait if was_given(context, "wait") else MAX_WAIT_SECONDS
     with connect(settings, socket) as client:
-        if_interrupted(f"the switchover to {node} goes on", "kvtierctl peers shows who the master is")
+        set_interrupt_notice(f"the switchover to {node} goes on", "kvtierctl peers shows who the master is")
         reply = client.switchover(node, wait, max_wait_seconds)
-    if OLD_FAILURE_NOTE in reply.note:
+    if compat.says_switchover_failed(reply.note):
         raise ClusterError(
             f"this node has stepped down, but {node} does not serve as the master",
             hint="kvtierctl peers shows who the master is, and kvtierctl status there what it waits for",
@@ -108,9 +107,11 @@ def promote(
             " with it alive, on it: kvtierctl switchover NODE",
         )
     with connect(settings, socket) as client:
-        if_interrupted("this node goes on becoming the master", "kvtierctl peers shows who the master is")
+        set_interrupt_notice(
+            "this node goes on becoming the master", "kvtierctl peers shows who the master is"
+        )
         reply = client.promote(force=force)
-    _show(reply, as_json)
+    _print_peers(reply, as_json)
 
 
 def pause(
@@ -125,7 +126,7 @@ def pause(
     """
     with connect(settings, socket) as client:
         reply = client.pause(on=True, reason=reason)
-    _show_pause(reply, as_json)
+    _print_pause_state(reply, as_json)
 
 
 def resume(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
@@ -135,13 +136,14 @@ def resume(settings: SettingsOption = None, socket: SocketOption = None, as_json
     """
     with connect(settings, socket) as client:
         reply = client.pause(on=False)
-    _show_pause(reply, as_json)
+    _print_pause_state(reply, as_json)
 
 
-def _show_pause(reply: pb.PeersReply, as_json: bool) -> None:
+def _print_pause_state(reply: pb.PeersReply, as_json: bool) -> None:
+    """Prints the peers, in a cluster or with ``as_json``; then, unless ``as_json``, whether the node is paused."""
     clustered = reply.mode != "standalone"
     if as_json or clustered:
-        _show(reply, as_json)
+        _print_peers(reply, as_json)
     if as_json:
         return
     if not reply.paused:
@@ -154,14 +156,15 @@ def _show_pause(reply: pb.PeersReply, as_json: bool) -> None:
     )
 
 
-def _show(reply: pb.PeersReply, as_json: bool) -> None:
+def _print_peers(reply: pb.PeersReply, as_json: bool) -> None:
+    """Prints the master, the nodes and the cluster's problems; with ``as_json``, the whole reply."""
     if as_json:
         print_json(message_dict(reply))
         return
     from kvtierd.cli.console import Console, FittedTable
 
     console = Console()
-    print_text(_headline(reply))
+    print_text(_format_headline(reply))
     table = FittedTable(
         "NODE",
         "ADDRESS",
@@ -175,14 +178,14 @@ def _show(reply: pb.PeersReply, as_json: bool) -> None:
         movable=("SETTINGS", "MEMCACHE", "KVTIERD", "ADDRESS"),
     )
     for peer in reply.peers:
-        table.add_row(*_row(peer))
+        table.add_row(*_format_peer_row(peer))
     if reply.peers:
         console.print(table)
     for problem in reply.problems:
         console.print(f"! {problem}", style="bold red")
 
 
-def _headline(reply: pb.PeersReply) -> str:
+def _format_headline(reply: pb.PeersReply) -> str:
     if reply.mode == "standalone":
         return "one host: there is no cluster"
     parts = [f"cluster {reply.cluster} (mode {reply.mode})"]
@@ -204,7 +207,7 @@ def _headline(reply: pb.PeersReply) -> str:
     return "; ".join(parts)
 
 
-def _row(peer: pb.Peer) -> tuple[str, ...]:
+def _format_peer_row(peer: pb.Peer) -> tuple[str, ...]:
     here = " *" if peer.this_node else ""
     if peer.this_node:
         contact = "here"

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from kvtierd.base.wording import listed
+from kvtierd.base.wording import join_names
 from kvtierd.cli.common import connect, print_json
-from kvtierd.cli.problem_text import said_once
+from kvtierd.cli.problem_text import deduplicate_causes
 from kvtierd.control.messages import message_dict
 from kvtierd.quantities import format_size
 
@@ -24,13 +24,16 @@ WATCH_SECONDS = 3.0  # each refresh calls every node
 _STYLES = {"ok": "green", "too-old": "yellow", "stopped": "yellow"}
 
 
-def cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, as_json: bool) -> None:
-    """Prints the status of all nodes, and exits with 1 unless each of them is known to be well."""
+def show_cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, as_json: bool) -> None:
+    """Prints the status of all nodes, and exits with 1 unless every node is known to be healthy.
+
+    With ``watch`` and without ``as_json``, refreshes the status until Ctrl-C.
+    """
     with connect(settings, socket) as client:
         if watch and not as_json:
-            from kvtierd.cli.console import keep_showing
+            from kvtierd.cli.console import refresh_until_interrupted
 
-            keep_showing(lambda: render(client.cluster_status()), WATCH_SECONDS)
+            refresh_until_interrupted(lambda: render(client.cluster_status()), WATCH_SECONDS)
         reply = client.cluster_status()
     if as_json:
         print_json(message_dict(reply))
@@ -43,56 +46,72 @@ def cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, a
 
 
 def render(reply: pb.ClusterStatusReply) -> RenderableType:
-    """The cluster's status for a terminal. Of a large cluster it shows the nodes that matter most."""
+    """Returns the cluster's status for a terminal; of a large cluster, only the nodes that matter most."""
     from rich.console import Group
 
-    from kvtierd.cli.console import FittedTable, styled
+    from kvtierd.cli.console import FittedTable, styled_text
     from kvtierd.cli.model_table import model_table
 
     nodes = list(reply.nodes)
     if len(nodes) > MAX_ROWS:
-        nodes.sort(key=_importance)
+        nodes.sort(key=_importance_sort_key)
     table = FittedTable("NODE", "ROLE", "STATE", "ENGINES READY", "POOL", right=("ENGINES READY", "POOL"))
     for node in nodes[:MAX_ROWS]:
         shown_state = "stopped" if node.stopped else node.state
-        state = styled(shown_state.replace("-", " "), style=_STYLES.get(shown_state, "bold red"))
-        table.add_row(node.name + (" *" if node.this_node else ""), role_text(node), state, *_figures(node))
-    head = styled(_headline(reply), ("  EMULATED" if reply.emulated else "", "bold magenta"))
+        state = styled_text(shown_state.replace("-", " "), style=_STYLES.get(shown_state, "bold red"))
+        table.add_row(
+            node.name + (" *" if node.this_node else ""),
+            role_text(node),
+            state,
+            *_format_engine_and_pool_cells(node),
+        )
+    head = styled_text(_format_headline(reply), ("  EMULATED" if reply.emulated else "", "bold magenta"))
     parts: list[RenderableType] = [head]
     parts += ["", model_table(reply.models)] if reply.models else []
     parts += ["", table]
     if hidden := nodes[MAX_ROWS:]:
-        unwell = sum(bool(_faults(node)) for node in hidden)
+        unwell = sum(bool(_problems_to_show(node)) for node in hidden)
         parts.append(f"and {len(hidden)} more, {unwell} of them with problems; --json lists all")
-    parts += ["", *_totals(reply)]
-    parts += [styled(f"! {line}", style="bold red") for line in _cut(_problem_lines(nodes))]
-    notes = [*reply.notes, *(f"{names}: {note}" for note, names in _nodes_by_text(nodes, _notes).items())]
-    parts += [styled(f"note: {line}", style="yellow") for line in _cut(notes)]
+    parts += ["", *_format_totals(reply)]
+    parts += [
+        styled_text(f"! {line}", style="bold red") for line in _truncate_to_max_rows(_problem_lines(nodes))
+    ]
+    notes = [
+        *reply.notes,
+        *(f"{names}: {note}" for note, names in _nodes_by_text(nodes, _notes_to_show).items()),
+    ]
+    parts += [styled_text(f"note: {line}", style="yellow") for line in _truncate_to_max_rows(notes)]
     return Group(*parts)
 
 
-def _importance(node: pb.ClusterNode) -> tuple[bool, ...]:
-    """False sorts first: the master, then this node, nodes with problems, stopped ones, and voters."""
-    return (node.role != "master", not node.this_node, not _faults(node), not node.stopped, not node.voter)
+def _importance_sort_key(node: pb.ClusterNode) -> tuple[bool, ...]:
+    """Returns a sort key for this order: the master, this node, nodes with problems, stopped nodes, voters."""
+    return (
+        node.role != "master",
+        not node.this_node,
+        not _problems_to_show(node),
+        not node.stopped,
+        not node.voter,
+    )
 
 
 def role_text(node: pb.Peer | pb.ClusterNode) -> str:
-    """The node's role, and whether it only votes or only follows."""
+    """Returns the node's role, with "(witness)" if the node only votes or "(observer)" if it only follows."""
     role = node.role or "-"
     if node.witness:
         return f"{role} (witness)"
     return role if node.voter else f"{role} (observer)"
 
 
-def _headline(reply: pb.ClusterStatusReply) -> str:
+def _format_headline(reply: pb.ClusterStatusReply) -> str:
     if reply.mode == "standalone":
         return "one host: there is no cluster"
     master = f"master {reply.master}, epoch {reply.epoch}" if reply.master else "no master is known"
     return f"cluster {reply.cluster} (mode {reply.mode}); {master}"
 
 
-def _figures(node: pb.ClusterNode) -> tuple[str, str]:
-    if _is_taken_out(node):
+def _format_engine_and_pool_cells(node: pb.ClusterNode) -> tuple[str, str]:
+    if _is_shut_down(node):
         return "-", "-"
     if not node.HasField("engines_planned"):
         return "?", "?"
@@ -103,10 +122,10 @@ def _figures(node: pb.ClusterNode) -> tuple[str, str]:
     return engines if node.engines_planned else "-", pool if node.planned_pool_bytes else "-"
 
 
-def _totals(reply: pb.ClusterStatusReply) -> list[str]:
+def _format_totals(reply: pb.ClusterStatusReply) -> list[str]:
     answering = [node for node in reply.nodes if node.HasField("engines_planned")]
     scope = "" if len(answering) == len(reply.nodes) else f" ({len(answering)} of {len(reply.nodes)} nodes)"
-    rates = [_hit_rate(tier) for tier in reply.tiers if tier.HasField("hit_rate")]
+    rates = [_format_hit_rate(tier) for tier in reply.tiers if tier.HasField("hit_rate")]
     lines = [
         f"engines{scope}: {sum(n.engines_ready for n in answering)} of {sum(n.engines_planned for n in answering)} ready",
         f"hit rate{scope}: {', '.join(rates) or 'no running engine has had a request'}",
@@ -119,44 +138,53 @@ def _totals(reply: pb.ClusterStatusReply) -> list[str]:
     return lines
 
 
-def _hit_rate(tier: pb.ClusterTier) -> str:
+def _format_hit_rate(tier: pb.ClusterTier) -> str:
     whole = "all tokens" if tier.name == "L1" else "the rest"
     return f"{tier.name} {tier.hit_rate:.1%} of {whole}"
 
 
-def _is_taken_out(node: pb.ClusterNode) -> bool:
-    """Whether its kvtierd was stopped on purpose too. Its only problem then says so, and is shown as a note."""
+def _is_shut_down(node: pb.ClusterNode) -> bool:
+    """Returns whether the node was stopped on purpose, including its kvtierd.
+
+    The node's only problem then says so, and is shown as a note.
+    """
     return node.stopped and node.state == "no-answer"
 
 
-def _faults(node: pb.ClusterNode) -> Sequence[str]:
-    return () if _is_taken_out(node) else node.problems
+def _problems_to_show(node: pb.ClusterNode) -> Sequence[str]:
+    """Returns the node's problems; none for a node that was shut down on purpose."""
+    return () if _is_shut_down(node) else node.problems
 
 
-def _notes(node: pb.ClusterNode) -> Sequence[str]:
-    return node.problems if _is_taken_out(node) else node.notes
+def _notes_to_show(node: pb.ClusterNode) -> Sequence[str]:
+    """Returns the node's notes; for a node that was shut down on purpose, its problems instead."""
+    return node.problems if _is_shut_down(node) else node.notes
 
 
 def _problem_lines(nodes: list[pb.ClusterNode]) -> list[str]:
-    """Gives each problem one line. The master's come first, since the followers' often result from them."""
-    names = _nodes_by_text(nodes, _faults)
+    """Returns a line for each distinct problem, with the names of the nodes that have the problem.
+
+    The master's problems come first, since they often cause those of the followers.
+    """
+    names = _nodes_by_text(nodes, _problems_to_show)
     of_master = {problem for node in nodes if node.role == "master" for problem in node.problems}
     problems = sorted(names, key=lambda problem: problem not in of_master)
-    return [f"{names[problem]}: {text}" for problem, text in said_once(problems).items()]
+    return [f"{names[problem]}: {text}" for problem, text in deduplicate_causes(problems).items()]
 
 
 def _nodes_by_text(
     nodes: list[pb.ClusterNode], texts_of: Callable[[pb.ClusterNode], Sequence[str]]
 ) -> dict[str, str]:
-    """Maps each text to the names of the nodes that have it."""
+    """Maps each text to one phrase that names the nodes with that text."""
     names: dict[str, list[str]] = {}
     for node in nodes:
         for text in texts_of(node):
             names.setdefault(text, []).append(node.name)
-    return {text: listed(having) for text, having in names.items()}
+    return {text: join_names(having) for text, having in names.items()}
 
 
-def _cut(lines: list[str]) -> list[str]:
+def _truncate_to_max_rows(lines: list[str]) -> list[str]:
+    """Returns the first ``MAX_ROWS`` lines, and a further line that counts the omitted ones, if any."""
     if len(lines) <= MAX_ROWS:
         return lines
     return [*lines[:MAX_ROWS], f"and {len(lines) - MAX_ROWS} more; --json lists all"]

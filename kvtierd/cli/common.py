@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.base.wording import with_unit_names
 from kvtierd.cli.wait_option import BARE_WAIT
 
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 DEFAULT_SETTINGS = Path("/etc/kvtierd/kvtierd.toml")
 DEFAULT_SOCKET = Path("/run/kvtierd/kvtierd.sock")
 UNLIMITED_COLUMNS = 1_000_000
-_NOT_VALID = "the settings are not valid"
-_RESTORE = "restore the last good settings with kvtierctl rollback --last-good, or correct the file"
+_INVALID_SETTINGS_TEXT = "the settings are not valid"
+_RESTORE_HINT = "restore the last good settings with kvtierctl rollback --last-good, or correct the file"
 
 SettingsOption = Annotated[
     Path | None,
@@ -38,44 +38,46 @@ SocketOption = Annotated[
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON with documented fields.")]
 
 # Options given before the verb; the verb's own win.
-chosen: dict[str, Path | None] = {"settings": None, "socket": None}
+global_options: dict[str, Path | None] = {"settings": None, "socket": None}
 # Warnings that are printed when the verb has ended.
 final_warnings: set[str] = set()
 
 
 def was_given(context: typer.Context, parameter: str) -> bool:
-    """Whether the operator has given this option, even if with its default value."""
+    """Returns whether the operator has given this option, even if with the default value."""
     source = context.get_parameter_source(parameter)
     return source is not None and source.name != "DEFAULT"
 
 
 def is_wait_bare(context: typer.Context) -> bool:
-    """Whether the operator has written --wait without seconds, and so has set no limit for a start."""
+    """Returns whether the operator has written --wait without seconds, and so has set no limit for a start."""
     return bool(context.meta.get(BARE_WAIT))
 
 
 def settings_path(option: Path | None) -> tuple[Path, bool]:
-    """The settings file to use, and whether somebody named it."""
-    explicit_file = option or chosen["settings"]
+    """Returns the settings file to use, and whether an option or ``KVTIERD_SETTINGS`` has named the file."""
+    explicit_file = option or global_options["settings"]
     if explicit_file is None and os.environ.get("KVTIERD_SETTINGS"):
         explicit_file = Path(os.environ["KVTIERD_SETTINGS"])
     return (explicit_file, True) if explicit_file else (DEFAULT_SETTINGS, False)
 
 
-def load(option: Path | None) -> Settings:
-    """The validated settings. Raises ``InvalidSettingsError``."""
+def load_selected_settings(option: Path | None) -> Settings:
+    """Loads and validates the file that ``settings_path`` selects. Raises ``InvalidSettingsError``."""
     from kvtierd.settings import load_settings
 
     return load_settings(settings_path(option)[0].absolute())
 
 
 def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: bool = False) -> Path:
-    """Where the daemon listens: by option, by the settings, else the default place.
+    """Returns the daemon's socket: from an option or ``KVTIERD_SOCKET``, else the settings, else the default.
+
+    Adds to ``final_warnings`` if the socket is found although the settings are invalid.
 
     Raises:
         InvalidSettingsError: the settings are wrong, and either lead to no socket or the verb ``needs_settings``.
     """
-    explicit = socket or chosen["socket"]
+    explicit = socket or global_options["socket"]
     if explicit is None and os.environ.get("KVTIERD_SOCKET"):
         explicit = Path(os.environ["KVTIERD_SOCKET"])
     if explicit is not None:
@@ -88,79 +90,85 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
     if runtime := validated_runtime_dir(file, os.environ):
         return runtime / DEFAULT_SOCKET.name
     from kvtierd.settings.load import InvalidSettingsError, summarize_problems
-    from kvtierd.settings.sources import private_drop_ins
+    from kvtierd.settings.sources import unreadable_drop_ins
 
     try:
-        return Path(load(settings).paths.runtime) / DEFAULT_SOCKET.name
+        return Path(load_selected_settings(settings).paths.runtime) / DEFAULT_SOCKET.name
     except InvalidSettingsError as error:
         runtime = find_runtime_dir(file, os.environ) or (None if is_explicit else DEFAULT_SOCKET.parent)
         # A drop-in that only root may read is no mistake, and the daemon checks it.
-        private = {str(path) for path in private_drop_ins(file.absolute())}
+        private = {str(path) for path in unreadable_drop_ins(file.absolute())}
         problems = [problem for problem in error.problems if problem.file not in private]
         if runtime is not None and not problems:
             return runtime / DEFAULT_SOCKET.name
         if runtime is not None and _is_absent(runtime / DEFAULT_SOCKET.name):
             error.why = f"kvtierd does not run either: there is no control socket in {runtime}"
-            error.hint = f"{_RESTORE}; then systemctl start kvtierd"
+            error.hint = f"{_RESTORE_HINT}; then systemctl start kvtierd"
         if needs_settings or runtime is None or not os.access(runtime / DEFAULT_SOCKET.name, os.F_OK):
             raise
         # The verb goes on with a warning, so that a typo in the settings does not cut the operator off from the daemon.
         more = f"; kvtierctl conf check {file} lists all" if len(problems) > 1 else ""
-        final_warnings.add(f"{_NOT_VALID}: {summarize_problems(problems)}{more}")
+        final_warnings.add(f"{_INVALID_SETTINGS_TEXT}: {summarize_problems(problems)}{more}")
         return runtime / DEFAULT_SOCKET.name
 
 
 def drop_repeated_warning(problems: Iterable[str]) -> None:
-    """Drops the warning of invalid settings if the daemon has them among its problems."""
-    if any(problem.startswith(_NOT_VALID) for problem in problems):
+    """Clears ``final_warnings`` if the daemon's problems already say that the settings are invalid."""
+    if any(problem.startswith(_INVALID_SETTINGS_TEXT) for problem in problems):
         final_warnings.clear()
 
 
 def _is_absent(socket: Path) -> bool:
-    """Whether there surely is no socket, and not just no permission to see it."""
+    """Returns whether the socket is surely missing, and not just hidden by permissions."""
     try:
         return not socket.exists()
     except OSError:
         return False
 
 
-def names_a_node(settings: Path | None, socket: Path | None) -> bool:
-    """Whether an option or a variable names a node's settings or its socket."""
+def is_node_specified(settings: Path | None, socket: Path | None) -> bool:
+    """Returns whether an option or an environment variable names a settings file or a control socket."""
     _, has_settings = settings_path(settings)
-    return has_settings or bool(socket or chosen["socket"] or os.environ.get("KVTIERD_SOCKET"))
+    return has_settings or bool(socket or global_options["socket"] or os.environ.get("KVTIERD_SOCKET"))
 
 
 def connect(settings: Path | None, socket: Path | None, *, needs_settings: bool = False) -> ControlClient:
-    """A client for the daemon; it connects with the first call."""
+    """Returns a client for the daemon, which connects at the first call.
+
+    Raises ``InvalidSettingsError`` as ``socket_path`` does; with ``needs_settings``, also where a warning would do.
+    """
     from kvtierd.control.client import ControlClient
 
     return ControlClient(socket_path(settings, socket, needs_settings=needs_settings))
 
 
 def piped_width(*, stderr: bool = False) -> int | None:
-    """A width at which nothing wraps, for a pipe or a file; ``None`` if a terminal or ``COLUMNS`` sets the width."""
+    """Returns a width at which nothing wraps, for a pipe or file; ``None`` for a terminal or with ``COLUMNS``."""
     is_terminal = os.isatty(2 if stderr else 1)
     return None if is_terminal or os.environ.get("COLUMNS") else UNLIMITED_COLUMNS
 
 
 def warn(text: str) -> None:
-    """Reports a problem that does not stop the verb."""
+    """Prints a warning on stderr."""
     print_text(f"kvtierctl: warning: {text}", error=True)
 
 
 def print_text(*lines: str, error: bool = False) -> None:
-    """Prints human-readable lines. Control characters and newlines within a line are escaped."""
-    print(*map(for_people, lines), sep="\n", file=sys.stderr if error else sys.stdout, flush=True)
+    """Prints human-readable lines on stdout, or with ``error`` on stderr.
+
+    Control characters and newlines within a line are escaped, and unit ids are replaced by names.
+    """
+    print(*map(format_for_display, lines), sep="\n", file=sys.stderr if error else sys.stdout, flush=True)
 
 
-def for_people(text: str) -> str:
-    """The text as one safe line, in which units have their names instead of their ids."""
-    return with_unit_names(readable(text))
+def format_for_display(text: str) -> str:
+    """Returns the text as one line, with control characters escaped and unit ids replaced by names."""
+    return with_unit_names(sanitize(text))
 
 
 def print_quoted(line: str) -> None:
     """Prints a line that is not kvtierd's own wording, such as a unit's output: escaped, and otherwise unchanged."""
-    print_raw(readable(line))
+    print_raw(sanitize(line))
 
 
 def print_raw(text: str) -> None:
@@ -169,5 +177,5 @@ def print_raw(text: str) -> None:
 
 
 def print_json(value: Any) -> None:
-    """One JSON document on stdout."""
+    """Prints the value as one indented JSON document on stdout."""
     print_raw(json.dumps(value, indent=2))

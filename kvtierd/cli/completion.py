@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvtierd.base.wording import unit_name
-from kvtierd.cli.common import final_warnings, load, socket_path
+from kvtierd.cli.common import final_warnings, load_selected_settings, socket_path
 from kvtierd.errors import KvtierError
 
 if TYPE_CHECKING:
@@ -19,8 +19,8 @@ CALL_SECONDS = 1.0
 
 
 def unit_names(ctx: typer.Context) -> list[str]:
-    """The short names of the daemon's units."""
-    with contextlib.suppress(KvtierError, OSError), _connect(ctx) as client:
+    """Asks the daemon for the units' short names; returns an empty list on an error."""
+    with contextlib.suppress(KvtierError, OSError), _connect_quietly(ctx) as client:
         return [
             unit.name if unit.kind == "engine" else unit_name(unit.id).removesuffix("-main")
             for unit in client.status().units
@@ -29,32 +29,39 @@ def unit_names(ctx: typer.Context) -> list[str]:
 
 
 def engine_names(ctx: typer.Context) -> list[str]:
-    """The names of the daemon's engines."""
-    with contextlib.suppress(KvtierError, OSError), _connect(ctx) as client:
+    """Asks the daemon for the engines' names; returns an empty list on an error."""
+    with contextlib.suppress(KvtierError, OSError), _connect_quietly(ctx) as client:
         return [unit.name for unit in client.status().units if unit.kind == "engine"]
     return []
 
 
 def node_names(ctx: typer.Context) -> list[str]:
-    """The daemon's peers, else those of the settings: plan and certs are used before a daemon runs."""
-    with contextlib.suppress(KvtierError, OSError), _connect(ctx) as client:
+    """Returns the peers' names from the daemon, else from the settings, else an empty list.
+
+    The verbs plan and certs are used before a daemon runs.
+    """
+    with contextlib.suppress(KvtierError, OSError), _connect_quietly(ctx) as client:
         return [peer.name for peer in client.peers().peers]
     with contextlib.suppress(KvtierError, OSError):
-        return [peer.name for peer in load(_option(ctx, "settings")).cluster.peers]
+        return [
+            peer.name for peer in load_selected_settings(_read_path_option(ctx, "settings")).cluster.peers
+        ]
     return []
 
 
-def _option(ctx: typer.Context, name: str) -> Path | None:
+def _read_path_option(ctx: typer.Context, name: str) -> Path | None:
+    """Returns the verb's option, else the global option of that name, with ``~`` expanded if possible."""
     value = ctx.params.get(name) or ctx.find_root().params.get(name)
     with contextlib.suppress(RuntimeError):  # an unknown ~user
         return Path(value).expanduser() if value else None
     return Path(str(value))
 
 
-def _connect(ctx: typer.Context) -> ControlClient:
+def _connect_quietly(ctx: typer.Context) -> ControlClient:
+    """Returns a client with a short timeout, and drops the pending warnings about invalid settings."""
     from kvtierd.control.client import ControlClient
 
-    path = socket_path(_option(ctx, "settings"), _option(ctx, "socket"))
+    path = socket_path(_read_path_option(ctx, "settings"), _read_path_option(ctx, "socket"))
     final_warnings.clear()
     return ControlClient(path, call_seconds=CALL_SECONDS)
 

@@ -22,7 +22,7 @@ DEFAULT_MEMCACHE_VERSION = "1.3.0"
 
 
 class ConfKind(enum.StrEnum):
-    """What kind of file it is."""
+    """The kinds of file that ``conf check`` can check."""
 
     SETTINGS = "settings"
     META = "meta"
@@ -33,7 +33,7 @@ class ConfKind(enum.StrEnum):
 
 
 @conf_app.callback()
-def _conf() -> None:
+def _group_callback() -> None:
     """Check configuration files."""
 
 
@@ -52,15 +52,15 @@ def check(
 
     JSON: ok, kind, problems [{file, line, key, code, message, hint, severity}].
     """
-    file_kind = kind.value if kind else _detect(file)
+    file_kind = kind.value if kind else _detect_file_kind(file)
     if file_kind == ConfKind.SETTINGS:
-        problems = _settings(file)
+        problems = _check_settings_file(file)
         if kind is None and any(p["code"] == "missing-key" and p["file"] == str(file) for p in problems):
-            file_kind, problems = _incomplete_settings(file, problems)
+            file_kind, problems = _classify_incomplete_settings(file, problems)
     elif file_kind == ConfKind.DROP_IN:
-        problems = _drop_in(file)
+        problems = _check_drop_in_file(file)
     else:
-        problems = _memcache(file, file_kind, memcache_version)
+        problems = _check_memcache_file(file, file_kind, memcache_version)
     ok = not any(p["severity"] == "error" for p in problems)
     if as_json:
         print_json({"ok": ok, "kind": file_kind, "problems": problems})
@@ -77,11 +77,12 @@ def check(
         raise typer.Exit(1)
 
 
-def _detect(file: Path) -> str:
-    from kvtierd.memcache.conf_files import kind_of
+def _detect_file_kind(file: Path) -> str:
+    """Returns the file's ``ConfKind``; settings in conf.d are a drop-in. Raises ``UsageError`` if unknown."""
+    from kvtierd.memcache.conf_files import detect_file_kind
     from kvtierd.settings.sources import DROP_IN_DIRECTORY
 
-    kind = kind_of(file)
+    kind = detect_file_kind(file)
     if kind is None:
         what = "neither its content nor its name tells what it is" if file.exists() else "no such file"
         raise UsageError(f"{file}: {what}", hint="check the path, or write --kind meta or --kind local")
@@ -89,50 +90,70 @@ def _detect(file: Path) -> str:
     return ConfKind.DROP_IN if is_drop_in else kind
 
 
-def _errors(problems: tuple[SettingsProblem, ...]) -> list[dict[str, Any]]:
+def _to_error_findings(problems: tuple[SettingsProblem, ...]) -> list[dict[str, Any]]:
     return [{**dataclasses.asdict(p), "severity": "error"} for p in problems]
 
 
-def _warning(file: Path, code: str, message: str, hint: str) -> dict[str, Any]:
+def _make_warning_finding(file: Path, code: str, message: str, hint: str) -> dict[str, Any]:
     place = {"file": str(file), "line": None, "key": None}
     return {**place, "code": code, "message": message, "hint": hint, "severity": "warning"}
 
 
-def _incomplete_settings(file: Path, problems: list[dict[str, Any]]) -> tuple[str, list[dict[str, Any]]]:
-    """A drop-in and a main file that lacks a key look alike; only a name such as 90-mine.toml tells them apart."""
-    as_drop_in = _drop_in(file)
+def _classify_incomplete_settings(
+    file: Path, problems: list[dict[str, Any]]
+) -> tuple[str, list[dict[str, Any]]]:
+    """Returns the kind of a settings file that lacks a required setting, and the findings for that kind.
+
+    A drop-in and an incomplete main file look alike; only a name such as 90-mine.toml tells them apart. A main file
+    keeps ``problems``, and gains a warning if it would pass as a drop-in and is not named kvtierd.toml.
+    """
+    as_drop_in = _check_drop_in_file(file)
     if re.match(r"\d+[-_]", file.name):
         return ConfKind.DROP_IN, as_drop_in
     if not as_drop_in and file.name != "kvtierd.toml":
         hint = "if it is one, put it into conf.d/ or check it with --kind drop-in"
-        problems = [*problems, _warning(file, "maybe-drop-in", "the file would be ok as a drop-in", hint)]
+        problems = [
+            *problems,
+            _make_warning_finding(file, "maybe-drop-in", "the file would be ok as a drop-in", hint),
+        ]
     return ConfKind.SETTINGS, problems
 
 
-def _drop_in(file: Path) -> list[dict[str, Any]]:
+def _check_drop_in_file(file: Path) -> list[dict[str, Any]]:
+    """Returns the drop-in's errors, or else the findings for its main file, if any; empty if all is well.
+
+    Adds a warning for a file name that kvtierd ignores.
+    """
     from kvtierd.settings.load import check_drop_in
 
     main, problems = check_drop_in(file, environment={})
-    findings = _errors(problems) if problems or main is None else _settings(main)
+    findings = _to_error_findings(problems) if problems or main is None else _check_settings_file(main)
     if file.suffix != ".toml" or file.name.startswith("."):
         message = "kvtierd reads only drop-ins whose names end in .toml and do not begin with a dot"
-        findings.append(_warning(file, "ignored-drop-in", message, "rename the file"))
+        findings.append(_make_warning_finding(file, "ignored-drop-in", message, "rename the file"))
     return findings
 
 
-def _settings(file: Path) -> list[dict[str, Any]]:
+def _check_settings_file(file: Path) -> list[dict[str, Any]]:
+    """Returns the settings' errors, or else the findings about the engines' options; empty if all is well.
+
+    Ignores settings from environment variables.
+    """
     from kvtierd.settings import check_settings
 
     # The file alone: the environment of this shell is not what the daemon will have.
     settings, problems = check_settings(file, environment={})
-    findings = _errors(problems)
-    return findings if findings or settings is None else _engine_arguments(file, settings)
+    findings = _to_error_findings(problems)
+    return findings if findings or settings is None else _check_engine_arguments(file, settings)
 
 
-def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
-    """Has the engines' options checked by their drivers and the recorded profiles, without probing a host."""
-    from kvtierd.node.assembly import plan_for
-    from kvtierd.plan.engines import ARGUMENT_CODES
+def _check_engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
+    """Returns what the drivers and the recorded profiles find in the engines' options, without probing a host.
+
+    Refusals become errors, and notes become warnings. Skips a node that cannot be planned without its host.
+    """
+    from kvtierd.node.planning.inputs import plan_for
+    from kvtierd.plan.engines.launch import ARGUMENT_CODES
     from kvtierd.plan.inventory import Inventory
     from kvtierd.plugins import load_plugins
 
@@ -155,7 +176,8 @@ def _engine_arguments(file: Path, settings: Settings) -> list[dict[str, Any]]:
     return list(by_message.values())
 
 
-def _memcache(file: Path, kind: str, version: str) -> list[dict[str, Any]]:
+def _check_memcache_file(file: Path, kind: str, version: str) -> list[dict[str, Any]]:
+    """Returns a finding, with its severity, for each problem of the file; empty if all is well."""
     from kvtierd.memcache.conf_files import check_conf_file
 
     return [

@@ -11,7 +11,7 @@ import rich.console
 from rich.segment import Segment, Segments
 from rich.text import Text
 
-from kvtierd.cli.common import for_people, piped_width
+from kvtierd.cli.common import format_for_display, piped_width
 
 GAP = "  "
 _STATE_STYLES = {
@@ -41,7 +41,7 @@ class Console(rich.console.Console):
         super().__init__(stderr=stderr, width=width, markup=False, emoji=False, highlight=False)
 
     def print(self, *objects: Any, **how: Any) -> None:
-        """In a pipe, drops the padding that makes every line of a table as long as its longest."""
+        """Prints the objects; in a pipe, without the trailing spaces that pad a table's lines."""
         if not self.piped:
             super().print(*objects, **how)
             return
@@ -51,11 +51,16 @@ class Console(rich.console.Console):
         super().print(Segments([Segment(text)]), crop=False)
 
     def render_str(self, text: str, **how: Any) -> Text:
-        """Every string that is printed or stands in a table comes through here."""
-        return super().render_str(for_people(text), **how)
+        """Renders a string with control characters escaped and unit ids replaced by names.
+
+        Every string that is printed or stands in a table comes through here.
+        """
+        return super().render_str(format_for_display(text), **how)
 
 
-def keep_showing(read: Callable[[], rich.console.RenderableType], interval_seconds: float) -> None:
+def refresh_until_interrupted(
+    read: Callable[[], rich.console.RenderableType], interval_seconds: float
+) -> None:
     """Shows what ``read`` returns until Ctrl-C: in place on a terminal, otherwise one text after the other."""
     from rich.live import Live
 
@@ -69,28 +74,28 @@ def keep_showing(read: Callable[[], rich.console.RenderableType], interval_secon
             live.update(read())
 
 
-def styled(*parts: str | tuple[str, str], style: str = "") -> Text:
-    """A line or a cell; a part may have a style of its own."""
+def styled_text(*parts: str | tuple[str, str], style: str = "") -> Text:
+    """Joins the parts into one escaped line or cell. A part is a string, or a pair of string and style."""
     pairs = [(part, "") if isinstance(part, str) else part for part in parts]
-    return Text.assemble(*((for_people(text), part_style) for text, part_style in pairs), style=style)
+    return Text.assemble(*((format_for_display(text), part_style) for text, part_style in pairs), style=style)
 
 
 def state_cell(state: str) -> Text:
-    """The state of a tier, unit or worker in its colour."""
-    return styled(state, style=_STATE_STYLES.get(state, ""))
+    """Returns the state of a tier, unit or worker as coloured text."""
+    return styled_text(state, style=_STATE_STYLES.get(state, ""))
 
 
 class FittedTable:
     """A table that does not squeeze its cells. While it is too wide, the ``movable`` columns go below their rows."""
 
     def __init__(self, *columns: str, right: tuple[str, ...] = (), movable: tuple[str, ...] = ()) -> None:
-        self._header = {column: styled((column, "bold")) for column in columns}
+        self._header = {column: styled_text((column, "bold")) for column in columns}
         self._rows: list[dict[str, Text]] = []
-        self._right = right
+        self._right_aligned = right
         self._movable = movable
 
     def add_row(self, *cells: str | Text) -> None:
-        texts = (styled(cell) if isinstance(cell, str) else cell for cell in cells)
+        texts = (styled_text(cell) if isinstance(cell, str) else cell for cell in cells)
         self._rows.append(dict(zip(self._header, texts, strict=True)))
 
     def __rich_console__(
@@ -101,9 +106,9 @@ class FittedTable:
         for column in self._movable:
             if sum(widths.values()) + len(GAP) * (len(widths) - 1) > options.max_width:
                 del widths[column]
-        yield self._line(self._header, widths)
+        yield self._format_row(self._header, widths)
         for row in self._rows:
-            yield self._line(row, widths)
+            yield self._format_row(row, widths)
             moved = [
                 f"{c.lower()}: {t}" for c, t in row.items() if c not in widths and t.plain not in {"", "-"}
             ]
@@ -111,11 +116,11 @@ class FittedTable:
                 for line in Text("; ".join(moved)).wrap(console, max(1, options.max_width - len(GAP))):
                     yield Text(GAP + line.plain.rstrip())
 
-    def _line(self, row: dict[str, Text], widths: dict[str, int]) -> Text:
+    def _format_row(self, row: dict[str, Text], widths: dict[str, int]) -> Text:
         cells = []
         for column, width in widths.items():
             padding = Text(" " * (width - row[column].cell_len))
-            cells.append(padding + row[column] if column in self._right else row[column] + padding)
+            cells.append(padding + row[column] if column in self._right_aligned else row[column] + padding)
         line = Text(GAP).join(cells)
         line.rstrip()
         return line

@@ -23,10 +23,16 @@ if TYPE_CHECKING:
     from kvtierd.checks import Daemon
     from kvtierd.doctor.run import CheckResult
 
-DAEMON_SECONDS = 1.5
+DAEMON_TIMEOUT_SECONDS = 1.5
 # Each of these three tables needs a key for every severity in ``kvtierd.checks.SEVERITIES``.
-_WORDS = {"ok": "ok", "note": "note", "unknown": "?", "warn": "WARN", "fail": "FAIL"}
-_COUNTED = {"ok": "ok", "note": "note{s}", "unknown": "unknown", "warn": "warning{s}", "fail": "failed"}
+_SEVERITY_LABELS = {"ok": "ok", "note": "note", "unknown": "?", "warn": "WARN", "fail": "FAIL"}
+_SEVERITY_NOUNS = {
+    "ok": "ok",
+    "note": "note{s}",
+    "unknown": "unknown",
+    "warn": "warning{s}",
+    "fail": "failed",
+}
 _STYLES = {"ok": "green", "note": "", "unknown": "", "warn": "yellow", "fail": "bold red"}
 
 
@@ -62,15 +68,15 @@ def doctor(
     --known-issues: issues [{id, component, versions, when, severity, handled, title, advice, source}].
     """
     if known_issues:
-        _show_known_issues(as_json)
+        _print_known_issues(as_json)
         return
     from kvtierd.doctor.context import build_context
-    from kvtierd.doctor.registry import all_checks, chosen
-    from kvtierd.doctor.run import examine
+    from kvtierd.doctor.registry import all_checks, select_checks
+    from kvtierd.doctor.run import run_checks
     from kvtierd.plugins import load_plugins
 
     plugins = load_plugins()
-    checks = chosen(all_checks(plugins), only or ())
+    checks = select_checks(all_checks(plugins), only or ())
     file, is_explicit = settings_path(settings)
     context = build_context(
         plugins,
@@ -79,21 +85,21 @@ def doctor(
         settings_file=file if is_explicit or (root == Path("/") and file.exists()) else None,
         confs=tuple(conf or ()),
         engine_argv=tuple(engine or ()),
-        daemon=_ask_daemon(settings) if root == Path("/") else None,
+        daemon=_fetch_daemon_report(settings) if root == Path("/") else None,
     )
-    examined = asyncio.run(examine(context, checks))
+    examined = asyncio.run(run_checks(context, checks))
     bad = any(e.severity == "fail" for e in examined)
     if as_json:
         print_json({"ok": not bad, "checks": [e.as_dict() for e in examined]})
     else:
-        _show(examined, everything=show_all, hints=fix_hints)
+        _print_results(examined, include_passed=show_all, hints=fix_hints)
     sys.stdout.flush()
     if bad:
         raise typer.Exit(1)
 
 
-def _ask_daemon(settings: Path | None) -> Daemon | None:
-    """Status and peers of the local daemon; ``None`` if there is none or it does not answer in time."""
+def _fetch_daemon_report(settings: Path | None) -> Daemon | None:
+    """Returns the local daemon's status and peers; ``None`` if no daemon answers in time."""
     from kvtierd.control.client import ControlClient
     from kvtierd.doctor.context import DaemonReport
     from kvtierd.errors import KvtierError
@@ -102,23 +108,23 @@ def _ask_daemon(settings: Path | None) -> Daemon | None:
         path = socket_path(settings, None)
         if not path.exists():
             return None
-        with ControlClient(path, call_seconds=DAEMON_SECONDS) as client:
+        with ControlClient(path, call_seconds=DAEMON_TIMEOUT_SECONDS) as client:
             return DaemonReport(message_dict(client.status()), message_dict(client.peers()))
     except (KvtierError, OSError):
         return None
 
 
-def _show_known_issues(as_json: bool) -> None:
-    from kvtierd.doctor.known_issues import CONDITIONS, known_issues
+def _print_known_issues(as_json: bool) -> None:
+    from kvtierd.doctor.known_issues import CONDITIONS, load_known_issues
 
-    issues = known_issues()
+    issues = load_known_issues()
     if as_json:
         print_json({"issues": [issue.model_dump() for issue in issues]})
         return
     from rich.console import Group
     from rich.table import Table
 
-    from kvtierd.cli.console import Console, styled
+    from kvtierd.cli.console import Console, styled_text
 
     console = Console()
     table = Table(box=None, pad_edge=False)
@@ -126,38 +132,38 @@ def _show_known_issues(as_json: bool) -> None:
     table.add_column("VERSIONS", max_width=None if console.piped else 17)
     table.add_column("ISSUE", ratio=1)
     for issue in issues:
-        lines = [styled(issue.title, style=_STYLES[issue.severity])]
+        lines = [styled_text(issue.title, style=_STYLES[issue.severity])]
         if issue.when:
-            lines.append(styled(f"if {', '.join(CONDITIONS[word] for word in issue.when)}", style="dim"))
+            lines.append(styled_text(f"if {', '.join(CONDITIONS[word] for word in issue.when)}", style="dim"))
         handled = "; kvtierd works around it" if issue.handled else ""
         lines += [
-            styled(issue.advice),
-            styled(f"{issue.id}, {issue.fix}, {issue.source}{handled}", style="dim"),
-            styled(),
+            styled_text(issue.advice),
+            styled_text(f"{issue.id}, {issue.fix}, {issue.source}{handled}", style="dim"),
+            styled_text(),
         ]
         table.add_row(issue.component, issue.versions.replace(",", ", ") or "all", Group(*lines))
     console.print(table)
     console.print(f"{len(issues)} known issues")
 
 
-def _count(number: int, noun: str) -> str:
+def _format_count(number: int, noun: str) -> str:
     return f"{number} {noun.format(s='' if number == 1 else 's')}"
 
 
-def _show(examined: tuple[CheckResult, ...], *, everything: bool, hints: bool) -> None:
+def _print_results(examined: tuple[CheckResult, ...], *, include_passed: bool, hints: bool) -> None:
     from rich.padding import Padding
 
     from kvtierd.checks import SEVERITIES
-    from kvtierd.cli.console import Console, styled
+    from kvtierd.cli.console import Console, styled_text
 
     console = Console()
     for result in examined:
-        if result.severity == "ok" and not everything:
+        if result.severity == "ok" and not include_passed:
             continue
-        word = f"{_WORDS[result.severity]:<5}"
+        word = f"{_SEVERITY_LABELS[result.severity]:<5}"
         title = f"  {result.check.title}"
         dim = "dim" if result.severity == "ok" else ""
-        console.print(styled((word, _STYLES[result.severity]), (result.check.id, "bold"), (title, dim)))
+        console.print(styled_text((word, _STYLES[result.severity]), (result.check.id, "bold"), (title, dim)))
         console.print(Padding(result.outcome.found, (0, 0, 0, 5), expand=False))
         if hints and result.severity != "ok":
             about = result.as_dict()
@@ -166,7 +172,9 @@ def _show(examined: tuple[CheckResult, ...], *, everything: bool, hints: bool) -
             if not result.from_plugin:
                 console.print(Padding(f"see: {about['doc']}", (0, 0, 0, 5), expand=False))
     counts = Counter(result.severity for result in examined)
-    summary = ", ".join(_count(counts[s], _COUNTED[s]) for s in reversed(SEVERITIES) if counts[s])
-    console.print(f"{_count(len(examined), 'check{s}')}: {summary}")
+    summary = ", ".join(
+        _format_count(counts[s], _SEVERITY_NOUNS[s]) for s in reversed(SEVERITIES) if counts[s]
+    )
+    console.print(f"{_format_count(len(examined), 'check{s}')}: {summary}")
     if not hints and counts.total() > counts["ok"] + counts["note"]:
         console.print("kvtierctl doctor --fix-hints says why each matters and how to fix it")

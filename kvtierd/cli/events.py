@@ -59,7 +59,9 @@ def events(
         last = 0
     with connect(settings, socket) as client:
         if unit or since:
-            stream = _filtered(client, unit or [], start, last=last, follow=follow, cluster=cluster)
+            stream = _stream_matching_events(
+                client, unit or [], start, last=last, follow=follow, cluster=cluster
+            )
         else:
             stream = client.events(last=last, follow=follow, cluster=cluster)
         for event in stream:
@@ -73,7 +75,10 @@ def events(
 
 
 def parse_since(text: str, now_unix_seconds: float) -> float:
-    """Unix seconds from a duration before now, a time of today, or an ISO date; local time unless it has an offset."""
+    """Converts a duration before now, a time of today or an ISO date to Unix seconds.
+
+    A time without an offset is local. Raises ``UsageError`` for any other text.
+    """
     with contextlib.suppress(ValueError):
         return now_unix_seconds - parse_duration(text)
     # A colon this early marks a time without a date. ISO needs two digits for the hour, so 9:30 becomes 09:30.
@@ -87,10 +92,14 @@ def parse_since(text: str, now_unix_seconds: float) -> float:
     raise UsageError(f"--since {text!r} is not a time", hint="write 10m, 48h, 14:30 or '2026-01-31 14:30'")
 
 
-def _filtered(
+def _stream_matching_events(
     client: Any, names: list[str], start_unix_seconds: float, *, last: int, follow: bool, cluster: bool
 ) -> Iterator[Any]:
-    """The last matching events, then new ones. Filters here, since an older daemon would ignore a filter."""
+    """Yields the ``last`` events (0: all) of these units since the start time; with ``follow``, new events too.
+
+    Empty ``names`` match every event, and an unknown name raises. Filters here, since an older daemon would ignore a
+    filter.
+    """
     past = list(client.events(last=0, cluster=cluster))
     ids = set()
     if names:
@@ -100,14 +109,14 @@ def _filtered(
         unit_ids = sorted({e.unit for e in past if e.unit} | {u.id for u in client.status().units})
         ids = {resolve_unit(name, unit_ids) for name in names}
 
-    def matches(event: Any) -> bool:
+    def matches_time_and_unit(event: Any) -> bool:
         return event.at >= start_unix_seconds and (not ids or event.unit in ids)
 
     # A ``last`` of 0 means all events: ``[-0:]`` is the whole list.
-    yield from list(filter(matches, past))[-last:]
+    yield from list(filter(matches_time_and_unit, past))[-last:]
     if follow:
         # The second stream begins with all past events again, so that none is lost between the two calls; those of the
         # first call are skipped. An id alone is no key: each node counts its own, from 1 again if its log is lost.
         past_keys = {(e.node, e.id, e.at) for e in past}
         stream = client.events(last=0, follow=True, cluster=cluster)
-        yield from (e for e in stream if matches(e) and (e.node, e.id, e.at) not in past_keys)
+        yield from (e for e in stream if matches_time_and_unit(e) and (e.node, e.id, e.at) not in past_keys)

@@ -8,8 +8,16 @@ from typing import Annotated, Any
 
 import typer
 
-from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text, settings_path, warn
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    load_selected_settings,
+    print_json,
+    print_text,
+    settings_path,
+    warn,
+)
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.quantities import format_size
 
 
@@ -34,13 +42,17 @@ def hugepages(
     reserve: asked_pages, got_pages, short_pages, page_size_bytes, complete, text; release: given_back_bytes,
     still_in_use_bytes. Exit 1 when fewer pages were granted than asked.
     """
-    loaded = _settings_of_daemon(settings) if action is HugepagesAction.RESERVE else load(settings)
+    loaded = (
+        _load_boot_settings(settings)
+        if action is HugepagesAction.RESERVE
+        else load_selected_settings(settings)
+    )
     if action is HugepagesAction.SHOW:
-        answer, text = _show(loaded)
+        answer, text = _describe_hugepages(loaded)
     elif action is HugepagesAction.RESERVE:
-        answer, text = _reserve(loaded)
+        answer, text = _reserve_hugepages(loaded)
     else:
-        answer, text = _release(loaded)
+        answer, text = _release_hugepages(loaded)
     if as_json:
         print_json(answer)
     else:
@@ -50,24 +62,28 @@ def hugepages(
         raise typer.Exit(1)
 
 
-def _settings_of_daemon(option: Path | None) -> Any:
-    """Returns the settings that a daemon would start with now. During a boot, this runs before the network is up."""
+def _load_boot_settings(option: Path | None) -> Any:
+    """Returns the settings that a daemon would start with now, and warns if they are a fallback.
+
+    During a boot, this runs before the network is up.
+    """
     from kvtierd.rollout.boot_settings import choose_settings
 
     settings, fallback = choose_settings(settings_path(option)[0].absolute(), has_network=False)
     if fallback is not None:
-        warn(f"the settings are not valid: {fallback.mistake}; going by {fallback.which}")
+        warn(f"the settings are not valid: {fallback.mistake}; going by {fallback.description}")
     return settings
 
 
-def _show(settings: Any) -> tuple[dict[str, Any], str]:
-    from kvtierd.host.memory import read_pools
+def _describe_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
+    """Returns the kernel's hugepages and kvtierd's reservations, as fields for --json and as text."""
+    from kvtierd.host.memory import read_hugepage_pools
     from kvtierd.host.view import HostView
-    from kvtierd.node.carry_out import hugepage_manager
+    from kvtierd.node.host_setup import hugepage_manager
 
-    pools = read_pools(HostView())
+    pools = read_hugepage_pools(HostView())
     # A read-only command must not create the state directory.
-    raised = hugepage_manager(settings, warn).raised() if Path(settings.paths.state).is_dir() else ()
+    raised = hugepage_manager(settings, warn).ledger_entries() if Path(settings.paths.state).is_dir() else ()
     answer = {
         "pools": [
             {"page_size_bytes": p.page_size_bytes, "total_pages": p.total_pages, "free_pages": p.free_pages}
@@ -88,14 +104,19 @@ def _show(settings: Any) -> tuple[dict[str, Any], str]:
     return answer, "\n".join(lines) or "this kernel has no hugepages"
 
 
-def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
+def _reserve_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
+    """Plans this host, reserves the planned hugepages, and returns the outcome as JSON fields and as text.
+
+    Reserves nothing on a witness. If a refusal concerns the pages, goes by the last plan while NPUs of that plan are
+    missing, and otherwise raises ``PlanError``.
+    """
     import asyncio
 
     from kvtierd.errors import PlanError
-    from kvtierd.node.carry_out import hugepage_manager
-    from kvtierd.node.early_hugepages import fitting_last_plan, page_refusals
-    from kvtierd.node.host_plan import plan_this_host
-    from kvtierd.node.witness import is_witness
+    from kvtierd.node.host_setup import hugepage_manager
+    from kvtierd.node.joining.witness import is_witness
+    from kvtierd.node.planning.early_hugepages import load_plan_for_early_pages, page_refusals
+    from kvtierd.node.planning.host_plan import plan_this_host
     from kvtierd.plugins import load_plugins
 
     plan, inventory = asyncio.run(plan_this_host(settings, load_plugins()))
@@ -103,7 +124,7 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
     stopping = () if witness else page_refusals(plan)
     if stopping:
         # During boot the driver may not list all NPUs yet. A last plan is returned only if some of its NPUs are missing.
-        last = asyncio.run(fitting_last_plan(settings, inventory))
+        last = asyncio.run(load_plan_for_early_pages(settings, inventory))
         if last is None:
             raise PlanError(stopping[0].message, hint=stopping[0].hint, code="plan.refused")
         warn(f"npu-smi lists {plan.dies} of {last.dies} NPUs so far: going by the last plan")
@@ -116,26 +137,27 @@ def _reserve(settings: Any) -> tuple[dict[str, Any], str]:
             "complete": True,
         }, "the plan needs no hugepages"
     Path(settings.paths.state).mkdir(parents=True, exist_ok=True)
-    if_interrupted(
+    set_interrupt_notice(
         "some of the pages may be reserved", "kvtierctl hugepages reserve; or release, to give them back"
     )
     report = hugepage_manager(settings, warn).reserve(plan.hugepages)
-    text = report.text(plan.pool.dram_bytes_per_provider or None)
+    text = report.describe(plan.pool.dram_bytes_per_provider or None)
     return {
         "asked_pages": report.asked_pages,
         "got_pages": report.got_pages,
         "short_pages": report.short_pages,
         "page_size_bytes": report.page_size_bytes,
-        "complete": report.complete,
+        "complete": report.is_complete,
         "text": text,
     }, text
 
 
-def _release(settings: Any) -> tuple[dict[str, Any], str]:
-    from kvtierd.node.carry_out import hugepage_manager
+def _release_hugepages(settings: Any) -> tuple[dict[str, Any], str]:
+    """Releases the hugepages that kvtierd reserved, and returns the outcome as JSON fields and as text."""
+    from kvtierd.node.host_setup import hugepage_manager
 
     if not Path(settings.paths.state).is_dir():
         return {"given_back_bytes": 0, "still_in_use_bytes": 0}, "kvtierd has reserved nothing here"
-    if_interrupted("some of the pages may still be reserved", "kvtierctl hugepages release")
+    set_interrupt_notice("some of the pages may still be reserved", "kvtierctl hugepages release")
     report = hugepage_manager(settings, warn).release()
-    return report.model_dump(), report.text()
+    return report.model_dump(), report.describe()

@@ -17,8 +17,8 @@ from kvtierd.errors import KvtierError
 if TYPE_CHECKING:
     from kvtierd.importing.differences import Difference
     from kvtierd.importing.engine import EngineTable
-    from kvtierd.importing.found import FoundEngine, StartsEngine
-    from kvtierd.importing.result import ImportResult
+    from kvtierd.importing.found_engine import FoundEngine, StartsEngine
+    from kvtierd.importing.importer import ImportResult
 
 DEFAULT_OUTPUT = Path("/etc/kvtierd/conf.d/imported.toml")
 MAX_SHOWN_CHARS = 100
@@ -68,33 +68,35 @@ def import_engines(
     engines [{name, source, remarks, differences [{kind, name, old, new, reason}]}]. Secrets are ***.
     """
     from kvtierd.base.secrets.redact import Redactor, secrets_in
-    from kvtierd.importing.toml_text import toml_text
+    from kvtierd.importing.toml_text import format_settings_toml
 
-    result = _import(
+    result = _find_and_convert_engines(
         files or (),
         script_arguments or (),
         (output or DEFAULT_OUTPUT).absolute(),
         inventory,
         keep_store=keep_store,
     )
-    text = toml_text(result.tables)
-    written = _write(output.absolute(), text, result) if output else []
+    text = format_settings_toml(result.tables)
+    written = _write_settings_and_secrets(output.absolute(), text, result) if output else []
     redact = Redactor(s for e in result.engines for s in secrets_in((e.found.argv, dict(e.found.env))))
     refusals = result.plan.refusals if result.has_npus else ()
     if as_json:
-        print_json(redact(_as_json(result, text, written) | {"refusals": [r.model_dump() for r in refusals]}))
+        print_json(
+            redact(_result_as_json(result, text, written) | {"refusals": [r.model_dump() for r in refusals]})
+        )
     else:
         if not output:
             print_raw(text)
         # As comments, so that the whole output is a settings file.
         print_text(
-            *(f"# {' '.join(redact(line).splitlines())}".rstrip() for line in _report(result, written))
+            *(f"# {' '.join(redact(line).splitlines())}".rstrip() for line in _report_lines(result, written))
         )
     if refusals:
         raise typer.Exit(1)
 
 
-def _import(
+def _find_and_convert_engines(
     files: Sequence[Path],
     script_arguments: Sequence[str],
     output: Path,
@@ -102,12 +104,18 @@ def _import(
     *,
     keep_store: bool,
 ) -> ImportResult:
+    """Converts the engines that the files start, or without files the running engines, to settings in memory.
+
+    Without ``inventory``, probes this host and the engines' interpreters or images, and raises if that is not safe.
+    ``output`` only gives the directory for the paths of secret files. Raises for ``script_arguments`` without
+    ``files``.
+    """
     from kvtierd.command_lines.imported import EngineCommand
-    from kvtierd.importing.result import import_engines as convert
-    from kvtierd.importing.rights import check_can_be_asked
+    from kvtierd.importing.importer import import_engines as convert
+    from kvtierd.importing.rights import check_safe_to_probe
     from kvtierd.importing.script_arguments import arguments_error, split_arguments
-    from kvtierd.importing.scripts import engines_in_files
-    from kvtierd.node.assembly import inventory_of_this_host, read_inventory
+    from kvtierd.importing.scripts import find_engines_in_files
+    from kvtierd.node.planning.inputs import inventory_of_this_host, read_inventory
     from kvtierd.plugins import load_plugins
 
     if script_arguments and not files:
@@ -115,7 +123,7 @@ def _import(
     argument_lists = [split_arguments(text) for text in script_arguments]
     plugins = load_plugins()
 
-    def starts_engine(argv: tuple[str, ...]) -> bool:
+    def is_engine_command(argv: tuple[str, ...]) -> bool:
         try:
             return any(driver.import_command(EngineCommand(argv=argv)) for driver in plugins.bounded.values())
         except ValueError:  # it is one; converting it will say what is wrong
@@ -125,12 +133,12 @@ def _import(
     meta_conf = ""
     remarks: list[str] = []
     if files:
-        engines = engines_in_files(files, starts_engine, argument_lists)
+        engines = find_engines_in_files(files, is_engine_command, argument_lists)
     else:
-        engines, node, meta_conf = _running(starts_engine, remarks)
+        engines, node, meta_conf = _find_running_engines(is_engine_command, remarks)
     if inventory is None:
         for engine in engines:
-            check_can_be_asked(engine)
+            check_safe_to_probe(engine)
     result = convert(
         engines,
         plugins,
@@ -146,20 +154,28 @@ def _import(
     return result
 
 
-def _running(
+def _find_running_engines(
     starts_engine: StartsEngine, remarks: list[str]
 ) -> tuple[list[FoundEngine], dict[str, Any], str]:
-    """The engines that run here, the keys of ``[node]`` that they need, and the text of their MetaService's file."""
+    """Returns the engines that run here, the ``[node]`` settings they need, and their MetaService's conf text.
+
+    Skips kvtierd's own engines, and raises ``KvtierError`` if no other runs. May append to ``remarks``.
+    """
     from kvtierd.doctor.processes import read_processes
     from kvtierd.host.view import HostView
-    from kvtierd.importing.processes import CLIENTS, add_possible_holders, running_engines, running_meta_conf
+    from kvtierd.importing.processes import (
+        CLIENTS,
+        find_running_engines,
+        read_running_meta_conf,
+        with_possible_holders,
+    )
     from kvtierd.settings.model import PathsSettings
-    from kvtierd.units.owned import owned_pids
+    from kvtierd.units.ownership.owned_pids import owned_pids
 
     view = HostView()
     ours = owned_pids(Path(PathsSettings().runtime))
     processes = read_processes(view)
-    engines, client = running_engines(processes, starts_engine, view, ours)
+    engines, client = find_running_engines(processes, starts_engine, view, ours)
     if not engines:
         raise KvtierError(
             "no engine runs on this host but those of kvtierd",
@@ -167,28 +183,35 @@ def _running(
             code="import.no-engine",
         )
     others = [process for process in processes.values() if process.pid not in ours]
-    meta_conf = running_meta_conf(others, engines, view, remarks)
+    meta_conf = read_running_meta_conf(others, engines, view, remarks)
     # The first client is the default of [node] container_client, and need not be written.
     node = {} if client == CLIENTS[0] else {"container_client": client}
-    return add_possible_holders(engines, others, view), node, meta_conf
+    return with_possible_holders(engines, others, view), node, meta_conf
 
 
-def _write(output: Path, text: str, result: ImportResult) -> list[str]:
-    """Writes the settings and the secrets, all or none, and returns their paths."""
-    from kvtierd.importing.rights import is_private
-    from kvtierd.importing.toml_text import toml_text
+def _write_settings_and_secrets(output: Path, text: str, result: ImportResult) -> list[str]:
+    """Writes the settings and the secrets, all or none, and returns their paths.
+
+    Overwrites nothing: raises ``KvtierError`` if a file exists or cannot be written.
+    """
+    from kvtierd.importing.rights import has_private_source as is_private
+    from kvtierd.importing.toml_text import format_settings_toml
     from kvtierd.settings.sources import DROP_IN_DIRECTORY
 
     files: dict[Path, tuple[str, int, tuple[int, int] | None]] = {}  # path -> content, mode, owner
     for engine in result.engines:
-        owner = _owner_of_secrets(engine) if engine.secret_files else None
+        owner = _choose_secrets_owner(engine) if engine.secret_files else None
         for name, secret in engine.secret_files.items():
             files[Path(name)] = (f"{secret}\n", 0o600, owner)
     if secrets := [{"name": e.table["name"], **e.secrets} for e in result.engines if e.secrets]:
         directory = (
             output.parent if output.parent.name == DROP_IN_DIRECTORY else output.parent / DROP_IN_DIRECTORY
         )
-        files[directory / f"{output.stem}_secrets.toml"] = (toml_text({"engine": secrets}), 0o600, None)
+        files[directory / f"{output.stem}_secrets.toml"] = (
+            format_settings_toml({"engine": secrets}),
+            0o600,
+            None,
+        )
     # Not every secret in a private source can be recognised.
     has_private_source = any(is_private(engine.found) for engine in result.engines)
     # The settings are written last, so that they never exist without their secrets.
@@ -217,23 +240,27 @@ def _write(output: Path, text: str, result: ImportResult) -> list[str]:
     return [str(path) for path in reversed(created)]
 
 
-def _owner_of_secrets(engine: EngineTable) -> tuple[int, int] | None:
-    """The uid and gid for the files that the engine must read; ``None``, with a remark if needed, for the caller's."""
-    from kvtierd.importing.meta import user_inside
-    from kvtierd.importing.rights import account_of
+def _choose_secrets_owner(engine: EngineTable) -> tuple[int, int] | None:
+    """Returns the uid and gid for the secret files that the engine must read; ``None`` keeps the caller's.
 
-    inside = user_inside(engine.table)
+    Appends to ``engine.remarks`` if the operator has to change the owner.
+    """
+    from kvtierd.importing.meta import container_user_of
+    from kvtierd.importing.rights import find_engine_account
+
+    inside = container_user_of(engine.table)
     if os.geteuid() == 0:
         if inside.isdecimal() and int(inside) < MAX_UID:
             return int(inside), 0
-        if not inside and (account := account_of(engine.found)):
+        if not inside and (account := find_engine_account(engine.found)):
             return account.owner
     if user := inside or engine.found.user:
         engine.remarks.append(f"make its user {user} the owner of {', '.join(engine.secret_files)}")
     return None
 
 
-def _as_json(result: ImportResult, text: str, written: list[str]) -> dict[str, Any]:
+def _result_as_json(result: ImportResult, text: str, written: list[str]) -> dict[str, Any]:
+    """Returns the fields for --json, without the refusals and with secrets not yet redacted."""
     engines = [
         {
             "name": name,
@@ -246,11 +273,13 @@ def _as_json(result: ImportResult, text: str, written: list[str]) -> dict[str, A
     return {"settings": text, "written": written, "remarks": result.remarks, "engines": engines}
 
 
-def _report(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
+def _report_lines(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
     for engine, (name, differences) in zip(result.engines, result.differences.items(), strict=True):
         yield f"Engine {name} is {engine.found.where}. What kvtierd adds (+), drops (-) or changes (~):"
         for reason in dict.fromkeys(difference.reason for difference in differences):
-            yield from (f"  {line}" for line in _lines([d for d in differences if d.reason == reason]))
+            yield from (
+                f"  {line}" for line in _format_differences([d for d in differences if d.reason == reason])
+            )
             yield f"      why: {reason}"
         yield from (f"  note: {remark}" for remark in engine.remarks)
         yield ""
@@ -265,11 +294,11 @@ def _report(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
         yield from (f"REFUSED: {refusal.message}", f"      do: {refusal.hint or 'correct the settings'}")
     if written:
         yield f"Written: {', '.join(written)}"
-    yield from _next_steps(result, written)
+    yield from _next_step_lines(result, written)
 
 
-def _next_steps(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
-    from kvtierd.importing.result import gets_pool
+def _next_step_lines(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
+    from kvtierd.importing.importer import is_pool_user
 
     if result.has_npus and result.plan.refusals:
         yield "Next: correct what is REFUSED, and leave the old engine running until then."
@@ -288,26 +317,27 @@ def _next_steps(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
         yield f"Stop what is left of the old engine{others}. Then:"
     else:
         yield f"Next: stop the old engine{others}, and disable any unit that starts them. Then:"
-    if any(gets_pool(engine, result.plan) for engine in result.engines):
+    if any(is_pool_user(engine, result.plan) for engine in result.engines):
         yield "  kvtierctl trial"
     yield "  systemctl enable --now kvtierd"
     for engine in result.engines:
-        option = "--yes" if gets_pool(engine, result.plan) else "--answer-only"
+        option = "--yes" if is_pool_user(engine, result.plan) else "--answer-only"
         yield f"  kvtierctl verify {engine.table['name']} {option} --wait"
 
 
-def _lines(differences: Sequence[Difference]) -> Iterator[str]:
-    """A line for each difference; many added variables share one."""
+def _format_differences(differences: Sequence[Difference]) -> Iterator[str]:
+    """Yields a line for each difference. More than three added variables share one line."""
     added = [d.name for d in differences if d.kind == "variable" and d.old is None]
     summed_up = added if len(added) > 3 else []
     if summed_up:
         yield f"+ {', '.join(summed_up)}"
     for difference in differences:
         if difference.name not in summed_up:
-            yield _line(difference)
+            yield _format_difference(difference)
 
 
-def _line(difference: Difference) -> str:
+def _format_difference(difference: Difference) -> str:
+    """Returns one line with long values cut; for a changed search path, only the count of added directories."""
     old = difference.old
     new = difference.new
     if difference.name.endswith("PATH") and old and new and ":" in new:  # too long to compare by eye
@@ -315,13 +345,13 @@ def _line(difference: Difference) -> str:
         return f"~ {difference.name} gains {len(gained)} directories; --json has them"
     name = f"--{difference.name} " if difference.kind == "option" else f"{difference.name}="
     if old is None:
-        return f"+ {name}{_shortened(new)}"
+        return f"+ {name}{_truncate_value(new)}"
     if new is None:
-        return f"- {name}{_shortened(old)}"
-    return f"~ {name}{_shortened(old)} -> {_shortened(new)}"
+        return f"- {name}{_truncate_value(old)}"
+    return f"~ {name}{_truncate_value(old)} -> {_truncate_value(new)}"
 
 
-def _shortened(value: str | None) -> str | None:
+def _truncate_value(value: str | None) -> str | None:
     if value is None or len(value) <= MAX_SHOWN_CHARS:
         return value
     return f"{value[:MAX_SHOWN_CHARS]}..."

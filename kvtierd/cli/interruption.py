@@ -4,21 +4,24 @@ from __future__ import annotations
 
 from kvtierd.cli.common import print_text
 
-_lines: list[str] = []
+_notice_lines: list[str] = []
 
 
-def if_interrupted(remains: str, hint: str = "") -> None:
-    """Sets what Ctrl-C leaves from now on. A verb calls this before each step that changes something."""
-    _lines[:] = [f"kvtierctl: interrupted: {remains}"]
+def set_interrupt_notice(remains: str, hint: str = "") -> None:
+    """Sets the message to print after Ctrl-C: what remains, and what to do.
+
+    A verb calls this before each step that changes something.
+    """
+    _notice_lines[:] = [f"kvtierctl: interrupted: {remains}"]
     if hint:
-        _lines.append(f"  do:  {hint}")
+        _notice_lines.append(f"  do:  {hint}")
 
 
-def report_interruption() -> None:
-    """Prints what ``if_interrupted`` has set last; nothing for a verb that only reads."""
-    if _lines:
-        print_text("", *_lines, error=True)  # the terminal has left ^C on the present line
+def print_interrupt_notice() -> None:
+    """Prints on stderr what ``set_interrupt_notice`` has set last; nothing for a verb that only reads."""
+    if _notice_lines:
+        print_text("", *_notice_lines, error=True)  # the terminal has left ^C on the present line
 
 
-def forget_interruption() -> None:
-    _lines.clear()
+def clear_interrupt_notice() -> None:
+    _notice_lines.clear()

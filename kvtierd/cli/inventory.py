@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvtierd.cli.common import JsonOption, SettingsOption, load, print_raw, print_text, settings_path
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    load_selected_settings,
+    print_raw,
+    print_text,
+    settings_path,
+)
 from kvtierd.quantities import format_size
 
 if TYPE_CHECKING:
@@ -27,28 +34,33 @@ def inventory(
     """
     import asyncio
 
-    host = asyncio.run(_take(settings, [str(p) for p in python or ()]))
+    host = asyncio.run(_take_host_inventory(settings, [str(p) for p in python or ()]))
     if as_json:
         print_raw(host.model_dump_json(indent=2))
         return
-    _print(host)
+    _print_inventory(host)
 
 
-async def _take(settings: Path | None, pythons: list[str]) -> Inventory:
+async def _take_host_inventory(settings: Path | None, pythons: list[str]) -> Inventory:
+    """Probes this host, with the interpreters that the settings name.
+
+    Ignores the settings if ``pythons`` are given, or if no file is named and the default file is missing. Then probes
+    ``pythons``, or else this interpreter.
+    """
     import sys
 
     from kvtierd.host.inventory import take_inventory
     from kvtierd.host.view import HostView
-    from kvtierd.node.assembly import inventory_of_this_host
+    from kvtierd.node.planning.inputs import inventory_of_this_host
     from kvtierd.plugins import load_plugins
 
     file, is_explicit = settings_path(settings)
     if pythons or not (is_explicit or file.exists()):
         return await take_inventory(HostView(), python=pythons or [sys.executable])
-    return await inventory_of_this_host(load(settings), load_plugins())
+    return await inventory_of_this_host(load_selected_settings(settings), load_plugins())
 
 
-def _print(host: Inventory) -> None:
+def _print_inventory(host: Inventory) -> None:
     print_text(f"host       {host.hostname} ({host.machine}, kernel {host.kernel})")
     print_text(
         f"memory     {format_size(host.memory_total_bytes)},"

@@ -22,7 +22,7 @@ from kvtierd.cli.common import (
     print_text,
     settings_path,
 )
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.cluster.certificates.bundle import NodeBundle
 from kvtierd.errors import ClusterError, HostError
 from kvtierd.host.view import SystemRunner
@@ -67,29 +67,29 @@ def join(
     files = {target.name: bundle.settings} | {
         f"{DROP_IN_DIRECTORY}/{n}": t for n, t in bundle.drop_ins.items()
     }
-    wanted = _settings_with(target, files)
+    wanted = _preview_settings(target, files)
     if not force:
-        _refuse_to_replace(target, bundle, wanted)
+        _check_settings_replaceable(target, bundle, wanted)
     trusted_by = bundle.check(wanted, ask_peers=True)
     tls = wanted.cluster.tls
     contents = {target.parent / name: text for name, text in files.items()}
     contents |= {Path(tls.ca): bundle.ca, Path(tls.key): bundle.key, Path(tls.cert): bundle.certificate}
     # The first change to this host: checks belong above. Nothing is replaced until all copies are made.
-    if_interrupted(
+    set_interrupt_notice(
         "this host may have only a part of the bundle, or its kvtierd may not run yet",
         "run the same command again",
     )
-    saved = [_keep_copy(path) for path, text in contents.items() if _differs(path, text)]
+    saved = [_back_up_file(path) for path, text in contents.items() if _has_other_content(path, text)]
     bundle.install_certificates(tls)
     # In ``bundle.private``, the empty name stands for the main settings file.
     private = {f"{DROP_IN_DIRECTORY}/{name}" if name else target.name for name in bundle.private}
     for name, text in files.items():
-        _install(target.parent / name, text, private=name in private)
+        _write_if_changed(target.parent / name, text, private=name in private)
     # kvtierd.service reads only the default settings file.
     started = start and target == DEFAULT_SETTINGS
     if started:
         for verb in ("enable", "restart"):
-            _systemctl(verb)
+            _run_systemctl(verb)
     if as_json:
         print_json(
             {
@@ -118,8 +118,11 @@ def join(
     )
 
 
-def _settings_with(target: Path, files: dict[str, str]) -> Settings:
-    """The settings that this host would have with these files. Raises ``InvalidSettingsError``."""
+def _preview_settings(target: Path, files: dict[str, str]) -> Settings:
+    """Returns the settings that this host would have with these files. Raises ``InvalidSettingsError``.
+
+    ``files`` maps paths relative to ``target``'s directory to texts. The host's other drop-ins count too.
+    """
     with tempfile.TemporaryDirectory(prefix="kvtierd-join-") as name:
         directory = Path(name)
         (directory / DROP_IN_DIRECTORY).mkdir()
@@ -130,25 +133,30 @@ def _settings_with(target: Path, files: dict[str, str]) -> Settings:
         return load_settings(directory / target.name)
 
 
-def _refuse_to_replace(target: Path, bundle: NodeBundle, wanted: Settings) -> None:
-    """Raises ``ClusterError`` if the host has settings of its own, unlike the file that the package brings."""
+def _check_settings_replaceable(target: Path, bundle: NodeBundle, wanted: Settings) -> None:
+    """Raises ``ClusterError`` if the host's settings differ from the bundle's and have engines, peers or mistakes.
+
+    Also raises if a drop-in differs from the bundle's of that name. The file that the package brings passes.
+    """
     present, problems = check_settings(target)
     if present is None:
         # A join that was interrupted leaves the bundle's own file, perhaps without the drop-ins that make it valid.
-        if _differs(target, bundle.settings or "") and not _is_dispensable(target):
-            raise _settings_exist(f"{target} has settings that cannot be read", why=problems[0].message)
+        if _has_other_content(target, bundle.settings or "") and not _is_dispensable(target):
+            raise _settings_exist_error(f"{target} has settings that cannot be read", why=problems[0].message)
     elif present != wanted and (present.engine or present.cluster.peers):
         if present.cluster.peers:
             bundle.check_cluster(present)
-        raise _settings_exist(f"{target} has other settings than the bundle")
+        raise _settings_exist_error(f"{target} has other settings than the bundle")
     for name, text in bundle.drop_ins.items():
         drop_in = target.parent / DROP_IN_DIRECTORY / name
-        if _differs(drop_in, text):
-            raise _settings_exist(f"{drop_in} has other settings than the bundle's drop-in of that name")
+        if _has_other_content(drop_in, text):
+            raise _settings_exist_error(
+                f"{drop_in} has other settings than the bundle's drop-in of that name"
+            )
 
 
 def _is_dispensable(file: Path) -> bool:
-    """Whether a settings file, without its drop-ins, has no mistake, no engine and no peers."""
+    """Returns whether a settings file, without the drop-ins, has no mistake, no engine and no peers."""
     _, problems = check_drop_in(file)
     if problems:
         return False
@@ -156,7 +164,7 @@ def _is_dispensable(file: Path) -> bool:
     return not tables.get("engine") and not tables.get("cluster", {}).get("peers")
 
 
-def _settings_exist(what: str, why: str = "") -> ClusterError:
+def _settings_exist_error(what: str, why: str = "") -> ClusterError:
     return ClusterError(
         f"{what}; nothing was changed",
         why=why,
@@ -165,8 +173,8 @@ def _settings_exist(what: str, why: str = "") -> ClusterError:
     )
 
 
-def _read(path: Path) -> bytes | None:
-    """The content of a file that may be replaced; ``None`` if there is none."""
+def _read_if_exists(path: Path) -> bytes | None:
+    """Returns the file's content, or ``None`` if the file is missing. Raises ``HostError`` if it is unreadable."""
     try:
         with open(path, "rb", opener=opener) as file:
             return file.read()
@@ -180,36 +188,40 @@ def _read(path: Path) -> bytes | None:
         ) from None
 
 
-def _differs(path: Path, text: str) -> bool:
-    """Whether the file exists with another content."""
-    return _read(path) not in {None, text.encode()}
+def _has_other_content(path: Path, text: str) -> bool:
+    """Returns whether the file exists and differs from ``text``."""
+    return _read_if_exists(path) not in {None, text.encode()}
 
 
-def _keep_copy(path: Path) -> str:
+def _back_up_file(path: Path) -> str:
     """Copies the file to FILE.before-join, and returns that path. The copy of an earlier join gets a number."""
     backup = Path(f"{path}{SAVED_SUFFIX}")
-    if _read(backup) not in {None, _read(path)}:
+    if _read_if_exists(backup) not in {None, _read_if_exists(path)}:
         numbered = (Path(f"{backup}.{number}") for number in itertools.count(1))
-        _copy(backup, next(name for name in numbered if not name.exists()))
-    _copy(path, backup)
+        _copy_file(backup, next(name for name in numbered if not name.exists()))
+    _copy_file(path, backup)
     return str(backup)
 
 
-def _copy(source: Path, destination: Path) -> None:
-    """The copy is as private as the original."""
+def _copy_file(source: Path, destination: Path) -> None:
+    """Copies the file atomically with its mode and, as root, its owner, so that the copy is as private."""
     status = source.stat()
     owner = (status.st_uid, status.st_gid) if os.geteuid() == 0 else None
-    write_atomic(destination, _read(source) or b"", mode=status.st_mode & 0o777, owner=owner)
+    write_atomic(destination, _read_if_exists(source) or b"", mode=status.st_mode & 0o777, owner=owner)
 
 
-def _install(path: Path, text: str, *, private: bool) -> None:
-    """Writes the file unless it has this text. It keeps its mode, or gets 0600 if ``private``."""
-    if _read(path) != text.encode():
+def _write_if_changed(path: Path, text: str, *, private: bool) -> None:
+    """Writes the file unless it already has this text.
+
+    Only a written file gets mode 0600 if ``private``. Otherwise the mode stays, and is 0644 for a new file.
+    """
+    if _read_if_exists(path) != text.encode():
         mode = path.stat().st_mode & 0o777 if path.exists() else 0o644
         write_atomic(path, text.encode(), mode=0o600 if private else mode)
 
 
-def _systemctl(verb: str) -> None:
+def _run_systemctl(verb: str) -> None:
+    """Runs ``systemctl VERB kvtierd.service``, and raises ``HostError`` if that fails."""
     argv = ("systemctl", verb, "kvtierd.service")
     result = asyncio.run(SystemRunner().run(argv, timeout_seconds=SYSTEMCTL_SECONDS))
     if result.code != 0:

@@ -15,7 +15,7 @@ from kvtierd.cli.common import (
     print_text,
 )
 from kvtierd.cli.completion import EngineArgument
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.control.messages import message_dict
 
 l3_app = typer.Typer(
@@ -47,7 +47,7 @@ def detach(
 
     JSON: unit, on, seconds, note.
     """
-    _switch(unit, settings, socket, deadline, as_json, on=False)
+    _switch_l3_and_print(unit, settings, socket, deadline, as_json, on=False)
 
 
 @l3_app.command()
@@ -62,13 +62,18 @@ def attach(
 
     JSON: as detach.
     """
-    _switch(unit, settings, socket, deadline, as_json, on=True)
+    _switch_l3_and_print(unit, settings, socket, deadline, as_json, on=True)
 
 
-def _switch(unit: str, settings: Any, socket: Any, deadline: float, as_json: bool, *, on: bool) -> None:
+def _switch_l3_and_print(
+    unit: str, settings: Any, socket: Any, deadline: float, as_json: bool, *, on: bool
+) -> None:
+    """Attaches or detaches the engine's L3. ``deadline`` is the seconds to wait for the engine to be idle."""
     with connect(settings, socket) as client:
         action = "attaching" if on else "detaching"
-        if_interrupted(f"kvtierd goes on {action} the L3 of {unit}", f"kvtierctl why {unit} shows the result")
+        set_interrupt_notice(
+            f"kvtierd goes on {action} the L3 of {unit}", f"kvtierctl why {unit} shows the result"
+        )
         reply = client.switch_l3(unit, on=on, wait_seconds=deadline)
     if as_json:
         print_json(message_dict(reply))

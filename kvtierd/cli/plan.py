@@ -10,8 +10,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvtierd.base.wording import merged_notes, unit_name
-from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_quoted, print_text
+from kvtierd.base.wording import merge_engine_notes, unit_name
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    load_selected_settings,
+    print_json,
+    print_quoted,
+    print_text,
+)
 from kvtierd.cli.completion import node_names
 from kvtierd.errors import HostError
 from kvtierd.quantities import format_duration, format_size
@@ -41,13 +48,13 @@ ScriptsOption = Annotated[
 
 
 # A text for every ``means`` that a client in ``NodePlan.direct`` can have.
-MEANS = {
+MASTER_CHANGE_TEXTS = {
     "conf": "its file is rewritten",
     "alias": "the host name is pointed at the new master",
     "restart": "it is restarted",
 }
-# A text for every result of ``kvtierd.plan.pool_wait.after_wait``.
-AFTER_WAIT = {
+# A text for every result of ``kvtierd.plan.engines.pool_wait.action_after_wait``.
+AFTER_WAIT_TEXTS = {
     "start": "waits {limit} for the pool, then starts",
     "join": "waits {limit} for the pool, then serves without it and joins it later",
     "restart": "waits {limit} for the pool, then serves without it and is restarted when it is ready",
@@ -72,21 +79,21 @@ def plan(
     without endpoints; tls (paths of MemCache's own TLS, no keys); notes and refusals [{code, message}]. Secrets are ***.
     With --scripts: directory, files, left_out (the settings that have no plain form) and notes.
     """
-    from kvtierd.node.open_programs import with_program_warnings
+    from kvtierd.node.planning.writable_programs import with_program_warnings
     from kvtierd.plugins import load_plugins
 
-    loaded = load(settings)
+    loaded = load_selected_settings(settings)
     plugins = load_plugins()
     if scripts is not None:
         from kvtierd.plain.export import export_scripts
 
-        recorded = _read_recorded(inventory, loaded) if inventory else None
+        recorded = _read_recorded_inventory(inventory, loaded) if inventory else None
         written = export_scripts(loaded, plugins, scripts, recorded, node)
-        _print_scripts(written, has_pool=loaded.has_pool, as_json=as_json)
+        _print_export_summary(written, has_pool=loaded.has_pool, as_json=as_json)
         return
     # ``shown`` hides the secrets, so print only its result.
-    node_plan = with_program_warnings(_make(loaded, plugins, inventory, node)).shown()
-    waits = _engine_waits(node_plan, loaded, plugins)
+    node_plan = with_program_warnings(_make_plan(loaded, plugins, inventory, node)).shown()
+    waits = _engine_pool_waits(node_plan, loaded, plugins)
     if as_json:
         print_json(node_plan.model_dump(mode="json") | {"engine_waits": waits})
     else:
@@ -95,16 +102,18 @@ def plan(
         raise typer.Exit(1)
 
 
-def _read_recorded(inventory: Path, loaded: Settings) -> Inventory:
+def _read_recorded_inventory(inventory: Path, loaded: Settings) -> Inventory:
+    """Reads the inventory file, and adds the engines' option files from this host."""
     import asyncio
 
-    from kvtierd.node.assembly import read_inventory
-    from kvtierd.node.option_files import with_option_files
+    from kvtierd.node.planning.inputs import read_inventory
+    from kvtierd.node.planning.option_files import with_option_files
 
     return asyncio.run(with_option_files(read_inventory(inventory), loaded))
 
 
-def _print_scripts(written: ScriptDirectory, *, has_pool: bool, as_json: bool) -> None:
+def _print_export_summary(written: ScriptDirectory, *, has_pool: bool, as_json: bool) -> None:
+    """Prints what was written and left out. ``has_pool`` only adds a warning about wrong KV to the text."""
     names = [os.path.relpath(file.path, written.path) for file in written.files]
     if as_json:
         print_json(
@@ -123,15 +132,18 @@ def _print_scripts(written: ScriptDirectory, *, has_pool: bool, as_json: bool) -
     print_text("next       Read README.md there. Nothing was started or stopped.")
 
 
-def _engine_waits(node_plan: NodePlan, loaded: Settings, plugins: PluginSet) -> list[dict[str, Any]]:
-    from kvtierd.plan.pool_wait import after_wait, wait_seconds
+def _engine_pool_waits(node_plan: NodePlan, loaded: Settings, plugins: PluginSet) -> list[dict[str, Any]]:
+    """Returns, for each engine, how long a start waits for the pool and what follows; empty without a pool."""
+    from kvtierd.plan.engines.pool_wait import action_after_wait, pool_wait_seconds
 
     endpoint = loaded.meta.endpoint == "relay"
     return [
         {
             "unit": unit.id,
-            "seconds": wait_seconds(loaded, node_plan),
-            "then": after_wait(unit, loaded, plugins.drivers.get(unit.plugin or ""), endpoint=endpoint),
+            "seconds": pool_wait_seconds(loaded, node_plan),
+            "then": action_after_wait(
+                unit, loaded, plugins.drivers.get(unit.plugin or ""), endpoint=endpoint
+            ),
         }
         for unit in node_plan.units
         if unit.kind == "engine" and loaded.has_pool
@@ -139,9 +151,9 @@ def _engine_waits(node_plan: NodePlan, loaded: Settings, plugins: PluginSet) -> 
 
 
 def _daemon_ports(node_plan: NodePlan, loaded: Settings) -> list[PortUse]:
-    """The ports that the settings fix beside those of the plan: the exporter's and the cluster's."""
-    from kvtierd.plan.addresses import node_address
+    """Returns the ports that the settings fix outside the plan: the exporter's and the cluster's."""
     from kvtierd.plan.model import PortUse
+    from kvtierd.plan.network.addresses import node_address
     from kvtierd.plan.units import ENDPOINT_ID
 
     uses = []
@@ -162,14 +174,18 @@ def _daemon_ports(node_plan: NodePlan, loaded: Settings) -> list[PortUse]:
     return uses
 
 
-def _make(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: str | None) -> NodePlan:
+def _make_plan(loaded: Settings, plugins: PluginSet, inventory: Path | None, node: str | None) -> NodePlan:
+    """Plans for the recorded ``inventory``, or else probes and plans this host.
+
+    Without ``inventory`` and ``node``, adds what apply would refuse on this host.
+    """
     import asyncio
 
-    from kvtierd.node.assembly import plan_for
+    from kvtierd.node.planning.inputs import plan_for
 
     if inventory is not None:
-        return plan_for(loaded, _read_recorded(inventory, loaded), plugins, node=node)
-    from kvtierd.node.host_plan import plan_this_host
+        return plan_for(loaded, _read_recorded_inventory(inventory, loaded), plugins, node=node)
+    from kvtierd.node.planning.host_plan import plan_this_host
 
     node_plan, found = asyncio.run(plan_this_host(loaded, plugins, node=node))
     if node is not None:  # this host's users and files say nothing about another's
@@ -182,12 +198,12 @@ def _host_refusals(loaded: Settings, inventory: Inventory, node_plan: NodePlan) 
     """Returns what apply would refuse beyond the plan's own refusals, as far as this user can know."""
     import asyncio
 
-    from kvtierd.doctor.changed_gateway import gateway_refusals
+    from kvtierd.doctor.gateway_precheck import gateway_refusals
     from kvtierd.host.view import HostView
-    from kvtierd.node.carry_out import check_host, last_plan
+    from kvtierd.node.host_setup import check_host, load_stored_plan
     from kvtierd.plan.model import Refusal
 
-    earlier = last_plan(loaded, lambda _: None)
+    earlier = load_stored_plan(loaded, lambda _: None)
     refusals = asyncio.run(gateway_refusals(HostView(), loaded, inventory, node_plan, earlier))
     if os.geteuid() == 0:  # another user may lack rights that the daemon has
         try:
@@ -202,7 +218,11 @@ def _host_refusals(loaded: Settings, inventory: Inventory, node_plan: NodePlan) 
 def print_plan(
     node_plan: NodePlan, waits: Sequence[dict[str, Any]] = (), daemon_ports: Sequence[PortUse] = ()
 ) -> None:
-    from kvtierd.plan.toolchain import without_emulation
+    """Prints the plan, with command lines as they would be without emulation.
+
+    Hides no secrets: pass the result of ``NodePlan.shown``.
+    """
+    from kvtierd.plan.runner.toolchain import without_emulation
 
     pool = node_plan.pool
     print_text(
@@ -234,7 +254,7 @@ def print_plan(
         "files": [f"{f.mode} {f.path}" for f in node_plan.files],
         "units": [f"{unit_name(u.id)}: {shlex.join(without_emulation(u.argv))}" for u in node_plan.units],
         "start": [
-            f"{unit_name(w['unit'])} {AFTER_WAIT[w['then']].format(limit=format_duration(w['seconds']))}"
+            f"{unit_name(w['unit'])} {AFTER_WAIT_TEXTS[w['then']].format(limit=format_duration(w['seconds']))}"
             for w in waits
         ],
     }
@@ -242,8 +262,10 @@ def print_plan(
         for number, line in enumerate(lines):
             print_quoted(f"{'' if number else name:<11}{line}")  # a command line may name a container
     for client in node_plan.direct.clients if node_plan.direct is not None else ():
-        print_text(f"on a change of master {client.unit}: {MEANS[client.means]}, since {client.why}")
-    for note in merged_notes(note.message for note in node_plan.notes):
+        print_text(
+            f"on a change of master {client.unit}: {MASTER_CHANGE_TEXTS[client.means]}, since {client.why}"
+        )
+    for note in merge_engine_notes(note.message for note in node_plan.notes):
         print_text(f"note       {note}")
     for refusal in node_plan.refusals:
         print_text(f"REFUSED    {refusal.message}")
@@ -263,10 +285,10 @@ def _print_ssd(ssd: SsdPlan) -> None:
 
 
 def _port_lines(ports: Sequence[PortUse]) -> list[str]:
-    """A line for each use; neighbouring ports with the same use, such as those of the ranks, share one."""
+    """Returns a line for each port. Consecutive ports with the same use, as of the ranks, share a line."""
     runs: list[list[PortUse]] = []
     for use in ports:
-        if runs and _continues(runs[-1][-1], use):
+        if runs and _is_next_in_port_range(runs[-1][-1], use):
             runs[-1].append(use)
         else:
             runs.append([use])
@@ -277,5 +299,6 @@ def _port_lines(ports: Sequence[PortUse]) -> list[str]:
     return lines
 
 
-def _continues(previous: PortUse, use: PortUse) -> bool:
+def _is_next_in_port_range(previous: PortUse, use: PortUse) -> bool:
+    """Returns whether ``use`` has the next port, and the same unit and purpose. The address may differ."""
     return use.port == previous.port + 1 and use.unit == previous.unit and use.purpose == previous.purpose

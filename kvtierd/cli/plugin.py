@@ -14,7 +14,7 @@ plugin_app = typer.Typer(help="Write engine plugins.", no_args_is_help=True)
 
 
 @plugin_app.callback()
-def _plugin() -> None:
+def _group_callback() -> None:
     """Write engine plugins."""
 
 

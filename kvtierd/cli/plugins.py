@@ -26,19 +26,19 @@ def plugins(as_json: JsonOption = False) -> None:
     from kvtierd.plugins import load_plugins
 
     installed = load_plugins()
-    rows = [_row(plugin, installed) for plugin in installed.plugins]
+    rows = [_plugin_as_json(plugin, installed) for plugin in installed.plugins]
     if as_json:
         print_json(rows)
     elif not rows:
         print_text("no engine plugin is installed; to write one: kvtierctl plugin new NAME")
     else:
-        _show(rows)
+        _print_plugin_table(rows)
     if any(row["problem"] for row in rows):
         raise typer.Exit(1)
 
 
-def _row(plugin: PluginInfo, installed: PluginSet) -> dict[str, Any]:
-    details = [_details(installed.drivers[name], installed.bounded[name]) for name in plugin.drivers]
+def _plugin_as_json(plugin: PluginInfo, installed: PluginSet) -> dict[str, Any]:
+    details = [_driver_as_json(installed.drivers[name], installed.bounded[name]) for name in plugin.drivers]
     problems = [f"{d['name']}: {text}" for d in details for text in d["problems"]]
     return {
         "name": plugin.name,
@@ -51,8 +51,9 @@ def _row(plugin: PluginInfo, installed: PluginSet) -> dict[str, Any]:
     }
 
 
-def _details(driver: EngineDriver, bounded: BoundedDriver) -> dict[str, Any]:
-    problems = _shape(driver)
+def _driver_as_json(driver: EngineDriver, bounded: BoundedDriver) -> dict[str, Any]:
+    """Validates the driver, and returns the fields for --json. A profile that fails is listed as a problem."""
+    problems = _attribute_problems(driver)
     try:
         known_versions = list(bounded.profile(None).recorded.known)
     except PluginError as error:
@@ -69,15 +70,15 @@ def _details(driver: EngineDriver, bounded: BoundedDriver) -> dict[str, Any]:
     }
 
 
-def _shape(driver: EngineDriver) -> list[str]:
-    """What is wrong with the driver's own attributes."""
+def _attribute_problems(driver: EngineDriver) -> list[str]:
+    """Returns a message for each mistake in the driver's own attributes."""
     from kvtierd.testing.checks import Subject, shape_problems
 
     return [problem.message for problem in shape_problems(Subject(driver))]
 
 
-def _show(rows: list[dict[str, Any]]) -> None:
-    from kvtierd.workload.report.table import grid
+def _print_plugin_table(rows: list[dict[str, Any]]) -> None:
+    from kvtierd.workload.report.table import align_columns
 
     table = [("DRIVER", "ENGINE", "VERSIONS", "KNOWS", "PORT", "PLUGIN", "STATE")]
     for row in rows:
@@ -97,7 +98,7 @@ def _show(rows: list[dict[str, Any]]) -> None:
             )
         if not row["details"]:
             table.append(("-", "-", "-", "-", "-", plugin, row["problem"]))
-    print_text(*grid(table, left=len(table[0])))
+    print_text(*align_columns(table, left=len(table[0])))
     for row in rows:
         for text in row["warnings"]:
             print_text(f"warning: {row['distribution'] or row['name']}: {text}")

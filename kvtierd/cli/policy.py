@@ -20,21 +20,21 @@ from kvtierd.cli.common import (
     SettingsOption,
     SocketOption,
     connect,
-    for_people,
-    load,
+    format_for_display,
+    load_selected_settings,
     piped_width,
     print_json,
     print_text,
 )
 from kvtierd.cli.completion import unit_names
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import StateError, UsageError
 from kvtierd.quantities import format_duration, format_size
 
 if TYPE_CHECKING:
     from kvtierd.control.v1 import control_pb2 as pb
-    from kvtierd.policy.simulate import Replay
+    from kvtierd.policy.simulate import SimulationResult
 
 _LONG_CLAUSE_CHARS = 60
 _QUOTED_CHARS = 36
@@ -75,17 +75,17 @@ def why(
     if as_json:
         print_json(message_dict(reply))
         return
-    print_text(*fitted(why_lines(reply, all_rules=all_rules)))
+    print_text(*wrap_to_terminal(why_lines(reply, all_rules=all_rules)))
 
 
-class _Repeats:
+class _RepeatShortener:
     """Shortens long clauses that were printed before, such as the error that each try of a unit ends with."""
 
     def __init__(self) -> None:
         self._printed: list[str] = []
 
-    def shortened(self, message: str) -> str:
-        """The message with only the beginning of each such clause."""
+    def shorten(self, message: str) -> str:
+        """Returns the message with repeated long clauses cut short, and remembers the message's long clauses."""
         clauses = []
         for clause in message.split("; "):
             repeated = max((earlier for earlier in self._printed if earlier in clause), key=len, default="")
@@ -100,26 +100,26 @@ class _Repeats:
 
 
 def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
-    """The text of ``kvtierctl why``."""
+    """Returns the output of ``kvtierctl why``; without ``all_rules``, only rules in state "holds" or "between"."""
     lines = []
-    repeats = _Repeats()
+    repeats = _RepeatShortener()
     if reply.unit:
-        lines.append(state_sentence(reply.unit, reply.state, repeats.shortened(reply.reason)))
-        lines += [f"  {_when(e.at)}  {repeats.shortened(e.message)}" for e in reply.events] or [
+        lines.append(state_sentence(reply.unit, reply.state, repeats.shorten(reply.reason)))
+        lines += [f"  {_format_local_time(e.at)}  {repeats.shorten(e.message)}" for e in reply.events] or [
             "  nothing happened to it lately"
         ]
         lines.append("")
     if reply.settings_changes:
         lines.append("changed settings:")
         for change in reply.settings_changes:
-            lines += [f"  {_when(change.at)}  {line}" for line in setting_lines(change.settings)]
+            lines += [f"  {_format_local_time(change.at)}  {line}" for line in setting_lines(change.settings)]
         lines.append("")
     if reply.workers:
         lines.append("gateway:")
         lines += [state_sentence(f"  {w.unit} on {w.node}", w.state, w.reason) for w in reply.workers]
         lines.append("")
     if reply.restarts:
-        lines += ["restarts:", *(f"  {repeats.shortened(line)}" for line in reply.restarts), ""]
+        lines += ["restarts:", *(f"  {repeats.shorten(line)}" for line in reply.restarts), ""]
     if reply.ways_out:
         lines += ["ways out of the halt:", *(f"  {way}" for way in reply.ways_out), ""]
     shown = [r for r in reply.rules if all_rules or r.state in {"holds", "between"}]
@@ -135,7 +135,7 @@ def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
         lines.append(f"  nothing to act on ({quiet} evaluated; --all shows them)" if quiet else "  nothing")
     lines += ["", "what the rules have done:"]
     for action in reply.actions:
-        lines.append(f"  {_when(action.at)}  {action.what}: {action.state}")
+        lines.append(f"  {_format_local_time(action.at)}  {action.what}: {action.state}")
         lines.append(f"    because {action.rule}: {action.why}")
         if action.outcome:
             lines.append(f"    {action.outcome}")
@@ -161,18 +161,18 @@ def show(
     if as_json:
         print_json({"policy": policy, "adjustments": adjusted, "problems": list(reply.problems)})
         return
-    print_text(*fitted(policy_lines(policy, adjusted, list(reply.problems))))
+    print_text(*wrap_to_terminal(policy_lines(policy, adjusted, list(reply.problems))))
 
 
 def policy_lines(policy: dict[str, Any], adjusted: dict[str, Any], problems: list[str]) -> list[str]:
-    """The text of ``kvtierctl policy show``."""
+    """Returns the output of ``kvtierctl policy show``."""
     from kvtierd.settings.policy import PolicySettings
 
     defaults = PolicySettings().model_dump(mode="json")
     lines = ["[policy] in force (* not the default):"]
     width = max(map(len, policy))
     lines += [
-        f"{'*' if policy[key] != defaults.get(key) else ' '} {key:<{width}}  {_shown(key, policy[key])}"
+        f"{'*' if policy[key] != defaults.get(key) else ' '} {key:<{width}}  {_format_policy_value(key, policy[key])}"
         for key in policy
     ]
     lines += ["", "adjustments on top of the settings:"]
@@ -187,7 +187,7 @@ def policy_lines(policy: dict[str, Any], adjusted: dict[str, Any], problems: lis
     return [*lines, *(f"! {text}" for text in problems)]
 
 
-def _shown(key: str, value: Any) -> str:
+def _format_policy_value(key: str, value: Any) -> str:
     """Formats a value as it is written in the settings."""
     from kvtierd.settings.policy import PolicySettings
 
@@ -209,7 +209,7 @@ def reset(settings: SettingsOption = None, socket: SocketOption = None, as_json:
     JSON: undone, problems.
     """
     with connect(settings, socket) as client:
-        if_interrupted(
+        set_interrupt_notice(
             "kvtierd goes on taking the adjustments back", "kvtierctl policy show lists those that are left"
         )
         reply = client.reset_policy()
@@ -254,13 +254,15 @@ def simulate(
     JSON: pictures, first_seconds, last_seconds; decided [{at_seconds, rule, target, severity, disruptive, action, text,
     reason, numbers}]; kept_back {rule: {why: snapshots}}.
     """
-    from kvtierd.base.text_files import errors_as, read_lines
-    from kvtierd.policy.simulate import replay, snapshots_of
+    from kvtierd.base.text_files import read_lines, reraise_file_errors
+    from kvtierd.policy.simulate import parse_recording, simulate_policy
 
-    with errors_as(UsageError):
+    with reraise_file_errors(UsageError):
         lines = (line.decode() for _, line in read_lines(file))
         first = next(lines, "")  # a wrong FILE is reported before wrong settings
-        played = replay(snapshots_of(chain([first], lines)), load(settings).policy)
+        played = simulate_policy(
+            parse_recording(chain([first], lines)), load_selected_settings(settings).policy
+        )
     if as_json:
         print_json(
             {
@@ -272,11 +274,11 @@ def simulate(
             }
         )
         return
-    print_text(*fitted(replay_lines(played)))
+    print_text(*wrap_to_terminal(replay_lines(played)))
 
 
-def replay_lines(played: Replay) -> list[str]:
-    """The text of ``kvtierctl policy simulate``."""
+def replay_lines(played: SimulationResult) -> list[str]:
+    """Returns the output of ``kvtierctl policy simulate``."""
     first = played.first_seconds or 0.0
     lines = [f"{played.snapshots} snapshots over {format_duration((played.last_seconds or 0.0) - first)}"]
     for decided in played.decided:
@@ -290,7 +292,7 @@ def replay_lines(played: Replay) -> list[str]:
     return lines
 
 
-def fitted(lines: list[str]) -> list[str]:
+def wrap_to_terminal(lines: list[str]) -> list[str]:
     """Wraps lines to the terminal with a hanging indent; leaves them unchanged for a file or a pipe."""
     if piped_width():
         return lines
@@ -298,10 +300,12 @@ def fitted(lines: list[str]) -> list[str]:
     wrapped: list[str] = []
     for line in lines:
         indent = " " * (len(line) - len(line.lstrip()) + 4)
-        pieces = textwrap.wrap(for_people(line), width, subsequent_indent=indent, break_on_hyphens=False)
+        pieces = textwrap.wrap(
+            format_for_display(line), width, subsequent_indent=indent, break_on_hyphens=False
+        )
         wrapped += pieces or [""]
     return wrapped
 
 
-def _when(unix_seconds: float) -> str:
+def _format_local_time(unix_seconds: float) -> str:
     return time.strftime("%m-%d %H:%M:%S", time.localtime(unix_seconds))

@@ -10,12 +10,12 @@ ABOVE: Final = "see above"
 BELOW: Final = "see below"
 
 
-def said_once(problems: Sequence[str]) -> dict[str, str]:
+def deduplicate_causes(problems: Sequence[str]) -> dict[str, str]:
     """Maps each problem to the text to show, in the order to show them.
 
     A problem that quotes the cause of another comes after that one, and refers to it instead of repeating it.
     """
-    causes = {problem: _cause(problem) for problem in problems}
+    causes = {problem: _extract_cause(problem) for problem in problems}
 
     def is_consequence(problem: str) -> bool:
         return any(cause and cause in problem and cause != causes[problem] for cause in causes.values())
@@ -32,13 +32,13 @@ def said_once(problems: Sequence[str]) -> dict[str, str]:
     return shown
 
 
-def reason_beside(reason: str, problems: Iterable[str]) -> str:
-    """Returns a table's cell for a reason, which points to the problems if one of them has it."""
+def reason_cell(reason: str, problems: Iterable[str]) -> str:
+    """Returns "see below" if the reason is long and a problem already quotes it; otherwise the reason."""
     is_repeated = len(reason) >= MIN_CAUSE_CHARS and any(reason in problem for problem in problems)
     return BELOW if is_repeated else reason
 
 
-def _cause(problem: str) -> str:
+def _extract_cause(problem: str) -> str:
     """Returns what stands between the first colon and the command to run; "" if that is short."""
     cause = problem.partition(": ")[2].partition("; kvtierctl ")[0]
     return cause if len(cause) >= MIN_CAUSE_CHARS else ""

@@ -10,36 +10,40 @@ from typing import Any
 from kvtierd.cli.common import print_text
 
 
-class progress:  # noqa: N801 - used like a function
-    """A progress line: updated in place on a terminal, otherwise one line per change."""
+class ProgressLine:
+    """A progress line on stderr: updated in place on a terminal, otherwise one line per change.
+
+    Entering the context returns the function that shows a message.
+    """
 
     def __init__(self, *, quiet: bool) -> None:
         self._quiet = quiet
-        self._terminal = sys.stderr.isatty()
-        self._last = ""
+        self._is_tty = sys.stderr.isatty()
+        self._last_message = ""
         self._status: Any = None
         self._started = time.monotonic()
 
     @property
-    def terminal(self) -> bool:
+    def is_on_terminal(self) -> bool:
         """Whether output goes to a terminal, where frequent updates are acceptable."""
-        return self._terminal and not self._quiet
+        return self._is_tty and not self._quiet
 
     def __enter__(self) -> Callable[[str], None]:
-        if self._terminal and not self._quiet:
+        if self._is_tty and not self._quiet:
             from kvtierd.cli.console import Console
 
             self._status = Console(stderr=True).status("")
-        return self._say
+        return self._show_message
 
     def __exit__(self, *_: object) -> None:
         if self._status is not None:
             self._status.stop()
 
-    def _say(self, text: str) -> None:
-        if self._quiet or text == self._last:
+    def _show_message(self, text: str) -> None:
+        """Shows the message unless quiet or unchanged. An empty message removes the line from a terminal."""
+        if self._quiet or text == self._last_message:
             return
-        self._last = text
+        self._last_message = text
         if self._status is not None:
             if text:
                 self._status.update(self._status.console.render_str(text))

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.errors import UsageError
 
 
@@ -29,7 +29,7 @@ def purge(
             hint="if that is meant: kvtierctl purge --yes",
         )
     with connect(settings, socket) as client:
-        if_interrupted("the pool may still hold blocks", "kvtierctl purge --yes")
+        set_interrupt_notice("the pool may still hold blocks", "kvtierctl purge --yes")
         reply = client.purge()
     if as_json:
         print_json({"seconds": reply.seconds})

@@ -6,8 +6,15 @@ from typing import Annotated
 
 import typer
 
-from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text, warn
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    load_selected_settings,
+    print_json,
+    print_text,
+    warn,
+)
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.quantities import format_size
 
 ssd_app = typer.Typer(help="List, prepare or release the SSD tier's disks. Needs root.", no_args_is_help=True)
@@ -23,25 +30,27 @@ def list_disks(settings: SettingsOption = None, as_json: JsonOption = False) -> 
     import asyncio
 
     from kvtierd.host.disk_ledger import DiskLedger
-    from kvtierd.host.disks import inspect_disk, paths_of
+    from kvtierd.host.disks import devices_with_identity, inspect_disk
     from kvtierd.host.view import HostView
-    from kvtierd.plan.disks import refusal
     from kvtierd.plan.inventory import Disk
+    from kvtierd.plan.pool.disks import why_not_usable
 
-    loaded = load(settings)
+    loaded = load_selected_settings(settings)
     view = HostView()
     state = loaded.paths.state
     disks = [asyncio.run(inspect_disk(view, name, state)) for name in loaded.pool.ssd]
     # The ledger adds the disks that are prepared but not in the settings, even if they are no longer attached.
     for identity, entry in DiskLedger(state, warn).read().items():
         if all(disk.identity != identity for disk in disks):
-            candidates = [asyncio.run(inspect_disk(view, path, state)) for path in paths_of(view, identity)]
+            candidates = [
+                asyncio.run(inspect_disk(view, path, state)) for path in devices_with_identity(view, identity)
+            ]
             gone = Disk(name=identity, identity=identity, ours=True, problem=f"prepared as {entry['name']}")
             disks += [disk for disk in candidates if disk.path] or [gone]
     rows = []
     lines = []
     for disk in disks:
-        refused = refusal(disk)
+        refused = why_not_usable(disk)
         configured = disk.name in loaded.pool.ssd
         fields = disk.model_dump(mode="json", exclude={"problem", "needs_root"})
         rows.append({**fields, "configured": configured, "refusal": refused and refused.as_dict()})
@@ -80,10 +89,10 @@ def prepare(
     from kvtierd.host.view import HostView
     from kvtierd.pool.ssd import ownership as disk_ownership
 
-    loaded = load(settings)
+    loaded = load_selected_settings(settings)
     view = HostView()
     if yes:
-        if_interrupted(f"{device} may be partly erased, and not prepared", "run the same command again")
+        set_interrupt_notice(f"{device} may be partly erased, and not prepared", "run the same command again")
     disk = asyncio.run(
         disk_ownership.prepare(view, device, loaded.paths.state, confirmed=yes, identity=identity)
     )
@@ -113,7 +122,7 @@ def release(
     from kvtierd.host.view import HostView
     from kvtierd.pool.ssd import ownership as disk_ownership
 
-    loaded = load(settings)
+    loaded = load_selected_settings(settings)
     identity = disk_ownership.release(HostView(), device, loaded.paths.state, loaded.pool.ssd)
     if as_json:
         print_json({"identity": identity})

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from kvtierd.cli.cluster_status import cluster_status
+from kvtierd.cli.cluster_status import show_cluster_status
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -60,14 +60,14 @@ def status(
     notes (where the engines of one model differ); emulated.
     """
     if cluster:
-        cluster_status(settings, socket, watch=watch, as_json=as_json)
+        show_cluster_status(settings, socket, watch=watch, as_json=as_json)
         return
     with connect(settings, socket) as client:
         if watch and not as_json:
-            from kvtierd.cli.console import keep_showing
+            from kvtierd.cli.console import refresh_until_interrupted
             from kvtierd.cli.status_text import render
 
-            keep_showing(lambda: render(client.status(), in_full=in_full), WATCH_SECONDS)
+            refresh_until_interrupted(lambda: render(client.status(), in_full=in_full), WATCH_SECONDS)
             return
         reply = client.status()
         drop_repeated_warning(reply.problems)

@@ -7,10 +7,11 @@ from collections.abc import Collection, Sequence
 
 from rich.console import Group, RenderableType
 
-from kvtierd.base.wording import HEADLESS_PART, counted, listed
-from kvtierd.cli.console import Console, FittedTable, state_cell, styled
+from kvtierd.base.wording import HEADLESS_PART, join_names, pluralize
+from kvtierd.cli import compat
+from kvtierd.cli.console import Console, FittedTable, state_cell, styled_text
 from kvtierd.cli.model_table import model_table
-from kvtierd.cli.problem_text import reason_beside, said_once
+from kvtierd.cli.problem_text import deduplicate_causes, reason_cell
 from kvtierd.cli.units import unit_reason
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.quantities import format_duration, format_size
@@ -26,11 +27,15 @@ _VERDICTS = {
 
 
 def render(reply: pb.StatusReply, *, in_full: bool = False) -> RenderableType:
-    """The status for a terminal. Unless ``in_full``, ready units share a row while it would not fit the screen."""
+    """Returns the status for a terminal.
+
+    Unless ``in_full``, leaves out details, and ready units share a row if the text exceeds ``SCREEN_LINES``. The
+    terminal's real height does not count.
+    """
     console = Console()
     # Each try sums up more kinds of units. Each kind needs a ``_KIND_NOUNS`` key.
-    for summed_up in ((), ("pool",), ("pool", "engine")):
-        parts = _parts(reply, summed_up, in_full=in_full)
+    for collapsed_kinds in ((), ("pool",), ("pool", "engine")):
+        parts = _render_sections(reply, collapsed_kinds, in_full=in_full)
         text = Group(*parts)
         if in_full or len(console.render_lines(text, pad=False)) <= SCREEN_LINES:
             return text
@@ -38,8 +43,10 @@ def render(reply: pb.StatusReply, *, in_full: bool = False) -> RenderableType:
     return Group(*(part for part in parts if part != ""))
 
 
-def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) -> list[RenderableType]:
-    head = styled(
+def _render_sections(
+    reply: pb.StatusReply, collapsed_kinds: Collection[str], *, in_full: bool
+) -> list[RenderableType]:
+    head = styled_text(
         (reply.node, "bold"),
         f"  {reply.series}" if reply.series and not reply.emulated else "",
         ("  EMULATED" if reply.emulated else "", "bold magenta"),
@@ -49,19 +56,19 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
     )
     parts: list[RenderableType] = [head]
     if reply.role:
-        parts.append(styled(_role_line(reply), style="" if reply.master else "yellow"))
+        parts.append(styled_text(_role_line(reply), style="" if reply.master else "yellow"))
     parts += ["", model_table(reply.models)] if reply.models else []
-    parts += ["", _tiers(reply, in_full=in_full)]
+    parts += ["", _tier_table(reply, in_full=in_full)]
     if any(tier.HasField("hit_rate") for tier in reply.tiers[1:]):
-        parts.append(styled("each hit rate is a share of what the tiers above missed", style="dim"))
-    parts += map(styled, _ssd_lines(reply, in_full=in_full))
-    parts += ["", _units(reply, summed_up), ""]
+        parts.append(styled_text("each hit rate is a share of what the tiers above missed", style="dim"))
+    parts += map(styled_text, _pool_and_ssd_lines(reply, in_full=in_full))
+    parts += ["", _unit_table(reply, collapsed_kinds), ""]
     if reply.HasField("gateway"):
-        parts.append(styled(_gateway_line(reply.gateway, reply.node)))
+        parts.append(styled_text(_gateway_line(reply.gateway, reply.node)))
         workers = list(reply.gateway.workers) if in_full else _find_workers_to_explain(reply)
-        parts += [_workers(workers, reply.problems), ""] if workers else []
+        parts += [_worker_table(workers, reply.problems), ""] if workers else []
     if in_full and reply.clients:
-        parts += [_clients(reply), ""]
+        parts += [_client_table(reply), ""]
     if reply.HasField("hugepages"):
         pages = reply.hugepages
         got = str(pages.got_pages) if pages.HasField("got_pages") else "unknown"
@@ -70,31 +77,39 @@ def _parts(reply: pb.StatusReply, summed_up: Collection[str], *, in_full: bool) 
         failed = f", {reply.relay_failures} failed (kvtierctl logs endpoint)" if reply.relay_failures else ""
         parts.append(f"relay processes: {reply.relay_processes} running{failed}")
     if reply.endpoint_mode not in {"", "serve"}:
-        parts.append(styled(f"the endpoint is in mode {reply.endpoint_mode}", style="yellow"))
+        parts.append(styled_text(f"the endpoint is in mode {reply.endpoint_mode}", style="yellow"))
     serves = in_full or any(unit.kind == "engine" and unit.pid for unit in reply.units)
     if serves and reply.HasField("curve"):
-        parts.append(styled(f"predicted hit rate by pool size: {reply.curve.summary}"))
+        parts.append(styled_text(_curve_line(reply.curve, in_full=in_full)))
     parts += _benefit_lines(reply.benefits if serves else (), in_full=in_full)
-    parts += [styled(line, style="cyan") for line in _decisions(reply)]
-    parts += [styled(f"note: {note}", style="yellow") for note in reply.notes]
+    parts += [styled_text(line, style="cyan") for line in _decision_lines(reply, in_full=in_full)]
+    parts += [styled_text(f"note: {note}", style="yellow") for note in reply.notes]
     if in_full:
-        parts += [styled(f"ignored figure: {text}", style="yellow") for text in reply.ignored_figures]
-    parts += [styled(f"! {problem}", style="bold red") for problem in said_once(reply.problems).values()]
+        parts += [styled_text(f"ignored figure: {text}", style="yellow") for text in reply.ignored_figures]
+    parts += [
+        styled_text(f"! {problem}", style="bold red")
+        for problem in deduplicate_causes(reply.problems).values()
+    ]
     return parts[:-1] if parts[-1] == "" else parts
 
 
 def _benefit_lines(benefits: Sequence[pb.PoolBenefit], *, in_full: bool) -> list[RenderableType]:
-    """A line for each verdict. An engine that the pool harms, or that alone has its verdict, gets it in full."""
+    """Returns lines that say whether the pool pays; unless ``in_full``, engines with one verdict share a line.
+
+    An engine that the pool harms, or that is alone with a known verdict, always gets the full text.
+    """
     lines: list[RenderableType] = []
     for verdict in dict.fromkeys(benefit.verdict for benefit in benefits):
         alike = [benefit for benefit in benefits if benefit.verdict == verdict]
         if not in_full and verdict in _VERDICTS and (len(alike) > 1 or verdict == "unknown"):
-            lines.append(styled(_VERDICTS[verdict].format(engines=listed([b.unit for b in alike], 2))))
+            lines.append(
+                styled_text(_VERDICTS[verdict].format(engines=join_names([b.unit for b in alike], 2)))
+            )
             continue
         for benefit in alike:
             advice = f". Advice: {benefit.advice}" if benefit.advice else ""
             lines.append(
-                styled(
+                styled_text(
                     f"{benefit.unit}: {benefit.summary}{advice}",
                     style="bold red" if verdict == "harms" else "",
                 )
@@ -102,8 +117,27 @@ def _benefit_lines(benefits: Sequence[pb.PoolBenefit], *, in_full: bool) -> list
     return lines
 
 
-def _decisions(reply: pb.StatusReply) -> list[str]:
-    """What the policy did last, and what it could do next."""
+def _curve_line(curve: pb.HitRateCurve, *, in_full: bool) -> str:
+    """Returns the prediction for other pool sizes: as differences, or in full as hit rates.
+
+    The predicted rates count blocks. Beside the table's rate in tokens, they would look like a contradiction.
+    """
+    present = next((point for point in curve.points if point.factor == 1), None)
+    if in_full or present is None:
+        return f"predicted hit rate by pool size: {curve.summary}"
+    changes = []
+    for point in curve.points:
+        if point.factor != 1:
+            difference = round(100 * (point.hit_rate - present.hit_rate))
+            # The traffic has not filled such a pool yet. A smaller pool's loss can only grow from here.
+            is_lower_bound = point.lower_bound and point.factor > 1
+            bound = " or more" if is_lower_bound else ""
+            changes.append(f"{difference:+}{bound} at {format_size(point.pool_bytes)}")
+    return f"predicted change of the L3 hit rate, in points: {', '.join(changes)}"
+
+
+def _decision_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
+    """Returns the lines that say what the policy did last and could do next."""
     lines = ["policy: dry run, nothing is done"] if reply.dry_run else []
     if reply.HasField("last_decision"):
         last = reply.last_decision
@@ -114,9 +148,10 @@ def _decisions(reply: pb.StatusReply) -> list[str]:
         when = (
             "now"
             if not coming.in_seconds
-            else f"in {format_duration(coming.in_seconds)} at the earliest, if it stays so"
+            else f"in {format_duration(coming.in_seconds)} at the earliest, unless conditions change"
         )
-        lines.append(f"next possible: {coming.what} ({coming.rule}), {when}: {coming.why}")
+        why = f"{coming.rule}: {coming.why}" if in_full else "kvtierctl why has the reason"
+        lines.append(f"next automatic action: {coming.what}, {when}; {why}")
     return lines
 
 
@@ -131,7 +166,7 @@ def _role_line(reply: pb.StatusReply) -> str:
     return f"{reply.master} is the master, epoch {reply.epoch}{age}"
 
 
-def _tiers(reply: pb.StatusReply, *, in_full: bool) -> FittedTable:
+def _tier_table(reply: pb.StatusReply, *, in_full: bool) -> FittedTable:
     details = ("HIT / ASKED TOKENS", "AGE") if in_full else ()
     figures = ("CAPACITY", "USED", "HIT RATE", "LAST 5 MIN", *details)
     table = FittedTable(
@@ -160,13 +195,17 @@ def _tiers(reply: pb.StatusReply, *, in_full: bool) -> FittedTable:
     return table
 
 
-def _ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
+def _pool_and_ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
+    """Returns lines about the SSD tier, and about the pool only if the pool's state is unknown.
+
+    Unless ``in_full``, several healthy SSDs share one line.
+    """
     lines = []
     for tier in reply.tiers:
         if tier.name == "L3" and tier.state == "unknown":
-            lines.append(f"L3: {reason_beside(tier.reason, reply.problems)}")
+            lines.append(f"L3: {reason_cell(tier.reason, reply.problems)}")
         if tier.name == "L4" and tier.reason:
-            lines.append(f"L4: {reason_beside(tier.reason, reply.problems)}")
+            lines.append(f"L4: {reason_cell(tier.reason, reply.problems)}")
         if tier.HasField("read_share"):
             lines.append(f"L4 served {tier.read_share:.0%} of the pool's reads; L3's hit rate includes them")
         fine = [] if in_full else [disk for disk in tier.disks if disk.healthy and not disk.off]
@@ -176,7 +215,8 @@ def _ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
     return lines
 
 
-def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
+def _unit_table(reply: pb.StatusReply, collapsed_kinds: Collection[str]) -> FittedTable:
+    """Returns the table of units. For each of ``collapsed_kinds``, ready units with nothing to say share a row."""
     table = FittedTable(
         "UNIT",
         "STATE",
@@ -191,19 +231,23 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
     # have no reason to show, so the first can stand for them.
     rows: dict[str, list[pb.Unit]] = {}
     for unit in reply.units:
-        plain = unit.state == "ready" and not _why(unit) and all(p.state == "ready" for p in unit.other_parts)
-        rows.setdefault(unit.kind if plain and unit.kind in summed_up else unit.id, []).append(unit)
+        plain = (
+            unit.state == "ready"
+            and not _format_why_cell(unit)
+            and all(p.state == "ready" for p in unit.other_parts)
+        )
+        rows.setdefault(unit.kind if plain and unit.kind in collapsed_kinds else unit.id, []).append(unit)
     for units in rows.values():
         unit = units[0]
         alone = len(units) == 1
         since = max((member.since for member in units if member.HasField("since")), default=None)
         table.add_row(
-            unit.id if alone else counted(len(units), _KIND_NOUNS[unit.kind]),
+            unit.id if alone else pluralize(len(units), _KIND_NOUNS[unit.kind]),
             state_cell("standby" if _is_on_standby(unit) else unit.state),
             str(unit.pid) if alone and unit.HasField("pid") else "-",
             "-" if since is None else format_duration(max(0.0, reply.at - since)),
             str(sum(u.automatic_restarts if u.HasField("automatic_restarts") else u.restarts for u in units)),
-            _why(unit, reply.problems),
+            _format_why_cell(unit, reply.problems),
         )
         for part in unit.other_parts if alone else ():
             table.add_row(f"  on {part.node}", state_cell(part.state), "-", "-", "-", part.reason)
@@ -213,12 +257,16 @@ def _units(reply: pb.StatusReply, summed_up: Collection[str]) -> FittedTable:
 def _is_on_standby(unit: pb.Unit) -> bool:
     if unit.HasField("suspended"):
         return unit.suspended
-    return unit.reason.startswith("standby: ")  # up to 0.3.0, a daemon says it only in words
+    return compat.says_standby(unit.reason)
 
 
-def _why(unit: pb.Unit, problems: Sequence[str] = ()) -> str:
+def _format_why_cell(unit: pb.Unit, problems: Sequence[str] = ()) -> str:
+    """Returns the unit's reason and remark, and a note if the unit is stale; "" if there is nothing to say.
+
+    ``problems`` are not shown: a long reason that a problem quotes becomes "see below".
+    """
     stale = "it runs with older settings" if unit.stale else ""
-    reason = unit_reason(unit).replace(unit.reason, reason_beside(unit.reason, problems), 1)
+    reason = unit_reason(unit).replace(unit.reason, reason_cell(unit.reason, problems), 1)
     return "; ".join(filter(None, (reason.removeprefix("standby: "), unit.remark, stale)))
 
 
@@ -235,7 +283,10 @@ def _list_engines(gateway: pb.Gateway) -> list[pb.GatewayWorker]:
 
 
 def _gateway_line(gateway: pb.Gateway, node: str) -> str:
-    """A node without a gateway lists only its own workers, but may have been told the counts of all."""
+    """Returns the line that says where the gateway runs and to how many engines it routes.
+
+    A node without a gateway lists only its own workers, but may have been told the counts of all nodes.
+    """
     counts = [(count.model, count.role, count.routed, count.engines) for count in gateway.counts]
     routed = Counter[str]()
     engines = Counter[str]()
@@ -245,14 +296,18 @@ def _gateway_line(gateway: pb.Gateway, node: str) -> str:
         name = " ".join(filter(None, (model, role.replace("both", ""))))
         routed[name] += routed_count
         engines[name] += engine_count
-    where = f"on {listed(gateway.nodes)}  {gateway.url}".strip()
+    where = f"on {join_names(gateway.nodes)}  {gateway.url}".strip()
     whose = "" if counts or node in gateway.nodes else " of this node"
-    line = f"gateway-{gateway.name} {where}  routes to {routed.total()} of {counted(engines.total(), 'engine')}{whose}"
+    line = f"gateway-{gateway.name} {where}  routes to {routed.total()} of {pluralize(engines.total(), 'engine')}{whose}"
     by_model = [f"{name} {routed[name]} of {engines[name]}" for name in sorted(engines) if name]
     return f"{line}: {', '.join(by_model)}" if len(by_model) > 1 else line
 
 
-def _workers(workers: Sequence[pb.GatewayWorker], problems: Sequence[str]) -> FittedTable:
+def _worker_table(workers: Sequence[pb.GatewayWorker], problems: Sequence[str]) -> FittedTable:
+    """Returns the table of the gateway's workers.
+
+    ``problems`` are not shown: a long reason that a problem quotes becomes "see below".
+    """
     table = FittedTable(
         "WORKER",
         "NODE",
@@ -274,12 +329,12 @@ def _workers(workers: Sequence[pb.GatewayWorker], problems: Sequence[str]) -> Fi
             worker.role or "-",
             worker.url or "-",
             str(worker.requests) if worker.HasField("requests") else "-",
-            reason_beside(worker.reason, problems),
+            reason_cell(worker.reason, problems),
         )
     return table
 
 
-def _clients(reply: pb.StatusReply) -> FittedTable:
+def _client_table(reply: pb.StatusReply) -> FittedTable:
     table = FittedTable(
         "CLIENT",
         "PID",
@@ -305,7 +360,10 @@ def _clients(reply: pb.StatusReply) -> FittedTable:
 
 
 def _client_name(client: pb.EndpointClient) -> str:
-    """An engine's workers all have one name, so their unit and rank tell them apart."""
+    """Returns a client's label: the unit with the rank or process, or else only the process name.
+
+    An engine's workers all have one name, so their unit and rank tell them apart.
+    """
     if client.unit in {"", client.process}:
         return client.process or "?"
     part = f"pool rank {client.rank}" if client.HasField("rank") else client.process

@@ -34,7 +34,7 @@ def support_bundle(
     Engines' logs may hold prompts: read the listing, and the file, before you send it.
     JSON: output, size_bytes, files [{name, size_bytes, problem}], note (what may still be in it).
     """
-    from kvtierd.doctor.bundle import PROMPTS, write_bundle
+    from kvtierd.doctor.bundle import PROMPTS_WARNING, write_bundle
     from kvtierd.doctor.context import build_context
     from kvtierd.doctor.registry import all_checks
     from kvtierd.plugins import load_plugins
@@ -51,7 +51,7 @@ def support_bundle(
                 "output": str(bundle.path),
                 "size_bytes": bundle.size_bytes,
                 "files": [part._asdict() for part in bundle.parts],
-                "note": PROMPTS,
+                "note": PROMPTS_WARNING,
             }
         )
         return
@@ -62,4 +62,4 @@ def support_bundle(
             else f"         -  {part.name}: {part.problem}"
         )
     print_text(f"{bundle.path}: {format_size(bundle.size_bytes)}, secrets replaced by ***")
-    print_text(f"Look into it before you send it: {PROMPTS}")
+    print_text(f"Look into it before you send it: {PROMPTS_WARNING}")

@@ -1,4 +1,4 @@
-"""``kvtierctl trial``."""
+"""kvtierctl trial: try the planned pool without a model, and print each step's result."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvtierd.cli import INTERRUPTED
-from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text
-from kvtierd.cli.interruption import if_interrupted
-from kvtierd.cli.progress import progress
+from kvtierd.cli.common import JsonOption, SettingsOption, load_selected_settings, print_json, print_text
+from kvtierd.cli.interruption import set_interrupt_notice
+from kvtierd.cli.progress import ProgressLine
 
 if TYPE_CHECKING:
     from kvtierd.trial.report import TrialStep
@@ -42,12 +42,12 @@ def trial(
     from kvtierd.trial.report import TrialReport
     from kvtierd.trial.run import run_trial
 
-    loaded = load(settings)
+    loaded = load_selected_settings(settings)
     emulated = loaded.node.series == "emulated"
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())  # the backends log for the daemon
-    with progress(quiet=as_json or not sys.stderr.isatty()) as show_progress:
+    with ProgressLine(quiet=as_json or not sys.stderr.isatty()) as show_progress:
         # A closed pipe or a lost terminal must not keep the trial from its clean-up.
-        def show_begin(step: TrialStep) -> None:
+        def show_step_start(step: TrialStep) -> None:
             with contextlib.suppress(OSError):
                 show_progress(step.name)
 
@@ -57,7 +57,7 @@ def trial(
                 if not as_json:
                     print_text(*_format_step(step))
 
-        report = TrialReport(show_begin, show_result)
+        report = TrialReport(show_step_start, show_result)
         run_trial(loaded, load_plugins(), report, full=full)
     if as_json:
         print_json(
@@ -75,7 +75,7 @@ def trial(
         where = " on the EMULATED driver" if emulated else ""
         print_text("", f"The trial passed{where}. Not tried: {'; '.join(report.untried)}.")
     if report.interrupted:
-        if_interrupted("the trial has no result")
+        set_interrupt_notice("the trial has no result")
         raise typer.Exit(INTERRUPTED)
     if not report.passed:
         raise typer.Exit(1)

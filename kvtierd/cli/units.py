@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvtierd.base.wording import listed, state_sentence
+from kvtierd.base.wording import join_names, state_sentence
+from kvtierd.cli import compat
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -21,7 +22,7 @@ from kvtierd.cli.common import (
     print_text,
 )
 from kvtierd.cli.completion import EngineArgument, UnitArgument, unit_names
-from kvtierd.cli.interruption import if_interrupted
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.cli.wait_option import WAIT_SECONDS
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import KvtierError, PlanError, UsageError
@@ -63,18 +64,18 @@ def start(
     JSON: id, kind, name, state, reason, pid, since, restarts, next_try_in_seconds, last_lines, stale, last_exit, remark,
     standby, automatic_restarts; with several units or --all a list of them.
     """
-    _check_usage(unit, all_units=all_units)
+    _require_either_unit_or_all(unit, all_units=all_units)
     follows_starts = is_wait_bare(context)
     if not all_units and not more:
-        _control("start", unit, settings, socket, wait, as_json, follows_starts=follows_starts)
+        _control_unit("start", unit, settings, socket, wait, as_json, follows_starts=follows_starts)
         return
     with connect(settings, socket) as client:
-        ids = _resolve(client, [unit, *more], wait) if more else _all_units(client, wait)
-        _if_start_is_interrupted(" ".join(ids) if more else "--all")
-        _start_each(client, ids, 0.0)  # at once, since they wait for one another
+        ids = _resolve_unit_ids(client, [unit, *more], wait) if more else _fetch_all_unit_ids(client, wait)
+        _set_start_interrupt_notice(" ".join(ids) if more else "--all")
+        _start_units(client, ids, 0.0)  # at once, since they wait for one another
         # The second round is there to wait for each unit.
-        units = _as_they_are_now(client, _start_each(client, ids, wait, follows_starts=follows_starts))
-    _show_all(units, as_json, wanted={"ready"} if wait > 0 else set())
+        units = _refetch_units(client, _start_units(client, ids, wait, follows_starts=follows_starts))
+    _print_and_check_units(units, as_json, wanted={"ready"} if wait > 0 else set())
 
 
 def restart(
@@ -103,16 +104,18 @@ def restart(
     options = {"now": now, "ignore_halt": ignore_halt, "force": force or (now and ignore_halt)}
     follows_starts = is_wait_bare(context)
     if not more:
-        _control("restart", unit, settings, socket, wait, as_json, follows_starts=follows_starts, **options)
+        _control_unit(
+            "restart", unit, settings, socket, wait, as_json, follows_starts=follows_starts, **options
+        )
         return
     units = []
     with connect(settings, socket) as client:
-        remaining = _resolve(client, [unit, *more], wait)
+        remaining = _resolve_unit_ids(client, [unit, *more], wait)
         try:
             while remaining:
                 # Taken off before the call, so that the warning below names only units that were never tried.
                 unit_id = remaining.pop(0)
-                _if_restart_is_interrupted(unit_id, remaining, options)
+                _set_restart_interrupt_notice(unit_id, remaining, options)
                 reply = client.control_unit(
                     unit_id, "ACTION_RESTART", wait, follows_starts=follows_starts, **options
                 )
@@ -128,9 +131,9 @@ def restart(
                 final_warnings.add(f"not restarted: {', '.join(remaining)}")
         wanted = {"ready"}
         if all(restarted.state == "ready" for restarted in units):
-            units = _as_they_are_now(client, units)
+            units = _refetch_units(client, units)
             wanted.add("degraded")  # a later restart, as of the MetaService, can cause that for a moment
-    _show_all(units, as_json, wanted=wanted if wait > 0 else set())
+    _print_and_check_units(units, as_json, wanted=wanted if wait > 0 else set())
 
 
 def stop(
@@ -148,25 +151,25 @@ def stop(
 
     JSON: as start; with several units or --all a list of them.
     """
-    _check_usage(unit, all_units=all_units)
+    _require_either_unit_or_all(unit, all_units=all_units)
     if not all_units and not more:
-        _control("stop", unit, settings, socket, wait, as_json)
+        _control_unit("stop", unit, settings, socket, wait, as_json)
         return
     with connect(settings, socket) as client:
         if more:
-            ids = _resolve(client, [unit, *more], wait)
+            ids = _resolve_unit_ids(client, [unit, *more], wait)
             units = []
             for number, unit_id in enumerate(ids):
-                _if_stop_is_interrupted(ids[number:])
+                _set_stop_interrupt_notice(ids[number:])
                 units.append(client.control_unit(unit_id, "ACTION_STOP", wait).unit)
-            units = _as_they_are_now(client, units)
+            units = _refetch_units(client, units)
         else:
-            _planned_status(client, wait)  # waits until the daemon knows its units
-            if_interrupted(
+            _wait_for_first_plan(client, wait)  # waits until the daemon knows its units
+            set_interrupt_notice(
                 "the stops that have begun go on, and the other units keep running", "kvtierctl stop --all"
             )
             units = list(client.stop_all(wait).units)
-    _show_all(units, as_json, wanted={"stopped", "failed"} if all_units or wait > 0 else set())
+    _print_and_check_units(units, as_json, wanted={"stopped", "failed"} if all_units or wait > 0 else set())
 
 
 def drain(
@@ -193,7 +196,7 @@ def drain(
     JSON: as start, and note.
     """
     with connect(settings, socket) as client:
-        if_interrupted(
+        set_interrupt_notice(
             f"{unit} gets requests again, unless it was drained already and is stopping",
             f"kvtierctl drain {unit}",
         )
@@ -202,12 +205,13 @@ def drain(
         print_json({**message_dict(reply.unit), "note": reply.note})
     else:
         print_text(reply.note)
-        _print(reply.unit)
+        _print_unit_state(reply.unit)
     if reply.unit.state != "stopped":
         raise typer.Exit(1)
 
 
-def _check_usage(unit: str, *, all_units: bool) -> None:
+def _require_either_unit_or_all(unit: str, *, all_units: bool) -> None:
+    """Raises ``UsageError`` unless exactly one of ``unit`` and ``all_units`` is given."""
     if unit and all_units:
         raise UsageError(
             f"--all means every unit, but {unit!r} is named too", hint="leave out one of the two"
@@ -216,31 +220,35 @@ def _check_usage(unit: str, *, all_units: bool) -> None:
         raise UsageError("name one unit or several, or write --all")
 
 
-def _if_start_is_interrupted(arguments: str) -> None:
-    if_interrupted("what has begun to start goes on", f"kvtierctl start {arguments} --wait")
+def _set_start_interrupt_notice(arguments: str) -> None:
+    set_interrupt_notice("what has begun to start goes on", f"kvtierctl start {arguments} --wait")
 
 
-def _if_stop_is_interrupted(units: list[str]) -> None:
-    if_interrupted(
-        f"a stop that has begun goes on, but {listed(units)} may still run",
+def _set_stop_interrupt_notice(units: list[str]) -> None:
+    set_interrupt_notice(
+        f"a stop that has begun goes on, but {join_names(units)} may still run",
         f"kvtierctl stop {' '.join(units)}",
     )
 
 
-def _if_restart_is_interrupted(unit: str, later_units: list[str], options: dict[str, bool]) -> None:
+def _set_restart_interrupt_notice(unit: str, later_units: list[str], options: dict[str, bool]) -> None:
+    """Sets the Ctrl-C notice. ``options`` only become flags of the command advised for ``later_units``."""
     remains = f"the restart of {unit} goes on"
     hint = f"kvtierctl why {unit} shows how far it is"
     if later_units:
         flags = [f"--{name.replace('_', '-')}" for name, is_given in options.items() if is_given]
         remains += f"; not restarted: {', '.join(later_units)}"
         hint += f"; when it is ready: kvtierctl restart {' '.join([*later_units, *flags])}"
-    if_interrupted(remains, hint)
+    set_interrupt_notice(remains, hint)
 
 
-def _start_each(
+def _start_units(
     client: ControlClient, ids: list[str], wait_seconds: float, *, follows_starts: bool = False
 ) -> list[pb.Unit]:
-    """Starts the units and returns them, without those that a reload has removed from the plan meanwhile."""
+    """Starts the units and returns them, without those that a reload has removed from the plan meanwhile.
+
+    ``wait_seconds`` applies to each unit in turn.
+    """
     units = []
     for unit_id in ids:
         try:
@@ -252,14 +260,22 @@ def _start_each(
     return units
 
 
-def _as_they_are_now(client: ControlClient, units: list[pb.Unit]) -> list[pb.Unit]:
-    """Asks again: a unit may have crashed, or been started or stopped, while the later ones were waited for."""
+def _refetch_units(client: ControlClient, units: list[pb.Unit]) -> list[pb.Unit]:
+    """Returns the units with their present state; a unit on standby, or no longer listed, is returned as given.
+
+    A unit may have crashed, or been started or stopped, while later units were waited for.
+    """
     now = {unit.id: unit for unit in client.status().units}
     return [unit if unit.standby else now.get(unit.id, unit) for unit in units]
 
 
-def _planned_status(client: ControlClient, wait_seconds: float) -> pb.StatusReply:
-    """The status, once the daemon knows its units: at its first start it answers before it has planned them."""
+def _wait_for_first_plan(client: ControlClient, wait_seconds: float) -> pb.StatusReply:
+    """Polls until the daemon has units or has ended planning, and returns the status, which may have no units.
+
+    Raises ``PlanError`` at the timeout.
+
+    At its first start, the daemon answers before it has planned the units.
+    """
     deadline = time.monotonic() + wait_seconds
     status = client.status()
     while status.planning and not status.units:
@@ -275,9 +291,12 @@ def _planned_status(client: ControlClient, wait_seconds: float) -> pb.StatusRepl
     return status
 
 
-def _all_units(client: ControlClient, wait_seconds: float) -> list[str]:
-    """The ids of all units. Without a plan that is an error, except on a witness, which has a role and never a plan."""
-    status = _planned_status(client, wait_seconds)
+def _fetch_all_unit_ids(client: ControlClient, wait_seconds: float) -> list[str]:
+    """Waits for the first plan, and returns the ids of all units.
+
+    Raises ``PlanError`` if no plan is in force, except on a witness, which has a role and never a plan.
+    """
+    status = _wait_for_first_plan(client, wait_seconds)
     if status.problems and not (status.units or status.node or status.role):
         raise PlanError(
             "this node has no units, because no plan is in force",
@@ -288,26 +307,29 @@ def _all_units(client: ControlClient, wait_seconds: float) -> list[str]:
     return [unit.id for unit in status.units]
 
 
-def _resolve(client: ControlClient, names: list[str], wait_seconds: float) -> list[str]:
-    """The units' ids, each once. Called before any action, so that a misspelled name changes nothing."""
+def _resolve_unit_ids(client: ControlClient, names: list[str], wait_seconds: float) -> list[str]:
+    """Waits for the first plan, and returns the ids of the named units without duplicates.
+
+    Called before any action, so that a misspelled name raises before anything changes.
+    """
     from kvtierd.plan.units import resolve_unit
 
-    unit_ids = [unit.id for unit in _planned_status(client, wait_seconds).units]
+    unit_ids = [unit.id for unit in _wait_for_first_plan(client, wait_seconds).units]
     return list(dict.fromkeys(resolve_unit(name, unit_ids) for name in names))
 
 
-def _show_all(units: list[pb.Unit], as_json: bool, *, wanted: set[str]) -> None:
+def _print_and_check_units(units: list[pb.Unit], as_json: bool, *, wanted: set[str]) -> None:
     """Prints the units. Exits 1 unless each is in a ``wanted`` state or on standby; an empty set accepts any state."""
     if as_json:
         print_json([message_dict(u) for u in units])
     else:
         for unit in units:
-            _print(unit)
+            _print_unit_state(unit)
     if wanted and any(u.state not in wanted and not u.standby for u in units):
         raise typer.Exit(1)
 
 
-def _control(
+def _control_unit(
     action: str,
     unit: str,
     settings: Path | None,
@@ -318,14 +340,18 @@ def _control(
     follows_starts: bool = False,
     **options: bool,
 ) -> None:
+    """Starts, stops or restarts one unit and prints its state. Exits with 1 if a wait ends in the wrong state.
+
+    First waits for the daemon's first plan. A unit on standby counts as a success.
+    """
     with connect(settings, socket) as client:
-        _planned_status(client, wait)  # waits until the daemon knows its units
+        _wait_for_first_plan(client, wait)  # waits until the daemon knows its units
         if action == "start":
-            _if_start_is_interrupted(unit)
+            _set_start_interrupt_notice(unit)
         elif action == "stop":
-            _if_stop_is_interrupted([unit])
+            _set_stop_interrupt_notice([unit])
         else:
-            _if_restart_is_interrupted(unit, [], options)
+            _set_restart_interrupt_notice(unit, [], options)
         reply = client.control_unit(
             unit, f"ACTION_{action.upper()}", wait, follows_starts=follows_starts, **options
         )
@@ -334,24 +360,25 @@ def _control(
     if as_json:
         print_json(message_dict(answer))
     else:
-        _print(answer)
+        _print_unit_state(answer)
     wanted = {"stopped"} if action == "stop" else {"ready"}
     if wait > 0 and answer.state not in wanted and not answer.standby:
         raise typer.Exit(1)
 
 
 def unit_reason(unit: pb.Unit) -> str:
-    """Why a unit is in its state; after a failure, also whether it will be tried again."""
+    """Returns the reason for a unit's state; after a failure, with when or whether the next try comes."""
     outlook = ""
     if unit.state == "failed":
-        advised = unit.advised or "kvtierctl start" in unit.reason  # up to 0.3.0, only the words tell
+        advised = unit.advised or compat.says_how_to_start(unit.reason)
         outlook = "" if advised else f"(no further try until kvtierctl start {unit.id})"
     elif unit.HasField("next_try_in_seconds"):
         outlook = f"(next try in {format_duration(max(0.0, unit.next_try_in_seconds))})"
     return f"{unit.reason} {outlook}".strip()
 
 
-def _print(unit: pb.Unit) -> None:
+def _print_unit_state(unit: pb.Unit) -> None:
+    """Prints the unit's state and reason; in state failed or backoff, also the last lines of the unit's output."""
     print_text(state_sentence(unit.id, unit.state, unit_reason(unit)))
     if unit.state in {"failed", "backoff"}:
         for line in unit.last_lines[-5:]:

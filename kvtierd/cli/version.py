@@ -28,8 +28,8 @@ def version(
         "kvtierctl": __version__,
         "daemon": daemon,
         "python": platform.python_version(),
-        "memcache_hybrid": _installed("memcache-hybrid"),
-        "memfabric_hybrid": _installed("memfabric-hybrid"),
+        "memcache_hybrid": _installed_version("memcache-hybrid"),
+        "memfabric_hybrid": _installed_version("memfabric-hybrid"),
     }
     if as_json:
         print_json(versions)
@@ -38,7 +38,7 @@ def version(
         print_text(f"{name:<17} {value or '-'}")
 
 
-def _installed(distribution: str) -> str | None:
+def _installed_version(distribution: str) -> str | None:
     try:
         return importlib.metadata.version(distribution)
     except importlib.metadata.PackageNotFoundError:

@@ -11,9 +11,9 @@ from typing import Annotated
 import typer
 
 from kvtierd.base.files import DirectoryLock
-from kvtierd.cli.common import JsonOption, SettingsOption, load, print_json, print_text
-from kvtierd.cluster.certificates.identity import own_name
+from kvtierd.cli.common import JsonOption, SettingsOption, load_selected_settings, print_json, print_text
 from kvtierd.cluster.certificates.tls import PeerTls
+from kvtierd.cluster.certificates.validation import resolve_node_name
 from kvtierd.cluster.coordinators.lease import elector_config
 from kvtierd.cluster.election.epoch_store import (
     SEEN_FILE,
@@ -21,16 +21,16 @@ from kvtierd.cluster.election.epoch_store import (
     EpochStore,
     SeenEpochStore,
 )
-from kvtierd.cluster.preflight import stored_voter
+from kvtierd.cluster.preflight import read_stored_voter
 from kvtierd.errors import ClusterError, StateError, UsageError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import ClusterSettings, PeerSettings
 
 CONNECT_SECONDS = 2.0
 MAX_EPOCH = 2**40
-_STOP_FIRST = "systemctl stop kvtierd on every voter, the master first; engines go on"
-_FORGOTTEN = "{} is none of them, and has forgotten its votes"
-_START = "when that is done on every voter, start kvtierd on them"
+_STOP_FIRST_HINT = "systemctl stop kvtierd on every voter, the master first; engines go on"
+_FORMER_VOTER_TEXT = "{} is none of them, and has forgotten its votes"
+_START_HINT = "when that is done on every voter, start kvtierd on them"
 
 voters_app = typer.Typer(
     help="Change the voters of mode lease, or recover a lost majority.", no_args_is_help=True
@@ -50,19 +50,19 @@ def accept(
 
     JSON: node, voters, former (empty if this node had nothing to accept).
     """
-    loaded = load(settings)
-    node = own_name(loaded)
+    loaded = load_selected_settings(settings)
+    node = resolve_node_name(loaded)
     cluster = loaded.cluster
     former: tuple[str, ...] = ()
-    with _all_stopped(loaded, node) as directory:
+    with _require_voters_stopped(loaded, node) as directory:
         # A renamed voter is a new one. Its daemon sets the votes of the old name aside.
-        is_renamed = node in cluster.voters and stored_voter(directory.parent) not in {"", node}
+        is_renamed = node in cluster.voters and read_stored_voter(directory.parent) not in {"", node}
         has_voted = (directory / VOTER_FILE).exists() and not is_renamed
         if has_voted:
             names = [*(peer.name for peer in cluster.peers), *(removed or ())]
-            former = _store(loaded, node, directory).accept_voters(names)
+            former = _make_epoch_store(loaded, node, directory).accept_voters(names)
     if node not in cluster.voters:
-        outcome = _FORGOTTEN.format(node)
+        outcome = _FORMER_VOTER_TEXT.format(node)
     elif not has_voted:
         outcome = f"{node} is a new one, and will learn the epoch from the others"
     else:
@@ -70,7 +70,7 @@ def accept(
     if as_json:
         print_json({"node": node, "voters": cluster.voters, "former": former})
     else:
-        print_text(f"the voters are {', '.join(cluster.voters)}: {outcome}", _START)
+        print_text(f"the voters are {', '.join(cluster.voters)}: {outcome}", _START_HINT)
 
 
 @voters_app.command()
@@ -91,11 +91,11 @@ def recover(
 
     JSON: node, voters, epoch, silent_seconds.
     """
-    loaded = load(settings)
-    node = own_name(loaded)
+    loaded = load_selected_settings(settings)
+    node = resolve_node_name(loaded)
     cluster = loaded.cluster
-    with _all_stopped(loaded, node) as directory:
-        store = _store(loaded, node, directory)
+    with _require_voters_stopped(loaded, node) as directory:
+        store = _make_epoch_store(loaded, node, directory)
         highest_epoch = max(store.granted_epoch(), SeenEpochStore(directory / SEEN_FILE, cluster.name).load())
         if epoch is None or epoch < highest_epoch:
             raise UsageError(
@@ -107,14 +107,18 @@ def recover(
     if as_json:
         print_json({"node": node, "voters": cluster.voters, "epoch": epoch, "silent_seconds": silent_seconds})
     else:
-        outcome = f"{node} goes on from epoch {epoch}" if node in cluster.voters else _FORGOTTEN.format(node)
+        outcome = (
+            f"{node} goes on from epoch {epoch}"
+            if node in cluster.voters
+            else _FORMER_VOTER_TEXT.format(node)
+        )
         print_text(
             f"the voters are {', '.join(cluster.voters)}; {outcome}",
-            f"{_START}; they elect a master after {silent_seconds:.0f} s, when every old lease has ended",
+            f"{_START_HINT}; they elect a master after {silent_seconds:.0f} s, when every old lease has ended",
         )
 
 
-def _store(settings: Settings, node: str, directory: Path) -> EpochStore:
+def _make_epoch_store(settings: Settings, node: str, directory: Path) -> EpochStore:
     cluster = settings.cluster
     # ``elector_config`` refuses a node that is no voter, as this one may now be. Any voter's name serves instead, since
     # the store takes the file's owner from ``node``.
@@ -122,8 +126,8 @@ def _store(settings: Settings, node: str, directory: Path) -> EpochStore:
 
 
 @contextlib.contextmanager
-def _all_stopped(settings: Settings, node: str) -> Iterator[Path]:
-    """Yields the directory of the epoch files, with this node's daemon locked out.
+def _require_voters_stopped(settings: Settings, node: str) -> Iterator[Path]:
+    """Checks that no voter's daemon runs, locks this node's daemon out, and yields the epoch files' directory.
 
     Raises:
         ClusterError: ``cluster.no-voters``, ``cluster.no-such-node``, ``cluster.voter-runs``.
@@ -143,7 +147,9 @@ def _all_stopped(settings: Settings, node: str) -> Iterator[Path]:
         lock = DirectoryLock(state)
         # Releasing a lock that was never acquired does nothing.
         stack.callback(lock.release)
-        running = [p.name for p in cluster.peers if p.voter and p.name != node and _listens(cluster, p)]
+        running = [
+            p.name for p in cluster.peers if p.voter and p.name != node and _is_peer_listening(cluster, p)
+        ]
         try:
             lock.acquire()
         except StateError as error:
@@ -154,15 +160,16 @@ def _all_stopped(settings: Settings, node: str) -> Iterator[Path]:
             raise ClusterError(
                 f"kvtierd still runs on {', '.join(running)}; nothing was changed",
                 why="voters that go by different lists could elect two masters",
-                hint=_STOP_FIRST,
+                hint=_STOP_FIRST_HINT,
                 code="cluster.voter-runs",
             )
         # This must be the directory that ``kvtierd.cluster.coordination`` uses.
         yield state / "cluster"
 
 
-def _listens(cluster: ClusterSettings, peer: PeerSettings) -> bool:
-    if PeerTls(cluster).answers(peer.name, CONNECT_SECONDS):
+def _is_peer_listening(cluster: ClusterSettings, peer: PeerSettings) -> bool:
+    """Returns whether the peer answers a health probe, or only accepts a TCP connection on the cluster's port."""
+    if PeerTls(cluster).probe_health(peer.name, CONNECT_SECONDS):
         return True
     # A daemon that is frozen, or does not trust this node, still counts.
     try:

@@ -20,10 +20,10 @@ _DURATION: Final = re.compile(r"\d+(?:\.\d+)?(?:ms|s|m|h)")
 
 
 def with_wait_seconds(arguments: Sequence[str], options_with_value: Collection[str]) -> list[str]:
-    """Gives ``--wait`` its seconds where it has none, for a verb that declares ``--wait SECONDS``."""
+    """Returns the arguments with the default seconds after a bare ``--wait``, for a verb with ``--wait SECONDS``."""
     words = list(arguments)
     for position in reversed(_option_positions(words, options_with_value)):
-        if words[position] == WAIT and not _has_seconds(words, position):
+        if words[position] == WAIT and not _is_followed_by_time(words, position):
             words.insert(position + 1, str(WAIT_SECONDS))
     return words
 
@@ -31,20 +31,21 @@ def with_wait_seconds(arguments: Sequence[str], options_with_value: Collection[s
 def with_wait_switch(arguments: Sequence[str], options_with_value: Collection[str]) -> list[str]:
     """Turns ``--wait SECONDS`` into ``--wait --timeout SECONDS``, for a verb that declares the switch.
 
-    ``--wait 0`` is left out, since 0 means "do not wait" to the other verbs.
+    ``--wait 0`` is left out, since 0 means "do not wait" to the other verbs. Raises ``UsageError`` if both ``--wait
+    SECONDS`` and ``--timeout`` are given.
     """
     words = list(arguments)
     positions = _option_positions(words, options_with_value)
     has_timeout = any(words[position].partition("=")[0] == TIMEOUT for position in positions)
     for position in reversed(positions):
         name, equals, seconds = words[position].partition("=")
-        if name != WAIT or not (equals or _has_seconds(words, position)):
+        if name != WAIT or not (equals or _is_followed_by_time(words, position)):
             continue
         if has_timeout:
             raise UsageError("--wait SECONDS and --timeout both give the time", hint="leave one out")
         if not equals:
             seconds = words.pop(position + 1)
-        words[position : position + 1] = [] if _number(seconds) == 0 else [WAIT, TIMEOUT, seconds]
+        words[position : position + 1] = [] if _parse_float(seconds) == 0 else [WAIT, TIMEOUT, seconds]
     return words
 
 
@@ -63,13 +64,16 @@ def _option_positions(words: Sequence[str], options_with_value: Collection[str])
     return positions
 
 
-def _has_seconds(words: Sequence[str], position: int) -> bool:
-    """Whether a time follows. ``5m`` counts too, so that it is refused as no number instead of as no unit."""
+def _is_followed_by_time(words: Sequence[str], position: int) -> bool:
+    """Returns whether the word after ``position`` is a number or a duration.
+
+    ``5m`` counts, so that it is refused as an invalid number instead of as an unknown unit.
+    """
     following = words[position + 1] if position + 1 < len(words) else ""
-    return _number(following) is not None or _DURATION.fullmatch(following) is not None
+    return _parse_float(following) is not None or _DURATION.fullmatch(following) is not None
 
 
-def _number(word: str) -> float | None:
+def _parse_float(word: str) -> float | None:
     try:
         return float(word)
     except ValueError:

@@ -20,18 +20,18 @@ import grpc
 from kvtierd import __version__
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import EventLog
-from kvtierd.base.tasks import Background, sleep_to_tick, surviving_endless
+from kvtierd.base.tasks import BackgroundTasks, sleep_to_tick, survive_errors_endless
 from kvtierd.cluster.certificates.tls import GrpcApi, PeerTls
-from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
 from kvtierd.cluster.coordinators.master_store import MasterStore
+from kvtierd.cluster.coordinators.master_tracker import MasterTracker
 from kvtierd.cluster.coordinators.observer import ObserverCoordinator
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
 from kvtierd.cluster.coordinators.static import StaticCoordinator
 from kvtierd.cluster.election.epoch_store import SEEN_FILE, VOTER_FILE, EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import HeldLease
-from kvtierd.cluster.etcd.announcer import Announcer
-from kvtierd.cluster.etcd.coordinator import etcd_coordinator
+from kvtierd.cluster.etcd.announcer import MasterAnnouncer
+from kvtierd.cluster.etcd.coordinator import make_etcd_coordinator
 from kvtierd.cluster.leadership import Coordinator
 from kvtierd.cluster.peers.facts import DIGEST_MARK, NodeFacts
 from kvtierd.cluster.peers.network import PeerNetwork
@@ -55,22 +55,25 @@ class Coordination:
     network: PeerNetwork
     coordinator: Coordinator
     security: PeerTls
-    fence: Following | None  # saves the highest epoch seen, where the coordinator does not
-    _background: Background = dataclasses.field(default_factory=Background, init=False)
+    fence: MasterTracker | None  # saves the highest epoch seen, where the coordinator does not
+    _background: BackgroundTasks = dataclasses.field(default_factory=BackgroundTasks, init=False)
 
     def start(self, wake: Callable[[], None], events: EventLog) -> None:
-        """Opens the peer port and starts the coordinator. ``wake`` is called when leadership or the view changes."""
+        """Starts the tasks that open the peer port, run the coordinator and watch the certificate's expiry.
 
-        def keep_running(name: str, run: Callable[[], Awaitable[None]]) -> None:
+        A task that fails adds an event and runs again. ``wake`` is called when leadership or the view changes.
+        """
+
+        def start_restarting_task(name: str, run: Callable[[], Awaitable[None]]) -> None:
             self._background.start(f"cluster {name}", _keep_running(name, run, events))
 
         self.network.leader_cache.listeners.append(wake)
-        keep_running("network", self.network.run)
+        start_restarting_task("network", self.network.run)
         if not self.security.cluster.insecure:
-            keep_running("certificate", lambda: _report_validity(self.security, events))
+            start_restarting_task("certificate", lambda: _monitor_certificate_expiry(self.security, events))
         if (fence := self.fence) is not None:
-            keep_running("fence", lambda: fence.run(wake))
-        keep_running("coordinator", lambda: self.coordinator.run(lambda _: wake()))
+            start_restarting_task("fence", lambda: fence.run(wake))
+        start_restarting_task("coordinator", lambda: self.coordinator.run(lambda _: wake()))
 
     async def close(self) -> None:
         """Cancels the tasks and closes all connections; mastership is not given up."""
@@ -80,8 +83,8 @@ class Coordination:
         await self.network.close()
 
 
-async def _report_validity(security: PeerTls, events: EventLog) -> None:
-    """Adds an event when the certificate comes near its end, when it has ended, and when that is over."""
+async def _monitor_certificate_expiry(security: PeerTls, events: EventLog) -> None:
+    """Adds an event when the certificate nears expiry, is invalid or has been renewed. Runs until cancelled."""
     reported: set[str] = set()
     while True:
         problems = {problem.code: problem for problem in security.validity_problems()}
@@ -99,9 +102,9 @@ async def _report_validity(security: PeerTls, events: EventLog) -> None:
 
 
 async def _keep_running(what: str, run: Callable[[], Awaitable[None]], events: EventLog) -> None:
-    """Runs it again after a failure, which becomes an event and must not end the daemon."""
+    """Calls ``run`` again, after a pause, whenever it ends. A failure becomes an event and must not end the daemon."""
     while True:
-        with surviving_endless(f"cluster {what}"):
+        with survive_errors_endless(f"cluster {what}"):
             try:
                 await run()
             except KvtierError as error:
@@ -112,8 +115,8 @@ async def _keep_running(what: str, run: Callable[[], Awaitable[None]], events: E
         await asyncio.sleep(RETRY_SECONDS)
 
 
-def cluster_of_one(settings: Callable[[], ClusterSettings]) -> Coordination:
-    """A network without peers. It is never started, so no port is opened."""
+def make_standalone_coordination(settings: Callable[[], ClusterSettings]) -> Coordination:
+    """Builds the coordination of a node without peers. It is never started, so no port is opened."""
     alone = ClusterSettings()
     security = PeerTls(alone)
     network = PeerNetwork(alone, "", security, host="127.0.0.1")
@@ -152,8 +155,8 @@ def make_coordination(
         static = StaticCoordinator(network, MasterStore(directory / "master.json", cluster.name))
         return Coordination(network, static, security, None)
     epoch_fence = SeenEpochStore(directory / SEEN_FILE, cluster.name)
-    following = Following(network.leader_cache, epoch_fence, network.refusals)
-    held = held_lease(Path(settings.paths.runtime)) if meta_runs else None
+    following = MasterTracker(network.leader_cache, epoch_fence, network.refusals)
+    held = read_held_lease(Path(settings.paths.runtime)) if meta_runs else None
     coordinator: Coordinator
     if cluster.mode == "etcd":
         # ``load`` also sets ``epoch_fence.master``, so it comes first.
@@ -163,14 +166,14 @@ def make_coordination(
         if static_record is not None and static_record.epoch > highest:  # the mode was static before
             highest = static_record.epoch
             master = static_record.master
-        coordinator = etcd_coordinator(
+        coordinator = make_etcd_coordinator(
             settings,
             node,
             highest_epoch=highest,
             highest_master=master,
             held_epoch=held.epoch if held is not None else 0,
             fence=lambda: (epoch_fence.epoch, epoch_fence.master),
-            on_leadership=Announcer(network).on_leadership,
+            on_leadership=MasterAnnouncer(network).on_leadership,
         )
         return Coordination(network, coordinator, security, following)
     if node in cluster.voters:
@@ -188,8 +191,8 @@ def make_coordination(
     return Coordination(network, coordinator, security, None)
 
 
-def held_lease(runtime: Path) -> HeldLease | None:
-    """The lease that the guard still enforces; ``None``: none, or one of another boot."""
+def read_held_lease(runtime: Path) -> HeldLease | None:
+    """Returns the lease that the guard still enforces; ``None`` if it is missing, expired or from another boot."""
     until = read_deadline(str(runtime / LEASE_FILE))
     if until is None or until <= boottime_seconds():
         return None
@@ -198,11 +201,17 @@ def held_lease(runtime: Path) -> HeldLease | None:
     return None
 
 
-def facts_of(plan: NodePlan | None, settings: Settings) -> NodeFacts:
-    """The values of settings and plan that peers compare with their own."""
+def make_node_facts(plan: NodePlan | None, settings: Settings) -> NodeFacts:
+    """Returns the values of the settings and the plan that peers compare with their own.
+
+    Without a plan, the node's name and the pool's values stay unset.
+    """
     shared = _shared_settings(settings)
     facts = NodeFacts(
-        "", version=__version__, settings_digest=_digest(shared), shared_settings=_by_key(shared)
+        "",
+        version=__version__,
+        settings_digest=_json_digest(shared),
+        shared_settings=_flatten_settings(shared),
     )
     if plan is None:
         return facts
@@ -218,14 +227,17 @@ def facts_of(plan: NodePlan | None, settings: Settings) -> NodeFacts:
     )
 
 
-def _digest(value: object) -> str:
+def _json_digest(value: object) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
 
 
-def _by_key(shared: dict[str, dict[str, Any]]) -> dict[str, str]:
-    """The values as text, by ``[section] key``. A list or a table is too long for a heartbeat, and goes as a digest."""
+def _flatten_settings(shared: dict[str, dict[str, Any]]) -> dict[str, str]:
+    """Returns each setting as JSON text, by ``[section] key``.
+
+    A list or a table is too long for a heartbeat and is replaced by a digest.
+    """
     return {
-        f"[{section}] {key}": DIGEST_MARK + _digest(value)
+        f"[{section}] {key}": DIGEST_MARK + _json_digest(value)
         if isinstance(value, list | dict)
         else json.dumps(value)
         for section, values in shared.items()
@@ -234,7 +246,7 @@ def _by_key(shared: dict[str, dict[str, Any]]) -> dict[str, str]:
 
 
 def _shared_settings(settings: Settings) -> dict[str, dict[str, Any]]:
-    """The settings that must match on all nodes; per-node sizes, ports and engines are left out."""
+    """Returns, by section, the settings that must match on all nodes: no per-node sizes, ports or engines."""
     # Nodes compare a digest of the result. A key that is added here or to ``[cluster]`` changes that digest.
     cluster = settings.cluster.model_dump(mode="json", exclude={"tls", "etcd", "relay_processes"})
     if settings.cluster.mode == "etcd":

@@ -43,7 +43,7 @@ class ClusterView:
         config_store_url: The same for the config store.
         since_unix_seconds: When this master began.
         why: How it became the master, in words.
-        tier_state: What the master says of the tier: "down", "meta_up", "pool_ready", "joinable".
+        tier_state: What the master says of the pool: "down", "meta_up", "pool_ready", "joinable".
         served_life: The instance id of the MetaService that the master has opened to all clients, after the
             reconnects and any purge; "" until then. A node whose endpoint reaches another instance holds its
             clients back until the two ids match. In a cluster without endpoints there are no instance ids,
@@ -125,11 +125,14 @@ class Coordinator(Protocol):
         ...
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
-        """Whether this node may become the master; a witness, a node without a MetaService and a paused one may not."""
+        """Sets whether this node may become the master. A current master keeps its role.
+
+        A witness, a node without a MetaService and a paused node may not.
+        """
         ...
 
     def peers(self) -> tuple[PeerContact, ...]:
-        """The others that take part in naming the master."""
+        """Returns the last contact with each other party that takes part in choosing the master."""
         ...
 
     async def hand_over(self, to: str) -> None:

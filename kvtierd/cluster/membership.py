@@ -11,7 +11,7 @@ from collections.abc import Callable
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.base.events import EventLog
 from kvtierd.base.tasks import Job
-from kvtierd.cluster.coordination import Coordination, cluster_of_one
+from kvtierd.cluster.coordination import Coordination, make_standalone_coordination
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
 from kvtierd.cluster.leadership import ClusterView, Coordinator, LeadershipState, NodeRole
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -19,7 +19,7 @@ from kvtierd.cluster.peers.leader_cache import UNCONFIRMED_SECONDS
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.server import MAX_ADDED_PEERS
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
-from kvtierd.cluster.preflight import place_of
+from kvtierd.cluster.preflight import peer_listen_address
 from kvtierd.quantities import format_duration
 from kvtierd.settings import ClusterSettings, Settings
 
@@ -28,9 +28,9 @@ HEARTBEAT_SECONDS = 0.1
 HEARTBEAT_PER_PEER_SECONDS = 0.005
 # Keep it above ``heartbeat.ROUND_SECONDS`` plus its jitter of a quarter.
 CONTACT_SECONDS = 15.0  # a peer silent for longer counts as unreachable; heartbeats come every 10 s
-_LIVE_KEYS = frozenset({"peers", "relay_processes"})  # of ``[cluster]``; a running daemon can follow them
+_LIVE_SETTINGS = frozenset({"peers", "relay_processes"})  # of ``[cluster]``; a running daemon can follow them
 # Two nodes that differ in one of these cannot work together.
-_COMMON_KEYS = frozenset({"name", "port", "endpoint_port", "insecure", "etcd.prefix"})
+_MUST_MATCH_SETTINGS = frozenset({"name", "port", "endpoint_port", "insecure", "etcd.prefix"})
 _VOTERS = "the voters"
 
 
@@ -50,7 +50,9 @@ class ClusterState:
 
 
 class Membership:
-    """``join`` replaces ``coordinator`` and ``network``, so callers must not keep them.
+    """This node's coordinator and peer network, and what they know of the cluster.
+
+    ``join`` replaces ``coordinator`` and ``network``, so callers must not keep them.
 
     Args:
         settings: Returns the settings that were last accepted.
@@ -60,7 +62,7 @@ class Membership:
     def __init__(self, settings: Callable[[], Settings], planned_name: Callable[[], str]) -> None:
         self._settings = settings
         self._planned_name = planned_name
-        self._coordination = cluster_of_one(lambda: settings().cluster)
+        self._coordination = make_standalone_coordination(lambda: settings().cluster)
         # The ``[cluster]`` that the network runs with. After a reload the settings may differ from it.
         self._joined_with = settings().cluster
         self._max_peers = 0
@@ -68,45 +70,48 @@ class Membership:
         self._next_heartbeat_seconds = 0.0
 
     def join(self, coordination: Coordination) -> None:
-        """Makes this node a member of a cluster. Nothing connects before ``start``."""
+        """Switches this node to a cluster's coordination. No peer is asked: nothing connects before ``start``."""
         self._joined_with = self._settings().cluster
         # The cluster of one that this replaces has opened nothing, so it is not closed.
         self._coordination = coordination
         # The peer server's limit on concurrent calls is fixed when it is made, with room for this many.
         self._max_peers = len(self._joined_with.peers) + MAX_ADDED_PEERS
 
-    async def follow_peers(self) -> str:
-        """Takes on a changed list of peers, if nothing that needs a restart has changed. Returns what changed, or ""."""
+    async def apply_peer_changes(self) -> str:
+        """Applies a changed list of peers and sends heartbeats, unless some change needs a restart.
+
+        Returns a message that names the peers, or "" if nothing was applied.
+        """
         old = self._joined_with
-        new = self.cluster_with(self._settings())
-        if not self.clustered or new.peers == old.peers:
+        new = self.effective_cluster(self._settings())
+        if not self.is_clustered or new.peers == old.peers:
             return ""
         self._joined_with = self._coordination.security.cluster = new
         await self.network.change_peers(new)
         self.send_heartbeats()
         return f"the peers are now {', '.join(peer.name for peer in new.peers)}"
 
-    def cluster_with(self, settings: Settings) -> ClusterSettings:
-        """Returns the ``[cluster]`` that applies with these settings: theirs, or all old values until a restart."""
-        return self._joined_with if self._changes_for_restart(settings) else settings.cluster
+    def effective_cluster(self, settings: Settings) -> ClusterSettings:
+        """Returns ``settings.cluster``, or the ``[cluster]`` in use if some change needs a restart."""
+        return self._joined_with if self._changes_needing_restart(settings) else settings.cluster
 
     @property
     def cluster(self) -> ClusterSettings:
         """The ``[cluster]`` that applies now."""
-        return self.cluster_with(self._settings())
+        return self.effective_cluster(self._settings())
 
     @property
     def listens_at(self) -> tuple[str, int] | None:
         """The address and port of this node's peer server; ``None`` before the node has joined."""
-        return place_of(self._joined_with, self.name) if self.clustered else None
+        return peer_listen_address(self._joined_with, self.name) if self.is_clustered else None
 
-    def _changes_for_restart(self, settings: Settings) -> list[str]:
-        """Names what these settings change that a daemon cannot follow once it has joined."""
-        if not self.clustered:
+    def _changes_needing_restart(self, settings: Settings) -> list[str]:
+        """Returns the names of the changes in these settings that a joined daemon cannot apply without a restart."""
+        if not self.is_clustered:
             return []
         old = self._joined_with
         new = settings.cluster
-        changes = [key for key, value in new if key not in _LIVE_KEYS and value != getattr(old, key)]
+        changes = [key for key, value in new if key not in _LIVE_SETTINGS and value != getattr(old, key)]
         if old.etcd.prefix != new.etcd.prefix:
             changes[changes.index("etcd")] = "etcd.prefix"
         if settings.node.name and settings.node.name != self.name:
@@ -155,7 +160,7 @@ class Membership:
         return self.network.node or self._planned_name()
 
     @property
-    def clustered(self) -> bool:
+    def is_clustered(self) -> bool:
         """Whether the node has joined a cluster: there are epochs, and the pool may have clients on other nodes."""
         return not isinstance(self.coordinator, StandaloneCoordinator)
 
@@ -173,12 +178,12 @@ class Membership:
             return self.name
         return view.master if view is not None and view.epoch >= leadership.epoch else leadership.master
 
-    def knows_as_master(self, name: str, epoch: int) -> bool:
-        """Whether the newest view names this master in this epoch."""
+    def is_known_master(self, name: str, epoch: int) -> bool:
+        """Returns whether the newest view names this master in this epoch."""
         return self.view is not None and (self.view.master, self.view.epoch) == (name, epoch)
 
     def peer_facts(self, max_age_seconds: float) -> dict[str, NodeFacts]:
-        """The facts of the peers whose last heartbeat is no older than this, by name."""
+        """Returns, by name, the facts of the peers whose last heartbeat is at most ``max_age_seconds`` old."""
         oldest = boottime_seconds() - max_age_seconds
         return {
             name: link.facts
@@ -187,7 +192,7 @@ class Membership:
         }
 
     def send_heartbeats(self) -> bool:
-        """Exchanges facts with all peers in the background, unless that has just been done. Returns whether it does."""
+        """Starts heartbeats to all peers in the background; returns false if some are under way or were just sent."""
         now = monotonic_seconds()
         names = list(self.network.links)
         if now < self._next_heartbeat_seconds:
@@ -199,13 +204,13 @@ class Membership:
         return True
 
     @property
-    def outdated(self) -> str:
-        """A note if ``[cluster]`` has changed since the node joined, else ""."""
+    def pending_change_note(self) -> str:
+        """A note if ``[cluster]`` has a change that waits for a restart of the daemon, else ""."""
         return self.describe_pending_change(self._settings())
 
     def describe_pending_change(self, settings: Settings) -> str:
-        """Says what of these settings waits for a restart of the daemon, and how to go on; "" if nothing does."""
-        changes = self._changes_for_restart(settings)
+        """Returns which of these settings wait for a restart of the daemon, and how to proceed; "" if none do."""
+        changes = self._changes_needing_restart(settings)
         if not changes:
             return ""
         if _VOTERS in changes:
@@ -221,7 +226,7 @@ class Membership:
             )
         # A node that has never heard a peer is cut off already, and its own restart may be the cure.
         has_heard_a_peer = any(link.facts is not None for link in self.network.links.values())
-        if _COMMON_KEYS.intersection(changes) and has_heard_a_peer:
+        if _MUST_MATCH_SETTINGS.intersection(changes) and has_heard_a_peer:
             return (
                 f"{changed} until you have applied it on every node, stopped kvtierd on all and started them again,"
                 " which interrupts the pool; a node that restarts alone is cut off. kvtierctl rollback takes the change back"
@@ -231,7 +236,7 @@ class Membership:
         return f"{changed} until kvtierd is restarted, which may restart the endpoint too{first}"
 
     @property
-    def silent_master(self) -> str:
+    def silent_master_problem(self) -> str:
         """A problem if no news of the master has come for long, from it or through another node, else ""."""
         age_seconds = self.network.leader_cache.age_seconds()
         if self.view is None or self.master in {"", self.name} or age_seconds <= SILENCE_SECONDS:
@@ -243,25 +248,25 @@ class Membership:
 
     @property
     def why_view_is_unconfirmed(self) -> str:
-        """Why what the master has last said of the pool may no longer be true, or ""."""
-        if not self.clustered or self.is_master:
+        """The reason why the master's last report on the pool may be out of date, or ""."""
+        if not self.is_clustered or self.is_master:
             return ""
         if self.master == self.name:  # a former master's own view outlasts its term
             return "no master is known"
-        if self.silent_master:
-            return self.silent_master
+        if self.silent_master_problem:
+            return self.silent_master_problem
         link = self.network.links.get(self.master)
         if link is not None and link.problem:
             return f"the master {self.master} cannot be reached: {link.problem}"
         return ""
 
     def state(self) -> ClusterState:
-        """Role, master and epoch, for the status."""
-        if not self.clustered:
+        """Returns the role, master, epoch, view age and certificate expiry for the status; defaults if standalone."""
+        if not self.is_clustered:
             return ClusterState()
         leadership = self.leadership
         view = self.view
-        certificate = self._coordination.security.own
+        certificate = self._coordination.security.own_certificate
         return ClusterState(
             role=leadership.role,
             epoch=max(leadership.epoch, view.epoch if view is not None else 0),
@@ -273,32 +278,36 @@ class Membership:
         )
 
     def problems(self) -> list[str]:
-        """What is wrong with the peer network, the election or the peers' settings."""
-        if not self.clustered:
+        """Returns the problems of the peer network, the certificate, the election and the peers' settings."""
+        if not self.is_clustered:
             return []
         problems = [self.network.problem, self._coordination.security.problem]
-        problems += self._certificate_lines(fatal=True)
+        problems += self._certificate_date_messages(fatal=True)
         has_no_successor = self.leadership.role == NodeRole.FOLLOWER and self.master == self.name
         if self.leadership.role == NodeRole.UNKNOWN or has_no_successor:
             problems.append(": ".join(filter(None, ("who is the master is not known", self.leadership.why))))
         if self.is_master:
-            problems += self._lost_voters()
-        problems += [self.silent_master, self.outdated]
+            problems += self._unreachable_voter_problems()
+        problems += [self.silent_master_problem, self.pending_change_note]
         problems += [
-            f"{name}: {text}" for name, texts in self.network.differences().items() for text in texts
+            f"{name}: {text}" for name, texts in self.network.mismatches_by_peer().items() for text in texts
         ]
         return [text for text in problems if text]
 
     def notes(self) -> list[str]:
-        """What will go wrong unless the operator acts: a certificate that expires soon."""
-        return self._certificate_lines(fatal=False)
+        """Returns warnings that this node's certificate or its CA expires soon."""
+        return self._certificate_date_messages(fatal=False)
 
-    def _certificate_lines(self, *, fatal: bool) -> list[str]:
+    def _certificate_date_messages(self, *, fatal: bool) -> list[str]:
+        """Returns "message; hint" for each problem with the certificate's dates whose ``fatal`` matches."""
         problems = self._coordination.security.validity_problems()
         return [f"{problem.message}; {problem.hint}" for problem in problems if problem.fatal == fatal]
 
-    def _lost_voters(self) -> list[str]:
-        """Names the voters whose calls have failed for longer than a restart of their daemon takes."""
+    def _unreachable_voter_problems(self) -> list[str]:
+        """Returns a problem for each voter whose calls fail and that has not answered for ``CONTACT_SECONDS``, or ever.
+
+        That time is longer than a daemon restart takes.
+        """
         problems = []
         for name in self.network.links:
             contact = self.network.contact(name)

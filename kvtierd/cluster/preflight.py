@@ -13,18 +13,18 @@ from typing import Any
 from kvtierd.base.state_file import StateFile, StateFormat, as_stored
 from kvtierd.base.state_formats import MASTER, SEEN_EPOCH, VOTER_EPOCH
 from kvtierd.base.system_calls import system_call
-from kvtierd.cluster.certificates.identity import check_identity, file_problem
+from kvtierd.cluster.certificates.validation import find_certificate_problems, find_file_problem
 from kvtierd.errors import ClusterError
 from kvtierd.settings import ClusterSettings, Settings
 
-_ROLLBACK = "if the settings were edited, kvtierctl rollback takes that back"
-# Peers accept a key that others can read, and a running daemon reports the dates by itself.
+_ROLLBACK_HINT = "if the settings were edited, kvtierctl rollback takes that back"
+# Peers accept a private key that others can read, and a running daemon reports the dates by itself.
 _HARMLESS_TO_CHANGE = frozenset({"certs.key-readable"})
 _HARMLESS_TO_JOIN = _HARMLESS_TO_CHANGE | {"certs.expired", "certs.not-yet-valid", "certs.authority-expired"}
 
 
-def check_place(settings: Settings, node: str, *, listens_at: tuple[str, int] | None = None) -> None:
-    """Checks that this host is the peer ``node``, and that its stored epochs are those of this cluster.
+def check_host_is_node(settings: Settings, node: str, *, listens_at: tuple[str, int] | None = None) -> None:
+    """Raises unless ``node`` is a peer at whose address this host can listen, and stored epochs are this cluster's.
 
     Args:
         listens_at: The address and port that this daemon holds already.
@@ -33,7 +33,7 @@ def check_place(settings: Settings, node: str, *, listens_at: tuple[str, int] | 
         ClusterError: ``cluster.no-such-node``, ``cluster.epoch-foreign``, ``cluster.listen``.
     """
     cluster = settings.cluster
-    place = place_of(cluster, node)
+    place = peer_listen_address(cluster, node)
     if place is None:
         raise ClusterError(
             f"this node ({node}) is not among the peers: {', '.join(peer.name for peer in cluster.peers)}",
@@ -52,37 +52,41 @@ def check_place(settings: Settings, node: str, *, listens_at: tuple[str, int] | 
 
 
 def check_certificates(settings: Settings, node: str, *, is_change: bool) -> None:
-    """Checks that peers would accept this node's certificate. A change is also refused for the certificate's dates.
+    """Raises if peers would reject this node's certificate. A private key that others can read passes.
+
+    The certificate's dates and, in mode etcd, unreadable TLS files for etcd count only with ``is_change``.
 
     Raises:
         ClusterError: ``certs.*``.
     """
     harmless = _HARMLESS_TO_CHANGE if is_change else _HARMLESS_TO_JOIN
-    problems = [p for p in check_identity(settings, node=node) if p.fatal and p.code not in harmless]
+    problems = [
+        p for p in find_certificate_problems(settings, node=node) if p.fatal and p.code not in harmless
+    ]
     etcd_tls = settings.cluster.etcd.tls
     if is_change and settings.cluster.mode == "etcd" and etcd_tls is not None:
-        problems += filter(None, map(file_problem, (etcd_tls.ca, etcd_tls.cert, etcd_tls.key)))
+        problems += filter(None, map(find_file_problem, (etcd_tls.ca, etcd_tls.cert, etcd_tls.key)))
     if problems:
         raise ClusterError(
             f"[cluster] uses TLS, but {problems[0].message}",
-            hint=f"{_ROLLBACK}; otherwise {problems[0].hint or 'correct that file'}",
+            hint=f"{_ROLLBACK_HINT}; otherwise {problems[0].hint or 'correct that file'}",
             code=problems[0].code,
         )
 
 
-def place_of(cluster: ClusterSettings, node: str) -> tuple[str, int] | None:
+def peer_listen_address(cluster: ClusterSettings, node: str) -> tuple[str, int] | None:
     """Returns the address and port at which the node's daemon listens; ``None`` if the node is no peer."""
     return next(((peer.address, cluster.port) for peer in cluster.peers if peer.name == node), None)
 
 
-def stored_voter(state: Path) -> str:
+def read_stored_voter(state: Path) -> str:
     """Returns the node whose votes are in this state directory, or ""."""
-    return str(_read(state, VOTER_EPOCH).get("node", ""))
+    return str(_read_state_file(state, VOTER_EPOCH).get("node", ""))
 
 
 @system_call
 def why_cannot_listen(address: str, port: int) -> str | None:
-    """Binds the address for a moment, as the peer server will."""
+    """Binds the address for a moment, as the peer server will, and returns why that fails, or ``None``."""
     why = None
     try:
         candidates = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)
@@ -102,6 +106,10 @@ def why_cannot_listen(address: str, port: int) -> str | None:
 
 
 def _check_cluster_name(settings: Settings, node: str) -> None:
+    """Raises ``cluster.epoch-foreign`` if a state file of this mode names another cluster than the settings do.
+
+    ``node`` only decides whether the voter's epoch file counts.
+    """
     cluster = settings.cluster
     state = Path(settings.paths.state)
     # Only the files that ``make_coordination`` opens in this mode.
@@ -111,15 +119,18 @@ def _check_cluster_name(settings: Settings, node: str) -> None:
         "lease": [SEEN_EPOCH, VOTER_EPOCH] if node in cluster.voters else [SEEN_EPOCH],
     }
     for kind in formats[cluster.mode]:
-        stored_name = _read(state, kind).get("cluster", cluster.name)
+        stored_name = _read_state_file(state, kind).get("cluster", cluster.name)
         if stored_name != cluster.name:
             raise ClusterError(
                 f'[cluster] name is "{cluster.name}", but this node belongs to the cluster "{stored_name}"',
-                hint=f"{_ROLLBACK}; to move the node to another cluster, stop kvtierd and remove {state}/cluster",
+                hint=f"{_ROLLBACK_HINT}; to move the node to another cluster, stop kvtierd and remove {state}/cluster",
                 code="cluster.epoch-foreign",
             )
 
 
-def _read(state: Path, kind: StateFormat) -> dict[str, Any]:
-    """Returns nothing of a damaged file: the coordinator refuses that one, and says what to do."""
+def _read_state_file(state: Path, kind: StateFormat) -> dict[str, Any]:
+    """Returns the file's content; empty if the file is missing or damaged.
+
+    The coordinator refuses a damaged file, and says what to do.
+    """
     return StateFile(state / kind.name, kind).load(as_stored, {})

@@ -16,7 +16,7 @@ _CHARS_PER_STEP: Final = 32
 
 
 class ExpansionBudget:
-    """What is left for one input, with all the scripts that it starts. Each method raises ``ValueError`` at the limit.
+    """The work still allowed for one input and the scripts that it starts. Methods raise ``ValueError`` at the limit.
 
     Variables, functions and YAML's aliases can each double the work with every line, so a file's size bounds nothing.
     A step is about the work of reading one short word.
@@ -31,20 +31,20 @@ class ExpansionBudget:
         self._depth = 0
 
     def spend(self, line: int, *, steps: int = 1, chars: int = 0) -> None:
-        """Pays for work, and for the text that it reads or makes."""
+        """Deducts ``steps`` and the cost of ``chars`` characters. Raises ``ValueError`` once the budget is used up."""
         self._steps_left -= steps + chars // _CHARS_PER_STEP
         if self._steps_left < 0:
             raise ValueError(f"by line {line} it expands to more than kvtierctl reads")
 
     def spend_on_word(self, line: int, word: str) -> None:
-        """Pays for a finished word or value."""
+        """Deducts the cost of a finished word or value. Raises ``ValueError`` also beyond ``MAX_WORD_CHARS``."""
         if len(word) > MAX_WORD_CHARS:
             raise ValueError(f"a word of line {line} grows beyond {MAX_WORD_CHARS:,} characters")
         self.spend(line, chars=len(word))
 
     @contextlib.contextmanager
-    def nested(self, line: int) -> Iterator[None]:
-        """Goes one level deeper."""
+    def enter_level(self, line: int) -> Iterator[None]:
+        """Spends a step and counts one more level of nesting in the block. Raises ``ValueError`` beyond ``MAX_DEPTH``."""
         self.spend(line)
         if self._depth >= MAX_DEPTH:
             raise ValueError(f"line {line} is nested more than {MAX_DEPTH} deep, or refers to itself")

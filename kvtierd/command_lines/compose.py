@@ -11,11 +11,11 @@ import yaml
 
 from kvtierd.command_lines.budget import ExpansionBudget
 from kvtierd.command_lines.script import Command, Script
-from kvtierd.command_lines.words import NOT_READ, NOT_SET, Unknown
+from kvtierd.command_lines.unknown_parts import NOT_READ, NOT_SET, UnknownPart
 
 _STEPS_PER_NODE: Final = 12  # what parsing one value of YAML costs
-# Keys of a service, and their options of docker run. Those in _SAME keep their name, with dashes.
-_OPTIONS: Final = {
+# Compose keys of a service, and their options of docker run. Those in the set below keep their name, with dashes.
+_OPTION_BY_COMPOSE_KEY: Final = {
     "container_name": "name",
     "volumes": "volume",
     "devices": "device",
@@ -32,7 +32,7 @@ _OPTIONS: Final = {
     "device_cgroup_rules": "device-cgroup-rule",
     "cpuset": "cpuset-cpus",
 }
-_SAME: Final = frozenset(
+_SAME_NAME_KEYS: Final = frozenset(
     {
         "privileged",
         "ipc",
@@ -49,6 +49,7 @@ _SAME: Final = frozenset(
     | {"hostname", "group_add", "dns", "init", "tty"}
     | {"cap_drop", "read_only", "cpus", "cpu_shares", "pids_limit", "oom_score_adj", "platform"}
 )
+_BOOLEAN_KEYS: Final = frozenset({"privileged", "read_only", "init", "tty"})
 # $$, $NAME, ${NAME:-default} with one level of braces in the default, or any other "${".
 _VARIABLE: Final = re.compile(
     r"\$(?:\$|(?P<bare_name>[A-Za-z_]\w*)"
@@ -58,14 +59,17 @@ _VARIABLE: Final = re.compile(
 
 
 def is_compose(text: str) -> bool:
-    """Whether the text is a compose file and no script."""
+    """Returns whether the text is a compose file, judged by a line that begins with ``services:``."""
     return re.search(r"""^[ \t]*+\{?[ \t]*+["']?services["']?[ \t]*:""", text, re.MULTILINE) is not None
 
 
 def read_compose(
     text: str, variables: Mapping[str, str] = {}, *, budget: ExpansionBudget | None = None
 ) -> Script:
-    """One command for each service. ``variables`` are those of the ``.env`` file. Raises ``ValueError``."""
+    """Returns one ``docker run`` command for each service. Raises ``ValueError`` for an invalid file.
+
+    ``variables`` are those of the ``.env`` file.
+    """
     budget = budget or ExpansionBudget()
     budget.spend(1, steps=text.count("\n"), chars=len(text))
     try:
@@ -76,21 +80,35 @@ def read_compose(
         raise ValueError(f"line {line} is not YAML: {error.problem}") from None
     except yaml.YAMLError as error:
         raise ValueError(f"it is not YAML: {str(error).splitlines()[0]}") from None
-    reader = _Reader(variables, budget)
-    services = reader.entries(reader.entries(root).get("services"))
-    return Script([reader.service(node) for node in services.values()], list(dict.fromkeys(reader.assumed)))
+    reader = _ComposeReader(variables, budget)
+    services = reader.read_mapping(reader.read_mapping(root).get("services"))
+    return Script(
+        [reader.convert_service(node) for node in services.values()], list(dict.fromkeys(reader.assumed))
+    )
 
 
 def _line_of(node: Any) -> int:
     return int(node.start_mark.line) + 1
 
 
+def _normalize_boolean(text: str) -> str:
+    """Returns ``true`` or ``false`` for each of YAML's spellings of a boolean, and any other text unchanged."""
+    if text.lower() in {"true", "yes", "y", "on"}:
+        return "true"
+    if text.lower() in {"false", "no", "n", "off"}:
+        return "false"
+    return text
+
+
 def _format_volume(fields: Mapping[str, Any]) -> str:
-    """Converts a volume's long form to ``SOURCE:TARGET[:ro]``."""
+    """Converts a volume's long form to ``SOURCE:TARGET[:ro]``, dropping its other options.
+
+    A bind mount's bare source gets ``./`` in front.
+    """
     source = str(fields["source"])
     if fields.get("type") == "bind" and not source.startswith(("/", ".", "~")):
         source = f"./{source}"  # in the short form, it would be the name of a volume
-    mode = ":ro" if fields.get("read_only") == "true" else ""
+    mode = ":ro" if _normalize_boolean(str(fields.get("read_only"))) == "true" else ""
     return f"{source}:{fields.get('target')}{mode}"
 
 
@@ -100,70 +118,83 @@ class _BoundedLoader(yaml.SafeLoader):
         self._budget = budget
 
     def fetch_more_tokens(self) -> None:
+        """Scans like PyYAML, but raises ``ValueError`` with the line for an escape whose number is out of range."""
         try:
             super().fetch_more_tokens()
         except (OverflowError, ValueError):  # PyYAML passes the number of "\UFFFFFFFF" to chr()
             raise ValueError(f"line {self.line + 1} is not YAML: a number in it is out of range") from None
 
     def compose_node(self, parent: Any, index: Any) -> Any:
+        """Composes like PyYAML, but raises ``ValueError`` beyond the budget's steps or depth."""
         self._budget.spend(self.line + 1, steps=_STEPS_PER_NODE)
-        with self._budget.nested(self.line + 1):
+        with self._budget.enter_level(self.line + 1):
             return super().compose_node(parent, index)
 
 
-class _Reader:
+class _ComposeReader:
     """Takes every scalar as the text that the file has: YAML would read 0123 and ``no`` otherwise."""
 
     def __init__(self, variables: Mapping[str, str], budget: ExpansionBudget) -> None:
-        self.assumed: list[Unknown] = []
+        self.assumed: list[UnknownPart] = []
         self._variables = variables
         self._budget = budget
 
-    def entries(self, node: Any) -> dict[str, Any]:
-        """A mapping's nodes by key, with those that ``<<`` merges in."""
+    def read_mapping(self, node: Any) -> dict[str, Any]:
+        """Returns a mapping's value nodes by name, with those that ``<<`` merges in; empty for any other node."""
         if not isinstance(node, yaml.MappingNode):
             return {}
         line = _line_of(node)
         merged: dict[str, Any] = {}
         own = {}
-        with self._budget.nested(line):
+        with self._budget.enter_level(line):
             for key, value in node.value:
-                name = self._scalar(key)
+                name = self._read_scalar(key)
                 if name != "<<":
                     own[name] = value
                     continue
                 for other in value.value if isinstance(value, yaml.SequenceNode) else [value]:
                     # As YAML defines it, an earlier merged mapping wins over a later one, and own keys over both.
-                    merged = self.entries(other) | merged
+                    merged = self.read_mapping(other) | merged
                     self._budget.spend(line, steps=4, chars=len(merged))
         return merged | own
 
-    def service(self, node: Any) -> Command:
-        entries = self.entries(node)
+    def convert_service(self, node: Any) -> Command:
+        """Returns the ``docker run`` command of a service. Unsupported entries become ``--compose-key=NAME``.
+
+        ``extends`` and a missing image become marks of unknown parts.
+        """
+        entries = self.read_mapping(node)
         words = ["docker", "run"]
         for key, value in entries.items():
-            if key in _OPTIONS or key in _SAME:
-                option = _OPTIONS.get(key, key.replace("_", "-"))
-                words += [f"--{option}={item}" for item in self._items(key, self._value(value), value)]
+            if key in _OPTION_BY_COMPOSE_KEY or key in _SAME_NAME_KEYS:
+                option = _OPTION_BY_COMPOSE_KEY.get(key, key.replace("_", "-"))
+                words += [
+                    f"--{option}={item}"
+                    for item in self._format_option_values(key, self._read_value(value), value)
+                ]
             elif key == "extends":
-                words.append(f"--label={Unknown(_line_of(value), key, 'is not read').mark()}")
+                words.append(f"--label={UnknownPart(_line_of(value), key, 'is not read').to_mark()}")
             elif key not in {"image", "entrypoint", "command"}:
                 words.append(f"--compose-key={key}")
         line = _line_of(node)
-        entrypoint = self._words(entries.get("entrypoint"))
-        command = self._words(entries.get("command"))
+        entrypoint = self._read_command_words(entries.get("entrypoint"))
+        command = self._read_command_words(entries.get("command"))
         # --entrypoint takes only the program; its arguments go after the image, before the command.
         words += [f"--entrypoint={program}" for program in entrypoint[:1]]
         image = (
-            self._value(entries["image"])
+            self._read_value(entries["image"])
             if "image" in entries
-            else Unknown(line, "image", "is not named").mark()
+            else UnknownPart(line, "image", "is not named").to_mark()
         )
         line = _line_of(entries["command"]) if "command" in entries else line
         return Command(line, (*words, str(image), *entrypoint[1:], *command))
 
-    def _words(self, node: Any) -> list[str]:
-        value = self._value(node) if node is not None else None
+    def _read_command_words(self, node: Any) -> list[str]:
+        """Returns the words of ``command`` or ``entrypoint``: a list's items, or a text split as by a shell.
+
+        ``None`` gives no words. Raises ``ValueError`` for an unclosed quote.
+        """
+        value = self._read_value(node) if node is not None else None
         if isinstance(value, str):
             self._budget.spend(_line_of(node), steps=len(value))  # shlex goes character by character
         try:
@@ -171,7 +202,12 @@ class _Reader:
         except ValueError:
             raise ValueError(f"a quote of the command in line {_line_of(node)} is not closed") from None
 
-    def _items(self, key: str, value: Any, node: Any) -> Iterator[str]:
+    def _format_option_values(self, key: str, value: Any, node: Any) -> Iterator[str]:
+        """Yields the values of the ``docker run`` option for a compose key, one for each item of a list or mapping.
+
+        Null yields nothing, and a port's long form loses its protocol. An unsupported long form becomes a mark;
+        ``node`` only gives that mark's line.
+        """
         if isinstance(value, dict):
             for name, item in value.items():
                 text = f"{item.get('soft')}:{item.get('hard')}" if isinstance(item, dict) else item
@@ -183,53 +219,61 @@ class _Reader:
         items = value if isinstance(value, list) else [value]
         for item in items:
             if not isinstance(item, dict):
-                yield str(item).lower() if key == "privileged" else str(item)
+                yield _normalize_boolean(str(item)) if key in _BOOLEAN_KEYS else str(item)
             elif key == "volumes" and item.get("source"):
                 yield _format_volume(item)
             elif key == "ports" and not any(isinstance(field, list | dict) for field in item.values()):
                 yield ":".join(filter(None, (item.get(name) for name in ("host_ip", "published", "target"))))
             else:
-                yield (item.get("path") or Unknown(_line_of(node), key, "has a form that is not read").mark())
+                yield (
+                    item.get("path")
+                    or UnknownPart(_line_of(node), key, "has a form that is not read").to_mark()
+                )
 
-    def _value(self, node: Any) -> Any:
-        with self._budget.nested(_line_of(node)):
+    def _read_value(self, node: Any) -> Any:
+        """Converts a node to dicts, lists, ``None`` and strings, with variables interpolated."""
+        with self._budget.enter_level(_line_of(node)):
             if isinstance(node, yaml.MappingNode):
-                return {key: self._value(value) for key, value in self.entries(node).items()}
+                return {key: self._read_value(value) for key, value in self.read_mapping(node).items()}
             if isinstance(node, yaml.SequenceNode):
-                return [self._value(item) for item in node.value]
+                return [self._read_value(item) for item in node.value]
         if node.tag.endswith(":null"):
             return None
-        return self._interpolated(self._scalar(node), _line_of(node))
+        return self._interpolate_variables(self._read_scalar(node), _line_of(node))
 
-    def _scalar(self, node: Any) -> str:
+    def _read_scalar(self, node: Any) -> str:
+        """Returns a scalar's text without the control characters of marks. Raises ``ValueError`` for another node."""
         if not isinstance(node, yaml.ScalarNode):
             raise ValueError(f"line {_line_of(node)} has a list or mapping where a text belongs")
         self._budget.spend_on_word(_line_of(node), node.value)
         if re.search(r"[\ud800-\udfff]", node.value):
             raise ValueError(f"line {_line_of(node)} has an escape that stands for no character")
-        # The words module reserves these characters for its marks.
+        # These characters are reserved for the marks of unknown parts.
         return re.sub(r"[\0-\4]", "", node.value)
 
-    def _interpolated(self, text: str, line: int) -> str:
-        def replacement(reference: re.Match[str]) -> str:
-            value = self._variable(reference, line)
+    def _interpolate_variables(self, text: str, line: int) -> str:
+        def expand_within_budget(reference: re.Match[str]) -> str:
+            value = self._expand_reference(reference, line)
             self._budget.spend_on_word(line, value)
             return value
 
-        result = _VARIABLE.sub(replacement, text)
+        result = _VARIABLE.sub(expand_within_budget, text)
         self._budget.spend_on_word(line, result)
         return result
 
-    def _variable(self, reference: re.Match[str], line: int) -> str:
+    def _expand_reference(self, reference: re.Match[str], line: int) -> str:
+        """Returns the value of one ``$`` reference, or a mark if unknown. A default that is taken goes to ``assumed``."""
         written = reference[0]
         name = reference["bare_name"] or reference["name"]
         if name is None:
-            return "$" if written == "$$" else Unknown(line, written, NOT_READ).mark()
+            return "$" if written == "$$" else UnknownPart(line, written, NOT_READ).to_mark()
         operator = reference["operator"] or ""
         value = self._variables.get(name)
         if value is not None and (value or not operator.startswith(":")):
-            return self._interpolated(reference["operand"], line) if operator.endswith("+") else value
+            return (
+                self._interpolate_variables(reference["operand"], line) if operator.endswith("+") else value
+            )
         if operator.endswith("-"):
-            self.assumed.append(Unknown(line, written, f"{NOT_SET}, so its default is taken"))
-            return self._interpolated(reference["operand"], line)
-        return Unknown(line, written, NOT_SET).mark()
+            self.assumed.append(UnknownPart(line, written, f"{NOT_SET}, so its default is taken"))
+            return self._interpolate_variables(reference["operand"], line)
+        return UnknownPart(line, written, NOT_SET).to_mark()

@@ -10,11 +10,11 @@ import re
 from typing import Any, NamedTuple
 
 from kvtierd.base.secrets.redact import redact
-from kvtierd.command_lines.engine import EngineLine, with_words
+from kvtierd.command_lines.engine import EngineLine, with_option_words
 from kvtierd.command_lines.imported import EngineCommand
 from kvtierd.command_lines.options import Options, split_options
 from kvtierd.plan.engine_profile import EngineProfile
-from kvtierd.plan.file_options import parse_option_file
+from kvtierd.plan.engines.config_file import parse_option_file
 
 
 class JoinedOptions(NamedTuple):
@@ -33,7 +33,12 @@ class JoinedOptions(NamedTuple):
 
 
 def join_config_file(line: EngineLine, command: EngineCommand, profile: EngineProfile) -> JoinedOptions:
-    """Reads the line's options, and those of its ``--config`` file if ``command.files`` has it. Raises ``ValueError``."""
+    """Returns the line's options, joined with those of its ``--config`` file if ``command.files`` has that file.
+
+    The command line wins, and ``config`` stays among the options.
+
+    Raises ``ValueError`` for an invalid or empty file, or unless the option is written once as ``--config FILE``.
+    """
     own = split_options(line.words, profile)
     remarks = [f"--{name} is given more than once; the last one is kept" for name in own.repeated]
     if "config" not in own.values:
@@ -51,7 +56,7 @@ def join_config_file(line: EngineLine, command: EngineCommand, profile: EnginePr
         if not in_file:
             raise ValueError("it has no options; check that it is the right file, or leave out --config")
         for key, value in in_file.items():
-            file_words += _words(key, value, line.kind, profile, remarks)
+            file_words += _entry_to_words(key, value, line.kind, profile, remarks)
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
     # --config ends a list at the end of the file, which would otherwise take the model for one of its values.
@@ -63,11 +68,16 @@ def join_config_file(line: EngineLine, command: EngineCommand, profile: EnginePr
         if name not in own.values and any(redact({name: text}) != {name: text} for text in texts)
     ]
     remarks.append(f"the options of {path} are in the settings now, and that file is no longer read")
-    return JoinedOptions(with_words(line, words), options, file_secrets, remarks)
+    return JoinedOptions(with_option_words(line, words), options, file_secrets, remarks)
 
 
-def _words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
-    """What the engine makes of one entry of the file."""
+def _entry_to_words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
+    """Returns the command-line words that the engine makes of one entry of the file.
+
+    True gives ``--KEY``. False gives ``--no-KEY`` if the engine has that switch, and otherwise no words. An SGLang
+    option that takes a value gets either as its value. An empty list, and null for vLLM, give no words and a remark.
+    Raises ``ValueError`` for an invalid name, or a value of the wrong kind.
+    """
     if not re.fullmatch(r"[a-z][a-z0-9_-]*(\.[^=\s]+)?", key):
         raise ValueError(
             f"{redact(key)[:60]!a} is not the name of an option; write NAME: VALUE, as in port: 8000"
@@ -83,7 +93,7 @@ def _words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: lis
             return [f"--{key}={json.dumps(value)}"]
         if value:
             return [f"--{key}"]
-        return _switched_off(key, profile, remarks)
+        return _words_for_false(key, profile, remarks)
     if is_known and not takes_value:
         raise ValueError(f"{key} is a switch; write true or false, without quotes")
     if isinstance(value, list):
@@ -93,8 +103,12 @@ def _words(key: str, value: Any, kind: str, profile: EngineProfile, remarks: lis
     return [f"--{key}={json.dumps(value) if isinstance(value, dict) else value}"]
 
 
-def _switched_off(key: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
-    """vLLM looks for the opposite switch by the key as it is written, and so finds none for one with underscores."""
+def _words_for_false(key: str, profile: EngineProfile, remarks: list[str]) -> list[str]:
+    """Returns ``["--no-KEY"]`` and adds a remark if the engine has that switch; else returns no words.
+
+    vLLM looks for the opposite switch by the name as it is written, and so finds none for a name with underscores. That
+    case gets a remark too.
+    """
     if profile.has(f"no-{key}"):
         remarks.append(f"{key}: false becomes --no-{key}, as in vLLM 0.30; 0.23 and older ignored that line")
         return [f"--no-{key}"]

@@ -15,8 +15,8 @@ from typing import Any, Final
 from kvtierd.command_lines.docker import DockerLine
 from kvtierd.plan.model_cache import ModelCache
 
-TRANSFER: Final = "kv-transfer-config"
-STORES: Final = frozenset(
+KV_TRANSFER_OPTION: Final = "kv-transfer-config"
+STORE_CONNECTORS: Final = frozenset(
     {
         "AscendStoreConnector",
         "GuardedAscendStoreConnector",
@@ -31,7 +31,11 @@ _CLI_MODULES: Final = (
     "sglang.cli.main",
 )  # the same as the programs vllm and sglang
 _SERVER_MODULE: Final = re.compile(r"vllm\.entrypoints\.[\w.]*_server[\w.]*|sglang\.launch_server\w*")
-_SHORT: Final = {"tp": "tensor-parallel-size", "pp": "pipeline-parallel-size", "dp": "data-parallel-size"}
+_LONG_NAME_BY_SHORT: Final = {
+    "tp": "tensor-parallel-size",
+    "pp": "pipeline-parallel-size",
+    "dp": "data-parallel-size",
+}
 _SGLANG_NAMES: Final = {"tp-size": "tensor-parallel-size", "pp-size": "pipeline-parallel-size",
                         "dp-size": "data-parallel-size", "enable-hicache": "enable-hierarchical-cache"}  # fmt: skip
 
@@ -71,7 +75,7 @@ class EngineLine:
     hybrid_by_config: bool | None = None
 
     def number(self, name: str, default: int) -> int:
-        """An option that is a whole number; the default where it is something else (the engine refuses that itself)."""
+        """Returns an option as a whole number; ``default`` if it is absent or no number (which the engine refuses)."""
         text = self.flags.get(name, "")
         return int(text) if re.fullmatch(r"[0-9]{1,9}", text) else default
 
@@ -89,9 +93,14 @@ class EngineLine:
 
     @property
     def transfer(self) -> Mapping[str, Any] | None:
-        """vLLM's KV transfer, ``None`` without one. Raises ``ValueError``: it is not a JSON object."""
-        text = self.flags.get(TRANSFER)
-        parts = {k.partition(".")[2]: v for k, v in self.flags.items() if k.startswith(f"{TRANSFER}.")}
+        """vLLM's parsed ``--kv-transfer-config``, with each ``--kv-transfer-config.KEY`` applied; ``None`` if absent.
+
+        Raises ``ValueError`` if it is no JSON object.
+        """
+        text = self.flags.get(KV_TRANSFER_OPTION)
+        parts = {
+            k.partition(".")[2]: v for k, v in self.flags.items() if k.startswith(f"{KV_TRANSFER_OPTION}.")
+        }
         if text is None and not parts:
             return None
         value = json.loads(text) if text is not None else {}
@@ -112,26 +121,33 @@ class EngineLine:
 
     @property
     def connectors(self) -> tuple[Mapping[str, Any], ...]:
-        """The outermost connector first, then those of a MultiConnector; empty without, or where they cannot be read."""
+        """The KV connectors: the outermost, then a MultiConnector's inner ones; empty if absent or unreadable."""
         try:
             outer = self.transfer
         except ValueError:
             return ()
         if outer is None:
             return ()
-        inner = _extra(outer).get("connectors")
+        inner = _connector_extra_config(outer).get("connectors")
         return (outer, *(c for c in inner if isinstance(c, dict))) if isinstance(inner, list) else (outer,)
 
     @property
     def stores(self) -> list[Mapping[str, Any]]:
-        """vllm-ascend's pool connectors among them, whatever their back end."""
-        return [connector for connector in self.connectors if connector.get("kv_connector") in STORES]
+        """vllm-ascend's pool connectors among ``connectors``, whatever their back end."""
+        return [
+            connector for connector in self.connectors if connector.get("kv_connector") in STORE_CONNECTORS
+        ]
 
     @property
     def store(self) -> Mapping[str, Any] | None:
-        """The options of the connector to MemCache's pool; ``None``: it does not use one."""
+        """The ``kv_connector_extra_config`` of the connector to MemCache's pool; ``None`` without that connector."""
         return next(
-            (_extra(store) for store in self.stores if _extra(store).get("backend") == "memcache"), None
+            (
+                _connector_extra_config(store)
+                for store in self.stores
+                if _connector_extra_config(store).get("backend") == "memcache"
+            ),
+            None,
         )
 
     @property
@@ -141,20 +157,23 @@ class EngineLine:
 
     @property
     def transfers_kv(self) -> bool:
-        """Whether it is told to exchange KV with a pool or another engine."""
-        names = (TRANSFER, "hicache-storage-backend", "disaggregation-mode")
+        """Whether an option tells the engine to exchange KV with a pool or another engine."""
+        names = (KV_TRANSFER_OPTION, "hicache-storage-backend", "disaggregation-mode")
         return any(flag.startswith(names) for flag in self.flags)
 
     @property
     def uses_memcache(self) -> bool:
-        """Whether its L3 is MemCache."""
+        """Whether the engine's L3 is MemCache."""
         if self.kind == "sglang":
             return self.flags.get("hicache-storage-backend", "") in {"npu_memcache", "ascend_memcache"}
         return self.store is not None or any("Kvtierd" in str(c.get("kv_connector")) for c in self.connectors)
 
 
 def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str] = {}) -> EngineLine | None:
-    """The engine in a command line, ``None`` when there is none. Whatever stands in front (env, docker run) is skipped."""
+    """Parses the vLLM or SGLang command in ``argv``; returns ``None`` if there is none.
+
+    Whatever stands in front (env, docker run) is skipped, except that its ``NAME=VALUE`` words join ``env``.
+    """
     words = list(argv)
     for index, word in enumerate(words):
         program = word.rsplit("/", 1)[-1]
@@ -164,26 +183,33 @@ def read_line(argv: Sequence[str], who: str, source: str, env: Mapping[str, str]
             python = f"{directory}/python3" if slash else None
             if index and re.fullmatch(r"python[\d.]*", words[index - 1].rsplit("/", 1)[-1]):
                 python = words[index - 1]
-            return _line(program, words[index + 2 :], who, source, _env(words[:index], env), python)
+            return _build_engine_line(
+                program, words[index + 2 :], who, source, _collect_env(words[:index], env), python
+            )
         module = following[0] if word == "-m" and following else ""
         has_subcommand = module in _CLI_MODULES and words[index + 2 : index + 3] == ["serve"]
         if has_subcommand or _SERVER_MODULE.fullmatch(module):
             kind = module.partition(".")[0]
             first_option = index + (3 if has_subcommand else 2)
             before = words[:index]
-            return _line(kind, words[first_option:], who, source, _env(before, env), _interpreter(before))
+            return _build_engine_line(
+                kind, words[first_option:], who, source, _collect_env(before, env), _find_interpreter(before)
+            )
     return None
 
 
-def with_words(line: EngineLine, words: Sequence[str]) -> EngineLine:
-    """The same engine with these options in place of its own."""
-    flags, _ = _flags(words, line.kind)
+def with_option_words(line: EngineLine, words: Sequence[str]) -> EngineLine:
+    """Returns a copy of the line whose options are parsed from ``words`` alone. A model that the line has stays."""
+    flags, _ = _parse_flags(words, line.kind)
     model = line.model or flags.get("model") or flags.get("model-path", "")
     return dataclasses.replace(line, model=model, flags=flags, words=tuple(words))
 
 
-def _interpreter(before: Sequence[str]) -> str | None:
-    """The program in front of ``-m``, past Python's own options. kvtierd's units have ``-c PROGRAM`` there."""
+def _find_interpreter(before: Sequence[str]) -> str | None:
+    """Returns the program in the words before ``-m``, past Python's own options; ``None`` if there is none.
+
+    kvtierd's units have ``-c PROGRAM`` there.
+    """
     for index in reversed(range(len(before))):
         is_value = index > 0 and before[index - 1] in {"-c", "-W", "-X"}
         if not is_value and not before[index].startswith("-"):
@@ -197,28 +223,33 @@ def version_of(text: str | None) -> tuple[int, ...] | None:
     return tuple(int(part) for part in match[0].split(".")[:3]) if match else None
 
 
-def _line(
+def _build_engine_line(
     kind: str, words: Sequence[str], who: str, source: str, env: Mapping[str, str], python: str | None
 ) -> EngineLine:
-    flags, plain = _flags(words, kind)
+    flags, plain = _parse_flags(words, kind)
     model = flags.get("model") or flags.get("model-path") or (plain[0] if plain else "")
     return EngineLine(who, kind, model, flags, env, python, source, words=tuple(words))
 
 
-def _flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
+def _parse_flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
+    """Returns the options' values by canonical name ("" for a switch), and the positional words.
+
+    Every option without ``=``, even a switch, takes one following plain word as its value. The last of a repeated
+    option wins. Short options other than ``-tp``, ``-pp`` and ``-dp`` count as plain words.
+    """
     flags: dict[str, str] = {}
     plain: list[str] = []
     name = None  # the option that waits for its value
     for word in words:
         short = re.fullmatch(r"-(tp|pp|dp)(?:=?(\d+))?", word)
         if short:
-            name = _SHORT[short[1]]
+            name = _LONG_NAME_BY_SHORT[short[1]]
             flags[name] = short[2] or ""
             if short[2]:
                 name = None
         elif word.startswith("--"):
             written, equals, value = word[2:].partition("=")
-            name = _canonical(written, kind)
+            name = _canonical_option_name(written, kind)
             flags[name] = value
             if equals:
                 name = None
@@ -231,17 +262,21 @@ def _flags(words: Sequence[str], kind: str) -> tuple[dict[str, str], list[str]]:
     return flags, plain
 
 
-def _canonical(written: str, kind: str) -> str:
+def _canonical_option_name(written: str, kind: str) -> str:
+    """Returns the name in lower case with dashes, and with SGLang's aliases resolved. A ``.suffix`` is kept."""
     name, dot, rest = written.partition(".")
     name = name.replace("_", "-").lower()
     if kind == "sglang":
         # SGLang also takes the short names with two dashes, as in --tp 8.
-        name = _SGLANG_NAMES.get(name, _SHORT.get(name, name))
+        name = _SGLANG_NAMES.get(name, _LONG_NAME_BY_SHORT.get(name, name))
     return name + dot + rest
 
 
-def _env(words: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
-    """NAME=VALUE words in front of the program, docker's ``-e`` and ``--env`` included."""
+def _collect_env(words: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
+    """Returns a copy of ``given`` updated with the NAME=VALUE words, docker's ``-e`` and ``--env`` included.
+
+    Only names in upper case count.
+    """
     env = dict(given)
     for word in words:
         match = re.fullmatch(r"(?:--env=|-e)?([A-Z_][A-Z0-9_]*)=(.*)", word, flags=re.DOTALL)
@@ -250,6 +285,6 @@ def _env(words: Sequence[str], given: Mapping[str, str]) -> dict[str, str]:
     return env
 
 
-def _extra(connector: Mapping[str, Any]) -> Mapping[str, Any]:
+def _connector_extra_config(connector: Mapping[str, Any]) -> Mapping[str, Any]:
     extra = connector.get("kv_connector_extra_config")
     return extra if isinstance(extra, dict) else {}

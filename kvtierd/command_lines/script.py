@@ -16,28 +16,28 @@ from typing import Final, NamedTuple
 
 from kvtierd.command_lines.bash import tree
 from kvtierd.command_lines.bash.builtin_commands import BUILTINS, BuiltinCall
-from kvtierd.command_lines.bash.conditions import decide_brackets, matches_any
+from kvtierd.command_lines.bash.conditions import evaluate_double_brackets, matches_any
 from kvtierd.command_lines.bash.expansion import WordExpander
 from kvtierd.command_lines.bash.state import (
     ARGUMENTS,
     EXIT_ON_ERROR,
     ON,
     CommandOutcome,
-    NewValue,
+    ExpandedAssignment,
     ShellState,
 )
 from kvtierd.command_lines.bash.syntax import ScriptParser
 from kvtierd.command_lines.budget import STEPS_PER_COMMAND, ExpansionBudget
-from kvtierd.command_lines.words import Unknown, is_known, unknowns
+from kvtierd.command_lines.unknown_parts import UnknownPart, find_unknown_parts, is_known
 
 MAX_SCRIPT_CHARS: Final = 256 * 1024
 # These are taken to succeed unless the script provides for their failure: what follows "cd /x &&" always runs.
-_PREPARATIONS: Final = frozenset(
+_ASSUMED_TO_SUCCEED: Final = frozenset(
     {"cd", "pushd", "popd", "source", ".", "conda", "ulimit", "umask", "echo", "printf", "sleep", "sysctl"}
     | {"mkdir", "rm", "cp", "mv", "ln", "touch", "chmod", "chown", "pip", "pip3"}
 )
 # What follows these and "&&" is meant to run only sometimes.
-_QUESTIONS: Final = frozenset({"[", "test", "grep", "pgrep", "which", "type", "command"})
+_TEST_PROGRAMS: Final = frozenset({"[", "test", "grep", "pgrep", "which", "type", "command"})
 _LOST_OPTION: Final = re.compile(r"--?[A-Za-z]|\{\s*\"")
 SourcedFiles = Callable[[str, str], tuple[str, int] | None]
 """For the name after ``source`` and the directory: the file's text and first line, or ``None`` if it is not read."""
@@ -55,7 +55,7 @@ class Command:
     """One command.
 
     Attributes:
-        words: They may have marks of what is unknown; see ``words.unknowns``.
+        words: They may have marks of what is unknown; see ``find_unknown_parts``.
         env: The variables that the script has exported to it, if it is a program.
         directory: Where it runs; empty if that is not known.
         within: ``LOOP`` if it stands in one, else ``CONDITION`` if it stands in one that the script does not decide.
@@ -88,7 +88,7 @@ class Script(NamedTuple):
     """
 
     commands: list[Command]
-    assumed: list[Unknown]
+    assumed: list[UnknownPart]
     unreached: Sequence[Command] = ()
 
 
@@ -102,7 +102,9 @@ def read_script(
     budget: ExpansionBudget | None = None,
     sourced: SourcedFiles = lambda _name, _directory: None,
 ) -> Script:
-    """Reads a script that starts with these variables. Raises ``ValueError`` with what is wrong and its line.
+    """Returns the commands that a script would run with these variables, without running any.
+
+    Raises ``ValueError`` with what is wrong and its line.
 
     ``arguments`` are ``$1`` and the following, if they are known. A script that another starts shares its ``budget``.
     """
@@ -111,8 +113,8 @@ def read_script(
     budget = budget or ExpansionBudget()
     budget.spend(first_line, steps=len(env) // 4)
     parser = ScriptParser(re.sub(r"\r\n?", "\n", text), first_line, budget)
-    follower = _ScriptFollower(budget, sourced)
-    follower.run(parser.parse(), ShellState.at_start(env, arguments, directory), _ScriptPlace())
+    follower = _ScriptSimulator(budget, sourced)
+    follower.simulate(parser.parse(), ShellState.at_start(env, arguments, directory), _CommandContext())
     unreached = [
         Command(command.line, tuple(word.written for word in command.words))
         for command in parser.simple_commands
@@ -121,7 +123,7 @@ def read_script(
     return Script(follower.commands, list(dict.fromkeys(follower.assumed)), unreached)
 
 
-def shell_script(words: Sequence[str]) -> int | None:
+def find_inline_script_index(words: Sequence[str]) -> int | None:
     """Returns the index of the script in ``... bash -c SCRIPT``; ``None`` for any other command."""
     after_shell = False
     for at, word in enumerate(words[:-1]):
@@ -132,13 +134,13 @@ def shell_script(words: Sequence[str]) -> int | None:
     return None
 
 
-class _ScriptPlace(NamedTuple):
+class _CommandContext(NamedTuple):
     """What encloses a command.
 
     Attributes:
         is_tested: The script provides for the failure of this very command.
         survives_errors: ``set -e`` does not apply, as anywhere within a condition.
-        loops: How many of them ``break`` can leave.
+        loops: How many loops ``break`` can leave.
     """
 
     within: BlockKind | None = None
@@ -149,10 +151,12 @@ class _ScriptPlace(NamedTuple):
     in_sourced_file: bool = False
     subshells: tuple[int, ...] = ()
 
-    def as_condition(self) -> _ScriptPlace:
+    def as_condition(self) -> _CommandContext:
+        """Returns the context of a condition, whose failure is provided for and does not trigger ``set -e``."""
         return self._replace(is_tested=True, survives_errors=True)
 
-    def as_branch(self) -> _ScriptPlace:
+    def as_branch(self) -> _CommandContext:
+        """Returns the context of a command that may not run: ``within`` is ``CONDITION``, unless it is ``LOOP``."""
         return self._replace(within=self.within or BlockKind.CONDITION)
 
 
@@ -164,35 +168,40 @@ class _Jump(NamedTuple):
     loop: int = 0
 
 
-class _ScriptFollower:
-    """Goes every way that a shell might go through a script."""
+class _ScriptSimulator:
+    """Follows every path that a shell might take through a script, and collects the commands on them."""
 
     def __init__(self, budget: ExpansionBudget, sourced: SourcedFiles) -> None:
         self.commands: list[Command] = []
-        self.assumed: list[Unknown] = []
+        self.assumed: list[UnknownPart] = []
         self.reached: set[tree.SimpleCommand] = set()
         self._budget = budget
-        self._sourced = sourced
+        self._load_sourced = sourced
         self._jumps: list[_Jump] = []
         self._subshell_numbers = itertools.count()
 
-    def run(self, node: tree.ShellNode, state: ShellState | None, place: _ScriptPlace) -> CommandOutcome:
-        """Follows one command. ``state`` is ``None`` if no way leads to it."""
+    def simulate(
+        self, node: tree.ShellNode, state: ShellState | None, place: _CommandContext
+    ) -> CommandOutcome:
+        """Records the commands of a node, and returns the states after its success and its failure.
+
+        ``state`` is ``None`` if no path leads to the node.
+        """
         line = node.line
         self._budget.spend(line, chars=state.size if state else 0)
         if state is None:
             return CommandOutcome(line)
         match node:
             case tree.CommandList():
-                return self._list(node, state, place)
+                return self._simulate_list(node, state, place)
             case tree.AndOrList():
-                return self._and_or_list(node, state, place)
+                return self._simulate_and_or_list(node, state, place)
             case tree.IfCommand():
-                return self._if(node, state, place)
+                return self._simulate_if(node, state, place)
             case tree.CaseCommand():
-                return self._case(node, state, place)
+                return self._simulate_case(node, state, place)
             case tree.LoopCommand():
-                return self._unroll_unset_loop(node, state, place) or self._loop(node, state, place)
+                return self._unroll_unset_loop(node, state, place) or self._simulate_loop(node, state, place)
             case tree.NextLoopItem():
                 return CommandOutcome(
                     line, state.with_unknown(node.variable, line, "is the variable of a loop"), state
@@ -200,113 +209,124 @@ class _ScriptFollower:
             case tree.FunctionDefinition():
                 return CommandOutcome(line, state.with_function(node.name, node.body))
             case tree.NegatedCommand():
-                outcome = self.run(node.command, state, place.as_condition())
+                outcome = self.simulate(node.command, state, place.as_condition())
                 return CommandOutcome(outcome.line, success=outcome.failure, failure=outcome.success)
-        outcome = self._run_fallible(node, state, place)
-        if outcome.failure and outcome.failure.text(EXIT_ON_ERROR) and not place.survives_errors:
+        outcome = self._simulate_fallible(node, state, place)
+        if outcome.failure and outcome.failure.get_text(EXIT_ON_ERROR) and not place.survives_errors:
             self._jumps.append(_Jump("exit", outcome._replace(success=None)))
-            if outcome.failure.text(EXIT_ON_ERROR) == ON:
+            if outcome.failure.get_text(EXIT_ON_ERROR) == ON:
                 return outcome._replace(failure=None)
         return outcome
 
-    def _run_fallible(self, node: tree.ShellNode, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
-        """Follows a command whose failure ends the script after ``set -e``."""
+    def _simulate_fallible(
+        self, node: tree.ShellNode, state: ShellState, place: _CommandContext
+    ) -> CommandOutcome:
+        """Simulates a simple command, subshell, pipeline or test, whose failure ends the script after ``set -e``."""
         expander = WordExpander(state, self._budget, self.assumed)
         succeeds = None
         match node:
             case tree.SimpleCommand():
-                return self._simple_command(node, expander, place)
+                return self._simulate_simple_command(node, expander, place)
             case tree.Subshell():
-                succeeds = self._subshell(node.body, state, place)
+                succeeds = self._simulate_subshell(node.body, state, place)
                 if node.in_background:
                     succeeds = True
             case tree.ShellPipeline():
                 for number, command in enumerate(node.commands):
-                    self._subshell(command, state, place._replace(piped=place.piped or number > 0))
+                    self._simulate_subshell(command, state, place._replace(piped=place.piped or number > 0))
             case tree.BracketTest():
-                succeeds = decide_brackets(node.words, expander)
+                succeeds = evaluate_double_brackets(node.words, expander)
             case tree.ArithmeticCommand():
-                result = expander.arithmetic(node.arithmetic)
+                result = expander.expand_arithmetic(node.arithmetic)
                 succeeds = result != "0" if is_known(result) else None
-        return CommandOutcome.of(node.line, expander.state, succeeds)
+        return CommandOutcome.from_status(node.line, expander.state, succeeds)
 
-    def _merged(self, line: int, states: Iterable[ShellState | None]) -> ShellState | None:
+    def _merge_states(self, line: int, states: Iterable[ShellState | None]) -> ShellState | None:
+        """Merges the states that are not ``None``, so that differences become unknown; ``None`` if there is no state."""
         result = None
         for state in states:
             if result is None:
                 result = state
             elif state is not None and state is not result:
-                result = result.merged(state, line, self._budget)
+                result = result.merge(state, line, self._budget)
         return result
 
-    def _after(self, outcome: CommandOutcome) -> ShellState | None:
-        return self._merged(outcome.line, (outcome.success, outcome.failure))
+    def _state_after(self, outcome: CommandOutcome) -> ShellState | None:
+        """Returns the merged states of success and failure; ``None`` if execution does not go on after the command."""
+        return self._merge_states(outcome.line, (outcome.success, outcome.failure))
 
-    def _one_of(self, line: int, outcomes: Sequence[CommandOutcome]) -> CommandOutcome:
+    def _merge_outcomes(self, line: int, outcomes: Sequence[CommandOutcome]) -> CommandOutcome:
+        """Merges alternative outcomes: all their success states into one, and all their failure states into one."""
         possible = [outcome for outcome in outcomes if outcome.success or outcome.failure]
         if len(possible) == 1:
             return possible[0]
-        success = self._merged(line, (outcome.success for outcome in possible))
-        failure = self._merged(line, (outcome.failure for outcome in possible))
+        success = self._merge_states(line, (outcome.success for outcome in possible))
+        failure = self._merge_states(line, (outcome.failure for outcome in possible))
         return CommandOutcome(line, success, failure)
 
     def _take_jumps(self, since: int, keyword: str, loop: int = 0) -> list[CommandOutcome]:
-        """Removes the jumps that end here, and returns their outcomes."""
+        """Removes the pending jumps with this keyword and loop, from index ``since`` on, and returns their outcomes."""
         recent = self._jumps[since:]
         self._jumps[since:] = [jump for jump in recent if (jump.keyword, jump.loop) != (keyword, loop)]
         return [jump.outcome for jump in recent if (jump.keyword, jump.loop) == (keyword, loop)]
 
-    def _list(self, node: tree.CommandList, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+    def _simulate_list(
+        self, node: tree.CommandList, state: ShellState, place: _CommandContext
+    ) -> CommandOutcome:
         outcome = CommandOutcome(node.line, state)
         untested = place._replace(is_tested=False)
-        with self._budget.nested(node.line):
+        with self._budget.enter_level(node.line):
             for command in node.commands:
-                outcome = self.run(
-                    command, self._after(outcome), place if command is node.commands[-1] else untested
+                outcome = self.simulate(
+                    command, self._state_after(outcome), place if command is node.commands[-1] else untested
                 )
         return outcome
 
-    def _and_or_list(self, node: tree.AndOrList, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+    def _simulate_and_or_list(
+        self, node: tree.AndOrList, state: ShellState, place: _CommandContext
+    ) -> CommandOutcome:
         steps = [("&&", node.first), *node.rest]
         last_or = max((number for number, (operator, _) in enumerate(steps) if operator == "||"), default=0)
         outcome = CommandOutcome(node.line, state)
-        has_asked = False
+        follows_test = False
         for number, (operator, command) in enumerate(steps):
             here = place._replace(
                 is_tested=place.is_tested or number < last_or,
                 survives_errors=place.survives_errors or number < len(node.rest),
             )
-            if outcome.success and outcome.failure and (has_asked or operator == "||"):
+            if outcome.success and outcome.failure and (follows_test or operator == "||"):
                 here = here.as_branch()
             if operator == "&&":
-                ways = [self.run(command, outcome.success, here), outcome._replace(success=None)]
+                ways = [self.simulate(command, outcome.success, here), outcome._replace(success=None)]
             else:
-                ways = [self.run(command, outcome.failure, here), outcome._replace(failure=None)]
-            outcome = self._one_of(node.line, ways)
-            has_asked = has_asked or _is_question(command)
+                ways = [self.simulate(command, outcome.failure, here), outcome._replace(failure=None)]
+            outcome = self._merge_outcomes(node.line, ways)
+            follows_test = follows_test or _is_test_command(command)
         return outcome
 
-    def _if(self, node: tree.IfCommand, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+    def _simulate_if(self, node: tree.IfCommand, state: ShellState, place: _CommandContext) -> CommandOutcome:
         outcomes = []
         remaining: ShellState | None = state
         for condition, body in node.branches:
-            answer = self.run(condition, remaining, place.as_condition())
+            answer = self.simulate(condition, remaining, place.as_condition())
             if answer.success and answer.failure:
                 place = place.as_branch()
-            outcomes.append(self.run(body, answer.success, place))
+            outcomes.append(self.simulate(body, answer.success, place))
             remaining = answer.failure
-        outcomes.append(self.run(node.otherwise, remaining, place))
-        return self._one_of(node.line, outcomes)
+        outcomes.append(self.simulate(node.otherwise, remaining, place))
+        return self._merge_outcomes(node.line, outcomes)
 
-    def _case(self, node: tree.CaseCommand, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
+    def _simulate_case(
+        self, node: tree.CaseCommand, state: ShellState, place: _CommandContext
+    ) -> CommandOutcome:
         expander = WordExpander(state, self._budget, self.assumed)
-        subject = expander.text(node.subject.parts, node.line)
+        subject = expander.expand_text(node.subject.parts, node.line)
         outcomes = []
         unmatched = CommandOutcome(node.line, expander.state)
         falling_through = CommandOutcome(node.line)
         for patterns, body, ending in node.branches:
-            entering = [self._after(falling_through)]
-            if remaining := self._after(unmatched):
+            entering = [self._state_after(falling_through)]
+            if remaining := self._state_after(unmatched):
                 matches = matches_any(subject, patterns, WordExpander(remaining, self._budget, self.assumed))
                 if matches is not False:
                     entering.append(remaining)
@@ -314,77 +334,85 @@ class _ScriptFollower:
                     place = place.as_branch()
                 elif matches:
                     unmatched = CommandOutcome(node.line)
-            outcome = self.run(body, self._merged(node.line, entering), place)
+            outcome = self.simulate(body, self._merge_states(node.line, entering), place)
             falling_through = outcome if ending == ";&" else CommandOutcome(node.line)
             if ending == ";;&":
-                unmatched = self._one_of(node.line, [unmatched, outcome])
+                unmatched = self._merge_outcomes(node.line, [unmatched, outcome])
             elif ending == ";;":
                 outcomes.append(outcome)
-        return self._one_of(node.line, [*outcomes, unmatched, falling_through])
+        return self._merge_outcomes(node.line, [*outcomes, unmatched, falling_through])
 
     def _unroll_unset_loop(
-        self, node: tree.LoopCommand, state: ShellState, place: _ScriptPlace
+        self, node: tree.LoopCommand, state: ShellState, place: _CommandContext
     ) -> CommandOutcome | None:
         """Follows ``for v in A B; do unset $v; done`` item by item. Returns ``None`` for any other loop."""
         head = node.condition
-        only_unsets = all(map(_is_unset, node.body.commands)) and "unset" not in state.functions
+        only_unsets = all(map(_is_unset_command, node.body.commands)) and "unset" not in state.functions
         if not isinstance(head, tree.NextLoopItem) or not only_unsets:
             return None
         expander = WordExpander(state, self._budget, self.assumed)
-        items = expander.words(head.items)
+        items = expander.expand_words(head.items)
         if not items or not all(item.isidentifier() for item in items):
             return None
         outcome = CommandOutcome(node.line, expander.state)
         for item in items:
-            if before := self._after(outcome):
-                with_item = before.assign(NewValue(head.variable, item), node.line, self._budget)
-                outcome = self.run(node.body, with_item, place)
+            if before := self._state_after(outcome):
+                with_item = before.assign(ExpandedAssignment(head.variable, item), node.line, self._budget)
+                outcome = self.simulate(node.body, with_item, place)
         return outcome
 
-    def _loop(self, node: tree.LoopCommand, state: ShellState, place: _ScriptPlace) -> CommandOutcome:
-        """Reads the body again until a round makes nothing more unknown. That round stands for all of them."""
+    def _simulate_loop(
+        self, node: tree.LoopCommand, state: ShellState, place: _CommandContext
+    ) -> CommandOutcome:
+        """Simulates the body until a round makes nothing more unknown. Only that round's commands are kept."""
         place = place._replace(within=BlockKind.LOOP, is_tested=False, loops=place.loops + 1)
         commands_before = len(self.commands)
         jumps_before = len(self._jumps)
         while True:
-            answer = self.run(node.condition, state, place.as_condition())
-            ends = [self.run(node.body, answer.success, place)]
+            answer = self.simulate(node.condition, state, place.as_condition())
+            ends = [self.simulate(node.body, answer.success, place)]
             ends += self._take_jumps(jumps_before, "continue", place.loops)
-            next_state = self._merged(node.line, [state, *map(self._after, ends)]) or state
+            next_state = self._merge_states(node.line, [state, *map(self._state_after, ends)]) or state
             if next_state == state:
                 break
             state = next_state
             del self.commands[commands_before:]
             del self._jumps[jumps_before:]
         breaks = self._take_jumps(jumps_before, "break", place.loops)
-        after = self._merged(node.line, [answer.failure, *map(self._after, breaks)])
+        after = self._merge_states(node.line, [answer.failure, *map(self._state_after, breaks)])
         return CommandOutcome(node.line, after, after)
 
-    def _subshell(self, body: tree.ShellNode, state: ShellState, place: _ScriptPlace) -> bool | None:
-        """Returns whether it succeeds, since nothing else gets out of it."""
+    def _simulate_subshell(
+        self, body: tree.ShellNode, state: ShellState, place: _CommandContext
+    ) -> bool | None:
+        """Records a subshell's commands and returns whether it succeeds; ``None`` if unknown. No state gets out."""
         jumps_before = len(self._jumps)
         inside = place._replace(loops=0, subshells=(*place.subshells, next(self._subshell_numbers)))
-        ends = [self.run(body, state, inside)]
+        ends = [self.simulate(body, state, inside)]
         ends += [jump.outcome for jump in self._jumps[jumps_before:]]
         del self._jumps[jumps_before:]
         may_succeed = any(end.success for end in ends)
         may_fail = any(end.failure for end in ends)
         return None if may_succeed == may_fail else may_succeed
 
-    def _simple_command(
-        self, node: tree.SimpleCommand, expander: WordExpander, place: _ScriptPlace
+    def _simulate_simple_command(
+        self, node: tree.SimpleCommand, expander: WordExpander, place: _CommandContext
     ) -> CommandOutcome:
+        """Applies the command's assignments, simulates its function or program, and returns the outcome.
+
+        Adds the node to ``reached``. Raises ``ValueError`` if a bare assignment sets a read-only variable.
+        """
         self.reached.add(node)
         line = node.line
         self._budget.spend(line, steps=STEPS_PER_COMMAND)
         # The words come first: in "A=1 B=$A program $A", B sees the new A, but the argument does not.
-        words = expander.words(node.words)
-        declared = [expander.new_value(assignment, line) for assignment in node.declared]
+        words = expander.expand_words(node.words)
+        declared = [expander.expand_assignment(assignment, line) for assignment in node.declared]
         has_own_scope = bool(words and node.assignments)
         if has_own_scope:
             expander.state = expander.state.enter_scope()
         for assignment in node.assignments:
-            new = expander.new_value(assignment, line)
+            new = expander.expand_assignment(assignment, line)
             if has_own_scope:
                 expander.state = expander.state.with_temporary(new.name)
             elif expander.state.get(new.name).read_only:
@@ -392,10 +420,10 @@ class _ScriptFollower:
             expander.state = expander.state.assign(new, line, self._budget)
         state = expander.state
         if not words:
-            self._record(node, words, state, place)
+            self._record_command(node, words, state, place)
             # The status of "A=$(command)" is the command's.
-            is_plain = is_known(*(state.text(assignment.name) for assignment in node.assignments))
-            return CommandOutcome.of(line, state, True if is_plain else None)
+            is_plain = is_known(*(state.get_text(assignment.name) for assignment in node.assignments))
+            return CommandOutcome.from_status(line, state, True if is_plain else None)
 
         jumps_before = len(self._jumps)
         if words[0] == "time" and words[1:] and words[1] in state.functions:
@@ -404,12 +432,12 @@ class _ScriptFollower:
         if len(bodies) > 1:
             place = place.as_branch()
         outcomes = [
-            self._call(body, words[1:], state, place)
+            self._simulate_function_call(body, words[1:], state, place)
             if body
-            else self._program(node, words, declared, state, place)
+            else self._simulate_program(node, words, declared, state, place)
             for body in bodies
         ]
-        outcome = self._one_of(line, outcomes)
+        outcome = self._merge_outcomes(line, outcomes)
         if not has_own_scope:
             return outcome
         self._jumps[jumps_before:] = [
@@ -419,75 +447,79 @@ class _ScriptFollower:
         return self._leave_scope(outcome)
 
     def _leave_scope(self, outcome: CommandOutcome) -> CommandOutcome:
+        """Returns the outcome with the innermost variable scope closed in both of its states."""
         line, success, failure = outcome
         self._budget.spend(line, chars=sum(state.size for state in (success, failure) if state))
         if success and success is failure:
-            return CommandOutcome.of(line, success.leave_scope(), None)
+            return CommandOutcome.from_status(line, success.leave_scope(), None)
         return CommandOutcome(
             line, success.leave_scope() if success else None, failure.leave_scope() if failure else None
         )
 
-    def _call(
-        self, body: tree.CommandList, arguments: list[str], state: ShellState, place: _ScriptPlace
+    def _simulate_function_call(
+        self, body: tree.CommandList, arguments: list[str], state: ShellState, place: _CommandContext
     ) -> CommandOutcome:
         jumps_before = len(self._jumps)
         state = state.enter_scope().with_local(ARGUMENTS).with_array(ARGUMENTS, arguments)
-        at_end = self.run(body, state, place._replace(loops=0))
+        at_end = self.simulate(body, state, place._replace(loops=0))
         ends = [*self._take_jumps(jumps_before, "return"), at_end]
-        return self._one_of(ends[0].line, [self._leave_scope(end) for end in ends])
+        return self._merge_outcomes(ends[0].line, [self._leave_scope(end) for end in ends])
 
-    def _program(
+    def _simulate_program(
         self,
         node: tree.SimpleCommand,
         words: list[str],
-        declared: list[NewValue],
+        declared: list[ExpandedAssignment],
         state: ShellState,
-        place: _ScriptPlace,
+        place: _CommandContext,
     ) -> CommandOutcome:
-        """Follows a command that is no function."""
+        """Simulates a command that is no function: a jump, ``source``, ``eval``, a builtin or an external program.
+
+        Builtins (without their arguments) and programs are appended to ``commands``. ``exec PROGRAM`` ends the script.
+        """
         line = node.line
         if words[0] in {"builtin", "command", "time"} and words[1:] and words[1] in BUILTINS:
             words = words[1:]
         program, *arguments = words
         if program in {"exit", "return", "break", "continue"}:
-            return self._jump(program, arguments, line, state, place)
+            return self._simulate_jump(program, arguments, line, state, place)
         if (
             program in {"source", "."}
             and arguments
-            and (file := self._sourced(arguments[0], state.directory))
+            and (file := self._load_sourced(arguments[0], state.directory))
         ):
-            return self._source(*file, arguments[1:], state, place)
+            return self._simulate_source(*file, arguments[1:], state, place)
         if program == "eval" and (body := self._parse_eval(" ".join(arguments), line)):
-            return self.run(body, state, place)
+            return self.simulate(body, state, place)
         if program in BUILTINS:
             # Each argument may add a variable, and each change copies them all.
             changes = len(arguments) + len(declared)
             self._budget.spend(line, steps=changes, chars=changes * (state.size + changes))
             outcome = BUILTINS[program](BuiltinCall(line, program, arguments, declared, self._budget), state)
             # Without the arguments: "set -- vllm serve" starts nothing.
-            self._record(node, [program], outcome.success or state, place)
+            self._record_command(node, [program], outcome.success or state, place)
         else:
-            outcome = CommandOutcome.of(line, state, None)
-            self._record(node, words, state, place)
+            outcome = CommandOutcome.from_status(line, state, None)
+            self._record_command(node, words, state, place)
         if program == "exec" and arguments:
             if node.following:
-                following = WordExpander(state, self._budget, []).words(node.following.words[:1])
-                self._join_lost_option(node.following.line, following)
+                following = WordExpander(state, self._budget, []).expand_words(node.following.words[:1])
+                self._flag_lost_continuation(node.following.line, following)
             self._jumps.append(_Jump("exit", outcome))
             return CommandOutcome(line)
-        if program in _PREPARATIONS and outcome.success and not place.is_tested:
+        if program in _ASSUMED_TO_SUCCEED and outcome.success and not place.is_tested:
             return outcome._replace(failure=None)
         return outcome
 
-    def _source(
-        self, text: str, first_line: int, arguments: list[str], state: ShellState, place: _ScriptPlace
+    def _simulate_source(
+        self, text: str, first_line: int, arguments: list[str], state: ShellState, place: _CommandContext
     ) -> CommandOutcome:
         body = ScriptParser(re.sub(r"\r\n?", "\n", text), first_line, self._budget).parse()
         jumps_before = len(self._jumps)
         inside = state.with_array(ARGUMENTS, arguments) if arguments else state
-        at_end = self.run(body, inside, place._replace(in_sourced_file=True))
+        at_end = self.simulate(body, inside, place._replace(in_sourced_file=True))
         ends = [*self._take_jumps(jumps_before, "return"), at_end]
-        outcome = self._one_of(ends[0].line, ends)
+        outcome = self._merge_outcomes(ends[0].line, ends)
         if not arguments:
             return outcome
         # No scope is opened for the arguments, since that would make the file's "declare" local.
@@ -498,10 +530,14 @@ class _ScriptFollower:
         return CommandOutcome(outcome.line, success, failure)
 
     def _parse_eval(self, text: str, line: int) -> tree.CommandList | None:
-        """``None`` if the text is incomplete without its unknown parts, which may close a quote."""
-        for unknown in unknowns(text):
+        """Parses the text of ``eval``, and adds each unknown part to ``assumed``.
+
+        If the text cannot be parsed, raises ``ValueError``, or returns ``None`` if the text has unknown parts, which
+        may close a quote.
+        """
+        for unknown in find_unknown_parts(text):
             self.assumed.append(
-                Unknown(line, f"eval {unknown.text}", "may set variables, which are not read")
+                UnknownPart(line, f"eval {unknown.text}", "may set variables, which are not read")
             )
         try:
             return ScriptParser(text, line, self._budget).parse()
@@ -510,9 +546,13 @@ class _ScriptFollower:
                 raise
             return None
 
-    def _jump(
-        self, keyword: str, arguments: list[str], line: int, state: ShellState, place: _ScriptPlace
+    def _simulate_jump(
+        self, keyword: str, arguments: list[str], line: int, state: ShellState, place: _CommandContext
     ) -> CommandOutcome:
+        """Records ``exit``, ``return``, ``break`` or ``continue`` as pending, and returns an outcome without states.
+
+        Outside the loop or function that the keyword needs, nothing is recorded and the script goes on.
+        """
         has_number = bool(arguments) and re.fullmatch(r"[0-9]{1,2}", arguments[0])
         number = int(arguments[0]) if has_number else None
         if keyword in {"break", "continue"}:
@@ -524,16 +564,20 @@ class _ScriptFollower:
             return CommandOutcome(line, failure=state)  # outside a function, bash complains and goes on
         else:
             succeeds = None if number is None else number == 0
-            self._jumps.append(_Jump(keyword, CommandOutcome.of(line, state, succeeds)))
+            self._jumps.append(_Jump(keyword, CommandOutcome.from_status(line, state, succeeds)))
         return CommandOutcome(line)
 
-    def _record(
-        self, node: tree.SimpleCommand, words: list[str], state: ShellState, place: _ScriptPlace
+    def _record_command(
+        self, node: tree.SimpleCommand, words: list[str], state: ShellState, place: _CommandContext
     ) -> None:
-        if self._join_lost_option(node.line, words):
+        """Appends the command to ``commands``, unless it is an option that has lost its line continuation.
+
+        Such an option adds a mark to the previous command instead.
+        """
+        if self._flag_lost_continuation(node.line, words):
             return
         names = dict.fromkeys(assignment.name for assignment in (*node.assignments, *node.declared))
-        assigned = tuple(f"{name}={state.text(name)}" for name in names)
+        assigned = tuple(f"{name}={state.get_text(name)}" for name in names)
         env = {}
         if words and words[0] not in BUILTINS:
             env = state.environment(node.line)
@@ -554,28 +598,28 @@ class _ScriptFollower:
             )
         )
 
-    def _join_lost_option(self, line: int, words: list[str]) -> bool:
-        """If a command begins with an option or JSON, turns it into a mark on the previous one."""
+    def _flag_lost_continuation(self, line: int, words: list[str]) -> bool:
+        """Appends a mark to the previous command if the words begin with an option or JSON; returns whether it did."""
         if not (self.commands and words and _LOST_OPTION.match(words[0])):
             return False
         why = "follows a line without a backslash, so a shell would start the command without it and the rest"
-        mark = Unknown(line, words[0].split()[0], why, cuts_short=True).mark()
+        mark = UnknownPart(line, words[0].split()[0], why, cuts_short=True).to_mark()
         previous = self.commands[-1]
         self._budget.spend(line, chars=len(previous.words))
         self.commands[-1] = dataclasses.replace(previous, words=(*previous.words, mark))
         return True
 
 
-def _is_unset(command: tree.ShellNode) -> bool:
+def _is_unset_command(command: tree.ShellNode) -> bool:
     words = command.words if isinstance(command, tree.SimpleCommand) else []
     return bool(words) and words[0].written == "unset"
 
 
-def _is_question(command: tree.ShellNode) -> bool:
-    """Whether a command before ``&&`` is there for its answer, and not as a step that is expected to work."""
+def _is_test_command(command: tree.ShellNode) -> bool:
+    """Returns whether a command before ``&&`` is there for its exit status, and not as a step expected to work."""
     if isinstance(command, tree.ShellPipeline):
         command = command.commands[-1]
     if not isinstance(command, tree.SimpleCommand):
         return isinstance(command, tree.BracketTest | tree.ArithmeticCommand | tree.NegatedCommand)
     program = command.words[0].written if command.words else ""
-    return program in _QUESTIONS or program.startswith(("$", '"$'))
+    return program in _TEST_PROGRAMS or program.startswith(("$", '"$'))

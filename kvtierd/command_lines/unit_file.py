@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 BLANKS: Final = " \t\n\r"
-TRUE: Final = frozenset({"1", "yes", "y", "true", "t", "on"})
+TRUE_VALUES: Final = frozenset({"1", "yes", "y", "true", "t", "on"})
 VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 # Quotes count only at the start of a value. After any other character they are text.
 _QUOTED: Final = re.compile(r"""'([^']*+)'[ \t]*+|"((?>(?:[^"\\]++|\\.)*))"[ \t]*+""", re.DOTALL)
@@ -46,27 +46,30 @@ class Unit(NamedTuple):
     assignments: tuple[Assignment, ...]
 
     def last(self, key: str) -> Assignment | None:
-        """The effective assignment of a single-valued key. An empty value resets it to the default."""
+        """Returns the last assignment of a single-valued directive; ``None`` if absent or reset by an empty value."""
         matching = [a for a in self.assignments if a.key == key]
         return matching[-1] if matching and matching[-1].value else None
 
     def all(self, key: str) -> tuple[Assignment, ...]:
-        """The effective assignments of a list-valued key: those after the last empty one."""
+        """Returns the effective assignments of a list-valued directive: those after the last empty one."""
         matching = [a for a in self.assignments if a.key == key]
         empty = max((i for i, a in enumerate(matching) if not a.value), default=-1)
         return tuple(matching[empty + 1 :])
 
 
 def is_on(assignment: Assignment | None) -> bool:
-    """Whether a boolean option is set to true."""
-    return assignment is not None and assignment.value.lower() in TRUE
+    """Returns whether a boolean directive is present and true."""
+    return assignment is not None and assignment.value.lower() in TRUE_VALUES
 
 
 def parse(file: str, text: str, first_line: int = 1) -> list[Assignment]:
-    """The lines of one unit file, other than comments and the headings of sections."""
+    """Returns an assignment for each line of a unit file, other than blank lines, comments and section headings.
+
+    Continued lines are joined, and a line without ``=`` gets an empty key. ``file`` only labels the assignments.
+    """
     section = ""
     assignments = []
-    for number, line in _joined_lines(text, first_line):
+    for number, line in _join_continued_lines(text, first_line):
         key, has_value, value = line.partition("=")
         if heading := re.fullmatch(r"\[([^\]]+)\]", line):
             section = heading[1]
@@ -77,8 +80,8 @@ def parse(file: str, text: str, first_line: int = 1) -> list[Assignment]:
     return assignments
 
 
-def _joined_lines(text: str, first_line: int) -> Iterator[tuple[int, str]]:
-    """Joins continued lines, and gives each the number of its first. A comment may stand between them."""
+def _join_continued_lines(text: str, first_line: int) -> Iterator[tuple[int, str]]:
+    """Yields each logical line after the number of its first line. Comments are skipped, also within one."""
     parts: list[str] = []
     start = first_line
     for number, line in enumerate([*re.split(r"\r\n?|\n", text), ""], first_line):
@@ -94,34 +97,34 @@ def _joined_lines(text: str, first_line: int) -> Iterator[tuple[int, str]]:
 
 
 def ends_with_backslash(text: str) -> bool:
-    """Whether the last character is a backslash that is not itself escaped."""
+    """Returns whether the last character is a backslash that is not itself escaped."""
     return (len(text) - len(text.rstrip("\\"))) % 2 == 1
 
 
 def parse_environment_file(file: str, text: str) -> Iterator[Assignment]:
-    """The variables of an ``EnvironmentFile``. Raises ``ValueError`` where systemd does not read what was meant."""
+    """Yields the variables of an ``EnvironmentFile``. Raises ``ValueError`` where systemd misreads a line."""
     text = re.sub(r"\r\n?", "\n", text)
     line = 1
     counted_to = 0
     for entry in _ENTRY.finditer(text):
         line += text.count("\n", counted_to, entry.start())
         counted_to = entry.start()
-        if mistake := _mistake(entry):
+        if mistake := _describe_mistake(entry):
             raise ValueError(f"{file}:{line}: {mistake}")
         if entry["name"]:
-            value = _QUOTED.sub(_without_quotes, entry["quoted"]) + re.sub(
-                r"\\\n|\\(.?)", r"\1", entry["rest"]
-            )
+            value = _QUOTED.sub(_unquote, entry["quoted"]) + re.sub(r"\\\n|\\(.?)", r"\1", entry["rest"])
             yield Assignment(file, "", entry["name"].rstrip(BLANKS), value, line)
 
 
-def _without_quotes(quoted: re.Match[str]) -> str:
+def _unquote(quoted: re.Match[str]) -> str:
+    """Returns the text between the quotes; within double quotes, escapes and line continuations are resolved."""
     if quoted[2] is None:
         return quoted[1]
     return re.sub(r'\\\n|\\(["\\`$])', r"\1", quoted[2])
 
 
-def _mistake(entry: re.Match[str]) -> str:
+def _describe_mistake(entry: re.Match[str]) -> str:
+    """Returns why systemd does not read an environment file's entry as it was meant; "" if the entry is fine."""
     if entry["name"] is None:
         if ends_with_backslash(entry[0]) and _NO_COMMENT.match(entry.string, entry.end()):
             return "systemd before 254 takes the next line for a part of this comment; remove the backslash"

@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 
 from kvtierd.units import procfs
-from kvtierd.units.owned import is_owned, owned_pids
+from kvtierd.units.ownership.owned_pids import is_owned, owned_pids
 
 log = structlog.get_logger(__name__)
 
@@ -22,7 +22,9 @@ SO_PEERPIDFD = 77  # Linux 6.5; Python has no name for it
 
 
 async def is_operator(link: socket.socket, runtime: Path) -> bool:
-    """Whether the process that made this connection is neither a unit's nor one that the daemon runs as a unit's user.
+    """Returns whether the caller is alive, and neither a unit's process nor a helper run as a unit's user.
+
+    A caller from outside the daemon's container always counts as an operator. A refusal is logged.
 
     Args:
         link: The daemon's end of the connection.
@@ -39,24 +41,30 @@ async def is_operator(link: socket.socket, runtime: Path) -> bool:
     refused = (
         is_owned(ancestors, runtime)
         or is_helper_of_unit
-        or await _in_container_of_unit(ancestors, runtime)
-        or _has_ended(link, pid)
+        or await _is_in_unit_container(ancestors, runtime)
+        or _has_caller_exited(link, pid)
     )
     if refused:
         log.warning("control.refused", pid=pid, uid=uid, process=ancestors[0].comm if ancestors else "")
     return not refused
 
 
-async def _in_container_of_unit(ancestors: Sequence[procfs.Stat], runtime: Path) -> bool:
-    """Docker is only asked about a process that is in a container."""
-    containers = {procfs.namespace(stat.pid) for stat in ancestors} - {procfs.namespace(os.getpid()), ""}
+async def _is_in_unit_container(ancestors: Sequence[procfs.Stat], runtime: Path) -> bool:
+    """Returns whether one of these processes is in the container of a unit.
+
+    Docker is only asked about a process that is in a container.
+    """
+    containers = {procfs.pid_namespace(stat.pid) for stat in ancestors} - {
+        procfs.pid_namespace(os.getpid()),
+        "",
+    }
     if not containers:
         return False
     unit_pids = await asyncio.to_thread(owned_pids, runtime)
-    return not containers.isdisjoint(map(procfs.namespace, unit_pids))
+    return not containers.isdisjoint(map(procfs.pid_namespace, unit_pids))
 
 
-def _has_ended(link: socket.socket, pid: int) -> bool:
+def _has_caller_exited(link: socket.socket, pid: int) -> bool:
     """Whether the process has exited: its pid may then be reused, and the owner of the connection is unknown."""
     try:
         process = link.getsockopt(socket.SOL_SOCKET, SO_PEERPIDFD)

@@ -13,7 +13,7 @@ from kvtierd.base.deadline import LONGEST_WAIT_SECONDS
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.control.v1 import control_pb2_grpc
 from kvtierd.control.v1.client_methods import ClientMethods
-from kvtierd.control.wire import CHANNEL_OPTIONS, unpack
+from kvtierd.control.wire import CHANNEL_OPTIONS, unpack_error
 from kvtierd.errors import DaemonUnreachableError, KvtierError
 
 CALL_SECONDS = 5.0
@@ -62,6 +62,7 @@ class ControlClient(ClientMethods):
         self._channel.close()
 
     def _call(self, rpc: str, request: Any) -> Any:
+        """Calls a unary RPC with its deadline plus the request's wait, and returns the reply. Raises ``KvtierError``."""
         seconds = SLOW_CALL_SECONDS.get(rpc, self._call_seconds)
         if isinstance(request, pb.ControlUnitRequest) and request.action == request.ACTION_DRAIN:
             seconds = DRAIN_STOP_SECONDS
@@ -71,20 +72,25 @@ class ControlClient(ClientMethods):
         try:
             return getattr(self._stub, rpc)(request, timeout=seconds)
         except grpc.RpcError as error:
-            raise self._translate(error, seconds) from None
+            raise self._translate_error(error, seconds) from None
 
     def _stream(self, rpc: str, request: Any) -> Iterator[Any]:
+        """Yields the replies of a streaming RPC, without a deadline if it follows. Raises ``KvtierError``."""
         seconds = None if getattr(request, "follow", False) else STREAM_SECONDS
         try:
             yield from getattr(self._stub, rpc)(request, timeout=seconds)
         except grpc.RpcError as error:
-            raise self._translate(error, STREAM_SECONDS) from None
+            raise self._translate_error(error, STREAM_SECONDS) from None
 
-    def _translate(self, error: Any, seconds: float) -> KvtierError:
-        if (sent := unpack(error.trailing_metadata())) is not None:
+    def _translate_error(self, error: Any, seconds: float) -> KvtierError:
+        """Returns the error that the daemon has sent, or else an error that explains the gRPC status.
+
+        ``seconds`` is the call's deadline, and only appears in the message of a timeout.
+        """
+        if (sent := unpack_error(error.trailing_metadata())) is not None:
             return sent
         if error.code() == grpc.StatusCode.UNAVAILABLE:
-            return self._unreachable(error)
+            return self._unreachable_error(error)
         if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
             return DaemonUnreachableError(
                 f"kvtierd did not answer on {self._path} within {seconds:.0f} s", hint="see kvtierd's log"
@@ -98,7 +104,8 @@ class ControlClient(ClientMethods):
             )
         return KvtierError(f"kvtierd answered {error.code().name}: {error.details()}")
 
-    def _unreachable(self, error: Any) -> DaemonUnreachableError:
+    def _unreachable_error(self, error: Any) -> DaemonUnreachableError:
+        """Returns an error that says whether the daemon ended, access is denied, or the socket is missing or dead."""
         details = str(error.details())
         if "failed to connect" not in details:
             return DaemonUnreachableError(

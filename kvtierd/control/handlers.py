@@ -19,7 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from kvtierd.base.tasks import run_shielded
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.control.wire import pack, status_for
+from kvtierd.control.wire import pack_error, status_for
 from kvtierd.errors import KvtierError
 
 log = structlog.get_logger(__name__)
@@ -39,6 +39,10 @@ def verb(rpc: str) -> Callable[[F], F]:
     """Marks a method as the handler of an RPC. Fails at import unless it accepts the fields of the request."""
 
     def mark(method: F) -> F:
+        """Sets the method's ``rpc`` attribute, and returns the method.
+
+        Raises ``TypeError`` unless the method accepts the request's fields.
+        """
         fields = SERVICE.methods_by_name[rpc].input_type.fields_by_name
         inspect.signature(method).bind("self", **dict.fromkeys(fields))
         vars(method)["rpc"] = rpc
@@ -48,7 +52,10 @@ def verb(rpc: str) -> Callable[[F], F]:
 
 
 def shielded(function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-    """Runs to completion even if the caller is cancelled, so a client that disconnects leaves no partial change."""
+    """Wraps a coroutine function so that it runs to completion even if the caller is cancelled.
+
+    A client that disconnects then leaves no partial change.
+    """
 
     @functools.wraps(function)
     async def run(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -58,7 +65,7 @@ def shielded(function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Corou
 
 
 def handlers_of(*owners: object) -> dict[str, Handler]:
-    """The ``@verb`` methods of these objects, by RPC name."""
+    """Returns the ``@verb`` methods of these objects, by RPC name."""
     return {
         method.rpc: getattr(owner, name)
         for owner in owners
@@ -67,22 +74,26 @@ def handlers_of(*owners: object) -> dict[str, Handler]:
 
 
 def grpc_service(handlers: Mapping[str, Handler]) -> grpc.GenericRpcHandler[Any, Any]:
-    """The control service for a gRPC server. An RPC without a handler answers UNIMPLEMENTED."""
+    """Returns the control service for a gRPC server. An RPC without a handler answers UNIMPLEMENTED."""
     methods = {rpc: _method_handler(rpc, handler) for rpc, handler in handlers.items()}
     return grpc.method_handlers_generic_handler(SERVICE.full_name, methods)
 
 
 def _method_handler(rpc: str, handler: Handler) -> grpc.RpcMethodHandler[Any, Any]:
-    async def unary(request: Message, context: Context) -> Any:
+    """Wraps a verb as a unary or streaming gRPC handler, in which any exception aborts the call."""
+
+    async def handle_unary(request: Message, context: Context) -> Any:
+        """Calls the verb with the request's fields, and returns the reply. An exception aborts the call."""
         try:
-            reply = handler(**_arguments(request))
+            reply = handler(**_request_arguments(request))
             return await reply if inspect.isawaitable(reply) else reply
         except Exception as error:  # noqa: BLE001 - abort logs it
             await abort(context, error)
 
-    async def stream(request: Message, context: Context) -> AsyncIterator[Any]:
+    async def handle_stream(request: Message, context: Context) -> AsyncIterator[Any]:
+        """Calls the verb with the request's fields, and yields the replies. An exception aborts the call."""
         try:
-            async with contextlib.aclosing(handler(**_arguments(request))) as replies:
+            async with contextlib.aclosing(handler(**_request_arguments(request))) as replies:
                 async for reply in replies:
                     yield reply
         except Exception as error:  # noqa: BLE001 - abort logs it
@@ -92,11 +103,12 @@ def _method_handler(rpc: str, handler: Handler) -> grpc.RpcMethodHandler[Any, An
     parse = GetMessageClass(method.input_type).FromString
     serialize = GetMessageClass(method.output_type).SerializeToString
     if method.server_streaming:
-        return grpc.unary_stream_rpc_method_handler(stream, parse, serialize)
-    return grpc.unary_unary_rpc_method_handler(unary, parse, serialize)
+        return grpc.unary_stream_rpc_method_handler(handle_stream, parse, serialize)
+    return grpc.unary_unary_rpc_method_handler(handle_unary, parse, serialize)
 
 
-def _arguments(request: Message) -> dict[str, Any]:
+def _request_arguments(request: Message) -> dict[str, Any]:
+    """Returns the request's fields by name, clamped by ``FIELD_LIMITS``. An unset optional field is ``None``."""
     arguments = {}
     for field in request.DESCRIPTOR.fields:
         value = getattr(request, field.name)
@@ -115,5 +127,5 @@ async def abort(context: Context, error: Exception, status: grpc.StatusCode | No
         log.error("control.failed", exc_info=error)
         error = KvtierError(f"internal error: {type(error).__name__}: {error}", hint="see kvtierd's log")
         status = grpc.StatusCode.INTERNAL
-    await context.abort(status or status_for(error), error.message, pack(error))
+    await context.abort(status or status_for(error), error.message, pack_error(error))
     raise AssertionError  # abort always raises

@@ -6,7 +6,10 @@ from typing import Any
 
 
 def message_dict(message: Any) -> dict[str, Any]:
-    """A protobuf message as JSON values: proto field names, unknown optional fields as null, numbers as numbers."""
+    """Returns a protobuf message as JSON values: proto field names, unset optional scalars as null, numbers as numbers.
+
+    An unset nested message becomes an object with its defaults, not null. Enums stay numbers.
+    """
     fields: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)

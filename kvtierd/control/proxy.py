@@ -22,14 +22,14 @@ BACKLOG = 1024
 FLUSH_SECONDS = 1.0
 
 
-class Proxy:
+class ControlProxy:
     """Connects each caller with the socket that ``choose`` names for its connection."""
 
     def __init__(self, choose: Callable[[socket.socket], Awaitable[Path]]) -> None:
         self._choose = choose
         self._server: asyncio.Server | None = None
         self._connections: dict[ClientConnection, asyncio.Task[None]] = {}
-        self._all_gone = asyncio.Event()
+        self._all_closed = asyncio.Event()
 
     async def start(self, listener: socket.socket) -> None:
         self._server = await asyncio.get_running_loop().create_unix_server(
@@ -37,31 +37,34 @@ class Proxy:
         )
 
     async def close(self) -> None:
-        """Stops accepting, and lets the last replies of the stopped servers reach the callers."""
+        """Stops accepting, gives the stopped servers' last replies ``FLUSH_SECONDS``, and cuts all connections."""
         if self._server is not None:
             self._server.close()
         if self._connections:
-            self._all_gone.clear()
+            self._all_closed.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(FLUSH_SECONDS):
-                    await self._all_gone.wait()
+                    await self._all_closed.wait()
         for connection in list(self._connections):
             connection.cut()
 
-    def opened(self, connection: ClientConnection) -> None:
+    def on_client_connected(self, connection: ClientConnection) -> None:
+        """Registers a new caller's connection, and starts a task that connects it to its server."""
         self._connections[connection] = spawn(
             "connect a caller of the control socket", self._connect(connection)
         )
 
-    def gone(self, connection: ClientConnection) -> None:
+    def on_client_closed(self, connection: ClientConnection) -> None:
+        """Forgets a closed connection and cancels its task. The last connection also wakes ``close``."""
         self._connections.pop(connection).cancel()
         if not self._connections:
-            self._all_gone.set()
+            self._all_closed.set()
 
-    def backend_lost(self) -> None:
-        """The server has hung up; the connection closes by itself."""
+    def on_server_lost(self) -> None:
+        """Does nothing: when the server hangs up, the connection closes by itself."""
 
     async def _connect(self, connection: ClientConnection) -> None:
+        """Attaches the connection to the server chosen for its caller. A failure is logged, and cuts it."""
         try:
             path = await self._choose(connection.transport.get_extra_info("socket"))
             _, server = await asyncio.get_running_loop().create_unix_connection(

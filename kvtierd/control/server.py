@@ -18,20 +18,21 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.control.callers import is_operator
 from kvtierd.control.handlers import SERVICE, Context, Handler, abort, grpc_service
-from kvtierd.control.proxy import Proxy
+from kvtierd.control.proxy import ControlProxy
 from kvtierd.control.wire import CHANNEL_OPTIONS, MAX_SOCKET_PATH_BYTES
 from kvtierd.errors import KvtierError, StateError
 
 SOCKET_GROUP = "kvtierd"
 
 
-class _RefuseAll(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # generic for mypy only
+class _RefusingHandler(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # generic for mypy only
     """Refuses every RPC, whatever its name. Processes of units are connected to this handler."""
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         return grpc.unary_unary_rpc_method_handler(self._refuse)
 
     async def _refuse(self, request: bytes, context: Context) -> NoReturn:
+        """Aborts the call with PERMISSION_DENIED."""
         error = KvtierError(
             "kvtierd takes no commands from a process of one of its units",
             why="whoever may use the control socket can stop everything and read the environment of every unit",
@@ -46,7 +47,7 @@ class ControlServer:
 
     def __init__(self, handlers: Mapping[str, Handler], path: Path) -> None:
         self._path = path
-        self._proxy = Proxy(self._server_for)
+        self._proxy = ControlProxy(self._choose_server_socket)
         # Socket paths have a length limit, so those of the gRPC servers are no longer than the public one.
         self._private_dir = path.with_suffix("")
         self._health = health_async.HealthServicer()
@@ -54,11 +55,11 @@ class ControlServer:
             handlers=(grpc_service(handlers),), options=CHANNEL_OPTIONS, maximum_concurrent_rpcs=64
         )
         health_pb2_grpc.add_HealthServicer_to_server(self._health, served)
-        refused = grpc.aio.server(handlers=(_RefuseAll(),), options=CHANNEL_OPTIONS)
+        refused = grpc.aio.server(handlers=(_RefusingHandler(),), options=CHANNEL_OPTIONS)
         self._servers = {self._private_dir / "all": served, self._private_dir / "none": refused}
 
     async def start(self) -> None:
-        """Creates the sockets and starts serving.
+        """Creates the sockets, in place of a stale socket if there is one, and starts serving.
 
         Raises:
             StateError: the path is too long for a socket, or cannot be used.
@@ -69,7 +70,7 @@ class ControlServer:
                 hint="choose a shorter [paths] runtime",
                 code="state.path-too-long",
             )
-        self._remove_stale()
+        self._remove_stale_socket()
         listener = socket.socket(socket.AF_UNIX)
         umask = os.umask(0o117)  # it holds for the whole process, so nothing is awaited until it is restored
         try:
@@ -91,7 +92,7 @@ class ControlServer:
         await self._proxy.start(listener)  # last: it passes callers on to the servers at once
 
     async def close(self, grace_seconds: float = 1.0) -> None:
-        """Ends streams and stops listening."""
+        """Ends streams, stops listening, and removes the sockets."""
         with contextlib.suppress(OSError):
             self._path.unlink()
         await self._health.enter_graceful_shutdown()
@@ -99,11 +100,15 @@ class ControlServer:
         await self._proxy.close()  # after the servers, whose last replies pass through it
         shutil.rmtree(self._private_dir, ignore_errors=True)
 
-    async def _server_for(self, link: socket.socket) -> Path:
+    async def _choose_server_socket(self, link: socket.socket) -> Path:
+        """Returns the socket of the real server for an operator, and of the refusing server for anybody else."""
         return self._private_dir / ("all" if await is_operator(link, self._path.parent) else "none")
 
-    def _remove_stale(self) -> None:
-        """Removes the socket that a killed daemon left behind. The directory lock prevents races."""
+    def _remove_stale_socket(self) -> None:
+        """Removes the socket that a killed daemon left behind. Raises ``StateError`` if a process answers there.
+
+        The directory lock prevents races.
+        """
         if not self._path.is_socket():
             return
         with socket.socket(socket.AF_UNIX) as probe:

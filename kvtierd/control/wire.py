@@ -20,13 +20,16 @@ CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
 MAX_SOCKET_PATH_BYTES = 107  # sockaddr_un
 
 
-def pack(error: KvtierError) -> tuple[tuple[str, bytes], ...]:
-    """Trailing metadata for an error."""
+def pack_error(error: KvtierError) -> tuple[tuple[str, bytes], ...]:
+    """Returns the trailing metadata that carries the error as JSON."""
     return ((METADATA_KEY, json.dumps(error.as_dict()).encode()),)
 
 
-def unpack(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierError | None:
-    """The error in the trailing metadata, if there is one."""
+def unpack_error(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierError | None:
+    """Returns the error in the trailing metadata, or ``None``.
+
+    The error's class is lost: ``unit.unknown`` becomes a ``UsageError``, and any other code a plain ``KvtierError``.
+    """
     for key, value in metadata or ():
         if key == METADATA_KEY:
             text = value.decode() if isinstance(value, bytes) else value
@@ -37,7 +40,7 @@ def unpack(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierError | 
 
 
 def status_for(error: KvtierError) -> grpc.StatusCode:
-    """The gRPC status that fits an error's code."""
+    """Returns NOT_FOUND for a code that ends in ".unknown" or ".missing", else FAILED_PRECONDITION."""
     if error.stable_code.endswith((".unknown", ".missing")):
         return grpc.StatusCode.NOT_FOUND
     return grpc.StatusCode.FAILED_PRECONDITION

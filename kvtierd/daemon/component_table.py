@@ -9,7 +9,7 @@ import dataclasses
 import enum
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
-from kvtierd.base.tasks import surviving
+from kvtierd.base.tasks import survive_errors
 from kvtierd.plan.model import NodePlan
 
 Lines = Callable[[], Iterable[str]]  # empty lines are left out
@@ -91,7 +91,7 @@ class ComponentTable:
     def __init__(self) -> None:
         self.components: Sequence[Component] = ()
         # For each step that failed or was left out at its last turn: the name of the step that raised.
-        self._causes: dict[str, str] = {}
+        self._failure_causes: dict[str, str] = {}
 
     def fill(self, components: Sequence[Component]) -> None:
         """Sets the entries. Raises ``ValueError`` if a name repeats, or an entry needs one that is not before it."""
@@ -106,23 +106,27 @@ class ComponentTable:
 
     # -- the round
 
-    async def round(self, plan: NodePlan | None) -> bool:
-        """Runs each step once, and returns whether supervision worked."""
+    async def run_round(self, plan: NodePlan | None) -> bool:
+        """Runs each component's step once, in order, and returns whether supervision worked.
+
+        A step that raises is recorded as failed, and the steps that need it are left out.
+        """
         is_supervised = True
         for component in self.components:
-            cause = self._failed_need(component) or await self._run_step(component, plan)
+            cause = self._failed_dependency(component) or await self._run_step(component, plan)
             if cause is None:
-                self._causes.pop(component.name, None)
+                self._failure_causes.pop(component.name, None)
                 continue
-            self._causes[component.name] = cause
+            self._failure_causes[component.name] = cause
             if component.is_supervision:
                 is_supervised = False
         return is_supervised
 
-    def _failed_need(self, component: Component) -> str | None:
+    def _failed_dependency(self, component: Component) -> str | None:
+        """Returns the name of the failed step that keeps a needed component out of action, or ``None``."""
         for name in component.needs:
-            if name in self._causes:
-                return self._causes[name]
+            if name in self._failure_causes:
+                return self._failure_causes[name]
         return None
 
     async def _run_step(self, component: Component, plan: NodePlan | None) -> str | None:
@@ -130,7 +134,7 @@ class ComponentTable:
         if component.step is None and component.step_without_plan is None:
             return None
         cause: str | None = component.name
-        with surviving(f"{component.name} step"):
+        with survive_errors(f"{component.name} step"):
             work = None
             if plan is not None and component.step is not None:
                 work = component.step(plan)
@@ -143,11 +147,11 @@ class ComponentTable:
 
     def why_planned_stops_wait(self) -> str | None:
         """Names the failed step that leaves a safeguard out of action, or returns ``None`` if all safeguards work."""
-        if not self._causes:
+        if not self._failure_causes:
             return None
         for component in self.components:
-            if component.is_safeguard and component.name in self._causes:
-                cause = self._causes[component.name]
+            if component.is_safeguard and component.name in self._failure_causes:
+                cause = self._failure_causes[component.name]
                 return f"kvtierd's {cause} step has failed, and planned stops wait until that safeguard works again"
         return None
 
@@ -155,19 +159,21 @@ class ComponentTable:
 
     def problems(self) -> list[str]:
         """Returns all problems of the node, worst first."""
-        return self._collect("problems", lambda component: component.problems)
+        return self._collect_lines("problems", lambda component: component.problems)
 
     def notes(self) -> list[str]:
-        return self._collect("notes", lambda component: component.notes)
+        return self._collect_lines("notes", lambda component: component.notes)
 
     def change_notes(self) -> list[str]:
-        return self._collect("change notes", lambda component: component.change_notes)
+        """Returns all components' lines about unfinished changes, in the order of their topics."""
+        return self._collect_lines("change notes", lambda component: component.change_notes)
 
-    def _collect(self, what: str, source_of: Callable[[Component], Lines | None]) -> list[str]:
+    def _collect_lines(self, what: str, source_of: Callable[[Component], Lines | None]) -> list[str]:
+        """Returns the non-empty lines of each component's source, by topic. A source that raises is skipped."""
         lines: list[str] = []
         for component in sorted(self.components, key=lambda component: component.topic):
             if source := source_of(component):
-                with surviving(f"list the {what} of {component.name}"):
+                with survive_errors(f"list the {what} of {component.name}"):
                     lines += filter(None, source())
         return lines
 
@@ -177,9 +183,9 @@ class ComponentTable:
         """Cancels all background work, and then closes the components stage by stage."""
         for component in self.components:
             if component.cancel is not None:
-                with surviving(f"cancel {component.name}"):
+                with survive_errors(f"cancel {component.name}"):
                     component.cancel()
         for component in sorted(self.components, key=lambda component: component.close_stage):
             if component.close is not None:
-                with surviving(f"close {component.name}"):
+                with survive_errors(f"close {component.name}"):
                     await component.close()

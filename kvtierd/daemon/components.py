@@ -26,18 +26,18 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
     return [
         Component(name="switchover", step=lambda _: parts.switchover.delay_round()),
         # Suspends or resumes the MetaService, and the supervisor's step acts on that.
-        Component(name="mastership", step=lambda _: parts.mastership.round(), is_safeguard=True),
+        Component(name="mastership", step=lambda _: parts.mastership.run_round(), is_safeguard=True),
         # Before all that looks at the engines of the plan.
-        Component(name="renames", step=lambda _: parts.renames.round(), is_safeguard=True),
+        Component(name="renames", step=lambda _: parts.renames.run_round(), is_safeguard=True),
         # Before the supervisor: an engine that starts after a healing must not count as having missed it.
         # No safeguard, since restarts are what removes wrong blocks.
         Component(
             name="healer",
-            step=lambda _: parts.healer.round(),
+            step=lambda _: parts.healer.run_round(),
             topic=Topic.WRONG_BLOCKS,
             problems=parts.healer.problems,
         ),
-        # Limits how long an engine that starts waits for the pool, and holds the successor of a renamed one back.
+        # Limits how long an engine that starts waits for the pool, and defers the successor of a renamed one.
         Component(name="wanted-units", step=wanted.update, is_safeguard=True),
         # Needs no other step, so that a crashed unit always starts. Later steps see the units as it leaves them.
         Component(
@@ -53,75 +53,75 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
         ),
         Component(
             name="attempts",
-            step=parts.attempts.round,
+            step=parts.attempts.run_round,
             is_safeguard=True,
             cancel=parts.attempts.cancel,
         ),
-        # Before the history: settings that turn clients away must not prove good.
+        # Before the settings history: settings that turn clients away must not prove good.
         Component(
             name="traffic",
-            step=parts.traffic.round,
+            step=parts.traffic.run_round,
             topic=Topic.CLIENTS,
             problems=parts.traffic.problems,
             close=parts.traffic.close,
         ),
         Component(
-            name="client-verdicts", step=lambda _: parts.verdicts.round(), needs=("attempts", "traffic")
+            name="client-verdicts", step=lambda _: parts.verdicts.run_round(), needs=("attempts", "traffic")
         ),
         Component(
             name="unapplied-edits",
-            step=lambda _: parts.edits.round(),
+            step=lambda _: parts.edits.run_round(),
             topic=Topic.PLAN,
             problems=parts.edits.problems,
         ),
-        Component(name="pool-fit", step=lambda _: parts.fit.round(), cancel=parts.fit.job.cancel),
+        Component(name="pool-fit", step=lambda _: parts.fit.run_round(), cancel=parts.fit.job.cancel),
         Component(
             name="cards",
-            step=lambda _: parts.gates.cards.observe(parts.observer.npus),
+            step=lambda _: parts.preconditions.cards.observe(parts.observer.npus),
             topic=Topic.HOST,
-            problems=parts.gates.problems,
-            close=parts.gates.close,
+            problems=parts.preconditions.problems,
+            close=parts.preconditions.close,
             close_stage=CloseStage.WATCHES,
         ),
         # Restarts an engine whose weights changed while it loaded them, which would never become ready.
         Component(
             name="load-check",
-            step=lambda _: parts.loads.round(),
+            step=lambda _: parts.loads.run_round(),
             is_safeguard=True,
             cancel=parts.loads.cancel,
         ),
-        # No safeguard: a start gets its keys in ``KeyKeeper.prepare``, whether or not this step works.
+        # No safeguard: a start gets its keys in ``IdentityController.prepare``, whether or not this step works.
         Component(
             name="keys",
-            step=parts.keys.round,
+            step=parts.identity.run_round,
             topic=Topic.ENGINES,
-            problems=parts.keys.problems,
-            notes=lambda: parts.keys.notes,
+            problems=parts.identity.problems,
+            notes=lambda: parts.identity.notes,
         ),
         # The healer again, so that peers hear in the same round that a suspect has ended.
-        Component(name="healer-report", step=lambda _: parts.healer.round(), needs=("healer",)),
+        Component(name="healer-report", step=lambda _: parts.healer.run_round(), needs=("healer",)),
         Component(
             name="multi-host",
-            step=parts.multi_host.round,
+            step=parts.multi_host.run_round,
             is_safeguard=True,
             cancel=parts.multi_host.cancel,
         ),
         Component(
             name="ssd",
-            step=lambda _: parts.ssd.round(),
+            step=lambda _: parts.ssd.run_round(),
             topic=Topic.SSD,
-            problems=lambda: status.disk_problems(parts.observer.current()),
+            problems=lambda: status.disk_problems(parts.observer.build_snapshot()),
             cancel=parts.ssd.job.cancel,
         ),
         Component(
             name="history",
-            step=lambda _: parts.history.round(),
-            step_without_plan=parts.history.round,
-            close=parts.history.job.close,
+            step=lambda _: parts.settings_recorder.run_round(),
+            step_without_plan=parts.settings_recorder.run_round,
+            close=parts.settings_recorder.job.close,
         ),
         Component(
             name="gateway",
-            step=lambda _: parts.gateway.round(),
+            step=lambda _: parts.gateway.run_round(),
             is_safeguard=True,
             topic=Topic.GATEWAY,
             problems=parts.gateway.problems,
@@ -132,7 +132,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
         # Opens the pool again after a restart of the MetaService.
         Component(
             name="tier",
-            step=lambda _: parts.tier.round(steady=parts.is_steady()),
+            step=lambda _: parts.pool_monitor.run_round(steady=parts.is_steady()),
             is_safeguard=True,
             topic=Topic.POOL,
             problems=lambda: parts.pool.problems(node.supervisor.views()),
@@ -143,20 +143,20 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
         ),
         Component(
             name="engines",
-            step=parts.engines.round,
+            step=parts.engines.run_round,
             topic=Topic.ENGINES,
             problems=parts.engines.problems,
             notes=lambda: describe_missing_patches(node),
             close=parts.engines.close,
             close_stage=CloseStage.WATCHES,
         ),
-        Component(name="pool-clients", step=parts.clients.round),
-        Component(name="freeze-watch", step=lambda _: parts.freezes.round()),
+        Component(name="pool-clients", step=parts.clients.run_round),
+        Component(name="freeze-watch", step=lambda _: parts.freezes.run_round()),
         Component(
             name="pool-memory",
-            step=parts.gates.pool_memory.round,
+            step=parts.preconditions.pool_memory.run_round,
             topic=Topic.POOL,
-            notes=lambda: [parts.gates.pool_memory.note],
+            notes=lambda: [parts.preconditions.pool_memory.note],
         ),
         Component(name="policy", step=lambda _: parts.run_policy(), close=parts.close_policy),
         Component(
@@ -168,7 +168,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
         ),
         Component(
             name="restart-record",
-            step=parts.restart_record.round,
+            step=parts.restart_record.run_round,
             topic=Topic.RESTARTS,
             notes=parts.restart_record.notes,
             change_notes=parts.restart_record.notes,
@@ -176,7 +176,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
         # From here on after the components that queue restarts, so that these can begin in the same round.
         Component(
             name="pending-changes",
-            step=parts.changes.round,
+            step=parts.changes.run_round,
             needs=("attempts",),
             is_safeguard=True,
             topic=Topic.RESTARTS,
@@ -186,17 +186,20 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
         # Needs no other step, so that a forced restart always begins.
         Component(
             name="restarter",
-            step=lambda _: parts.restarter.round(parts.controller),
-            step_without_plan=lambda: parts.restarter.round(None),
+            step=lambda _: parts.restarter.run_round(parts.controller),
+            step_without_plan=lambda: parts.restarter.run_round(None),
             topic=Topic.RESTARTS,
-            problems=lambda: status.held_up_restarts(node),
-            notes=lambda: status.waiting_restarts(node, {META_ID, ENDPOINT_ID}),
-            change_notes=lambda: status.waiting_restarts(node),
+            problems=lambda: status.blocked_restart_problems(node),
+            notes=lambda: status.waiting_restart_notes(node, {META_ID, ENDPOINT_ID}),
+            change_notes=lambda: status.waiting_restart_notes(node),
             cancel=parts.restarter.cancel,
         ),
         # The gateway again, since a restart may have asked for the turn of nodes before 0.5.0.
         Component(
-            name="gateway-turn", step=lambda _: parts.gateway.round(), needs=("gateway",), is_safeguard=True
+            name="gateway-turn",
+            step=lambda _: parts.gateway.run_round(),
+            needs=("gateway",),
+            is_safeguard=True,
         ),
     ]
 
@@ -245,15 +248,16 @@ class _WantedUnits:
     """Hands the units to the supervisor's step, which must also run when the step that chooses them fails."""
 
     def __init__(self, parts: Wiring) -> None:
-        self._pool_wait = parts.gates.pool_wait
+        self._pool_wait = parts.preconditions.pool_wait
         self._renames = parts.renames
         self._plan: NodePlan | None = None
         self._units: Sequence[UnitSpec] = ()
 
     def update(self, plan: NodePlan) -> None:
-        self._units = self._renames.units(self._pool_wait.units(plan))
+        """Computes and stores the units to run for this plan, given waits for the pool and renames."""
+        self._units = self._renames.units_to_run(self._pool_wait.update_units(plan))
         self._plan = plan
 
     def units(self, plan: NodePlan) -> Sequence[UnitSpec]:
-        """Returns the last result for this plan, or the units as planned if there is none."""
+        """Returns the units that ``update`` has stored for this very plan object, or else the units as planned."""
         return self._units if plan is self._plan else plan.units

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Sequence
 
 from kvtierd.checks import CheckContext
-from kvtierd.daemon.gates import check_context
-from kvtierd.doctor.registry import built_in, chosen
-from kvtierd.doctor.run import examine
-from kvtierd.engines.output import LineObserver
+from kvtierd.daemon.preconditions import make_check_context
+from kvtierd.doctor.registry import built_in_checks, select_checks
+from kvtierd.doctor.run import run_checks
+from kvtierd.engines.output import OutputObserver
 from kvtierd.node.state import Node
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess
@@ -18,21 +18,24 @@ DEVICE_CHECKS = ("ascend.health", "network.hccn-link", "network.hccn-health")
 
 
 async def explain_crash(
-    node: Node, lines: LineObserver, spec: UnitSpec, process: UnitProcess, last_lines: Sequence[str]
+    node: Node, lines: OutputObserver, spec: UnitSpec, process: UnitProcess, last_lines: Sequence[str]
 ) -> str:
-    """The cause of an engine's crash; "" for another unit, or if the engine has announced none."""
+    """Returns the cause of an engine's crash; "" for another unit, or if the engine has announced none.
+
+    After an error of a device, runs doctor's checks of the cards and appends the findings.
+    """
     driver = node.plugins.drivers.get(spec.plugin or "")
     if driver is None:
         return ""
     crash = await lines.final_crash(spec.id, process.instance, driver, last_lines, node.backend.tail)
     if crash is None:
         return ""
-    faults = await device_faults(check_context(node)) if crash.of_device else []
+    faults = await find_device_faults(make_check_context(node)) if crash.of_device else []
     return "; ".join([crash.cause, *faults])
 
 
-async def device_faults(context: CheckContext) -> list[str]:
-    """What doctor finds wrong with the cards and their links now. It takes 9 s at most."""
-    checks = await asyncio.to_thread(built_in, ("ascend_cards", "network_cards"))
-    results = await examine(context, chosen(checks, DEVICE_CHECKS))
+async def find_device_faults(context: CheckContext) -> list[str]:
+    """Runs doctor's checks of the cards and their links, and returns a line for each fault. Takes 9 s at most."""
+    checks = await asyncio.to_thread(built_in_checks, ("ascend_cards", "network_cards"))
+    results = await run_checks(context, select_checks(checks, DEVICE_CHECKS))
     return [f"doctor {r.check.id}: {r.outcome.found}" for r in results if r.severity in {"warn", "fail"}]

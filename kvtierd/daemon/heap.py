@@ -19,9 +19,10 @@ def share_one_heap() -> None:
 
 
 async def keep_heap_trimmed() -> None:
-    """Returns freed memory to the kernel, which glibc does by itself only at the top of a heap.
+    """Collects garbage and gives freed memory back to the kernel every ``TRIM_SECONDS``, until cancelled.
 
-    Only a full collection empties Python's free lists, which grow to megabytes, and an idle process rarely gets to one.
+    By itself, glibc gives memory back only at the top of a heap. Only a full collection empties Python's free lists,
+    which grow to megabytes, and an idle process rarely gets to one.
     """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
     gc.collect()

@@ -13,7 +13,7 @@ import sdnotify
 import structlog
 
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.readable import readable, readable_lines
+from kvtierd.base.sanitize import sanitize, sanitize_lines
 from kvtierd.base.secrets.redact import redact
 
 LogFormat = Literal["auto", "json", "console"]
@@ -22,7 +22,11 @@ _RECORD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "a
 
 
 def configure_logging(level: str, form: LogFormat) -> None:
-    """One line an event on stderr: JSON, or for people on a terminal. Journald adds its own time stamps."""
+    """Sets up structlog and ``logging`` to write one line an event to stderr, as JSON or for a terminal.
+
+    Under journald, which adds its own time stamps, the lines have none. Whatever ``level`` is, other libraries log
+    nothing below a warning.
+    """
     console = form == "console" or (form == "auto" and sys.stderr.isatty())
     # They run in this order: ``_mask_traceback`` needs the text that ``format_exc_info`` makes, and the
     # renderer must be last.
@@ -35,7 +39,7 @@ def configure_logging(level: str, form: LogFormat) -> None:
     if not os.environ.get("JOURNAL_STREAM"):
         processors.append(structlog.processors.TimeStamper(fmt="iso", utc=True))
     if console:
-        processors.append(_readable)
+        processors.append(_escape_fields)
         processors.append(structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty()))
     else:
         processors.append(structlog.processors.JSONRenderer(sort_keys=True))
@@ -47,11 +51,11 @@ def configure_logging(level: str, form: LogFormat) -> None:
         cache_logger_on_first_use=True,
     )
     # Other libraries log each request and connection below the level of a warning.
-    logging.basicConfig(handlers=[_ToStructlog()], level=max(level_number, logging.WARNING), force=True)
+    logging.basicConfig(handlers=[_StructlogHandler()], level=max(level_number, logging.WARNING), force=True)
     logging.getLogger("kvtierd").setLevel(level_number)
 
 
-class _ToStructlog(logging.Handler):
+class _StructlogHandler(logging.Handler):
     """Passes the standard library's records on to structlog, with secrets masked.
 
     A record's ``extra`` becomes its fields. An ``event`` among them takes the place of its message.
@@ -68,16 +72,17 @@ class _ToStructlog(logging.Handler):
 
 
 def _mask_traceback(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+    """Masks the secrets in the log event's traceback, and returns the event."""
     if "exception" in event:
         event["exception"] = redact(event["exception"])
     return event
 
 
-def _readable(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+def _escape_fields(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
     """Escapes log fields for a terminal: they can contain text from units and peers."""
-    escapers = {"exception": readable_lines, "stack": readable_lines}
+    escapers = {"exception": sanitize_lines, "stack": sanitize_lines}
     return {
-        key: escapers.get(key, readable)(value) if isinstance(value, str) else value
+        key: escapers.get(key, sanitize)(value) if isinstance(value, str) else value
         for key, value in event.items()
     }
 
@@ -102,26 +107,26 @@ class ServiceManager:
         for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
             os.environ.pop(name, None)
 
-    def ready(self) -> None:
+    def notify_ready(self) -> None:
         """Tells systemd that the daemon answers on its control socket."""
         self._notifier.notify("READY=1")
 
-    def status(self, text: str) -> None:
+    def set_status(self, text: str) -> None:
         """Sets the line that ``systemctl status`` shows."""
         if text != self._status:
             self._status = text
             self._notifier.notify(f"STATUS={text}")
 
-    def alive(self) -> None:
-        """Pings the watchdog, if there is one and a ping is due. Call it only after a round that succeeded."""
+    def ping_watchdog(self) -> None:
+        """Pings the watchdog, if there is one and a ping is due. Call it only after supervision has worked."""
         if self.watchdog_seconds and self._now() - self._pinged_at >= self.ping_seconds:
             self._pinged_at = self._now()
             self._notifier.notify("WATCHDOG=1")
 
-    def reloading(self, monotonic_seconds: float) -> None:
-        """Tells systemd that a reload has begun; ``ready`` ends it."""
+    def notify_reloading(self, monotonic_seconds: float) -> None:
+        """Tells systemd that a reload has begun; ``notify_ready`` ends it."""
         self._notifier.notify(f"RELOADING=1\nMONOTONIC_USEC={int(monotonic_seconds * 1_000_000)}")
 
-    def stopping(self) -> None:
+    def notify_stopping(self) -> None:
         """Tells systemd that the daemon is about to end."""
         self._notifier.notify("STOPPING=1")

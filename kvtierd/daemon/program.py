@@ -11,20 +11,21 @@ from pathlib import Path
 from kvtierd import __version__
 from kvtierd.base.files import DirectoryLock
 from kvtierd.base.http import kept_connections
-from kvtierd.base.readable import readable_lines
+from kvtierd.base.sanitize import sanitize_lines
 from kvtierd.daemon.heap import share_one_heap
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.daemon.notify import ServiceManager, configure_logging
 from kvtierd.errors import KvtierError
-from kvtierd.node.assembly import DEFAULT_SETTINGS
-from kvtierd.node.witness import is_witness
+from kvtierd.node.joining.witness import is_witness
+from kvtierd.node.planning.inputs import DEFAULT_SETTINGS
 from kvtierd.rollout.boot_settings import StartSettings, choose_settings
-from kvtierd.units.choice import choose_backend
+from kvtierd.units.backend_choice import choose_backend
 
 
-async def _run(
+async def _run_daemon(
     settings_file: Path, start: StartSettings, service: ServiceManager, *, witness: bool = False
 ) -> None:
+    """Chooses the units' backend, builds the daemon, and runs it until it stops."""
     settings = start.settings
     paths = settings.paths
     choice = await choose_backend(settings.daemon.backend, Path(paths.runtime), Path(paths.logs))
@@ -34,7 +35,7 @@ async def _run(
 
 
 def argument_parser() -> argparse.ArgumentParser:
-    """The command line of kvtierd."""
+    """Returns the parser of kvtierd's command line."""
     parser = argparse.ArgumentParser(
         prog="kvtierd", description="Node daemon for a tiered KV cache on Ascend hosts."
     )
@@ -56,7 +57,10 @@ def argument_parser() -> argparse.ArgumentParser:
 
 
 def main() -> None:
-    """Entry point of kvtierd."""
+    """Runs kvtierd: chooses the settings, locks the state and runtime directories, and runs the daemon.
+
+    A ``KvtierError`` is printed, and ends the process with the error's exit code.
+    """
     share_one_heap()
     arguments = argument_parser().parse_args()
     file = arguments.settings.absolute()
@@ -71,8 +75,8 @@ def main() -> None:
                 lock = DirectoryLock(Path(directory))
                 locks.callback(lock.release)
                 lock.acquire()
-            start.record()
-            asyncio.run(_run(file, start, service, witness=witness))
+            start.record_start()
+            asyncio.run(_run_daemon(file, start, service, witness=witness))
     except KvtierError as error:
-        print(readable_lines(f"kvtierd: {error}"), file=sys.stderr)
+        print(sanitize_lines(f"kvtierd: {error}"), file=sys.stderr)
         sys.exit(error.exit_code)

@@ -7,19 +7,19 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvtierd import __version__
-from kvtierd.base.wording import listed
+from kvtierd.base.wording import join_names
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.benefit.report import benefit_reports
-from kvtierd.node.carry_out import HugepageState
+from kvtierd.node.host_setup import HugepageState
 from kvtierd.observe.curve import POINTS_PER_POOL, PoolCurve
 from kvtierd.observe.snapshot import DiskSnapshot, Snapshot, sum_known
 from kvtierd.plan.model import NodePlan
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.machine import TierView
-from kvtierd.pool.ssd.report import disk_summary, tier_figures, tier_state
+from kvtierd.pool.ssd.report import disk_summary, ssd_tier_figures, ssd_tier_state
+from kvtierd.pool.state_machine import PoolView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -30,7 +30,7 @@ _KIND_ORDER = {"endpoint": 0, "meta": 1, "pool": 2, "engine": 3, "gateway": 4}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Decisions:
+class PolicyDecisions:
     """What the policy did last, and what it could do next."""
 
     dry_run: bool = False
@@ -45,7 +45,7 @@ class NodeState:
     plan: NodePlan | None
     views: Sequence[UnitView]
     remarks: Mapping[str, str]  # unit -> what an operator did to it
-    tier: TierView
+    tier: PoolView
     tiers: Sequence[pb.Tier]
     snapshot: Snapshot
     endpoint: EndpointStatus | None
@@ -66,20 +66,20 @@ class NodeState:
     units_by_client_pid: Mapping[int, str] = dataclasses.field(default_factory=dict)
     saves_paused: bool = False
     planned: bool = True  # the first attempt to plan is over
-    decisions: Decisions = Decisions()
+    decisions: PolicyDecisions = PolicyDecisions()
     gateway: pb.Gateway | None = None
     models: Sequence[pb.ModelTraffic] = ()
     outages: Sequence[Traffic.Outage] = ()
 
 
 def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
-    """One unit, with the fields that every reply has."""
+    """Returns a unit's message with the fields that every reply has, and at most ``MAX_LAST_LINES`` of output."""
     return pb.Unit(
         id=view.id,
         kind=view.kind,
         name=view.name,
         state=view.state,
-        reason=_valid_utf8(view.reason or ""),
+        reason=_escape_invalid_utf8(view.reason or ""),
         pid=view.pid,
         since=view.since_unix_seconds,
         restarts=view.restarts,
@@ -92,8 +92,8 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
     )
 
 
-def _unit_in_status(view: UnitView, state: NodeState) -> pb.Unit:
-    """One unit, with the fields that only the status has."""
+def _status_unit_message(view: UnitView, state: NodeState) -> pb.Unit:
+    """Returns a unit's message, including the fields that only the status has."""
     unit = unit_message(view, state.remarks.get(view.id, ""))
     unit.automatic_restarts = state.automatic_restarts.get(view.id, 0)
     unit.suspended = view.state is UnitState.STOPPED and view.id in state.suspended_units
@@ -102,13 +102,13 @@ def _unit_in_status(view: UnitView, state: NodeState) -> pb.Unit:
     return unit
 
 
-def _valid_utf8(text: str) -> str:
+def _escape_invalid_utf8(text: str) -> str:
     """Escapes what protobuf refuses, such as the undecodable bytes of a file name."""
     return text.encode(errors="backslashreplace").decode()
 
 
 def part_messages(others: Mapping[str, PartRun | None]) -> list[pb.OtherPart]:
-    """An engine's parts on other nodes."""
+    """Returns a message for each part of an engine on another node. An unreported part is "unknown"."""
     silent = PartRun(
         "", state="unknown", reason="its kvtierd does not answer, or does not report this engine"
     )
@@ -116,13 +116,16 @@ def part_messages(others: Mapping[str, PartRun | None]) -> list[pb.OtherPart]:
     return [pb.OtherPart(node=name, state=run.state, reason=run.reason) for name, run in runs.items()]
 
 
-def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: float) -> list[pb.Tier]:
-    """The tiers over all engines; unknown fields stay unset. Metrics older than ``fresh_seconds`` degrade L1 and L2."""
+def tier_messages(snapshot: Snapshot, pool_view: PoolView, *, fresh_seconds: float) -> list[pb.Tier]:
+    """Returns a message for each tier, summed over all engines. Unknown fields stay unset.
+
+    Metrics older than ``fresh_seconds`` degrade L1 and L2.
+    """
     now = snapshot.now_seconds
     engines = snapshot.engines
     pool = snapshot.pool
     age = max((now - e.at_seconds for e in engines if e.at_seconds is not None), default=None)
-    state, reason = _engine_state(age, fresh_seconds)
+    state, reason = _engine_tier_state(age, fresh_seconds)
     capacity_tokens = {
         "L1": sum_known(e.l1_capacity_tokens for e in engines),
         "L2": sum_known(e.l2_capacity_tokens for e in engines),
@@ -149,7 +152,7 @@ def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: flo
             tiers["L3"].MergeFrom(pb.Tier(capacity_bytes=pool.capacity_bytes, used_bytes=pool.used_bytes))
     if not snapshot.has_ssd:
         return list(tiers.values())
-    ssd = _ssd_tier(snapshot)
+    ssd = _ssd_tier_message(snapshot)
     if pool_view.state == "down":
         ssd.state = "down"
         ssd.reason = "the pool is down"
@@ -157,16 +160,19 @@ def tier_messages(snapshot: Snapshot, pool_view: TierView, *, fresh_seconds: flo
 
 
 def mark_pool_unknown(tiers: Sequence[pb.Tier], reason: str) -> None:
-    """Takes "ready" from the pool's tiers, for a node that has only the master's earlier word for it."""
+    """Changes the state of L3 and L4 from "ready" to "unknown" with this reason, in place.
+
+    This is for a node that has only the master's earlier word for the pool's state.
+    """
     for tier in tiers:
         if tier.name in {"L3", "L4"} and tier.state == "ready":
             tier.state = "unknown"
             tier.reason = reason
 
 
-def _ssd_tier(snapshot: Snapshot) -> pb.Tier:
-    ssd = tier_figures(snapshot)
-    state, reason = tier_state(snapshot)
+def _ssd_tier_message(snapshot: Snapshot) -> pb.Tier:
+    ssd = ssd_tier_figures(snapshot)
+    state, reason = ssd_tier_state(snapshot)
     read_at_seconds = snapshot.pool.metrics_at_seconds if snapshot.pool else None
     return pb.Tier(
         name="L4",
@@ -179,11 +185,11 @@ def _ssd_tier(snapshot: Snapshot) -> pb.Tier:
         hit_rate_5m=ssd.hit_rates.get(300),
         read_share=ssd.read_share,
         age_seconds=None if read_at_seconds is None else snapshot.now_seconds - read_at_seconds,
-        disks=map(_disk, snapshot.disks),
+        disks=map(_disk_message, snapshot.disks),
     )
 
 
-def _disk(disk: DiskSnapshot) -> pb.SsdDevice:
+def _disk_message(disk: DiskSnapshot) -> pb.SsdDevice:
     return pb.SsdDevice(
         name=disk.name,
         unit=disk.unit,
@@ -200,7 +206,7 @@ def _disk(disk: DiskSnapshot) -> pb.SsdDevice:
     )
 
 
-def _benefits(snapshot: Snapshot) -> list[pb.PoolBenefit]:
+def _benefit_messages(snapshot: Snapshot) -> list[pb.PoolBenefit]:
     messages = []
     for report in benefit_reports(snapshot):
         benefit = report.benefit
@@ -224,7 +230,8 @@ def _benefits(snapshot: Snapshot) -> list[pb.PoolBenefit]:
     return messages
 
 
-def _curve(curve: PoolCurve | None) -> pb.HitRateCurve | None:
+def _curve_message(curve: PoolCurve | None) -> pb.HitRateCurve | None:
+    """Returns the curve's message, or ``None``. Points beyond ``settled_factor`` are marked as lower bounds."""
     if curve is None:
         return None
     # ``hit_rates[index]`` is for a pool of ``index / POINTS_PER_POOL`` times the current size.
@@ -247,7 +254,8 @@ def _curve(curve: PoolCurve | None) -> pb.HitRateCurve | None:
     )
 
 
-def _engine_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str, str]:
+def _engine_tier_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str, str]:
+    """Returns the state and reason of L1 and L2 by the metrics' age: "unknown", "degraded" or "ready"."""
     if age_seconds is None:
         return "unknown", "no engine has answered yet"
     if age_seconds > fresh_seconds:
@@ -256,7 +264,7 @@ def _engine_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str,
 
 
 def status_message(state: NodeState) -> pb.StatusReply:
-    """The whole status. Those who show it add nothing to it."""
+    """Returns the whole status, with only the current outages. The code that shows it adds nothing."""
     plan = state.plan
     expects_units = bool(plan.units) if plan else not state.planned
     # 9 is above every value of ``_KIND_ORDER``, so an unknown kind comes last.
@@ -277,18 +285,18 @@ def status_message(state: NodeState) -> pb.StatusReply:
         version=__version__,
         memcache_version=plan.memcache_version if plan else "",
         tier_state=state.tier.state,
-        tier_reasons=map(_valid_utf8, state.tier.reasons),
+        tier_reasons=map(_escape_invalid_utf8, state.tier.reasons),
         tiers=state.tiers,
-        units=[_unit_in_status(view, state) for view in views],
+        units=[_status_unit_message(view, state) for view in views],
         planning=expects_units and not views,
         halted_restarts=[pb.HaltedRestart(unit=unit, why=why) for unit, why in state.halted_restarts.items()],
         pending_restarts=sorted(state.pending_restarts),
         awaits_turn=state.awaits_turn,
-        clients=_clients(state.endpoint, views, state.units_by_client_pid),
-        hugepages=_hugepages(plan, state.hugepages),
-        problems=map(_valid_utf8, state.problems),
-        notes=map(_valid_utf8, state.notes),
-        ignored_figures=map(_valid_utf8, state.snapshot.problems),
+        clients=_client_messages(state.endpoint, views, state.units_by_client_pid),
+        hugepages=_hugepages_message(plan, state.hugepages),
+        problems=map(_escape_invalid_utf8, state.problems),
+        notes=map(_escape_invalid_utf8, state.notes),
+        ignored_figures=map(_escape_invalid_utf8, state.snapshot.problems),
         dry_run=state.decisions.dry_run,
         last_decision=state.decisions.last,
         next_decision=state.decisions.next_possible,
@@ -299,8 +307,8 @@ def status_message(state: NodeState) -> pb.StatusReply:
             for each in state.outages
             if each.is_current
         ],
-        benefits=_benefits(state.snapshot),
-        curve=_curve(state.snapshot.curve),
+        benefits=_benefit_messages(state.snapshot),
+        curve=_curve_message(state.snapshot.curve),
         endpoint_mode=state.endpoint.mode if state.endpoint else "",
         saves_paused=state.saves_paused,
         started=state.started_unix_seconds,
@@ -308,7 +316,8 @@ def status_message(state: NodeState) -> pb.StatusReply:
     )
 
 
-def _hugepages(plan: NodePlan | None, state: HugepageState) -> pb.Hugepages | None:
+def _hugepages_message(plan: NodePlan | None, state: HugepageState) -> pb.Hugepages | None:
+    """Returns the planned and obtained hugepages; ``None`` if none are planned."""
     if plan is None or not plan.hugepages.pages:
         return None
     return pb.Hugepages(
@@ -319,10 +328,10 @@ def _hugepages(plan: NodePlan | None, state: HugepageState) -> pb.Hugepages | No
     )
 
 
-def _clients(
+def _client_messages(
     endpoint: EndpointStatus | None, views: Sequence[UnitView], units_by_pid: Mapping[int, str]
 ) -> list[pb.EndpointClient]:
-    """The endpoint's clients that joined the pool, by the unit they belong to where that is known."""
+    """Returns the endpoint's clients that are connected or have joined, each with its unit if that is known."""
     if endpoint is None:
         return []
     units = {view.pid: view.id for view in views if view.pid}
@@ -344,7 +353,7 @@ def _clients(
     ]
 
 
-class _Trouble(NamedTuple):
+class _UnitProblemKind(NamedTuple):
     """A kind of unhealthy unit, with the words for one such unit and for several."""
 
     singular: str
@@ -352,37 +361,42 @@ class _Trouble(NamedTuple):
     applies_to: Callable[[UnitView], bool]
 
 
-_TROUBLES: Final = (
-    _Trouble("has failed for good", "have failed for good", lambda view: view.state is UnitState.FAILED),
-    _Trouble("cannot start", "cannot start", lambda view: view.port_held),
-    _Trouble(
+_UNIT_PROBLEM_KINDS: Final = (
+    _UnitProblemKind(
+        "has failed for good", "have failed for good", lambda view: view.state is UnitState.FAILED
+    ),
+    _UnitProblemKind("cannot start", "cannot start", lambda view: view.port_held),
+    _UnitProblemKind(
         "has ended and will be tried again",
         "have ended and will be tried again",
         lambda view: view.state is UnitState.BACKOFF,
     ),
-    _Trouble("is degraded", "are degraded", lambda view: view.state is UnitState.DEGRADED),
+    _UnitProblemKind("is degraded", "are degraded", lambda view: view.state is UnitState.DEGRADED),
 )
 
 
 def unit_problems(views: Sequence[UnitView], down_by_change: Collection[str] = ()) -> list[str]:
     """Describes unhealthy units: failed ones first, then blocked, restarting and degraded ones.
 
-    Units with the same trouble share a line. ``down_by_change`` names those that have not served since a change.
+    Units with the same trouble and reason share a line. ``down_by_change`` names the units that have not served since a
+    change; it only turns the advice to read the logs into advice to roll back.
     """
     problems = []
-    for trouble in _TROUBLES:
+    for trouble in _UNIT_PROBLEM_KINDS:
         by_reason: dict[str | None, list[UnitView]] = {}
         for view in filter(trouble.applies_to, views):
             by_reason.setdefault(view.reason, []).append(view)
         for reason, alike in by_reason.items():
-            names = listed([view.id for view in alike], len(alike))
+            names = join_names([view.id for view in alike], len(alike))
             problem = f"{names} {trouble.plural if len(alike) > 1 else trouble.singular}: {reason}"
-            problems.append("; ".join(filter(None, (problem, _advice(alike[0], down_by_change)))))
+            problems.append(
+                "; ".join(filter(None, (problem, _advice_for_ended_unit(alike[0], down_by_change))))
+            )
     return problems
 
 
-def _advice(view: UnitView, down_by_change: Collection[str]) -> str:
-    """Returns the best command for a unit that has ended; "" if its reason has one already."""
+def _advice_for_ended_unit(view: UnitView, down_by_change: Collection[str]) -> str:
+    """Returns advice to roll back or read the logs; "" if the unit has not ended or has advice already."""
     has_ended = view.state in {UnitState.FAILED, UnitState.BACKOFF}
     if not has_ended or view.advised or "kvtierctl " in (view.reason or ""):
         return ""
@@ -391,14 +405,17 @@ def _advice(view: UnitView, down_by_change: Collection[str]) -> str:
     return f"kvtierctl logs {view.id} shows its output"
 
 
-def partly_stopped(views: Sequence[UnitView]) -> list[str]:
-    """Describes a node of which an operator has stopped the pool but not the rest, or all engines but not the pool."""
+def partial_stop_problems(views: Sequence[UnitView]) -> list[str]:
+    """Returns one line if an operator has stopped a unit of the pool while other units run, else no line.
+
+    Stopping all engines while the pool runs also gives a line.
+    """
     engines = [view for view in views if view.kind == "engine"]
     pool = [view for view in views if view.kind in {"endpoint", "meta", "pool"}]
     stopped = [view.id for view in pool if view.state is UnitState.STOPPED]
     if stopped and any(view.started for view in (*engines, *pool)):
         return [
-            f"the pool lacks {listed(stopped)}, stopped by an operator; kvtierctl start {' '.join(stopped)}"
+            f"the pool lacks {join_names(stopped)}, stopped by an operator; kvtierctl start {' '.join(stopped)}"
         ]
     if engines and all(v.state is UnitState.STOPPED for v in engines) and any(v.started for v in pool):
         return ["every engine is stopped while the pool runs; kvtierctl start --all, or stop --all"]

@@ -7,7 +7,7 @@ import contextlib
 
 import structlog
 
-from kvtierd.base.tasks import Background
+from kvtierd.base.tasks import BackgroundTasks
 from kvtierd.base.wording import state_sentence
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.engines.drain import DRAIN_SECONDS
@@ -34,7 +34,8 @@ class _QueueLog:
     def __init__(self) -> None:
         self._logged: dict[Restart, tuple[str, str]] = {}  # each request's last state and detail
 
-    def update(self, requests: list[Restart]) -> None:
+    def log_changes(self, requests: list[Restart]) -> None:
+        """Writes a debug line for each request that is new, or whose state or detail has changed."""
         # A request that was replaced has left the queue before its end could be logged.
         replaced = [restart for restart in self._logged if restart not in requests]
         for restart in (*replaced, *requests):
@@ -44,7 +45,7 @@ class _QueueLog:
                 )
             if self._logged.get(restart) == (restart.state, restart.detail):
                 continue
-            if not restart.pending:
+            if not restart.is_pending:
                 log.debug("restart.ended", unit=restart.unit, outcome=restart.state, detail=restart.detail)
             elif restart.state == "running":
                 log.debug("restart.turn", unit=restart.unit, requester=restart.requester)
@@ -54,7 +55,7 @@ class _QueueLog:
 
 
 class Restarter:
-    """The only caller of the supervisor's ``request_restart``."""
+    """Carries out restarts in the background. It is the only caller of the supervisor's ``request_restart``."""
 
     def __init__(
         self,
@@ -70,46 +71,54 @@ class Restarter:
         self._gateway = gateway
         self._operations = operations
         self._queue_log = _QueueLog()
-        self._tasks = Background()
+        self._tasks = BackgroundTasks()
         # The endpoint must not stop while the MetaService is quiesced through it.
-        self._in_order = asyncio.Lock()
+        self._stop_lock = asyncio.Lock()
 
     def cancel(self) -> None:
         """Cancels the restarts in progress; engines that are being drained keep running."""
         self._tasks.cancel()
         self._scheduler.cancel()
 
-    def round(self, controller: PolicyController | None) -> None:
-        """Starts the restarts that are due, in the background.
+    def run_round(self, controller: PolicyController | None) -> None:
+        """Runs the scheduler, starts the due restarts in the background, and charges them to the budgets.
+
+        Adds an event for each automatic restart that begins, and for each restart that fails.
 
         ``controller`` holds the budgets, and is ``None`` before the first plan.
         """
         node = self._node
         # Taken before the step, so that only the requests that fail in it get an event below.
-        pending = [r for r in node.restarts.requests if r.pending]
-        # ``step`` is a generator, and must not be made a list: ``restart_began`` has to charge each restart
+        pending = [r for r in node.restarts.requests if r.is_pending]
+        # ``step`` is a generator, and must not be made a list: ``record_restart_start`` has to charge each restart
         # to the budget before the queue decides on the next.
         for restart in self._scheduler.step():
-            self._queue_log.update(node.restarts.requests)  # its turn is logged before its beginning
+            self._queue_log.log_changes(node.restarts.requests)  # its turn is logged before its beginning
             if controller is not None:
-                controller.restart_began(restart)
+                controller.record_restart_start(restart)
             if kind := EVENT_KINDS.get(restart.requester):
                 cause = "" if restart.requester == "policy" else f": {restart.reason}"  # policy.acts has it
                 what = "flush or restart" if restart.heals else "restart"
                 node.events.add("warning", kind, f"its {what} begins{cause}", unit=restart.unit)
             log.debug("restart.begins", unit=restart.unit, requester=restart.requester, reason=restart.reason)
-            self._tasks.start(f"restart {restart.unit}", self._restart(restart))
-        self._queue_log.update(node.restarts.requests)
+            self._tasks.start(f"restart {restart.unit}", self._withdraw_and_restart(restart))
+        self._queue_log.log_changes(node.restarts.requests)
         for restart in pending:
             if restart.state == "failed":
                 node.events.add("warning", "engine.restart-failed", restart.detail, unit=restart.unit)
 
-    async def _restart(self, restart: Restart) -> None:
+    async def _withdraw_and_restart(self, restart: Restart) -> None:
+        """Drains and restarts the unit while it is withdrawn from the gateways."""
         # However the block ends, an instance that still serves goes back into the gateways' lists.
-        with self._gateway.withdrawn(restart.unit):
+        with self._gateway.withdraw_temporarily(restart.unit):
             await self._drain_and_restart(restart)
 
     async def _drain_and_restart(self, restart: Restart) -> None:
+        """Drains the unit if asked to, quiesces a MetaService, and requests the restart from the supervisor.
+
+        Ends early if a flush has healed the engine, or the scheduler defers the stop after the drain. A frozen unit is
+        killed instead. A ``KvtierError`` fails the request.
+        """
         node = self._node
         unit = restart.unit
         try:
@@ -124,16 +133,16 @@ class Restarter:
                 if restart.flushed:
                     return
                 # The drain takes time, in which another engine of its group can fail.
-                # ``may_stop`` then also puts the request back to waiting.
-                may_stop = self._scheduler.may_stop(restart)
+                # ``confirm_stop`` then also puts the request back to waiting.
+                may_stop = self._scheduler.confirm_stop(restart)
                 if not may_stop:
                     log.debug("restart.held-back", unit=unit, why=restart.detail)
                     return
             if restart.requester == "watchdog":
-                await self._kill(restart)
+                await self._kill_frozen_unit(restart)
                 return
             self._warn_if_last(unit)
-            async with self._in_order:
+            async with self._stop_lock:
                 # A start that was in progress when the turn was given may have ended by now.
                 if restart.is_fulfilled_by(node.view(unit)):
                     return
@@ -146,18 +155,21 @@ class Restarter:
                     if restart.requester == "recovery" and unit == META_ID:
                         reason = restart.reason  # it is no client that joins the pool
                     log.debug("restart.stopping", unit=unit, reason=reason)
-                    node.supervisor.request_restart(unit, reason, automatic=restart.automatic)
+                    node.supervisor.request_restart(unit, reason, automatic=restart.is_automatic)
         except KvtierError as error:
-            restart.end("failed", error.message)
+            restart.mark_ended("failed", error.message)
             node.events.add("warning", "engine.restart-failed", error.message, unit=unit)
 
-    async def _kill(self, restart: Restart) -> None:
-        """Ends a frozen unit, which would ignore a stop. The supervisor starts it again as after a crash."""
+    async def _kill_frozen_unit(self, restart: Restart) -> None:
+        """Kills a frozen unit, which would ignore a stop. The supervisor starts it again as after a crash.
+
+        For a pool holder, the pool is drained first. A run that has replaced the frozen run is left alone.
+        """
         node = self._node
         spec = node.plan.unit(restart.unit) if node.plan is not None else None
         async with contextlib.AsyncExitStack() as drain:
             if spec is not None and spec.kind == "pool":  # others can still load from its memory
-                await drain.enter_async_context(self._pool.drains.while_leaving(spec, 0.0))
+                await drain.enter_async_context(self._pool.drains.drain_while_leaving(spec, 0.0))
             # It may have been replaced during the drain.
             if restart.before is not None and restart.before.instance == node.supervisor.instance(
                 restart.unit
@@ -165,6 +177,7 @@ class Restarter:
                 await node.supervisor.kill_now(restart.unit)
 
     async def _try_flush(self, restart: Restart) -> None:
+        """Flushes the engine's caches, and ends the request as done if that works. A failure only adds an event."""
         node = self._node
         try:
             await self._operations.flush(restart.unit)
@@ -173,10 +186,11 @@ class Restarter:
             return
         if restart.state == "running":  # a stop during the flush has dropped it
             restart.flushed = True
-            restart.end("done", "it was flushed and needs no restart")
+            restart.mark_ended("done", "it was flushed and needs no restart")
             node.supervisor.wake()
 
     def _warn_if_last(self, unit: str) -> None:
+        """Adds a warning event if the unit serves, and its group has other engines of which none serves."""
         units = self._node.units()
         others = others_in_group(unit, units) if unit in units and units[unit].serving else {}
         if others and not any(u.serving for u in others.values()):

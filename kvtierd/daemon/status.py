@@ -8,29 +8,29 @@ from collections.abc import Callable, Container, Sequence
 from kvtierd.base.clock import unix_seconds
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import TaskFailure, repeated_failures
-from kvtierd.base.wording import counted, listed
+from kvtierd.base.wording import join_names, pluralize
 from kvtierd.daemon.component_table import ComponentTable
 from kvtierd.daemon.report import (
-    Decisions,
     NodeState,
+    PolicyDecisions,
     mark_pool_unknown,
-    partly_stopped,
+    partial_stop_problems,
     tier_messages,
     unit_problems,
 )
-from kvtierd.engines.keys import KeyKeeper
-from kvtierd.engines.whole import MultiHostEngines
+from kvtierd.engines.identity import IdentityController
+from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.gateway.membership import GatewayMembership
-from kvtierd.node.ceilings import has_older_peers
+from kvtierd.node.compat import has_older_peers
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
-from kvtierd.plan.resize import pending_notes
-from kvtierd.plan.upgrade import upgrade_notes
+from kvtierd.plan.changes.upgrade import upgrade_notes
+from kvtierd.plan.pool.resize import pending_notes
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.ssd.report import ssd_problems
-from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.halts import HALT_ADVICE
 from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.traffic.monitor import TrafficMonitor
@@ -47,24 +47,24 @@ class StatusCollector:
     node: Node
     table: ComponentTable
     pool: PoolLink
-    keys: KeyKeeper
+    keys: IdentityController
     gateway: GatewayMembership
     observer: Observer
     restart_record: RestartRecord
     settings_watch: SettingsWatch
     multi_host: MultiHostEngines
     traffic: TrafficMonitor
-    decisions: Callable[[], Decisions]
+    decisions: Callable[[], PolicyDecisions]
     is_blocked: Callable[[UnitView], bool]
     started_unix_seconds: float = dataclasses.field(default_factory=unix_seconds)
 
     def read(self) -> NodeState:
-        """Everything the status is made of, at this moment."""
+        """Returns everything that the status is made of, at this moment."""
         node = self.node
         endpoint = self.pool.status
-        tier = self.pool.tier
+        tier = self.pool.pool_view
         views = node.supervisor.views()
-        observed = self.observer.current()
+        observed = self.observer.build_snapshot()
         # An engine's metrics count as fresh for three scrape intervals and a margin of 2 s.
         tiers = tier_messages(observed, tier, fresh_seconds=3 * node.settings.observe.interval + 2)
         # Only what is shown changes. The pool may work on without the master's daemon, so nothing waits for it.
@@ -75,7 +75,7 @@ class StatusCollector:
         return NodeState(
             plan=node.plan,
             views=views,
-            remarks={view.id: node.remark(view) for view in views},
+            remarks={view.id: node.detached_l3_note(view) for view in views},
             tier=tier,
             tiers=tiers if node.plan else (),
             endpoint=endpoint,
@@ -86,13 +86,13 @@ class StatusCollector:
             snapshot=observed,
             suspended_units={view.id for view in views if node.supervisor.is_suspended(view.id)},
             blocked_units={view.id for view in views if self.is_blocked(view)},
-            other_parts={view.id: self.multi_host.others(view.id) for view in views},
-            pending_restarts={restart.unit for restart in node.restarts.requests if restart.pending},
-            awaits_turn=node.restarts.awaits_turn(),
-            halted_restarts={restart.unit: restart.detail for restart in node.restarts.halted()},
+            other_parts={view.id: self.multi_host.other_parts(view.id) for view in views},
+            pending_restarts={restart.unit for restart in node.restarts.requests if restart.is_pending},
+            awaits_turn=node.restarts.is_awaiting_turn(),
+            halted_restarts={restart.unit: restart.detail for restart in node.restarts.halted_requests()},
             units_by_client_pid={pid: c.unit for c in self.pool.recovery.clients.values() for pid in c.pids},
             saves_paused=self.pool.saves_paused,
-            planned=node.planned,
+            planned=node.has_tried_planning,
             decisions=self.decisions(),
             gateway=self.gateway.status(),
             models=self.traffic.table(),
@@ -109,7 +109,7 @@ class StatusCollector:
         )
 
     def change_notes(self) -> list[str]:
-        """What is unfinished of a change on this node, for the status of the cluster."""
+        """Returns what is unfinished of a change on this node, for the status of the cluster."""
         return self.table.change_notes()
 
 
@@ -117,7 +117,7 @@ class StatusCollector:
 
 
 def plan_problems(node: Node, backend_note: str) -> list[str]:
-    """Describes why there is no plan, or what the plan and the backend lack of the settings."""
+    """Returns why there is no plan, or what the plan and the backend lack of the settings. Lines may be ""."""
     plan = node.plan
     problems = [node.plan_problem]
     if plan is None and not node.plan_problem and not node.witness:
@@ -129,45 +129,51 @@ def plan_problems(node: Node, backend_note: str) -> list[str]:
     return problems
 
 
-def supervision_problems(node: Node, attempts: Attempts) -> list[str]:
+def supervision_problems(node: Node, attempts: AttemptTracker) -> list[str]:
     """Describes the units that do not run as planned."""
     views = node.supervisor.views()
     unsuspended = [view for view in views if not node.supervisor.is_suspended(view.id)]
     down_by_change = {view.id for view in views if view.pid is None and _has_new_settings(attempts, view.id)}
-    return [*unit_problems(views, down_by_change), *partly_stopped(unsuspended)]
+    return [*unit_problems(views, down_by_change), *partial_stop_problems(unsuspended)]
 
 
-def _has_new_settings(attempts: Attempts, unit: str) -> bool:
-    """Whether the unit is started with other settings than those with which it last served."""
-    history = attempts.history.find(unit)
-    planned = attempts.planned(unit)
-    if history.good is None or planned is None or history.runs_old:
+def _has_new_settings(attempts: AttemptTracker, unit: str) -> bool:
+    """Whether the unit is started with other settings than those with which it last served.
+
+    Weights and image do not count. False for a unit that has never served or runs its old revision.
+    """
+    record = attempts.record.get_or_empty(unit)
+    planned = attempts.planned_revision(unit)
+    if record.good is None or planned is None or record.runs_old:
         return False
     # Weights and image are left out: a rollback does not take them back.
-    return history.change_to(planned.model_copy(update={"contents": history.good.contents})) is not None
+    return record.change_to(planned.model_copy(update={"contents": record.good.contents})) is not None
 
 
-def held_up_restarts(node: Node) -> list[str]:
-    """Says why restarts wait that will not get their turn by themselves."""
-    halted = node.restarts.halted()
+def blocked_restart_problems(node: Node) -> list[str]:
+    """Returns a line for each cause of a halt, and for each other restart that will not begin by itself."""
+    halted = node.restarts.halted_requests()
     problems = []
     for cause in dict.fromkeys(restart.detail for restart in halted):
         units = list(dict.fromkeys(restart.unit for restart in halted if restart.detail == cause))
-        problems.append(f"{cause}, so the change is halted for {listed(units, len(units))}; {HALT_ADVICE}")
-    others = [restart for restart in node.restarts.held_up() if restart not in halted]
+        problems.append(
+            f"{cause}, so the change is halted for {join_names(units, len(units))}; {HALT_ADVICE}"
+        )
+    others = [restart for restart in node.restarts.blocked_requests() if restart not in halted]
     return problems + [f"the restart of {r.unit} waits: {r.detail}" for r in others]
 
 
-def waiting_restarts(node: Node, units: Container[str] | None = None) -> list[str]:
-    """Says why restarts wait, unless that is among the problems; with ``units``, only theirs."""
+def waiting_restart_notes(node: Node, units: Container[str] | None = None) -> list[str]:
+    """Returns a line for each waiting restart that is not among the problems, limited to ``units`` if given."""
     restarts = node.restarts
-    among_problems = {restart.unit for restart in restarts.held_up()}
+    among_problems = {restart.unit for restart in restarts.blocked_requests()}
     waiting = [r for r in restarts.requests if r.state == "waiting" and r.unit not in among_problems]
     shown = [r for r in waiting if r.detail and (units is None or r.unit in units)]
     return [f"the restart of {r.unit} waits: {r.detail}" for r in shown]
 
 
 def pause_problems(node: Node) -> list[str]:
+    """Returns one line with the operator's reason if the node is paused, else no line."""
     # ``paused`` is the operator's reason, and "" is a pause without one.
     if node.paused is None:
         return []
@@ -198,7 +204,10 @@ def task_problems(pool: PoolLink) -> list[str]:
 
 
 def _describe_failures(failures: Sequence[TaskFailure], *, log: str) -> list[str]:
-    """Describes background work that keeps failing. ``log`` says where its tracebacks are."""
+    """Describes background work that keeps failing. ``log`` says where its tracebacks are.
+
+    Secrets are masked, and the failures beyond ``MAX_FAILING_TASKS`` are only counted.
+    """
     problems = []
     for failure in failures[:MAX_FAILING_TASKS]:
         error = redact(failure.error)[:MAX_ERROR_CHARS]  # masked first: a cut secret may not be recognised
@@ -208,5 +217,5 @@ def _describe_failures(failures: Sequence[TaskFailure], *, log: str) -> list[str
             " report it with kvtierctl support-bundle"
         )
     if unlisted := failures[MAX_FAILING_TASKS:]:
-        problems.append(f"{log} names {counted(len(unlisted), 'more failing task')}")
+        problems.append(f"{log} names {pluralize(len(unlisted), 'more failing task')}")
     return problems

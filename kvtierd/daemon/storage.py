@@ -6,7 +6,7 @@ import asyncio
 import os
 from typing import Final
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.node.state import Node
 
 FULL_BYTES: Final = 1024 * 1024  # with less room than this, the next few writes fail
@@ -18,18 +18,19 @@ _CONSEQUENCES: Final = {
 
 
 class StorageWatch:
-    """Looks in a thread, since a file system can hang."""
+    """Finds full state, log and runtime directories. Looks in a thread, since a file system can hang."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._full: list[str] = []
 
     async def check(self) -> None:
+        """Notes which directories are full, and writes the events that could not be written before."""
         self._full = await asyncio.to_thread(self._full_directories)
         self._node.events.flush()
 
     def problems(self) -> list[str]:
-        """What was wrong at the last check."""
+        """Returns a line for each directory that was full at the last check, and for unwritten events."""
         paths = self._node.settings.paths
         unwritten = self._node.events.unwritten
         problems = [
@@ -37,14 +38,16 @@ class StorageWatch:
             for name in self._full
         ]
         if unwritten and "state" not in self._full:
-            problems.append(f"{counted(unwritten, 'event')} could not be written to {paths.state} yet")
+            problems.append(f"{pluralize(unwritten, 'event')} could not be written to {paths.state} yet")
         return problems
 
     def _full_directories(self) -> list[str]:
+        """Returns which of "state", "logs" and "runtime" are full."""
         return [name for name in _CONSEQUENCES if _is_full(getattr(self._node.settings.paths, name))]
 
 
 def _is_full(directory: str) -> bool:
+    """Returns whether the file system has less than ``FULL_BYTES`` or no inode left; False on an error."""
     try:
         usage = os.statvfs(directory)
     except OSError:

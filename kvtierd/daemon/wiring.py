@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 
 from kvtierd.base.events import EventLog
-from kvtierd.base.tasks import Background
-from kvtierd.cluster.coordination import facts_of, make_coordination
+from kvtierd.base.tasks import BackgroundTasks
+from kvtierd.cluster.coordination import make_coordination, make_node_facts
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange, RpcHandlers
 from kvtierd.control.handlers import handlers_of
@@ -20,43 +20,43 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.component_table import ComponentTable
 from kvtierd.daemon.crashes import explain_crash
 from kvtierd.daemon.export.server import MetricsServer
-from kvtierd.daemon.export.status import Surroundings
-from kvtierd.daemon.gates import Gates, make_start_checks
+from kvtierd.daemon.export.status import ClusterOverview
 from kvtierd.daemon.operations import UnitOperations
+from kvtierd.daemon.preconditions import StartPreconditions, make_start_checks
 from kvtierd.daemon.restarts import Restarter
 from kvtierd.daemon.sources import NodeSources
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.storage import StorageWatch
 from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.daemon.verbs.cluster_status import ClusterStatusVerbs
-from kvtierd.daemon.verbs.history import HistoryVerbs
 from kvtierd.daemon.verbs.logs import LogVerbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
-from kvtierd.doctor.changed_gateway import gateway_refusals
-from kvtierd.engines.keys import KeyKeeper
+from kvtierd.daemon.verbs.settings_history import SettingsHistoryVerbs
+from kvtierd.doctor.gateway_precheck import gateway_refusals
+from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.load_check import LoadCheck
 from kvtierd.engines.monitor import EngineMonitor
+from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.engines.output_parser import logs_client_text
 from kvtierd.engines.patches import remove_markers
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
-from kvtierd.engines.whole import MultiHostEngines
 from kvtierd.errors import ActionError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node import homes
 from kvtierd.node.access import HostAccess
-from kvtierd.node.adjusted import adjustments_file, read_adjustments
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.assembly import SOCKET_NAME
-from kvtierd.node.cluster_entry import ClusterEntry
-from kvtierd.node.identities import Identities, UnprovenLoad
+from kvtierd.node.joining.cluster_entry import ClusterEntry
+from kvtierd.node.planning.inputs import SOCKET_NAME
 from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.node.settings_watch import SettingsWatch
-from kvtierd.node.state import Fallback, Node
+from kvtierd.node.state import FallbackSettings, Node
+from kvtierd.node.stores.adjustments import adjustments_file, read_adjustments
+from kvtierd.node.stores.identities import IdentityStore, UnprovenLoad
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.engine import EngineDriver
@@ -71,27 +71,27 @@ from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.curve.feed import CurveFeed
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.switchover import SwitchoverSteps
-from kvtierd.pool.frozen import FreezeWatch
+from kvtierd.pool.freeze_watch import FreezeWatch
 from kvtierd.pool.joining import JoinWait
 from kvtierd.pool.link import PoolLink
-from kvtierd.pool.monitor import TierMonitor
+from kvtierd.pool.monitor import PoolMonitor
 from kvtierd.pool.ssd.monitor import SsdMonitor
-from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.client_verdicts import ClientVerdicts
-from kvtierd.rollout.earlier_releases import EarlierReleases
+from kvtierd.rollout.compat import LegacyTurns
 from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.rollout.pending_changes import PendingChanges
-from kvtierd.rollout.renames import Renames
+from kvtierd.rollout.renames import EngineRenames
 from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.rollout.scheduler import RestartScheduler
-from kvtierd.rollout.settings_keeper import SettingsKeeper
-from kvtierd.rollout.starts import UnitStarts
+from kvtierd.rollout.settings_recorder import SettingsRecorder
+from kvtierd.rollout.starts import RevisionSelector
 from kvtierd.rollout.unapplied_edits import UnappliedEdits
 from kvtierd.settings import Settings
 from kvtierd.settings.runtime_dir import record_validated
 from kvtierd.traffic.monitor import TrafficMonitor
 from kvtierd.units.backend import UnitProcess
-from kvtierd.units.choice import Choice
+from kvtierd.units.backend_choice import BackendChoice
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitEvent, UnitView
@@ -115,14 +115,14 @@ class Wiring:
         self,
         settings_file: Path,
         settings: Settings,
-        choice: Choice,
+        choice: BackendChoice,
         access: HostAccess,
         *,
         witness: bool = False,
-        fallback: Fallback | None = None,
+        fallback: FallbackSettings | None = None,
     ) -> None:
         self.table = ComponentTable()
-        self.tasks = Background()
+        self.tasks = BackgroundTasks()
         self.stopping = asyncio.Event()
         self.backend_note = choice.note
         self.controller: PolicyController | None = None
@@ -132,57 +132,57 @@ class Wiring:
         self.pool = pool = PoolLink(node)
         self.mastership = mastership = Mastership(node, pool)
         self.switchover = SwitchoverSteps(node, pool, mastership)
-        self.tier = TierMonitor(node, pool, mastership)
+        self.pool_monitor = PoolMonitor(node, pool, mastership)
         self.joins = JoinWait(node, pool)
         self.freezes = FreezeWatch(node, pool)
         self.clients = ClientWatcher(node, pool, mastership)
         self.curve = CurveFeed(node, pool)
 
-        identities = Identities(node.state, node.events.damaged)
-        self.attempts = Attempts(node, identities, self._is_suspect)
+        identities = IdentityStore(node.state_dir, node.events.report_damaged_file)
+        self.attempts = AttemptTracker(node, identities, self._is_suspect)
         self.changes = PendingChanges(node, self.attempts, identities)
-        self.renames = Renames(node, self.attempts)
-        self.history = SettingsKeeper(
-            node, self.attempts.history, self._is_pool_up, self._bad_change_unix_seconds
+        self.renames = EngineRenames(node, self.attempts)
+        self.settings_recorder = SettingsRecorder(
+            node, self.attempts.record, self._is_pool_up, self._bad_change_unix_seconds
         )
-        self.edits = UnappliedEdits(node, self.attempts, self.history.edited_files)
-        self.starts = UnitStarts(node, self.attempts, identities, self.edits)
+        self.edits = UnappliedEdits(node, self.attempts, self.settings_recorder.edited_files)
+        self.starts = RevisionSelector(node, self.attempts, identities, self.edits)
 
-        probes = EngineProbes(self._driver)
+        probes = EngineProbes(self._find_driver)
         self.proof = GenerationProof(probes, self._warn_of_embedding_with_pool)
         self.loads = LoadCheck(node, identities, self._report_wrong_blocks)
-        self.keys = KeyKeeper(node, identities, self.loads, self.starts.old_keys)
+        self.identity = IdentityController(node, identities, self.loads, self.starts.old_key_plan)
         self.engines = engines = EngineMonitor(node, pool, probes, lambda: self.healer.incidents.open)
         self.l3 = L3Control(node, pool, engines.scraper, identities, lambda unit: unit in replaced.runs)
         replaced: ReplacedWeights = ReplacedWeights(node, engines.scraper, self.l3)
         self.healer: Healer = Healer(
-            node, pool, self.keys, engines.lines.failed_loads, replaced, self._why_healing_waits
+            node, pool, self.identity, engines.lines.failed_loads, replaced, self._why_healing_waits
         )
         self.multi_host = MultiHostEngines(node)
         self.gateway = gateway = GatewayMembership(
             node, self._why_unfit, engines.hangs.suspicion, self.starts.old_worker
         )
         self.traffic = traffic = TrafficMonitor(node, gateway, engines.scraper)
-        self.verdicts = ClientVerdicts(node, self.attempts.history, traffic)
+        self.verdicts = ClientVerdicts(node, self.attempts.record, traffic)
 
-        self.entry = ClusterEntry(node, self._forget_history)
+        self.entry = ClusterEntry(node, self._clear_rollout_state)
         self.applier = applier = SettingsApplier(
             node,
             pool.follow_plan,
             gateway.all_workers,
             gateway.refresh,
-            self.changes.preview,
-            self.changes.with_edited_options,
+            self.changes.preview_halts,
+            self.changes.find_engines_with_edited_options,
             traffic.names_lost,
             functools.partial(gateway_refusals, access.view) if access.checks_before_starts else None,
             self.entry,
         )
-        self.restart_record = RestartRecord(node, applier.restart_changed, self.edits.left_out)
+        self.restart_record = RestartRecord(node, applier.queue_changed_restarts, self.edits.reverted_engines)
         self.storage = StorageWatch(node)
         self.settings_watch = SettingsWatch(node)
         self.replanner = Replanner(node, applier, self.join_cluster)
         self.fit = PoolFit(node, applier)
-        self.gates = Gates(
+        self.preconditions = StartPreconditions(
             node,
             pool,
             mastership,
@@ -193,9 +193,9 @@ class Wiring:
         )
 
         self.sources = NodeSources(node, pool, engines, self.curve, gateway.local, traffic.gateway_scraper)
-        sources = dataclasses.replace(self.sources.sources(), healing=self.healer.snapshot)
-        self.observer = observer = Observer(sources, view=access.view, state_dir=node.state)
-        self.ssd = SsdMonitor(node, applier, pool, observer.current)
+        sources = dataclasses.replace(self.sources.make_sources(), healing=self.healer.snapshot)
+        self.observer = observer = Observer(sources, view=access.view, state_dir=node.state_dir)
+        self.ssd = SsdMonitor(node, applier, pool, observer.build_snapshot)
         self.actions = NodeActions(node, applier, pool, self.l3, lambda: observer.snapshot)
         self.operations = UnitOperations(node, pool, gateway, engines.scraper, self.multi_host)
         self.scheduler = RestartScheduler(
@@ -203,8 +203,8 @@ class Wiring:
             self.attempts,
             self.changes,
             gateway,
-            EarlierReleases(node, gateway),
-            is_connected=lambda view: pool.recovery.connected(view.id, view.instance),
+            LegacyTurns(node, gateway),
+            is_connected=lambda view: pool.recovery.is_connected(view.id, view.instance),
             awaits_clients=self.verdicts.awaits_clients,
             over_budget=self._why_over_budget,
             other_reason=self._why_not_restart,
@@ -216,7 +216,7 @@ class Wiring:
             node=node,
             table=self.table,
             pool=pool,
-            keys=self.keys,
+            keys=self.identity,
             gateway=gateway,
             observer=observer,
             restart_record=self.restart_record,
@@ -224,34 +224,41 @@ class Wiring:
             multi_host=self.multi_host,
             traffic=traffic,
             decisions=policy.decisions,
-            is_blocked=self.gates.is_blocked,
+            is_blocked=self.preconditions.is_blocked,
         )
         cluster = ClusterVerbs(node, pool, mastership, self.switchover)
         self.logs = LogVerbs(node, cluster.events)
-        self.cluster_status = ClusterStatusVerbs(status, cluster.peers, self.attempts.history)
+        self.cluster_status = ClusterStatusVerbs(status, cluster.peers, self.attempts.record)
         self.metrics_server = MetricsServer(
-            node, status.read, lambda: observer.snapshot, self._action_counts, self._surroundings
+            node, status.read, lambda: observer.snapshot, self._action_counts, self._poll_cluster_overview
         )
         self.handlers = handlers_of(*self._make_verbs(cluster, policy), self.cluster_status)
         self._control_server: ControlServer | None = None
 
     def _make_node(
-        self, settings_file: Path, settings: Settings, choice: Choice, access: HostAccess, *, witness: bool
+        self,
+        settings_file: Path,
+        settings: Settings,
+        choice: BackendChoice,
+        access: HostAccess,
+        *,
+        witness: bool,
     ) -> Node:
+        """Builds the node with its plugins, event log, restart queue, and a supervisor that calls back here."""
         state = Path(settings.paths.state)
         supervisor = Supervisor(
             choice.backend,
             rng=access.rng,
-            gate=self._why_not_start,
-            stop_gate=self._why_not_stop,
-            choose=self._choose,
-            expected=self._expected,
-            prepare=self._prepare,
-            around_stop=self._around_stop,
+            start_precondition=self._check_start,
+            stop_precondition=self._why_not_stop,
+            choose=self._choose_spec,
+            expected=self._predict_spec,
+            prepare=self._prepare_start,
+            around_stop=self._drain_around_stop,
             explain_crash=self._explain_crash,
             logs_client_text=self._logs_client_text,
             extra_checks={"meta": self._check_meta, "engine": self._check_engine},
-            on_event=self._unit_event,
+            on_event=self._on_unit_event,
             state_dir=Path(settings.paths.runtime),
         )
         return Node(
@@ -268,6 +275,7 @@ class Wiring:
         )
 
     def _make_verbs(self, cluster: ClusterVerbs, policy: PolicyVerbs) -> tuple[object, ...]:
+        """Returns the objects that have ``@verb`` methods, except for the cluster's status."""
         units = NodeVerbs(
             self.node,
             status=self.status,
@@ -278,14 +286,16 @@ class Wiring:
             reload=self.reload,
             preview=self.applier.preview,
         )
-        history = HistoryVerbs(self.node, self.history, self.applier, self.verdicts)
+        history = SettingsHistoryVerbs(self.node, self.settings_recorder, self.applier, self.verdicts)
         return units, cluster, policy, history, self.logs
 
     # -- the control socket
 
     async def open_control_socket(self) -> None:
-        """Serves the verbs. Raises ``StateError``."""
-        self._control_server = self.node.access.control_server(self.handlers, self.node.runtime / SOCKET_NAME)
+        """Starts to serve the verbs, and returns. Raises ``StateError``."""
+        self._control_server = self.node.access.control_server(
+            self.handlers, self.node.runtime_dir / SOCKET_NAME
+        )
         await self._control_server.start()
 
     async def close_control_socket(self) -> None:
@@ -295,34 +305,46 @@ class Wiring:
     # -- the settings
 
     async def record_validated(self) -> None:
-        await asyncio.to_thread(record_validated, self.node.settings_file, self.node.runtime)
+        """Caches in the runtime directory that the settings files are valid, if they are."""
+        await asyncio.to_thread(record_validated, self.node.settings_file, self.node.runtime_dir)
 
     async def reload(self, restart_changed: bool) -> pb.ReloadReply:
+        """Reloads the settings, joins the cluster if that is now possible, and follows a changed list of peers.
+
+        With ``restart_changed`` this is an apply: the changed units restart, and their edits count as applied.
+        """
         self.tasks.start("record the validated settings", self.record_validated())
         await self.settings_watch.refresh()
         reply = await self.applier.reload(restart_changed)
         if restart_changed:
             self.edits.record_apply()
         self.replanner.stop_waiting()
-        if self.node.planned:
+        if self.node.has_tried_planning:
             await self.join_cluster()  # the first plan may have failed, or been standalone
-        changed = await self.node.membership.follow_peers()
+        changed = await self.node.membership.apply_peer_changes()
         if changed:
             self.node.events.add("info", "cluster.peers-changed", changed)
             reply.notes.append(changed)
-        if self.node.witness and (note := self.node.membership.outdated):  # with a plan, the reply has it
+        if self.node.witness and (
+            note := self.node.membership.pending_change_note
+        ):  # with a plan, the reply has it
             reply.notes.append(note)
         return reply
 
     # -- the policy and the metrics
 
     def run_policy(self) -> None:
-        """Runs the policy controller, after the first attempt to plan."""
-        if not self.node.planned or self.stopping.is_set():  # units that are being stopped need no help
+        """Runs a round of the policy controller, which is built on first use, once planning has been tried.
+
+        Does nothing while the daemon stops.
+        """
+        if (
+            not self.node.has_tried_planning or self.stopping.is_set()
+        ):  # units that are being stopped need no help
             return
         if self.controller is None:
             self.controller = PolicyController(self.node, self.actions, self.observe, self.scheduler.why_wait)
-        self.controller.round()
+        self.controller.run_round()
 
     async def close_policy(self) -> None:
         if self.controller is not None:
@@ -330,55 +352,63 @@ class Wiring:
 
     def run_exporter(self) -> None:
         """Runs the metrics server, from the first attempt to plan until the daemon is told to stop."""
-        if self.node.planned and not self.stopping.is_set():
-            self.metrics_server.round()
+        if self.node.has_tried_planning and not self.stopping.is_set():
+            self.metrics_server.run_round()
 
     async def observe(self) -> Snapshot:
+        """Takes and returns a new snapshot, and polls the hit rate curve with the pool's figures."""
         snapshot = await self.observer.step()
         self.curve.poll(snapshot.pool)
         return snapshot
 
     def _why_healing_waits(self) -> str:
-        return self.controller.decider.why_held_back(WRONG_BLOCKS) if self.controller is not None else ""
+        """Returns why the policy defers its rule for wrong blocks, or ""."""
+        return self.controller.decider.why_rule_waits(WRONG_BLOCKS) if self.controller is not None else ""
 
     def _why_over_budget(self, restart: Restart) -> str:
+        """Returns why the policy's budgets do not allow the restart, or "". Before the first plan they allow none."""
         if self.controller is None:
             return "the settings have not been planned yet"
         return self.controller.why_over_budget(restart)
 
     def _is_suspect(self, node: str, unit: str) -> bool:
+        """Returns whether the engine on that node may hold wrong blocks."""
         return self.healer.is_suspect(node, unit)
 
     def _action_counts(self) -> Mapping[tuple[str, str], int]:
+        """Returns the number of the policy's actions by rule and outcome; empty before the controller exists."""
         return self.controller.counts if self.controller is not None else {}
 
-    def _surroundings(self) -> Surroundings:
-        answers = self.cluster_status.recent()
+    def _poll_cluster_overview(self) -> ClusterOverview:
+        """Returns the cluster's recent status, or else the nodes that are being asked. Starts a refresh when due."""
+        answers = self.cluster_status.poll_status()
         if answers is None:
-            return Surroundings(awaited=self.cluster_status.known_nodes())
-        return Surroundings(answers)
+            return ClusterOverview(awaited=self.cluster_status.known_nodes())
+        return ClusterOverview(answers)
 
     def _bad_change_unix_seconds(self) -> float | None:
+        """Returns when this node made the change since which clients are turned away, or ``None``."""
         return self.verdicts.bad_change_unix_seconds()
 
     def _is_pool_up(self) -> bool:
+        """Returns whether the node is in a cluster with a master and the pool is joinable, as far as it needs either."""
         node = self.node
         has_master = node.settings.cluster.mode == "standalone" or bool(node.membership.master)
         needs_pool = node.settings.has_pool and not node.witness
         return (
             has_master
-            and not self.entry.is_outside
-            and not (needs_pool and self.pool.tier.state != "joinable")
+            and not self.entry.needs_to_join
+            and not (needs_pool and self.pool.pool_view.state != "joinable")
         )
 
     def is_steady(self) -> bool:
-        """The tier is healthy and no unit is changing state, so slow polling is enough."""
-        return self.tier.healthy and STEADY_STATES.issuperset(self.node.supervisor.states())
+        """Returns whether the pool is healthy and no unit is changing state, so that slow polling is enough."""
+        return self.pool_monitor.is_healthy and STEADY_STATES.issuperset(self.node.supervisor.states())
 
     # -- the cluster
 
     async def join_cluster(self) -> None:
-        """Joins the cluster of the settings, once: as soon as the node passes its checks and has a plan.
+        """Joins the cluster of the settings, once: when the node passes its checks, and has a plan or is a witness.
 
         Raises:
             ClusterError: a stored epoch is damaged.
@@ -392,15 +422,15 @@ class Wiring:
         """Opens the peer port and takes part in elections, without any check."""
         node = self.node
         handlers = RpcHandlers(
-            prepare=self.mastership.prepare,
-            switchover_step=self.switchover.take,
-            drain_pool=self.pool.drains.take,
+            prepare=self.mastership.prepare_takeover,
+            switchover_step=self.switchover.take_step,
+            drain_pool=self.pool.drains.take_step,
             events=node.events.last,
             logs=self.logs.output_for_peers,
             summary=self.cluster_status.summary,
             change_holders=None if node.witness else self._change_holders,
             report_workers=self.gateway.local.accept_from_peer,
-            report_accesses=self.curve.accept,
+            report_accesses=self.curve.accept_peer_sample,
         )
         meta = node.view(META_ID)
         meta_runs = meta is not None and meta.pid is not None
@@ -415,20 +445,23 @@ class Wiring:
                 grpc_api=node.access.grpc_api,
             )
         )
-        self.mastership.update_fitness()  # before an election can begin
+        self.mastership.update_eligibility()  # before an election can begin
         node.membership.start(node.supervisor.wake, node.events)
 
-    def _forget_history(self) -> None:
-        self.attempts.history.engines.clear()
-        self.history.history = SettingsHistory()
+    def _clear_rollout_state(self) -> None:
+        """Empties the units' rollout records and the settings history, in memory."""
+        self.attempts.record.engines.clear()
+        self.settings_recorder.history = SettingsHistory()
 
     def facts(self) -> NodeFacts:
-        """What this node tells its peers with each heartbeat."""
+        """Returns what this node tells its peers with each heartbeat."""
         facts = dataclasses.replace(
-            self.mastership.add_facts(self.fit.add_facts(facts_of(self.node.plan, self.node.settings))),
-            engine_parts=self.gates.pool_wait.parts.own,
-            engine_keys=self.keys.own,
-            part_runs=self.multi_host.own,
+            self.mastership.add_facts(
+                self.fit.add_facts(make_node_facts(self.node.plan, self.node.settings))
+            ),
+            engine_parts=self.preconditions.pool_wait.parts.local_parts,
+            engine_keys=self.identity.local_keys,
+            part_runs=self.multi_host.local_runs,
             incidents=self.healer.incidents.all,
         )
         facts = self.attempts.add_facts(facts)
@@ -438,6 +471,10 @@ class Wiring:
         return self.controller.add_facts(self.sources.add_facts(facts, self.observer.snapshot))
 
     async def _change_holders(self, change: HolderChange) -> tuple[str, int]:
+        """Passes a peer's change of pool holders on to the policy controller, and returns that result.
+
+        Raises ``ActionError`` if the controller has not been started yet.
+        """
         if self.controller is None:
             raise ActionError(
                 f"{self.node.name} has not started its policy controller yet", code="act.not-yet"
@@ -446,71 +483,102 @@ class Wiring:
 
     # -- callbacks of the supervisor
 
-    def _why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+    def _check_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+        """Returns the first reason why the unit may not start yet, or ``None``. May begin background checks."""
         cards = self.replanner.why_wait() if spec.kind in {"pool", "engine"} else None
         why = cards or self.multi_host.why_not_start(spec.id)
-        return why or self.gates.why_not(spec, views) or self.ssd.why_not_start(spec)
+        return why or self.preconditions.check_start(spec, views) or self.ssd.request_check_before_start(spec)
 
-    async def _choose(self, spec: UnitSpec) -> UnitSpec:
-        return await self.starts.choose(spec)
+    async def _choose_spec(self, spec: UnitSpec) -> UnitSpec:
+        """Returns the specification to start, planned or last good, and records and publishes the start.
 
-    def _expected(self, spec: UnitSpec) -> UnitSpec:
-        return self.starts.expected(spec)
+        See ``RevisionSelector.choose_spec``, which may also write files and queue a restart.
+        """
+        return await self.starts.choose_spec(spec)
 
-    async def _prepare(self, spec: UnitSpec) -> UnitSpec:
+    def _predict_spec(self, spec: UnitSpec) -> UnitSpec:
+        """Returns the specification that the unit's next start is likely to get, planned or last good."""
+        return self.starts.predict_spec(spec)
+
+    async def _prepare_start(self, spec: UnitSpec) -> UnitSpec:
+        """Prepares the unit's home and removes its markers, then returns the final specification for the start.
+
+        That has an old revision's paths, the identity of the weights and a new log tag, where these apply.
+        """
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
-        remove_markers(self.node.state, spec)
-        spec = await self.keys.prepare(self.starts.redirect(spec))
-        return self.engines.log_tags.add_new_tag(spec, self._driver(spec.plugin or ""))
+        remove_markers(self.node.state_dir, spec)
+        spec = await self.identity.prepare(self.starts.redirect(spec))
+        return self.engines.log_tags.add_new_tag(spec, self._find_driver(spec.plugin or ""))
 
     def _logs_client_text(self, spec: UnitSpec) -> bool:
-        return logs_client_text(self._driver(spec.plugin or ""))
+        """Returns whether, by the unit's driver, the unit's output may contain text of clients."""
+        return logs_client_text(self._find_driver(spec.plugin or ""))
 
     @contextlib.asynccontextmanager
-    async def _around_stop(self, spec: UnitSpec) -> AsyncIterator[None]:
-        async with self.pool.drains.while_leaving(spec, spec.stop.timeout_seconds) as drains:
+    async def _drain_around_stop(self, spec: UnitSpec) -> AsyncIterator[None]:
+        """Keeps the pool drained, if need be, while the unit stops and until its parts on other hosts have ended."""
+        async with self.pool.drains.drain_while_leaving(spec, spec.stop.timeout_seconds) as drains:
             yield
             if drains:
                 # An engine's workers on other hosts may end by themselves now, and take their memory along.
                 await self.multi_host.wait_for_partners_to_end(spec.id)
 
     def _why_not_restart(self, restart: Restart) -> str | None:
+        """Returns why a failed safeguard, the engine's other parts or a joining rank defer a restart, or ``None``.
+
+        A failed safeguard defers no crashed or frozen unit. The first wait for a rank starts a time limit and adds an
+        event.
+        """
         view = self.node.view(restart.unit)
         # A unit that has crashed or is frozen serves nobody, so a safeguard has nothing to protect.
         is_planned_stop = view is not None and view.pid is not None and restart.requester != "watchdog"
         if is_planned_stop and (why := self.table.why_planned_stops_wait()):
             return why
-        return self.multi_host.why_not_restart(restart) or self.joins.why_not_restart(restart)
+        return self.multi_host.why_not_restart(restart) or self.joins.defer_restart_if_joining(restart)
 
     def _why_not_stop(self, unit_id: str) -> str | None:
-        return self.gateway.why_not_stop(unit_id) or self.multi_host.why_not_stop(unit_id)
+        """Returns why the gateway or the engine's other parts defer the unit's stop, or ``None``.
+
+        Begins the drain of an engine that a gateway routes to.
+        """
+        return self.gateway.drain_before_stop(unit_id) or self.multi_host.why_not_stop(unit_id)
 
     def _why_unfit(self, unit_id: str) -> str:
-        return "it is hung" if self.engines.hangs.reason(unit_id) else self.multi_host.broken(unit_id)
+        """Returns why an engine must get no requests (it is hung, or another part is broken), or ""."""
+        return (
+            "it is hung"
+            if self.engines.hangs.hang_reason(unit_id)
+            else self.multi_host.broken_reason(unit_id)
+        )
 
     async def _explain_crash(self, spec: UnitSpec, process: UnitProcess, lines: Sequence[str]) -> str:
         return await explain_crash(self.node, self.engines.lines, spec, process, lines)
 
     async def _check_meta(self, spec: UnitSpec, process: UnitProcess) -> str | None:
-        return await self.gates.check_meta(spec, process)
+        """Returns why the MetaService is not ready, or ``None``."""
+        return await self.preconditions.check_meta(spec, process)
 
     async def _check_engine(self, spec: UnitSpec, process: UnitProcess) -> str | None:
+        """Returns why the engine is not ready, or ``None``: it must generate a token and pass the check of its load."""
         # In this order: only a generated token shows that the weights have been loaded.
         why = await self.proof.check(spec, process)
-        return why or self.loads.why_not_ready(spec, process.instance, self.multi_host.others(spec.id))
+        return why or self.loads.check_readiness(spec, process.instance, self.multi_host.other_parts(spec.id))
 
     def _report_wrong_blocks(self, unit_id: str, load: UnprovenLoad, why: str) -> None:
-        self.healer.weights_changed(unit_id, load, why)
+        """Tells the healer that the engine's weights changed while they were loaded."""
+        self.healer.report_changed_weights(unit_id, load, why)
 
     def _warn_of_embedding_with_pool(self, spec: UnitSpec) -> None:
+        """Adds a warning event if the engine uses the pool. The caller has found that the engine embeds or reranks."""
         if spec.uses_pool:
             message = 'it embeds or reranks, and uses the pool, which few such models can; l3 = "off" in its args ends that'
             self.node.events.add("warning", "engine.embeds", message, unit=spec.id)
 
-    def _driver(self, name: str) -> EngineDriver | None:
+    def _find_driver(self, name: str) -> EngineDriver | None:
         return self.node.plugins.drivers.get(name)
 
-    def _unit_event(self, event: UnitEvent) -> None:
+    def _on_unit_event(self, event: UnitEvent) -> None:
+        """Adds a unit's event to the event log, and tells the watch of the cards when a unit has become ready."""
         self.node.events.add(event.severity, event.kind, event.message, unit=event.unit_id)
         if event.kind == "ready":
-            self.gates.cards.became_ready(event.unit_id)
+            self.preconditions.cards.record_ready(event.unit_id)

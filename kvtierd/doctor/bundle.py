@@ -23,27 +23,27 @@ from typing import Any, Final, NamedTuple
 from kvtierd import __version__
 from kvtierd.base.http import http_request
 from kvtierd.base.openat import strict_opener
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.checks import CannotTellError, Check, CheckContext
 from kvtierd.control.client import ControlClient
 from kvtierd.control.messages import message_dict
-from kvtierd.doctor.run import examine
+from kvtierd.doctor.run import run_checks
 from kvtierd.errors import KvtierError
 from kvtierd.node.homes import home_logs
-from kvtierd.plan.homes import homes_directory
+from kvtierd.plan.runner.homes import homes_directory
 from kvtierd.policy.journal import FILE_NAME as JOURNAL
 from kvtierd.rollout.revision import OPTION_COPY_STEM
-from kvtierd.units.client_text import without_log_tags
+from kvtierd.units.output.client_text import without_log_tags
 
 MIB: Final = 1024 * 1024
 MAX_BYTES: Final = 32 * MIB
 """Limit of the uncompressed content; text compresses to about a tenth."""
 TAIL_BYTES: Final = MIB
-LOG_FILES: Final = 60
-DEPTH: Final = 5
-EVENTS: Final = 2000
+MAX_LOG_FILES: Final = 60
+MAX_DIRECTORY_DEPTH: Final = 5
+MAX_EVENTS: Final = 2000
 JOURNAL_ROWS: Final = 2000
 PART_SECONDS: Final = 10.0
 COMMANDS: Final = (
@@ -62,10 +62,10 @@ HOST_FILES: Final = (
     "/etc/hccn.conf", "/proc/sys/kernel/osrelease",
 )  # fmt: skip
 """Process environments and key files are deliberately not included."""
-PROMPTS: Final = "engines' logs may hold prompts and answers, and those are left in"
+PROMPTS_WARNING: Final = "engines' logs may hold prompts and answers, and those are left in"
 
 
-class Part(NamedTuple):
+class BundlePart(NamedTuple):
     """One file of the bundle, or why it is not there."""
 
     name: str
@@ -78,7 +78,7 @@ class Bundle(NamedTuple):
 
     path: Path
     size_bytes: int
-    parts: tuple[Part, ...]
+    parts: tuple[BundlePart, ...]
 
 
 async def write_bundle(
@@ -92,9 +92,9 @@ async def write_bundle(
     """Gathers everything and writes ``output``, a ``.tar.gz`` that only its owner can read.
 
     Raises:
-        KvtierError: It cannot be written.
+        KvtierError: ``output`` exists already or cannot be written.
     """
-    collector = _Collector(context, tuple(checks), client, max_bytes)
+    collector = _BundleCollector(context, tuple(checks), client, max_bytes)
     await collector.collect()
     try:
         size = await asyncio.to_thread(collector.write, output)
@@ -107,7 +107,7 @@ async def write_bundle(
     return Bundle(output, size, tuple(collector.parts))
 
 
-class _Collector:
+class _BundleCollector:
     def __init__(
         self, context: CheckContext, checks: tuple[Check, ...], client: ControlClient, max_bytes: int
     ) -> None:
@@ -117,50 +117,54 @@ class _Collector:
         self._free_bytes = max_bytes
         self._files: list[tuple[str, bytes]] = []
         self._redact = Redactor(_known_secrets(context))
-        self.parts: list[Part] = []
+        self.parts: list[BundlePart] = []
 
     async def collect(self) -> None:
         """Collects all parts by priority; those over the size limit are omitted and noted in the manifest."""
-        await self._part("versions.json", self._versions)
-        await self._part("doctor.json", self._doctor)
-        await self._part("settings.toml", self._settings)
+        await self._add_part("versions.json", self._read_versions)
+        await self._add_part("doctor.json", self._run_doctor)
+        await self._add_part("settings.toml", self._read_settings_files)
         for name, ask in (
             ("status.json", self._client.status),
             ("peers.json", self._client.peers),
             ("policy.json", self._client.policy),
         ):
-            await self._part(name, _json_of(ask))
-        await self._part("plan.json", self._plan)
-        await self._part("events.jsonl", self._events)
-        await self._part("journal.jsonl", self._journal)
-        await self._part("inventory.json", self._inventory)
-        await self._part("metrics/kvtierd.txt", self._exporter)
-        for url, name in await self._engine_metrics():
-            await self._part(f"metrics/{name}.txt", functools.partial(_scrape, url))
+            await self._add_part(name, _make_json_fetcher(ask))
+        await self._add_part("plan.json", self._fetch_plan)
+        await self._add_part("events.jsonl", self._fetch_daemon_events)
+        await self._add_part("journal.jsonl", self._read_journal)
+        await self._add_part("inventory.json", self._dump_inventory)
+        await self._add_part("metrics/kvtierd.txt", self._scrape_exporter)
+        for url, name in await self._list_metrics_urls():
+            await self._add_part(f"metrics/{name}.txt", functools.partial(_fetch_text, url))
         for argv in COMMANDS:
             name = " ".join(argv).replace("/", "%")
-            await self._part(f"commands/{name}", functools.partial(self._command, argv))
+            await self._add_part(f"commands/{name}", functools.partial(self._run_command, argv))
         for name in HOST_FILES:
-            await self._part(
+            await self._add_part(
                 f"host{name}", functools.partial(asyncio.to_thread, self._context.view.read, name)
             )
-        for path, name in await asyncio.to_thread(self._logs_and_confs):
-            await self._part(name, functools.partial(asyncio.to_thread, tail, path))
+        for path, name in await asyncio.to_thread(self._list_logs_and_confs):
+            await self._add_part(name, functools.partial(asyncio.to_thread, read_tail, path))
 
-    async def _part(self, name: str, make: Callable[[], Awaitable[Any]]) -> None:
-        """Adds one part, text or JSON. JSON is redacted by key name, so it stays valid."""
-        name = readable(name)  # units choose the names of their logs
+    async def _add_part(self, name: str, make: Callable[[], Awaitable[Any]]) -> None:
+        """Awaits ``make`` and adds its redacted result as a file, or records why the part is missing.
+
+        A part is missing if it fails, is late or exceeds the size limit. JSON is redacted by field name, so it stays
+        valid.
+        """
+        name = sanitize(name)  # units choose the names of their logs
         try:
             async with asyncio.timeout(PART_SECONDS):
                 content = await make()
         except TimeoutError:
-            self.parts.append(Part(name, 0, f"no answer within {PART_SECONDS:.0f} s"))
+            self.parts.append(BundlePart(name, 0, f"no answer within {PART_SECONDS:.0f} s"))
             return
         except KvtierError as error:
-            self.parts.append(Part(name, 0, readable(self._redact(error.message))))
+            self.parts.append(BundlePart(name, 0, sanitize(self._redact(error.message))))
             return
         except (CannotTellError, OSError, ValueError, sqlite3.Error) as error:
-            self.parts.append(Part(name, 0, readable(self._redact(str(error) or type(error).__name__))))
+            self.parts.append(BundlePart(name, 0, sanitize(self._redact(str(error) or type(error).__name__))))
             return
         # Redacted before it becomes text. The name's suffix decides the format; any other part must be a string.
         content = self._redact(content)
@@ -170,15 +174,18 @@ class _Collector:
             content = json.dumps(content, indent=1, ensure_ascii=False) + "\n"
         data = without_log_tags(content).encode("utf-8", "replace")
         if len(data) > self._free_bytes:
-            self.parts.append(Part(name, 0, "left out: the bundle would become too large"))
+            self.parts.append(BundlePart(name, 0, "left out: the bundle would become too large"))
             return
         self._free_bytes -= len(data)
         self._files.append((name, data))
-        self.parts.append(Part(name, len(data)))
+        self.parts.append(BundlePart(name, len(data)))
 
     def write(self, output: Path) -> int:
-        """Writes the archive and returns its size in bytes."""
-        listing = f"Secrets are ***; {PROMPTS}.\n\n" + "".join(
+        """Writes the manifest and the parts to a new archive of mode 0600, and returns its size in bytes.
+
+        Raises ``OSError`` if ``output`` exists or cannot be written.
+        """
+        listing = f"Secrets are ***; {PROMPTS_WARNING}.\n\n" + "".join(
             f"{part.size_bytes:>10}  {part.name}{f'  NOT THERE: {part.problem}' if part.problem else ''}\n"
             for part in self.parts
         )
@@ -193,24 +200,34 @@ class _Collector:
                 archive.addfile(entry, io.BytesIO(data))
         return output.stat().st_size
 
-    async def _versions(self) -> dict[str, Any]:
-        return await asyncio.to_thread(_versions)
+    async def _read_versions(self) -> dict[str, Any]:
+        """Returns the versions of kvtierd, Python, the platform and all installed packages."""
+        return await asyncio.to_thread(_collect_versions)
 
-    async def _doctor(self) -> list[dict[str, Any]]:
+    async def _run_doctor(self) -> list[dict[str, Any]]:
+        """Runs the checks and returns their results as JSON values."""
         # The checks end before the part's own deadline, or one slow check would cost the results of all.
-        results = await examine(self._context, self._checks, all_seconds=PART_SECONDS - 1)
+        results = await run_checks(self._context, self._checks, all_seconds=PART_SECONDS - 1)
         return [result.as_dict() for result in results]
 
-    async def _settings(self) -> str:
+    async def _read_settings_files(self) -> str:
+        """Returns the text of the settings file and its drop-ins, and the names of the ``KVTIERD_`` variables.
+
+        The text is not redacted yet. Raises ``KvtierError`` without a settings file.
+        """
         file = self._context.settings_file
         if file is None:
             raise KvtierError("there is no settings file")
         drop_ins = sorted((file.parent / "conf.d").glob("*.toml"))
-        texts = [f"# ---- {path}\n{await asyncio.to_thread(tail, path)}" for path in (file, *drop_ins)]
+        texts = [f"# ---- {path}\n{await asyncio.to_thread(read_tail, path)}" for path in (file, *drop_ins)]
         variables = sorted(name for name in os.environ if name.startswith("KVTIERD_"))
         return "\n".join([*texts, f"# ---- variables that are set: {', '.join(variables) or 'none'}", ""])
 
-    async def _plan(self) -> Any:
+    async def _fetch_plan(self) -> Any:
+        """Returns the daemon's plan as JSON values, or a locally made plan if asking the daemon fails.
+
+        Without a local plan, the ``KvtierError`` of that request is raised.
+        """
         try:
             return json.loads((await asyncio.to_thread(self._client.get_plan, all_fields=True)).plan_json)
         except KvtierError:
@@ -219,27 +236,34 @@ class _Collector:
                 raise
             return plan.model_dump(mode="json")
 
-    async def _inventory(self) -> dict[str, Any]:
+    async def _dump_inventory(self) -> dict[str, Any]:
         return (await self._context.inventory()).model_dump(mode="json")
 
-    async def _events(self) -> list[dict[str, Any]]:
-        return await asyncio.to_thread(lambda: list(map(message_dict, self._client.events(last=EVENTS))))
+    async def _fetch_daemon_events(self) -> list[dict[str, Any]]:
+        """Returns the daemon's newest ``MAX_EVENTS`` events as dicts."""
+        return await asyncio.to_thread(lambda: list(map(message_dict, self._client.events(last=MAX_EVENTS))))
 
-    async def _journal(self) -> list[dict[str, Any]]:
+    async def _read_journal(self) -> list[dict[str, Any]]:
+        """Returns the newest rows of the action journal. Raises ``KvtierError`` without settings or a journal."""
         settings = self._context.settings
         if settings is None:
             raise KvtierError("there are no settings that say where it is")
-        return await asyncio.to_thread(journal_lines, Path(settings.paths.state) / JOURNAL)
+        return await asyncio.to_thread(read_journal_rows, Path(settings.paths.state) / JOURNAL)
 
-    async def _exporter(self) -> str:
+    async def _scrape_exporter(self) -> str:
+        """Returns the text of kvtierd's own metrics. Raises ``KvtierError`` without settings or an exporter."""
         settings = self._context.settings
         if settings is None:
             raise KvtierError("there are no settings that say where it is")
         if settings.observe.exporter == "off":
             raise KvtierError("the exporter is off")
-        return await _scrape(f"http://{settings.observe.exporter}/metrics")
+        return await _fetch_text(f"http://{settings.observe.exporter}/metrics")
 
-    async def _engine_metrics(self) -> list[tuple[str, str]]:
+    async def _list_metrics_urls(self) -> list[tuple[str, str]]:
+        """Returns the metrics URL and name of each planned unit, MetaService and gateway; none without a plan.
+
+        A MetaService with TLS is left out.
+        """
         try:
             plan = await self._context.plan()
         except Exception:  # noqa: BLE001 - already reported for plan.json
@@ -251,32 +275,45 @@ class _Collector:
             urls.append((plan.gateway.metrics_url, plan.gateway.unit))
         return urls
 
-    async def _command(self, argv: tuple[str, ...]) -> str:
+    async def _run_command(self, argv: tuple[str, ...]) -> str:
+        """Returns the command's stdout and stderr, after a comment line if it failed.
+
+        Raises ``KvtierError`` if the command cannot be run.
+        """
         result = await self._context.run(*argv, seconds=5.0)
         if result.error:
             raise KvtierError(result.error)
         problem = result.describe()
         return (f"# {problem}\n" if problem else "") + result.stdout + result.stderr
 
-    def _logs_and_confs(self) -> list[tuple[Path, str]]:
-        """Log files by age, newest first, and MemCache's rendered files. No links are followed."""
+    def _list_logs_and_confs(self) -> list[tuple[Path, str]]:
+        """Returns the path and archive name of the logs, newest first, and then of MemCache's rendered files.
+
+        The log directory and the units' homes each give ``MAX_LOG_FILES`` at most. No links are followed. Empty without
+        settings.
+        """
         settings = self._context.settings
         if settings is None:
             return []
         state = settings.paths.state
-        logs = sorted(_files(Path(settings.paths.logs), DEPTH), key=_age)[:LOG_FILES]
+        logs = sorted(
+            _walk_files(Path(settings.paths.logs), MAX_DIRECTORY_DEPTH), key=_newest_first_sort_key
+        )[:MAX_LOG_FILES]
         members = [(p, f"logs/{p.relative_to(settings.paths.logs)}") for p in logs]
         members += [
-            (p, f"logs/{p.relative_to(state)}") for p in sorted(home_logs(state), key=_age)[:LOG_FILES]
+            (p, f"logs/{p.relative_to(state)}")
+            for p in sorted(home_logs(state), key=_newest_first_sort_key)[:MAX_LOG_FILES]
         ]
         # The copy of an engine's ``config`` file may hold its API key.
         generated = [p for p in _state_files(state) if p.suffix == ".conf" and p.stem != OPTION_COPY_STEM]
         confs = [(p, f"state/{p.relative_to(state)}") for p in generated]
-        return [*sorted(members, key=lambda log: _age(log[0])), *confs]
+        return [*sorted(members, key=lambda log: _newest_first_sort_key(log[0])), *confs]
 
 
-def tail(path: Path, max_bytes: int = TAIL_BYTES) -> str:
-    """The end of a file, from a whole line on; undecodable bytes are replaced. Never waits for a pipe.
+def read_tail(path: Path, max_bytes: int = TAIL_BYTES) -> str:
+    """Returns the end of a file from a whole line on, under a line that says so if the file was cut.
+
+    Undecodable bytes are replaced. Never waits for a pipe.
 
     Raises:
         OSError: It cannot be read, or is no regular file.
@@ -290,8 +327,11 @@ def tail(path: Path, max_bytes: int = TAIL_BYTES) -> str:
     return f"[the last {max_bytes} of {size} bytes]\n{text}" if size > max_bytes else text
 
 
-def journal_lines(path: Path) -> list[dict[str, Any]]:
-    """The newest entries of the action journal, opened read-only so that the daemon is not disturbed."""
+def read_journal_rows(path: Path) -> list[dict[str, Any]]:
+    """Returns the action journal's newest rows, oldest first. Raises ``KvtierError`` if there is no journal.
+
+    The file is opened read-only, so that the daemon is not disturbed.
+    """
     if not path.exists():
         raise KvtierError("there is no journal yet")
     with sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=2.0) as db:
@@ -300,36 +340,43 @@ def journal_lines(path: Path) -> list[dict[str, Any]]:
     return [dict(row) for row in reversed(rows)]
 
 
-def _json_of(ask: Callable[[], Any]) -> Callable[[], Awaitable[dict[str, Any]]]:
-    async def asking() -> dict[str, Any]:
+def _make_json_fetcher(ask: Callable[[], Any]) -> Callable[[], Awaitable[dict[str, Any]]]:
+    """Returns an async function that calls ``ask`` in a thread and converts the reply to a dict."""
+
+    async def fetch_reply_as_dict() -> dict[str, Any]:
         return message_dict(await asyncio.to_thread(ask))
 
-    return asking
+    return fetch_reply_as_dict
 
 
-async def _scrape(url: str) -> str:
+async def _fetch_text(url: str) -> str:
+    """Returns the body of a GET request as text, whatever its HTTP status."""
     answer = await http_request(url, timeout_seconds=5.0)
     return answer.body.decode("utf-8", "replace")
 
 
 def _state_files(state_dir: str) -> Iterator[Path]:
-    """The files of the state directory, without what units keep in their homes."""
-    return _files(Path(state_dir), DEPTH, skip=homes_directory(state_dir))
+    """Yields the files below the state directory, without what units keep in their homes."""
+    return _walk_files(Path(state_dir), MAX_DIRECTORY_DEPTH, skip=homes_directory(state_dir))
 
 
-def _files(directory: Path, depth: int, skip: str = "") -> Iterator[Path]:
+def _walk_files(directory: Path, depth: int, skip: str = "") -> Iterator[Path]:
+    """Yields the regular files down to ``depth`` levels, by name, leaving out links and unreadable directories.
+
+    The directory ``skip`` is left out only if it lies directly in ``directory``.
+    """
     try:
         entries = sorted(os.scandir(directory), key=lambda e: e.name)
     except OSError:
         return
     for entry in entries:
         if entry.is_dir(follow_symlinks=False) and depth and entry.path != skip:
-            yield from _files(Path(entry.path), depth - 1)
+            yield from _walk_files(Path(entry.path), depth - 1)
         elif entry.is_file(follow_symlinks=False):
             yield Path(entry.path)
 
 
-def _age(path: Path) -> float:
+def _newest_first_sort_key(path: Path) -> float:
     try:
         # Only a sort key: the newest file comes first, and one that cannot be examined last.
         return -path.stat().st_mtime
@@ -338,7 +385,7 @@ def _age(path: Path) -> float:
 
 
 def _known_secrets(context: CheckContext) -> set[str]:
-    """Secrets from the settings, their key files and the readable secret files under the state directory."""
+    """Returns the secrets in the settings, in their key files and in the state directory's secret files."""
     settings = context.settings
     if settings is None:
         return set()
@@ -362,7 +409,8 @@ def _known_secrets(context: CheckContext) -> set[str]:
     return secret_values
 
 
-def _versions() -> dict[str, Any]:
+def _collect_versions() -> dict[str, Any]:
+    """Returns the versions of kvtierd, Python, the platform and all installed packages."""
     packages = {d.name: d.version for d in importlib.metadata.distributions()}
     return {
         "kvtierd": __version__,

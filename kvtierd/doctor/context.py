@@ -10,16 +10,20 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.checks import COMMAND_SECONDS, CheckContext, Daemon
-from kvtierd.command_lines.shell import command_words, lost_backslashes
-from kvtierd.doctor.recorded import DirectoryRunner
+from kvtierd.command_lines.pasted_command import find_broken_continuations, normalize_command_words
+from kvtierd.doctor.recorded_commands import DirectoryRunner
 from kvtierd.errors import KvtierError
 from kvtierd.host.inventory import take_inventory
 from kvtierd.host.view import HostView
-from kvtierd.node.assembly import inventory_of_this_host, plan_for
-from kvtierd.node.carry_out import last_plan
-from kvtierd.node.host_plan import beside_last_plan, owned_pids_and_pages, without_ended_listeners
+from kvtierd.node.host_setup import load_stored_plan
+from kvtierd.node.planning.host_plan import (
+    owned_pids_and_pages,
+    waive_refusals_in_force,
+    without_ended_listeners,
+)
+from kvtierd.node.planning.inputs import inventory_of_this_host, plan_for
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import PluginSet
@@ -46,6 +50,8 @@ def build_context(
     machine: str | None = None,
 ) -> CheckContext:
     """Builds a check context. Only the settings are read now; inventory and plan are loaded on demand.
+
+    Invalid settings raise nothing: the context then has their problems, and neither settings nor a plan.
 
     Args:
         plugins: The engine drivers, for the plan.
@@ -76,16 +82,17 @@ def build_context(
         return await inventory_of_this_host(settings, plugins, view=view, command_seconds=COMMAND_SECONDS)
 
     async def load_plan(inventory: Inventory) -> NodePlan:
+        """Makes the node's plan. On a live host, allows for kvtierd's own processes, hugepages and last plan."""
         assert settings is not None
         owned_pids = frozenset[int]()
         owned_pages = 0
         earlier = None
         if is_this_host:
             # Only root can read the ledger. Without it, kvtierd's hugepages count as another program's.
-            with suppressed("reading which processes and hugepages are kvtierd's", KvtierError):
+            with suppress_and_log("reading which processes and hugepages are kvtierd's", KvtierError):
                 owned_pids, owned_pages = await owned_pids_and_pages(settings, inventory)
             inventory = await without_ended_listeners(inventory)
-            earlier = await asyncio.to_thread(last_plan, settings, lambda _: None)
+            earlier = await asyncio.to_thread(load_stored_plan, settings, lambda _: None)
         plan = await asyncio.to_thread(
             plan_for,
             settings,
@@ -96,7 +103,7 @@ def build_context(
             earlier=earlier,
         )
         if is_this_host:
-            return beside_last_plan(plan, settings, inventory)
+            return waive_refusals_in_force(plan, settings, inventory)
         return plan
 
     return CheckContext(
@@ -106,8 +113,8 @@ def build_context(
         settings_file=settings_file,
         settings_problems=problems,
         confs=confs,
-        engine_argv=command_words(engine_argv),
-        engine_faults=lost_backslashes(engine_argv),
+        engine_argv=normalize_command_words(engine_argv),
+        engine_faults=find_broken_continuations(engine_argv),
         daemon=daemon,
         plan=None if settings is None else load_plan,
         now_unix=time.time() if now_unix is None else now_unix,

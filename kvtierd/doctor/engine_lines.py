@@ -5,15 +5,15 @@ from __future__ import annotations
 import dataclasses
 from typing import Final
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.engine import EngineLine, read_line
 from kvtierd.command_lines.shebang import parse_interpreter
 from kvtierd.doctor.processes import host_processes
 from kvtierd.errors import HostError
-from kvtierd.host.interpreters import probe_interpreter
-from kvtierd.host.mounted_paths import look_at
+from kvtierd.host.mounted_paths import inspect_path
+from kvtierd.host.software.interpreters import probe_interpreter
 from kvtierd.models.cache import read_model_cache
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plan.model import UnitSpec
@@ -25,25 +25,25 @@ _SERVICE_PATH: Final = ("/usr/local/bin", "/usr/bin", "/bin", "/usr/local/sbin")
 
 
 async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
-    """The command given to doctor and the planned engines, with their versions where known."""
-    lines: tuple[EngineLine, ...] = await context.once("engine-lines", lambda: _engine_lines(context))
+    """Returns the command lines of the given and the planned engines, with known versions, cached for all checks."""
+    lines: tuple[EngineLine, ...] = await context.once("engine-lines", lambda: _load_engine_lines(context))
     return lines
 
 
-async def running_lines(context: CheckContext) -> tuple[EngineLine, ...]:
-    """Engines that run on the host, without their versions. Raises ``CannotTellError``: there is no /proc."""
+async def running_engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
+    """Returns the running API servers' command lines, without versions. Raises ``CannotTellError`` without /proc."""
     lines = []
     for process in (await host_processes(context)).values():
         if not process.is_server:
             continue
-        line = read_line(process.argv, process.shown, "running", process.env or {})
+        line = read_line(process.argv, process.label, "running", process.env or {})
         if line is not None:
             lines.append(dataclasses.replace(line, container=process.container))
     return tuple(lines)
 
 
 async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
-    """Engine units of the plan; none where there is no plan (another check says why)."""
+    """Returns the plan's engine units; none if there is no plan, which another check explains."""
     try:
         plan = await context.plan()
     except CannotTellError:
@@ -51,9 +51,13 @@ async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
     return () if plan is None else tuple(unit for unit in plan.units if unit.kind == "engine")
 
 
-async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
+async def _load_engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
+    """Parses the given and the planned engine commands, and adds each model's kind and the packages' versions.
+
+    A command that is not recognised as an engine's is left out.
+    """
     candidates = [read_line(context.engine_argv, "the command line", "given")]
-    # "engine NAME" is not only for messages: _settings_of finds the engine's settings by it.
+    # "engine NAME" is not only for messages: ``_find_engine_settings`` finds the engine's settings by it.
     candidates += [
         read_line(unit.argv, f"engine {unit.name}", "plan", unit.env)
         for unit in await planned_engines(context)
@@ -67,7 +71,7 @@ async def _engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
 
 
 async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLine:
-    """Adds whether the model is hybrid, if it is a directory with a readable config.json."""
+    """Returns the line with ``hybrid_by_config`` set, if its model is a directory with a readable config.json."""
     if not line.model.startswith("/"):
         return line
     path = f"{line.model}/config.json"
@@ -75,14 +79,18 @@ async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLin
         config = context.view.text(path)
     else:
         try:
-            config = (await look_at(path, with_text=True, seconds=_PROBE_SECONDS)).text
+            config = (await inspect_path(path, with_text=True, seconds=_PROBE_SECONDS)).text
         except HostError:
             return line  # the inventory names the path, and the other engines are still checked
     return dataclasses.replace(line, hybrid_by_config=read_model_cache(config).is_hybrid if config else None)
 
 
 async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
-    """Adds the interpreter and its packages' versions. A version in the settings overrides the installed one."""
+    """Returns the line with its interpreter and its packages' versions, probing the interpreter if needed.
+
+    A version in the settings overrides the installed version. A given ``docker`` command gets no interpreter, and only
+    the versions that the command itself shows.
+    """
     docker = read_docker_line(context.engine_argv) if line.source == "given" else None
     if docker is not None:
         # What is installed on the host says nothing about the image.
@@ -90,10 +98,10 @@ async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
     python = line.python
     if python is None or "/" not in python:
         program = python or line.kind
-        python = await context.look(f"programs named {program}", lambda: _interpreter_of(context, program))
-    configured = _settings_of(context, line)
+        python = await context.look(f"programs named {program}", lambda: _find_interpreter(context, program))
+    configured = _find_engine_settings(context, line)
     user = configured.user if configured else None
-    install = await _install(context, python, user) if python else None
+    install = await _find_installed_packages(context, python, user) if python else None
     versions = dict(install.packages) if install else {}
     if configured is not None and configured.version is not None:
         package = configured.plugin if configured.plugin in PACKAGES else "vllm"
@@ -102,8 +110,8 @@ async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
     return dataclasses.replace(line, python=python, versions=versions, memcache=memcache)
 
 
-def _settings_of(context: CheckContext, line: EngineLine) -> EngineSettings | None:
-    """The ``[[engine]]`` that the line was planned from, if any."""
+def _find_engine_settings(context: CheckContext, line: EngineLine) -> EngineSettings | None:
+    """Returns the ``[[engine]]`` that the line was planned from, or ``None``."""
     engines = context.settings.engine if context.settings else ()
     for engine in engines:
         if line.who == f"engine {engine.name}":
@@ -111,15 +119,18 @@ def _settings_of(context: CheckContext, line: EngineLine) -> EngineSettings | No
     return None
 
 
-async def _install(context: CheckContext, python: str, user: str | None) -> MemcacheInstall | None:
-    """What the interpreter has installed. It is asked only if the inventory lists none of its packages."""
+async def _find_installed_packages(
+    context: CheckContext, python: str, user: str | None
+) -> MemcacheInstall | None:
+    """Returns what the interpreter has installed, or ``None``. Probes it only if the inventory lists no package."""
     inventoried = None
-    with suppressed("taking the inventory", CannotTellError):
+    with suppress_and_log("taking the inventory", CannotTellError):
         inventoried = (await context.inventory()).install_in(python)
     if inventoried is not None and inventoried.packages:
         return inventoried
 
     async def probe() -> MemcacheInstall:
+        """Runs the interpreter as ``user`` and returns the versions of MemCache and the engines' packages."""
         return await probe_interpreter(
             context.view, python, packages=PACKAGES, timeout_seconds=_PROBE_SECONDS, user=user
         )
@@ -128,8 +139,8 @@ async def _install(context: CheckContext, python: str, user: str | None) -> Memc
     return install if install.packages or install.memcache_version else inventoried
 
 
-def _interpreter_of(context: CheckContext, program: str) -> str | None:
-    """The interpreter of a program found on a service's PATH: itself, or the first line of the script."""
+def _find_interpreter(context: CheckContext, program: str) -> str | None:
+    """Returns the interpreter of a program on a service's PATH: the program itself or its shebang; else ``None``."""
     for directory in _SERVICE_PATH:
         path = f"{directory}/{program}"
         if not context.view.exists(path):

@@ -29,9 +29,9 @@ class FileFacts(NamedTuple):
         return self.kind == "symbolic link"
 
 
-async def file_facts(context: CheckContext, path: str, *, follow: bool = False) -> FileFacts | None:
-    """Kind, mode and owner of what is at a path; ``None`` when nothing is there. Raises ``CannotTellError``."""
-    exists = present(context.view, path)
+async def stat_file(context: CheckContext, path: str, *, follow: bool = False) -> FileFacts | None:
+    """Runs ``stat`` and returns kind, mode and owner; ``None`` if nothing is there. Raises ``CannotTellError``."""
+    exists = path_exists(context.view, path)
     if not exists and context.view.live:
         return None
     words = ("stat", "-L") if follow else ("stat",)
@@ -45,8 +45,8 @@ async def file_facts(context: CheckContext, path: str, *, follow: bool = False) 
     return FileFacts(match[4], int(match[1], 8), match[2], match[3])
 
 
-def present(view: HostView, path: str) -> bool:
-    """Whether the path exists, counting dangling symbolic links. Raises ``CannotTellError``."""
+def path_exists(view: HostView, path: str) -> bool:
+    """Returns whether the path exists, counting dangling symbolic links. Raises ``CannotTellError``."""
     try:
         parent, _, name = path.rstrip("/").rpartition("/")
         (view.path(parent or "/") / name).lstat()
@@ -57,21 +57,21 @@ def present(view: HostView, path: str) -> bool:
     return True
 
 
-def resolved(view: HostView, path: str) -> str:
-    """The path on that host with all links followed."""
+def resolve_links(view: HostView, path: str) -> str:
+    """Returns the path on the checked host with all symbolic links followed."""
     real = local_path(view, path)
     return os.path.realpath(real) if view.live else "/" + str(real.relative_to(view.root)).removeprefix(".")
 
 
-def nearest(view: HostView, path: str) -> str:
-    """The path itself, or the nearest directory above it that is there."""
+def nearest_existing_path(view: HostView, path: str) -> str:
+    """Returns the path if it exists, else its nearest existing parent."""
     while path not in {"", "/"} and not view.exists(path):
         path = path.rpartition("/")[0]
     return path or "/"
 
 
 def container_mark(view: HostView) -> str | None:
-    """The marker file of docker or podman, if the checked host is a container."""
+    """Returns the marker file of docker or podman if the checked host is a container, else ``None``."""
     return next((mark for mark in CONTAINER_MARKS if view.exists(mark)), None)
 
 
@@ -88,8 +88,8 @@ class Mount(NamedTuple):
         return "ro" in self.options
 
 
-def mounts(view: HostView) -> list[Mount]:
-    """What is mounted, in the kernel's order. Raises ``CannotTellError``."""
+def read_mounts(view: HostView) -> list[Mount]:
+    """Returns the entries of /proc/mounts in order. Raises ``CannotTellError`` if the file is unreadable."""
     text = view.text("/proc/mounts")
     if text is None:
         raise CannotTellError("/proc/mounts cannot be read")
@@ -101,20 +101,20 @@ def mounts(view: HostView) -> list[Mount]:
     return entries
 
 
-def mount_of(table: list[Mount], path: str) -> Mount | None:
-    """The mount that a path is on: the longest directory above it, of those the last."""
+def find_mount(table: list[Mount], path: str) -> Mount | None:
+    """Returns the mount that a path is on: the deepest above the path, and the last of equally deep mounts."""
     above = [m for m in table if m.directory == "/" or f"{path}/".startswith(m.directory.rstrip("/") + "/")]
     longest = max((len(m.directory) for m in above), default=0)
     return next((m for m in reversed(above) if len(m.directory) == longest), None)
 
 
-def shown(view: HostView, text: str) -> str:
-    """Rewrites local paths in a text as paths of the checked host."""
+def strip_recording_root(view: HostView, text: str) -> str:
+    """Returns the text with a recorded host's root removed from its paths; unchanged for a live host."""
     return text if view.live else text.replace(f"{view.root}/", "/").replace(str(view.root), "/")
 
 
-def own_name(context: CheckContext, hostname: str, addresses: frozenset[str]) -> str:
-    """This node's name, resolved as the planner does: from the settings, by peer address, or the host name."""
+def resolve_node_name(context: CheckContext, hostname: str, addresses: frozenset[str]) -> str:
+    """Returns this node's name as the planner finds it: from the settings, by peer address, or the host name."""
     settings = context.settings
     if settings is None:
         return hostname
@@ -125,7 +125,7 @@ def own_name(context: CheckContext, hostname: str, addresses: frozenset[str]) ->
 
 
 def local_path(view: HostView, path: str) -> Path:
-    """The local path of a file of the checked host. Raises ``CannotTellError``."""
+    """Returns where this process finds a file of the checked host. Raises ``CannotTellError``."""
     try:
         return view.path(path)
     except OSError as error:

@@ -40,7 +40,8 @@ CONDITIONS: Final = {
 """The conditions allowed in ``when``, with their descriptions."""
 
 
-def _specifier(text: str) -> str:
+def _validate_specifier(text: str) -> str:
+    """Returns the text. Raises ``ValueError`` unless it is a version specifier of PEP 440."""
     try:
         SpecifierSet(text)
     except InvalidSpecifier:
@@ -48,7 +49,8 @@ def _specifier(text: str) -> str:
     return text
 
 
-def _word(text: str) -> str:
+def _validate_condition(text: str) -> str:
+    """Returns the text. Raises ``ValueError`` unless it is one of ``CONDITIONS``."""
     if text not in CONDITIONS:
         raise ValueError(f"{text!r} is none of {', '.join(CONDITIONS)}")
     return text
@@ -73,9 +75,9 @@ class KnownIssue(BaseModel):
 
     id: Annotated[str, Field(pattern=r"^[a-z0-9]+(-[a-z0-9]+)+$")]
     component: Component
-    versions: Annotated[str, AfterValidator(_specifier)]
+    versions: Annotated[str, AfterValidator(_validate_specifier)]
     fixed_in: str = ""
-    when: list[Annotated[str, AfterValidator(_word)]] = Field(default_factory=list)
+    when: list[Annotated[str, AfterValidator(_validate_condition)]] = Field(default_factory=list)
     severity: Literal["note", "warn", "fail"]
     handled: bool = False
     title: Annotated[str, Field(min_length=10, max_length=160)]
@@ -86,40 +88,41 @@ class KnownIssue(BaseModel):
     ]
 
     @model_validator(mode="after")
-    def _fix_ends_it(self) -> Self:
-        if self.fixed_in and self.concerns(self.fixed_in) is not False:
+    def _validate_fixed_in(self) -> Self:
+        """Raises ``ValueError`` if ``fixed_in`` is set, but is unreadable or among the affected versions."""
+        if self.fixed_in and self.affects_version(self.fixed_in) is not False:
             raise ValueError(f"fixed in {self.fixed_in!r}, which is none or among the versions that have it")
         return self
 
     @property
     def fix(self) -> str:
-        """The version that fixes it, as display text."""
+        """The text "fixed in VERSION" or "no fix known"."""
         return f"fixed in {self.fixed_in}" if self.fixed_in else "no fix known"
 
-    def concerns(self, version: str) -> bool | None:
-        """Whether this version has it; ``None`` when the version cannot be read."""
-        read = read_version(version)
+    def affects_version(self, version: str) -> bool | None:
+        """Returns whether this version has the issue; ``None`` if the version cannot be parsed."""
+        read = parse_lenient_version(version)
         return None if read is None else SpecifierSet(self.versions).contains(read, prereleases=True)
 
 
-class _Table(BaseModel):
+class _IssueTable(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, defer_build=True)
     issue: list[KnownIssue]
 
 
-def known_issues() -> tuple[KnownIssue, ...]:
-    """The built-in known issues, in file order. Raises ``UsageError``."""
+def load_known_issues() -> tuple[KnownIssue, ...]:
+    """Returns the built-in known issues, in file order. Raises ``UsageError`` if the file is invalid."""
     return parse_issues((resources.files("kvtierd.doctor") / FILE).read_text("utf-8"))
 
 
 def parse_issues(text: str) -> tuple[KnownIssue, ...]:
-    """The issues of a table in TOML.
+    """Returns the issues of a table in TOML.
 
     Raises:
         UsageError: ``usage``: it is not of the form above; an id is given twice or does not begin with its component.
     """
     try:
-        issues = _Table.model_validate(tomllib.loads(text)).issue
+        issues = _IssueTable.model_validate(tomllib.loads(text)).issue
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"{FILE} is not TOML: {error}") from None
     except ValidationError as error:
@@ -136,8 +139,12 @@ def parse_issues(text: str) -> tuple[KnownIssue, ...]:
     return tuple(issues)
 
 
-def read_version(text: str) -> Version | None:
-    """A version as packages, driver and CANN write it (``0.22.1rc1``, ``25.0.rc1.1``, ``8.3.RC2``)."""
+def parse_lenient_version(text: str) -> Version | None:
+    """Parses a version as packages, driver and CANN write it; ``None`` if that fails.
+
+    Examples: ``0.22.1rc1``, ``25.0.rc1.1``, ``8.3.RC2``. Of a text that is not PEP 440, only the leading numbers and
+    one suffix such as ``rc1`` are kept.
+    """
     match = re.match(r"v?(\d+(?:\.\d+)*)[.-]?((?:rc|a|b|alpha|beta|post|dev)\.?\d+)?", text.strip().lower())
     try:
         return Version(text)
@@ -157,7 +164,7 @@ def evaluate_conditions(settings: Settings | None) -> dict[str, bool]:
     return {
         "pool": any(_uses_pool(engine.args, engine.role) for engine in settings.engine),
         "pipeline": any(
-            _parallel(e.args, "pipeline-parallel-size", "pp-size", "pp") > 1 for e in settings.engine
+            _parallel_size(e.args, "pipeline-parallel-size", "pp-size", "pp") > 1 for e in settings.engine
         ),
         "multi-host": len(settings.cluster.nodes) > 1,
         "prefill-decode": any(engine.role != "both" for engine in settings.engine),
@@ -174,12 +181,14 @@ def evaluate_conditions(settings: Settings | None) -> dict[str, bool]:
 
 
 def _uses_pool(args: dict[str, Any], role: str) -> bool:
+    """Returns whether an engine uses the pool: its role is not decode, and its option ``l3`` is not off."""
     switch = args.get("l3")
     is_off = switch is False or switch == "off"
     return role != "decode" and not is_off
 
 
-def _parallel(args: dict[str, Any], *names: str) -> int:
+def _parallel_size(args: dict[str, Any], *names: str) -> int:
+    """Returns the first of the named options that is set, as an integer; 1 if none is set or it is no number."""
     for name in names:
         value = args.get(name, args.get(name.replace("-", "_")))
         if value is not None:

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from kvtierd.base.openat import opener
 from kvtierd.checks import CannotTellError, CheckContext, Outcome, fail, note, unknown, warn
-from kvtierd.doctor.host_files import local_path, present, shown
+from kvtierd.doctor.host_files import local_path, path_exists, strip_recording_root
 from kvtierd.doctor.processes import CONF_VARIABLES, Process
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
-from kvtierd.memcache.conf_files import MAX_FILE_BYTES, check_conf_file, kind_of
+from kvtierd.memcache.conf_files import MAX_FILE_BYTES, check_conf_file, detect_file_kind
 from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.mmc_conf.problems import ConfProblem, PathInfo, PathLookup, check_conf_path
 from kvtierd.mmc_conf.rules import METRICS_URL
@@ -42,16 +42,23 @@ class ConfFile(NamedTuple):
     link: str | None = None
 
 
-def named_confs(context: CheckContext) -> list[ConfFile]:
-    """The files given with ``--conf``."""
+def given_conf_files(context: CheckContext) -> list[ConfFile]:
+    """Returns the files given with ``--conf``, each with its detected kind."""
     return [
-        ConfFile(shown(context.view, str(path)), path.absolute(), kind_of(path.absolute(), opener))
+        ConfFile(
+            strip_recording_root(context.view, str(path)),
+            path.absolute(),
+            detect_file_kind(path.absolute(), opener),
+        )
         for path in context.confs
     ]
 
 
-def confs_of(view: HostView, processes: Iterable[Process]) -> list[tuple[Process, str, ConfFile]]:
-    """Process, variable and file for each MemCache file that a running process's environment names."""
+def find_process_confs(view: HostView, processes: Iterable[Process]) -> list[tuple[Process, str, ConfFile]]:
+    """Returns process, variable and file for each MemCache file that a running process's environment names.
+
+    Relative paths are left out.
+    """
     confs = []
     for process in processes:
         for variable, kind in CONF_VARIABLES.items():
@@ -62,6 +69,7 @@ def confs_of(view: HostView, processes: Iterable[Process]) -> list[tuple[Process
 
 
 def _conf_of_process(view: HostView, pid: int, path: str, kind: str) -> ConfFile:
+    """Returns the file that a process names, below the process's own root if it exists there."""
     # A process in a container names a path below its own root.
     below_process_root = f"/proc/{pid}/root{path}"
     host_path = below_process_root if view.exists(below_process_root) else path
@@ -70,27 +78,28 @@ def _conf_of_process(view: HostView, pid: int, path: str, kind: str) -> ConfFile
 
 
 def local_path_unresolved(view: HostView, path: str) -> Path:
-    """The local path without resolving the last component, so that a symbolic link can be detected."""
+    """Returns the local path without resolving its last component, so that a symbolic link can be detected."""
     parent, _, name = path.rpartition("/")
     return local_path(view, parent or "/") / name
 
 
-def lookup(view: HostView) -> PathLookup:
+def make_path_lookup(view: HostView) -> PathLookup:
     """Returns a function that tells whether a path of the host exists, and its target if it is a symbolic link."""
 
-    def look(path: str) -> PathInfo:
+    def inspect_path(path: str) -> PathInfo:
+        """Returns whether the path exists and its target if it is a link. After an error it counts as missing."""
         try:
             unresolved = local_path_unresolved(view, path)
-            target = shown(view, str(view.path(path))) if unresolved.is_symlink() else None
+            target = strip_recording_root(view, str(view.path(path))) if unresolved.is_symlink() else None
             return PathInfo(exists=view.exists(path), symlink_target=target)
         except (CannotTellError, OSError, ValueError, RuntimeError):
             return PathInfo(exists=False)
 
-    return look
+    return inspect_path
 
 
 async def memcache_target(context: CheckContext) -> tuple[str, bool]:
-    """The MemCache that will read the files, and whether all sizes align to 1 GB (A3).
+    """Returns the version of the MemCache that will read the files, and whether all sizes align to 1 GB (A3).
 
     The version is as the settings say, as installed, else the newest known one. Files can be checked without an inventory.
     """
@@ -111,40 +120,54 @@ async def memcache_target(context: CheckContext) -> tuple[str, bool]:
 
 
 def is_memcache_file(conf: ConfFile) -> bool:
-    """Whether it contains a MemCache key. Other files are never quoted, since any user's process can name any file."""
-    return any(key.lower().startswith(("ock.", "ubsio.")) for key in values(conf))
+    """Returns whether the file has any key that begins with ``ock.`` or ``ubsio.``; false if it is unreadable.
+
+    Other files are never quoted, since any user's process can name any file.
+    """
+    return any(key.lower().startswith(("ock.", "ubsio.")) for key in read_conf_values(conf))
 
 
 def check_file(view: HostView, conf: ConfFile, version: str, *, a3: bool) -> list[Outcome]:
-    """The problems of one file, as ``kvtierctl conf check`` reports them. Blocking."""
+    """Returns a limited number of the file's problems, failures first, as ``kvtierctl conf check`` finds them.
+
+    A missing file gives one failure, and a file of unknown kind one unknown outcome. Blocks while it reads the file.
+    """
     if conf.kind is None:
         return [unknown(f"{conf.place}: neither its content nor its name tells what it is")]
     if not conf.path.exists() and not conf.path.is_symlink():
         return [fail(f"{conf.place} does not exist")]
-    look = lookup(view)
+    look = make_path_lookup(view)
     try:
-        problems = check_conf_file(conf.path, conf.kind, version, look=look, a3=a3, opener=opener)
+        problems = check_conf_file(conf.path, conf.kind, version, look_up_path=look, a3=a3, opener=opener)
         if conf.link:
             problems = (*check_conf_path(conf.link, look), *problems)
     except KvtierError as error:
-        return [unknown(f"{conf.place}: {shown(view, error.message)}", error.hint)]
-    outcomes = [_outcome(view, conf, problem) for problem in problems]
+        return [unknown(f"{conf.place}: {strip_recording_root(view, error.message)}", error.hint)]
+    outcomes = [_problem_outcome(view, conf, problem) for problem in problems]
     outcomes.sort(key=lambda outcome: outcome.severity != "fail")  # failures first
     omitted_count = len(outcomes) - _MAX_PROBLEMS_PER_FILE
     if omitted_count <= 0:
         return outcomes
-    return [*outcomes[:_MAX_PROBLEMS_PER_FILE], fail(f"{conf.place}: {omitted_count} more")]
+    worst_omitted = outcomes[_MAX_PROBLEMS_PER_FILE]
+    return [
+        *outcomes[:_MAX_PROBLEMS_PER_FILE],
+        Outcome(worst_omitted.severity, f"{conf.place}: {omitted_count} more"),
+    ]
 
 
-def _outcome(view: HostView, conf: ConfFile, problem: ConfProblem) -> Outcome:
+def _problem_outcome(view: HostView, conf: ConfFile, problem: ConfProblem) -> Outcome:
+    """Returns a failure for an error in a file and a warning otherwise, with the problem's place and hint."""
     location = f"{conf.place}:{problem.line}" if problem.line else conf.place
     key = f"{problem.key}: " if problem.key and problem.key not in problem.message else ""
-    text = f"{location}: {key}{shown(view, problem.message)}"
+    text = f"{location}: {key}{strip_recording_root(view, problem.message)}"
     return fail(text, problem.hint) if problem.severity == "error" else warn(text, problem.hint)
 
 
 def merge_outcomes(outcomes: list[Outcome], good: str) -> Outcome:
-    """Merges outcomes: the worst severity, a limited number of its messages, and a count of the others."""
+    """Merges outcomes: the worst severity, a limited number of its messages, and a count of the others.
+
+    The fix is kept only if a single outcome has that severity. ``good`` is the text if there is no fault or note.
+    """
     for severity, make in (("fail", fail), ("warn", warn), ("unknown", unknown), ("note", note)):
         worst = [outcome for outcome in outcomes if outcome.severity == severity]
         if not worst:
@@ -158,8 +181,11 @@ def merge_outcomes(outcomes: list[Outcome], good: str) -> Outcome:
     return Outcome("ok", good)
 
 
-def values(conf: ConfFile) -> dict[str, str]:
-    """The file's values by key; empty if it is unreadable. Names in SGLang's JSON that kvtierd checks become conf keys."""
+def read_conf_values(conf: ConfFile) -> dict[str, str]:
+    """Returns the file's values by conf key; none if the file is unreadable.
+
+    The names in SGLang's JSON that kvtierd checks become conf keys. In other files, a value is cut at ``#``.
+    """
     try:
         with open(conf.path, "rb", opener=opener) as stream:
             data = stream.read(MAX_FILE_BYTES)
@@ -176,5 +202,8 @@ def values(conf: ConfFile) -> dict[str, str]:
 
 
 def is_link(view: HostView, path: str) -> bool:
-    """Whether the path itself is a symbolic link. MemCache does follow links in its parents (tried with 1.3.0)."""
-    return present(view, path) and local_path_unresolved(view, path.rstrip("/")).is_symlink()
+    """Returns whether the path itself is a symbolic link.
+
+    MemCache does follow links in its parents (tried with 1.3.0).
+    """
+    return path_exists(view, path) and local_path_unresolved(view, path.rstrip("/")).is_symlink()

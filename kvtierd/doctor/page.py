@@ -6,8 +6,8 @@ import sys
 from collections.abc import Sequence
 
 from kvtierd.checks import Check
-from kvtierd.doctor.registry import built_in
-from kvtierd.doctor.run import anchor
+from kvtierd.doctor.registry import built_in_checks
+from kvtierd.doctor.run import doc_anchor
 
 HEAD = """# What doctor checks
 
@@ -41,17 +41,17 @@ started and `kvtierctl status` shows why. Running units are not affected. [Plugi
 """
 
 
-def page(checks: Sequence[Check]) -> str:
-    """The whole page, in Markdown."""
-    return HEAD + "".join(map(_row, checks))
+def render_checks_page(checks: Sequence[Check]) -> str:
+    """Returns the Markdown of docs/checks.md, with a table row for each check."""
+    return HEAD + "".join(map(_render_row, checks))
 
 
-def _row(check: Check) -> str:
-    """A check's row. "Expected" is the first paragraph of its docstring."""
+def _render_row(check: Check) -> str:
+    """Returns a check's table row. "Expected" is the first paragraph of the check's docstring."""
     expected = " ".join((check.examine.__doc__ or "").split("\n\n")[0].replace("``", "`").split())
     blocks = ", ".join(sorted(check.blocks))
-    return f'| <a id="{anchor(check.id)}"></a>`{check.id}` | {check.title} | {expected} | {blocks} |\n'
+    return f'| <a id="{doc_anchor(check.id)}"></a>`{check.id}` | {check.title} | {expected} | {blocks} |\n'
 
 
 if __name__ == "__main__":
-    sys.stdout.write(page(built_in()))
+    sys.stdout.write(render_checks_page(built_in_checks()))

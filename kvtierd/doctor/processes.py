@@ -16,17 +16,17 @@ from kvtierd.host.view import HostView
 from kvtierd.units.procfs import parse_stat
 
 MAX_PROCESSES: Final = 50_000
-SEED: Final = "PYTHONHASHSEED"
+SEED_VARIABLE: Final = "PYTHONHASHSEED"
 CONF_VARIABLES: Final = {"MMC_META_CONFIG_PATH": "meta", "MMC_LOCAL_CONFIG_PATH": "local"}
-WANTED: Final = (SEED, "ASCEND_HOME_PATH", *CONF_VARIABLES)
+KEPT_VARIABLES: Final = (SEED_VARIABLE, "ASCEND_HOME_PATH", *CONF_VARIABLES)
 
 # What engines call their processes: setproctitle's names (with and without "VLLM::"), cut to 15 characters in comm.
-WORKER: Final = re.compile(
+WORKER_PATTERN: Final = re.compile(
     r"VLLM::?(EngineCore|Worker)|EngineCore(_DP\d+)?\b|VLLM_?Worker|VllmWorker|Worker(Proc)?(_[A-Z]+\d+)+|"
     r"sglang::(scheduler|detokenizer|data_parallel)"
 )
 # "/opt/bin/vllm serve", "python -m vllm.entrypoints.openai.api_server", "python -m sglang.launch_server"
-SERVER: Final = re.compile(
+SERVER_PATTERN: Final = re.compile(
     r"\bvllm(\s|\S*/vllm\s)+serve\b|/vllm\s+serve\b|vllm\.entrypoints|sglang\.launch_server|sglang\s+serve\b"
 )
 # In /proc/PID/cgroup: "0::/system.slice/docker-ID.scope", "/kubepods/burstable/POD/ID"
@@ -64,25 +64,25 @@ class Process:
 
     @property
     def is_worker(self) -> bool:
-        """A part of an engine that holds a card, or computes for one."""
-        return WORKER.match(self.command) is not None or WORKER.match(self.name) is not None
+        """Whether the process has the title of an engine's worker, which holds a card or computes for one."""
+        return WORKER_PATTERN.match(self.command) is not None or WORKER_PATTERN.match(self.name) is not None
 
     @property
     def is_server(self) -> bool:
-        """An engine's API server: the process that an operator starts."""
+        """Whether the process is an engine's API server, which is what an operator starts."""
         # Not the shell, the sudo or the docker client that started it.
         ran = re.fullmatch(r"python[\d.]*|vllm|sglang", self.program) is not None
-        return ran and not self.is_worker and SERVER.search(self.command) is not None
+        return ran and not self.is_worker and SERVER_PATTERN.search(self.command) is not None
 
     @property
-    def shown(self) -> str:
+    def label(self) -> str:
         """Name and pid for messages, without the command line, which may contain secrets."""
         title = self.command.split(" ", 1)[0].rsplit("/", 1)[-1]
         return f"{title if self.is_worker and title else self.name} (pid {self.pid})"
 
 
 def read_processes(view: HostView) -> dict[int, Process]:
-    """All live processes, ordered by pid. Can block on a process in uninterruptible sleep: call it in a thread.
+    """Returns all live processes by pid. Can block on a process in uninterruptible sleep: call it in a thread.
 
     Raises:
         CannotTellError: There are too many.
@@ -90,33 +90,36 @@ def read_processes(view: HostView) -> dict[int, Process]:
     pids = sorted(int(name) for name in view.names("/proc") if name.isascii() and name.isdigit())
     if len(pids) > MAX_PROCESSES:
         raise CannotTellError(f"/proc shows {len(pids)} processes: too many to look at")
-    return {pid: process for pid in pids if (process := _read(view, pid)) is not None}
+    return {pid: process for pid in pids if (process := _read_process(view, pid)) is not None}
 
 
 async def host_processes(context: CheckContext, *, required: bool = True) -> dict[int, Process]:
-    """``read_processes``, cached for all checks. Raises ``CannotTellError``, with ``required`` also when there are none."""
+    """Returns the host's processes by pid, read once for all checks.
 
-    async def read() -> dict[int, Process]:
+    Raises ``CannotTellError`` if they cannot be read, and with ``required`` also if there are none.
+    """
+
+    async def read_processes_in_thread() -> dict[int, Process]:
         return await context.look("/proc", lambda: read_processes(context.view))
 
-    by_pid: dict[int, Process] = await context.once("processes", read)
+    by_pid: dict[int, Process] = await context.once("processes", read_processes_in_thread)
     if required and not by_pid:
         raise CannotTellError("/proc shows no processes")
     return by_pid
 
 
 def user_processes(processes: Mapping[int, Process]) -> list[Process]:
-    """The processes that have a command line, which excludes kernel threads."""
+    """Returns the processes that have a command line, which excludes kernel threads."""
     return [process for process in processes.values() if process.argv]
 
 
 def engine_processes(processes: Mapping[int, Process]) -> tuple[Process, ...]:
-    """API servers and workers, by id."""
+    """Returns the engines' API servers and workers, sorted by pid."""
     return tuple(p for _, p in sorted(processes.items()) if p.is_server or p.is_worker)
 
 
-def orphans(processes: Mapping[int, Process]) -> tuple[Process, ...]:
-    """Workers that have lost their parent engine.
+def find_orphaned_workers(processes: Mapping[int, Process]) -> tuple[Process, ...]:
+    """Returns the workers that have lost their parent engine, sorted by pid.
 
     A killed parent's children go to process 1 or to a subreaper (systemd --user, a container's shim). Process 1 of a
     container may be the API server itself, and a script that uses vLLM as a library is its workers' parent too.
@@ -125,14 +128,15 @@ def orphans(processes: Mapping[int, Process]) -> tuple[Process, ...]:
 
 
 def _is_orphan(process: Process, processes: Mapping[int, Process]) -> bool:
+    """Returns whether the nearest non-worker ancestor is missing, or is pid 1 or a reaper but no API server."""
     top = next((a for a in ancestors(process, processes) if not a.is_worker), None)
     if top is None:
         return True
     return not top.is_server and (top.pid == 1 or top.name in REAPERS)
 
 
-def families(processes: Mapping[int, Process]) -> dict[int, tuple[Process, ...]]:
-    """API server -> itself and its workers."""
+def group_by_server(processes: Mapping[int, Process]) -> dict[int, tuple[Process, ...]]:
+    """Maps each API server's pid to the server itself and the engine processes that descend from it."""
     servers = [p for p in engine_processes(processes) if p.is_server]
     return {
         server.pid: (
@@ -144,7 +148,7 @@ def families(processes: Mapping[int, Process]) -> dict[int, tuple[Process, ...]]
 
 
 def ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[Process]:
-    """Its parent, that one's parent, and so on."""
+    """Yields the process's parent, then the parent's parent, and so on."""
     visited_pids = {process.pid}
     while (parent := processes.get(process.ppid)) is not None and parent.pid not in visited_pids:
         visited_pids.add(parent.pid)
@@ -152,7 +156,11 @@ def ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[Pr
         process = parent
 
 
-def _read(view: HostView, pid: int) -> Process | None:
+def _read_process(view: HostView, pid: int) -> Process | None:
+    """Reads one process from /proc; ``None`` if it has ended or cannot be read.
+
+    Only an engine's process gets its ``container``, and doctor's own process only the first word of its command.
+    """
     command = (view.text(f"/proc/{pid}/cmdline") or "").strip("\0")
     argv = tuple(command.split("\0")) if command else ()
     if view.live and pid == os.getpid():
@@ -170,7 +178,7 @@ def _read(view: HostView, pid: int) -> Process | None:
             return None
         ppid = stat.ppid
         name = stat.comm
-    process = Process(pid, ppid, name, argv, _environment(view, pid) if argv else None)
+    process = Process(pid, ppid, name, argv, _read_environment(view, pid) if argv else None)
     # Only engines are looked up: any other process has "" as its container, even if it is in one.
     if process.is_worker or process.is_server:
         return dataclasses.replace(process, container=container_id(view, pid))
@@ -178,15 +186,16 @@ def _read(view: HostView, pid: int) -> Process | None:
 
 
 def container_id(view: HostView, pid: int) -> str:
-    """The short id of the container that the process is in; "" on the host."""
+    """Returns the short id of the container that the process is in; "" on the host."""
     match = CONTAINER_ID.search(view.text(f"/proc/{pid}/cgroup") or "")
     return match[1][:12] if match else ""
 
 
-def _environment(view: HostView, pid: int) -> dict[str, str] | None:
+def _read_environment(view: HostView, pid: int) -> dict[str, str] | None:
+    """Returns the ``KEPT_VARIABLES`` that the process has set; ``None`` if its environment is unreadable."""
     try:
         text = view.read(f"/proc/{pid}/environ")
     except OSError:
         return None
     pairs = (entry.partition("=") for entry in text.split("\0"))
-    return {name: value for name, equals, value in pairs if equals and name in WANTED}
+    return {name: value for name, equals, value in pairs if equals and name in KEPT_VARIABLES}

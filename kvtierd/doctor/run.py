@@ -23,7 +23,7 @@ from kvtierd.checks import (
     units_at_fault,
     unknown,
 )
-from kvtierd.doctor.registry import built_in
+from kvtierd.doctor.registry import built_in_checks
 from kvtierd.errors import PluginError
 
 ALL_SECONDS: Final = 9.0
@@ -45,10 +45,10 @@ class CheckResult:
     @property
     def from_plugin(self) -> bool:
         """Whether a plugin added the check, which then has no row in docs/checks.md."""
-        return all(check.id != self.check.id for check in built_in())
+        return all(check.id != self.check.id for check in built_in_checks())
 
     def as_dict(self) -> dict[str, Any]:
-        """The documented JSON: id, group, severity, title, found, why, fix, doc."""
+        """Returns the documented JSON: id, group, severity, title, found, why, fix, doc."""
         return {
             "id": self.check.id,
             "group": self.check.group,
@@ -57,35 +57,45 @@ class CheckResult:
             "found": self.outcome.found,
             "why": self.check.why,
             "fix": self.outcome.fix or self.check.fix,
-            "doc": PLUGIN_PAGE if self.from_plugin else f"{PAGE}#{anchor(self.check.id)}",
+            "doc": PLUGIN_PAGE if self.from_plugin else f"{PAGE}#{doc_anchor(self.check.id)}",
         }
 
 
-def anchor(check_id: str) -> str:
-    """The anchor of the check's row in docs/checks.md."""
+def doc_anchor(check_id: str) -> str:
+    """Returns the anchor of the check's row in docs/checks.md: the id without its dot."""
     return check_id.replace(".", "")
 
 
-async def examine(
+async def run_checks(
     context: CheckContext, checks: Iterable[Check], *, all_seconds: float = ALL_SECONDS
 ) -> tuple[CheckResult, ...]:
-    """Runs the checks and returns their results in order, within ``all_seconds``. Errors in checks are not raised."""
+    """Runs the checks concurrently, and returns their redacted results in order, within ``all_seconds``.
+
+    A check that raises or is late has the outcome unknown.
+    """
     calls = DeadlineCalls()
     chosen = tuple(checks)
     deadline = asyncio.get_running_loop().time() + all_seconds
-    tasks = [asyncio.create_task(_outcome_of(context, check, calls, deadline)) for check in chosen]
+    tasks = [asyncio.create_task(_run_one_check(context, check, calls, deadline)) for check in chosen]
     outcomes = await asyncio.gather(*tasks)
-    return tuple(CheckResult(check, _redacted(o)) for check, o in zip(chosen, outcomes, strict=True))
+    return tuple(CheckResult(check, _redact_outcome(o)) for check, o in zip(chosen, outcomes, strict=True))
 
 
-def _redacted(outcome: Outcome) -> Outcome:
+def _redact_outcome(outcome: Outcome) -> Outcome:
     redacted_text = redact(outcome.found)
     fix = redact(outcome.fix)
     units = units_at_fault(outcome)
     return fail(redacted_text, fix, units=units) if units else Outcome(outcome.severity, redacted_text, fix)
 
 
-async def _outcome_of(context: CheckContext, check: Check, calls: DeadlineCalls, deadline: float) -> Outcome:
+async def _run_one_check(
+    context: CheckContext, check: Check, calls: DeadlineCalls, deadline: float
+) -> Outcome:
+    """Runs the check, unless it does not apply, and returns its outcome; unknown after an error or a timeout.
+
+    A check does not apply if its ``unless`` gives a reason, or if it is of the group memcache and the settings have no
+    pool.
+    """
     if check.group == "memcache" and context.settings is not None and not context.settings.has_pool:
         return absent("the settings have no [pool]")
     loop = asyncio.get_running_loop()

@@ -12,7 +12,7 @@ from typing import Final
 from kvtierd.command_lines.unit_file import Unit, parse
 from kvtierd.host.view import HostView
 
-DIRECTORIES: Final = (
+UNIT_DIRECTORIES: Final = (
     "/etc/systemd/system",
     "/run/systemd/system",
     "/usr/local/lib/systemd/system",
@@ -23,10 +23,15 @@ DIRECTORIES: Final = (
 
 
 def read_unit(view: HostView, name: str, drop_in_directories: Iterable[str] = ()) -> Unit:
-    """The unit of this name, with its drop-ins; ``drop_in_directories`` are further ones (``kvtier-.service.d``)."""
-    file = next((f"{d}/{name}" for d in DIRECTORIES if view.exists(f"{d}/{name}")), None)
+    """Reads a systemd unit's file and drop-ins, and returns their assignments in the order in which they apply.
+
+    A unit that is not installed has ``None`` as its file. An unreadable file counts as empty.
+
+    ``drop_in_directories`` are searched beside the unit's own, such as ``kvtier-.service.d``.
+    """
+    file = next((f"{d}/{name}" for d in UNIT_DIRECTORIES if view.exists(f"{d}/{name}")), None)
     drop_ins: dict[str, str] = {}
-    for directory in DIRECTORIES:
+    for directory in UNIT_DIRECTORIES:
         for below in (*drop_in_directories, f"{name}.d"):
             for entry in view.names(f"{directory}/{below}"):
                 if entry.endswith(".conf"):

@@ -39,7 +39,7 @@ VERSION_INFO = "Innerversion=V100R001C23SPC005B219\n"
 _DRIVER_SOURCES = ("ascend_driver.c", "ascend_rdma.c")
 _REDIRECT_SOURCE = "redirect.c"
 _SOURCE_NAMES = ("ascend_driver.h", "delays.h", *_DRIVER_SOURCES, _REDIRECT_SOURCE)
-_DIGEST = "library.sha256"
+_DIGEST_FILE = "library.sha256"
 _FLAGS = ("-std=gnu11", "-O2", "-shared", "-fPIC", "-fvisibility=hidden", "-Wall", "-pthread")
 _BUILD_TIMEOUT_SECONDS = 600.0  # it takes a second; this only ends a compiler that hangs
 _MAX_OUTPUT_CHARS = 4000
@@ -57,7 +57,7 @@ class EmulatedDriver:
         return self.home / "lib64"
 
     def env(self, base: Mapping[str, str] | None = None) -> dict[str, str]:
-        """The variables that a unit needs: ASCEND_HOME_PATH and LD_LIBRARY_PATH.
+        """Returns the variables that a unit needs: ASCEND_HOME_PATH and LD_LIBRARY_PATH.
 
         Args:
             base: The environment that they are added to. Only its LD_LIBRARY_PATH matters: it is kept, behind ours.
@@ -74,16 +74,18 @@ class EmulatedDriver:
 
 
 def locate_driver(cache_dir: Path) -> EmulatedDriver:
-    """Where the driver for this machine is, or will be: its directory is known before it is built."""
-    return EmulatedDriver(cache_dir.absolute() / driver_directory_name(b"".join(map(_source, _SOURCE_NAMES))))
+    """Returns the driver for this machine in ``cache_dir``, without building it or checking that it exists."""
+    return EmulatedDriver(
+        cache_dir.absolute() / driver_directory_name(b"".join(map(_read_packaged_source, _SOURCE_NAMES)))
+    )
 
 
-def _source(name: str) -> bytes:
+def _read_packaged_source(name: str) -> bytes:
     return resources.files(__package__).joinpath(name).read_bytes()
 
 
 def ensure_driver(cache_dir: Path) -> EmulatedDriver:
-    """The emulated driver for this machine, built now if ``cache_dir`` does not hold it yet.
+    """Returns the emulated driver for this machine, and builds it first unless ``cache_dir`` has an intact copy.
 
     Raises:
         EmulatorError: No compiler (``emulator.no-compiler``), it failed (``emulator.compile``), or the
@@ -91,7 +93,7 @@ def ensure_driver(cache_dir: Path) -> EmulatedDriver:
     """
     driver = locate_driver(cache_dir)
     home = driver.home
-    if _is_whole(home):
+    if _is_intact(home):
         return driver
     compiler = _find_compiler()
     try:
@@ -101,7 +103,7 @@ def ensure_driver(cache_dir: Path) -> EmulatedDriver:
         raise _cache_error(cache_dir, error) from error
     try:
         _build_into(building, compiler)
-        if not _is_whole(home):
+        if not _is_intact(home):
             shutil.rmtree(home, ignore_errors=True)
         _publish(building, home)
     except OSError as error:
@@ -112,15 +114,26 @@ def ensure_driver(cache_dir: Path) -> EmulatedDriver:
 
 
 def driver_directory_name(source: bytes) -> str:
-    """The name under which the driver of this source is cached: everything that shapes the result is in it."""
+    """Returns the name of the driver's cache directory, from a hash of source and build options, and the machine."""
     recipe = "\0".join((*_FLAGS, *LIBRARY_NAMES, VERSION_INFO)).encode()
     return f"ascend-driver-{hashlib.sha256(source + recipe).hexdigest()[:16]}-{platform.machine()}"
 
 
 def _find_compiler() -> list[str]:
-    """The compiler's argv: $CC (which may hold options, as make allows) or the first of cc and gcc."""
+    """Returns the compiler's argv: $CC (which may have options, as make allows) or the first of cc and gcc.
+
+    Raises ``EmulatorError`` if there is none.
+    """
     named = os.environ.get("CC", "").strip()
-    candidates = [shlex.split(named)] if named else [["cc"], ["gcc"]]
+    try:
+        candidates = [shlex.split(named)] if named else [["cc"], ["gcc"]]
+    except ValueError as error:
+        raise EmulatorError(
+            f"$CC is not a command line: {named!r}",
+            why=str(error),
+            hint="correct the quoting in CC, or unset it",
+            code="emulator.no-compiler",
+        ) from None
     for argv in candidates:
         if argv and shutil.which(argv[0]):
             return argv
@@ -133,7 +146,8 @@ def _find_compiler() -> list[str]:
     )
 
 
-def _compile(compiler: list[str], sources: Iterable[Path], library: Path) -> None:
+def _compile_library(compiler: list[str], sources: Iterable[Path], library: Path) -> None:
+    """Compiles C sources into a shared library. Raises ``EmulatorError``."""
     # Before glibc 2.34, dlsym is in a library of its own.
     argv = [*compiler, *_FLAGS, "-o", str(library), *map(str, sources), "-ldl"]
     try:
@@ -165,14 +179,15 @@ def _compile(compiler: list[str], sources: Iterable[Path], library: Path) -> Non
 
 
 def _build_into(directory: Path, compiler: list[str]) -> None:
+    """Builds the driver in ``directory`` (libraries, version file and digest), and syncs it to disk."""
     libraries = directory / "lib64"
     libraries.mkdir()
     for name in _SOURCE_NAMES:
-        (directory / name).write_bytes(_source(name))
+        (directory / name).write_bytes(_read_packaged_source(name))
     first = libraries / LIBRARY_NAMES[0]
     redirect = directory / REDIRECT_LIBRARY
-    _compile(compiler, [directory / name for name in _DRIVER_SOURCES], first)
-    _compile(compiler, [directory / _REDIRECT_SOURCE], redirect)
+    _compile_library(compiler, [directory / name for name in _DRIVER_SOURCES], first)
+    _compile_library(compiler, [directory / _REDIRECT_SOURCE], redirect)
     for name in LIBRARY_NAMES[1:]:
         os.link(first, libraries / name)
     version = directory / "driver" / "version.info"
@@ -181,38 +196,43 @@ def _build_into(directory: Path, compiler: list[str]) -> None:
     # mkdtemp makes the directory private; units of other users read it.
     for path in (directory, libraries, version.parent):
         path.chmod(0o755)
-    digest = directory / _DIGEST
+    digest = directory / _DIGEST_FILE
     digest.write_text(_libraries_digest(directory), encoding="ascii")
     for file in (version, digest):
         file.chmod(0o644)
-    _sync((first, redirect, version, digest, libraries, version.parent, directory))
+    _fsync_paths((first, redirect, version, digest, libraries, version.parent, directory))
 
 
 def _libraries_digest(home: Path) -> str:
+    """Returns the SHA-256 of the driver's library and the redirect library, in hex."""
     libraries = (home / "lib64" / LIBRARY_NAMES[0], home / REDIRECT_LIBRARY)
     return hashlib.sha256(b"".join(library.read_bytes() for library in libraries)).hexdigest()
 
 
-def _is_whole(home: Path) -> bool:
-    """Whether the libraries are what was built: a power cut can leave them empty, and the pool would then hang."""
+def _is_intact(home: Path) -> bool:
+    """Returns whether the libraries exist and match their saved digest.
+
+    A power cut can leave them empty, and the pool would then hang.
+    """
     try:
-        return _libraries_digest(home) == (home / _DIGEST).read_text(encoding="ascii")
-    except OSError:
+        return _libraries_digest(home) == (home / _DIGEST_FILE).read_text(encoding="ascii")
+    except (OSError, UnicodeDecodeError):
         return False
 
 
 def _publish(building: Path, home: Path) -> None:
-    """Renames the finished directory to its name. When another process was faster, its result is as good."""
+    """Renames the finished directory to ``home``. If another process was faster, that result stays."""
     try:
         building.rename(home)
     except OSError:
         if not home.is_dir():
             raise
     else:
-        _sync((home.parent,))
+        _fsync_paths((home.parent,))
 
 
-def _sync(paths: Iterable[Path]) -> None:
+def _fsync_paths(paths: Iterable[Path]) -> None:
+    """Syncs each file or directory. A failed sync is ignored, but a path that cannot be opened raises ``OSError``."""
     for path in paths:
         handle = os.open(path, os.O_RDONLY)
         try:

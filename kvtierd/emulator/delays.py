@@ -53,5 +53,5 @@ def set_delays(
 
 
 def is_waiting(root: Path, work: Literal["allocate", "copy", "unmap"], pid: int) -> bool:
-    """Whether a thread of this process is inside a delay now, or was when the process was killed."""
+    """Returns whether a thread of process ``pid`` is inside a delay now, or was when the process was killed."""
     return any(delays_dir_for(root).glob(f"waiting-{work}-{pid}-*"))

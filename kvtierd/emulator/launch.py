@@ -53,12 +53,12 @@ def redirected_paths(root: Path) -> dict[str, Path]:
 
 
 def prepare(root: Path, ascend_home: Path) -> None:
-    """Makes the places that ``redirected_paths`` names.
+    """Creates the emulation's TMPDIR and all that ``redirected_paths`` names, except the directory of the delays.
 
     Each launch does so. Where units run as other users, who may not write to ``root``, its owner has to do it first.
 
     Raises:
-        EmulatorError: ``root`` or its shared memory cannot be used.
+        EmulatorError: ``ascend_home`` has no driver, or ``root`` or its shared memory cannot be used.
     """
     root = root.resolve()
     if not (ascend_home / "driver" / "version.info").is_file():
@@ -97,7 +97,10 @@ def prepare(root: Path, ascend_home: Path) -> None:
 
 
 def _write_install_info(path: Path, ascend_home: Path) -> None:
-    """Units start at the same time and write the same content: each renames a whole file into place."""
+    """Writes the ascend_install.info that names ``ascend_home``, unless the file has that content already.
+
+    Units start at the same time and write the same content: each renames a whole file into place.
+    """
     content = f"Driver_Install_Path_Param={ascend_home}\n"
     if path.is_file() and path.read_text(encoding="utf-8") == content:
         return
@@ -106,8 +109,11 @@ def _write_install_info(path: Path, ascend_home: Path) -> None:
     written.replace(path)
 
 
-def _parse(argv: Sequence[str]) -> tuple[Path, list[str]]:
-    """``--root DIR [--] ARGV...``, by hand: argparse would double the time that every launch takes."""
+def _parse_arguments(argv: Sequence[str]) -> tuple[Path, list[str]]:
+    """Returns the root and the command from ``--root DIR [--] ARGV...``. Raises ``UsageError``.
+
+    argparse would double the time that every launch takes.
+    """
     rest = list(argv)
     if len(rest) >= 2 and rest[0] == "--root":
         root = Path(rest[1])
@@ -122,8 +128,11 @@ def _parse(argv: Sequence[str]) -> tuple[Path, list[str]]:
     )
 
 
-def _redirect_library(ascend_home: Path) -> Path:
-    """The library to preload. The loader would only warn of a missing one, and MemCache would use the host's paths."""
+def _ensure_redirect_library(ascend_home: Path) -> Path:
+    """Returns the library to preload, from this release's driver (built if needed) if ``ascend_home`` lacks it.
+
+    The loader would only warn of a missing library, and MemCache would use the host's paths.
+    """
     library = ascend_home / REDIRECT_LIBRARY
     if library.is_file():
         return library
@@ -134,25 +143,29 @@ def _redirect_library(ascend_home: Path) -> Path:
 
 
 def _with_redirection(env: Mapping[str, str], root: Path, library: Path) -> dict[str, str]:
-    """Returns ``env`` with the variables that load ``library`` and tell it the paths."""
+    """Returns a copy of ``env`` with the variables that load ``library`` and tell it the paths, and TMPDIR if unset."""
     # TMPDIR is a link because the path of a socket may have only 107 bytes.
     result = {"TMPDIR": str(short_link_for(root)), **env}
 
-    def append(variable: str, entry: str) -> None:
+    def append_path_entry(variable: str, entry: str) -> None:
+        """Sets a colon-separated variable in ``result`` to its value in ``env``, followed by ``entry``."""
         result[variable] = f"{env[variable]}:{entry}" if env.get(variable) else entry
 
     if " " in str(library):  # the loader splits LD_PRELOAD at spaces, but not its search path
-        append("LD_LIBRARY_PATH", str(library.parent))
-        append("LD_PRELOAD", library.name)
+        append_path_entry("LD_LIBRARY_PATH", str(library.parent))
+        append_path_entry("LD_PRELOAD", library.name)
     else:
-        append("LD_PRELOAD", str(library))
+        append_path_entry("LD_PRELOAD", str(library))
     for number, (fixed, actual) in enumerate(redirected_paths(root).items()):
         result[f"EMULATED_PATH_{number}"] = f"{fixed}={actual}"
     return result
 
 
 def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
-    """Enters the emulation and executes ``argv``. Raises ``EmulatorError`` on failure."""
+    """Prepares ``root``, and replaces this process with ``argv`` in the emulation.
+
+    Raises ``EmulatorError`` if ``env`` has no ASCEND_HOME_PATH, or if the preparation or the exec fails.
+    """
     home = env.get("ASCEND_HOME_PATH", "")
     if not home:
         raise EmulatorError(
@@ -161,7 +174,7 @@ def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
             code="emulator.driver",
         )
     prepare(root, Path(home))
-    env = _with_redirection(env, root, _redirect_library(Path(home)))
+    env = _with_redirection(env, root, _ensure_redirect_library(Path(home)))
     try:
         os.execvpe(argv[0], list(argv), env)  # noqa: S606 - becoming the command is the point
     except OSError as error:
@@ -169,9 +182,9 @@ def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
 
 
 def main() -> NoReturn:
-    """The command line: exits 77 when the emulation cannot be entered, 2 on a usage error."""
+    """Executes the command line's command in the emulation. Exits 77 if that fails, and 2 on a usage error."""
     try:
-        root, command = _parse(sys.argv[1:])
+        root, command = _parse_arguments(sys.argv[1:])
         launch(root, command, os.environ)
     except KvtierError as error:
         # One line: the last one is what the status shows of a unit that ended at once.

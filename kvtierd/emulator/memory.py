@@ -24,25 +24,29 @@ AMPLE_BYTES = 2 * 1024**3
 """A place with this much free space is taken. The pool's size does not decide, since it grows and other hosts join."""
 
 _CLUSTERS = Path("/kvtierd-emulated-clusters")  # only a name: nothing is ever there
-_USED_BY = ".used-by-"
+_USAGE_MARKER_PREFIX = ".used-by-"
 
 
 def shm_dir_for(root: Path) -> Path:
-    """The path on the host that units launched with this root see as /dev/shm."""
-    return _name_for(root / MEMORY_OF if _shares_memory(root) else root)
+    """Returns the path on the host that units launched with this root see as /dev/shm."""
+    return _shm_path_for(root / MEMORY_OF if _shares_memory(root) else root)
 
 
-def _name_for(owner: Path) -> Path:
-    return SHM / f"kvtierd-emulation-{_digest(owner)}"
+def _shm_path_for(owner: Path) -> Path:
+    """Returns the path in /dev/shm that is named after a hash of ``owner``."""
+    return SHM / f"kvtierd-emulation-{_path_digest(owner)}"
 
 
 def short_link_for(root: Path) -> Path:
-    """A path for a link into ``root`` that is short however deep ``root`` lies, and goes when the memory goes."""
-    return shm_dir_for(root) / f".{_digest(root)[:8]}"
+    """Returns a short path for a link into ``root``. It lies in ``shm_dir_for(root)``, and is removed with that."""
+    return shm_dir_for(root) / f".{_path_digest(root)[:8]}"
 
 
 def share_memory(root: Path, cluster: str) -> None:
-    """Gives ``root`` the memory that this user's hosts of that cluster share, unless it has a link already."""
+    """Links ``root`` to the memory that this user's hosts of that cluster share, unless it has a link already.
+
+    Creates ``root`` if it is missing, and ignores errors.
+    """
     with contextlib.suppress(OSError):  # ``prepare`` reports a root that cannot be used
         root.mkdir(parents=True, exist_ok=True)
         (root / MEMORY_OF).symlink_to(_CLUSTERS / str(os.geteuid()) / cluster)
@@ -59,7 +63,7 @@ def make_memory(root: Path, cache_dir: Path) -> None:
     """
     name = shm_dir_for(root)
     if not os.path.lexists(name):
-        place = _roomy_place(root, cache_dir)
+        place = _choose_memory_place(root, cache_dir)
         # Units and hosts start at the same time. Whoever makes the name first decides the place for all.
         with contextlib.suppress(FileExistsError):
             if place == SHM:
@@ -68,14 +72,14 @@ def make_memory(root: Path, cache_dir: Path) -> None:
                 # Containers with one home directory have the same names; the random part keeps them apart.
                 name.symlink_to(place / f"{name.name}-{os.urandom(4).hex()}")
     make_shared_directory(_follow_own_link(name))
-    if mark := _user_mark(root):
+    if mark := _usage_marker(root):
         mark.mkdir(exist_ok=True)
 
 
 def room_outside_shm_bytes(root: Path, cache_dir: Path) -> int | None:
-    """How large the pool's files may become, if they are or will be outside /dev/shm; else ``None``."""
+    """Returns how large the pool's files may become, if they are or will be outside /dev/shm; else ``None``."""
     name = shm_dir_for(root)
-    place = _follow_own_link(name).parent if os.path.lexists(name) else _roomy_place(root, cache_dir)
+    place = _follow_own_link(name).parent if os.path.lexists(name) else _choose_memory_place(root, cache_dir)
     if place == SHM:
         return None
     room_bytes = _free_bytes(place)
@@ -91,17 +95,18 @@ def cleanup(root: Path) -> None:
     Call it when no unit of this root runs any more: a running pool keeps its memory but new units would not
     find it. The memory of a cluster goes with its last host.
     """
-    _remove(_name_for(root))  # a host that has joined a cluster still has its own from before
-    mark = _user_mark(root)
+    _remove_memory_dir(_shm_path_for(root))  # a host that has joined a cluster still has its own from before
+    mark = _usage_marker(root)
     if mark is None:
         return
     with contextlib.suppress(OSError):
         mark.rmdir()
-    if not any(mark.parent.glob(f"{_USED_BY}*")):
-        _remove(mark.parent)
+    if not any(mark.parent.glob(f"{_USAGE_MARKER_PREFIX}*")):
+        _remove_memory_dir(mark.parent)
 
 
-def _remove(name: Path) -> None:
+def _remove_memory_dir(name: Path) -> None:
+    """Removes a directory tree or, for a link that ``make_memory`` has made, both the link and its target."""
     directory = _follow_own_link(name)
     remove_tree(str(directory))  # which leaves a stranger's link or pipe alone
     if directory != name:
@@ -110,10 +115,13 @@ def _remove(name: Path) -> None:
 
 
 def make_shared_directory(directory: Path) -> None:
-    """Creates a directory that all users may write. Its path is predictable, so another user's is refused."""
+    """Creates a directory that all users may write, or opens an existing directory of this user to them.
+
+    The path is predictable, so a link, or a directory of neither this user nor root, raises ``EmulatorError``.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     status = directory.lstat()
-    if not stat.S_ISDIR(status.st_mode) or not _is_trusted(status):
+    if not stat.S_ISDIR(status.st_mode) or not _is_owned_by_user_or_root(status):
         raise EmulatorError(
             f"{directory} is not a directory of this user or root (owner uid {status.st_uid})",
             hint="remove it, or choose another emulation root",
@@ -123,8 +131,10 @@ def make_shared_directory(directory: Path) -> None:
         directory.chmod(0o1777)
 
 
-def _roomy_place(root: Path, cache_dir: Path) -> Path:
-    """The first place with ample room, or else the one with most.
+def _choose_memory_place(root: Path, cache_dir: Path) -> Path:
+    """Returns the first of /dev/shm, ``root`` and ``cache_dir`` with ample room, or else the one with most.
+
+    For memory that hosts share, ``cache_dir`` comes before ``root``.
 
     /tmp is no candidate, because under systemd the daemon has another one than its units.
     """
@@ -134,7 +144,7 @@ def _roomy_place(root: Path, cache_dir: Path) -> Path:
 
 
 def _free_bytes(directory: Path) -> int:
-    """How much this user can write to a directory, which need not exist yet."""
+    """Returns how many bytes this user can write to a directory, which need not exist yet; 0 after an error."""
     try:
         existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
         status = os.statvfs(existing)
@@ -144,30 +154,32 @@ def _free_bytes(directory: Path) -> int:
 
 
 def _follow_own_link(name: Path) -> Path:
-    """The target of a link that ``make_memory`` has made; else ``name``. Anybody can put a link into /dev/shm."""
+    """Returns the target of a link that ``make_memory`` has made, else ``name``. Anybody can put a link into /dev/shm."""
     try:
         # The owner is read first: nobody else can replace a link of ours in a sticky directory.
-        trusted = _is_trusted(name.lstat())
+        trusted = _is_owned_by_user_or_root(name.lstat())
         target = name.readlink()
     except OSError:
         return name
     return target if trusted and target.name.startswith(f"{name.name}-") else name
 
 
-def _is_trusted(status: os.stat_result) -> bool:
+def _is_owned_by_user_or_root(status: os.stat_result) -> bool:
     return status.st_uid in (0, os.geteuid())
 
 
 def _shares_memory(root: Path) -> bool:
+    """Returns whether ``root`` has a link ``memory-of`` to memory that it shares with other hosts."""
     return (root / MEMORY_OF).is_symlink()
 
 
-def _user_mark(root: Path) -> Path | None:
-    """The entry in a cluster's memory that says that ``root`` uses it; ``None`` if its memory is not a cluster's."""
+def _usage_marker(root: Path) -> Path | None:
+    """Returns the path that marks a cluster's memory as used by ``root``; ``None`` if the memory is no cluster's."""
     if not (root / MEMORY_OF).resolve().is_relative_to(_CLUSTERS):
         return None
-    return shm_dir_for(root) / f"{_USED_BY}{_digest(root)}"
+    return shm_dir_for(root) / f"{_USAGE_MARKER_PREFIX}{_path_digest(root)}"
 
 
-def _digest(path: Path) -> str:
+def _path_digest(path: Path) -> str:
+    """Returns 16 hex digits of the SHA-256 of the resolved path."""
     return hashlib.sha256(os.fsencode(path.resolve())).hexdigest()[:16]

@@ -7,8 +7,8 @@ reconnected. It runs independently of the daemon: ``python -m kvtierd.endpoint -
 In a cluster the MetaService listens only on loopback. The master's endpoint relays to it for local clients and for
 the other nodes' endpoints, which connect over mutual TLS (a *hop*).
 
-``service`` assembles the process, ``state`` holds its rules, ``relay`` is the data path, ``dial`` and
-``inbound`` are the two ends of a hop, ``peers`` is its protocol, and ``control`` describes the daemon's commands.
-``peer_relay`` carries the links that ``inbound`` admits, in the endpoint or in the processes of ``relay_pool``.
+``service`` assembles the process, ``state.machine`` has its rules, ``relay`` is the data path, ``connect.dial`` and
+``inbound.listener`` are a hop's two ends, ``peers`` is its protocol, and ``control`` describes the daemon's commands.
+``inbound.peer_relay`` carries the peers' admitted links, in the endpoint or in the processes of ``inbound.relay_pool``.
 ``gate`` keeps outdated lists of keys away from the MetaService.
 """

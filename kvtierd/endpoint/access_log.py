@@ -15,29 +15,30 @@ import weakref
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvtierd.base.memory_file import memory_file
+from kvtierd.base.memory_file import create_memory_file
 from kvtierd.endpoint.relay.accounting import ACCESS_TIME
 from kvtierd.memcache.framing import HEADER, HEADER_BYTES
 
 RING_BYTES = 16 * 1024 * 1024  # more than any frame
 MAX_UNREAD_BYTES = RING_BYTES - 1024 * 1024  # the rest may be being overwritten
 OPEN_SECONDS = 3.0
-_WRITTEN = struct.Struct("Q")
+_WRITTEN_BYTES_FIELD = struct.Struct("Q")
 
 
 class AccessLog:
-    """The endpoint's side."""
+    """The endpoint's writer of the ring, which creates and owns the shared memory."""
 
     def __init__(self) -> None:
         self.written_bytes = 0
-        self.descriptor = memory_file("kvtierd-accesses")
+        self.descriptor = create_memory_file("kvtierd-accesses")
         weakref.finalize(self, os.close, self.descriptor)
-        os.ftruncate(self.descriptor, _WRITTEN.size + RING_BYTES)
+        os.ftruncate(self.descriptor, _WRITTEN_BYTES_FIELD.size + RING_BYTES)
         # Populated now: a page fault costs several times the copy.
         self._ring = mmap.mmap(self.descriptor, 0, mmap.MAP_SHARED | mmap.MAP_POPULATE)
-        self._ring.seek(_WRITTEN.size)
+        self._ring.seek(_WRITTEN_BYTES_FIELD.size)
 
     def append(self, parts: list[bytes]) -> None:
+        """Writes the parts into the ring, wrapping at the end, and then publishes the new byte count."""
         ring = self._ring
         written_bytes = self.written_bytes
         for part in parts:
@@ -45,15 +46,17 @@ class AccessLog:
                 written_bytes += ring.write(part)
             except ValueError:  # the ring's end
                 fitted = ring.write(part[: len(ring) - ring.tell()])
-                ring.seek(_WRITTEN.size)
+                ring.seek(_WRITTEN_BYTES_FIELD.size)
                 written_bytes += fitted + ring.write(part[fitted:])
         self.written_bytes = written_bytes
         # The count is published last, so the reader sees only whole entries.
-        ring[: _WRITTEN.size] = _WRITTEN.pack(written_bytes)  # pack_into would zero it first
+        ring[: _WRITTEN_BYTES_FIELD.size] = _WRITTEN_BYTES_FIELD.pack(
+            written_bytes
+        )  # pack_into would zero it first
 
 
 class AccessLogReader:
-    """The daemon's side. It owns the descriptor."""
+    """The daemon's reader of the ring, which owns the given descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -62,7 +65,7 @@ class AccessLogReader:
 
     @classmethod
     def open(cls, control_socket: Path) -> AccessLogReader:
-        """Blocks; raises ``OSError``."""
+        """Asks the endpoint for the ring's descriptor and returns a reader. Blocks; raises ``OSError``."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(OPEN_SECONDS)
             connection.connect(str(control_socket))
@@ -75,21 +78,23 @@ class AccessLogReader:
 
     @property
     def unread_bytes(self) -> int:
-        written = os.pread(self._descriptor, _WRITTEN.size, 0).ljust(_WRITTEN.size, b"\0")
-        return int(_WRITTEN.unpack(written)[0]) - self._read_bytes
+        written = os.pread(self._descriptor, _WRITTEN_BYTES_FIELD.size, 0).ljust(
+            _WRITTEN_BYTES_FIELD.size, b"\0"
+        )
+        return int(_WRITTEN_BYTES_FIELD.unpack(written)[0]) - self._read_bytes
 
     def read(self) -> Iterator[tuple[float, int, bytes]]:
-        """Monotonic time, opcode and frame of the new requests; none if the writer has overtaken the reader.
+        """Yields the monotonic time, opcode and frame of each request that was logged since the last read.
 
-        Those of different clients may be out of order.
+        Skips all of them if the writer has overtaken the reader. Requests of different clients may be out of order.
         """
         # The file ends where the ring does: the first read stops there, and the second gets what has wrapped.
         count = self.unread_bytes
         start = self._read_bytes % RING_BYTES
         data = b""
         if 0 < count <= MAX_UNREAD_BYTES:
-            data = os.pread(self._descriptor, count, _WRITTEN.size + start)
-            data += os.pread(self._descriptor, count - len(data), _WRITTEN.size)
+            data = os.pread(self._descriptor, count, _WRITTEN_BYTES_FIELD.size + start)
+            data += os.pread(self._descriptor, count - len(data), _WRITTEN_BYTES_FIELD.size)
         # Asked again after the copy, because the writer may have overwritten these bytes meanwhile.
         intact = self.unread_bytes <= MAX_UNREAD_BYTES
         self._read_bytes += count

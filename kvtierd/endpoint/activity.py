@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.endpoint.relay.actions import HIT_LIFE_SECONDS, LATE_LOAD_SECONDS, LOAD_SECONDS, LinkState
 from kvtierd.endpoint.relay.link import Link
 from kvtierd.memcache.framing import LOOKUP_OPCODES
@@ -15,7 +15,10 @@ QUIET_SECONDS = 0.5  # a client that does not answer the MetaService counts as d
 
 
 class ActivitySummary(NamedTuple):
-    """Times are monotonic, which is one clock for all processes of a host."""
+    """A snapshot of the work under way on a set of links.
+
+    Times are monotonic, which is one clock for all processes of a host.
+    """
 
     taken_at: float = 0.0
     in_flight: int = 0
@@ -37,7 +40,7 @@ class ActivitySummary(NamedTuple):
         return self.copying_since < math.inf
 
     def is_quiet(self, started: float, quiet_seconds: float, settled_seconds: float) -> bool:
-        """Whether no request was in flight and no save or load was open.
+        """Returns whether no request, copy or unparsed link was open, and the traffic had paused long enough.
 
         A client that owes an answer must be idle for ``quiet_seconds``, counted from ``started`` at the earliest.
         For the others ``settled_seconds`` is enough.
@@ -50,7 +53,11 @@ class ActivitySummary(NamedTuple):
         return self.taken_at - max(started, self.traffic_at) >= min(quiet_seconds, settled_seconds)
 
 
-def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
+def summarize_activity(links: Sequence[Link], now: float) -> ActivitySummary:
+    """Returns the work under way on the links. An unconfirmed replication counts as a request in flight.
+
+    A load whose end is not reported stops counting after ``HIT_LIFE_SECONDS``.
+    """
     activities = [link.activity for link in links]
     of_ranks = [link.activity for link in links if link.client.has_rank]
     waiting_since = [a.requests.oldest_load_at for a in activities]
@@ -65,7 +72,7 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
         unfinished_traffic_at=max(
             (link.traffic_at for link in links if link.activity.server_requests), default=None
         ),
-        copying_since=min((a.copies.since(now) for a in activities), default=math.inf),
+        copying_since=min((a.copies.oldest_granted_at(now) for a in activities), default=math.inf),
         layerwise_until=max((link.layerwise_until for link in links), default=-math.inf),
         hit_at=max((a.hit_at for a in activities), default=-math.inf),
         read_at=max((a.read_at for a in activities), default=-math.inf),
@@ -78,9 +85,9 @@ def summarize(links: Sequence[Link], now: float) -> ActivitySummary:
 
 
 def describe_activity(requests_in_flight: int, summaries: Sequence[ActivitySummary]) -> str:
-    """Says why links are not quiet. ``summaries`` is empty while a relay process has not reported."""
+    """Returns why the links are not quiet. ``summaries`` is empty while a relay process has not reported."""
     if requests_in_flight:
-        return f"{counted(requests_in_flight, 'request')} in flight"
+        return f"{pluralize(requests_in_flight, 'request')} in flight"
     if not summaries:
         return "a relay process has not reported"
     if any(s.in_flight for s in summaries):
@@ -93,9 +100,10 @@ def describe_activity(requests_in_flight: int, summaries: Sequence[ActivitySumma
 
 
 def is_drained(summaries: Sequence[ActivitySummary]) -> bool:
-    """Whether the loads of all answered lookups have ended, and no layer-wise save or load is open.
+    """Returns whether the loads of all answered lookups have ended, and no layer-wise copy is open.
 
-    Counting keys would not tell: any number of ranks may load a key that was found once, or none.
+    False while a lookup is in flight, for ``LOAD_SECONDS`` after a hit's last load, and for ``LATE_LOAD_SECONDS`` after
+    a hit without a load. Counting keys would not tell: any number of ranks may load a key that was found once, or none.
     """
     now = min(s.taken_at for s in summaries)
     if any(s.looking_up or now < s.layerwise_until for s in summaries):

@@ -12,14 +12,14 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
-from kvtierd.endpoint.gate.history import ListHistory
+from kvtierd.endpoint.gate.list_status import ListStatus
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame
 
 MAX_CARRIED_ANSWERS = 1024
 MAX_TABLE_ENTRIES = 256
-MAX_MISSING = 1024
-MAX_JUMP = 4096  # a bigger step in the numbers is not a gap but a new count
+MAX_MISSING_NUMBERS = 1024
+MAX_SEQUENCE_JUMP = 4096  # a bigger step in the numbers is not a gap but a new count
 # How many numbers beyond the highest are taken to be lost when no later request shows a gap.
 GUESS_AHEAD = 8
 MAX_RANKS = 1024  # MemCache's limit
@@ -30,7 +30,7 @@ ClientKind = Literal["P", "F", "S", "?"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Identity:
+class ProcessIdentity:
     """A client process: pid and start time (clock ticks since boot), or only an address.
 
     A client whose process cannot be found (another network or pid namespace) has ``pid`` 0 and its host address.
@@ -48,7 +48,7 @@ class Identity:
 
 @dataclasses.dataclass(slots=True)
 class ClientCounters:
-    """What passed, counted in keys where a call is about keys. Hits are answers that found the key.
+    """A client's traffic, counted in keys where a call is about keys. Hits are answers that found the key.
 
     A ``get`` of the client library is a lookup (for the size) and a read; ``get_into`` and its batch forms, which
     the engines use behind a lookup, are reads alone. So the hit rate that means something to an engine is
@@ -91,18 +91,28 @@ class SequenceTracker:
         self._missing: dict[int, float] = {}  # number -> when the gap was noticed
 
     def resume(self, unanswered: int) -> None:
-        """Continues after a killed endpoint, which may have lost the requests from this number on; 0 is unknown."""
+        """Resets the tracker after a killed endpoint, which may have lost requests from ``unanswered`` on.
+
+        Widens the range of ``guess_lost_numbers`` until the next request. 0 means that the number is unknown.
+        """
         self._highest = max(0, unanswered - 1 - RESUME_BEHIND)
         self._ahead = RESUME_BEHIND + RESUME_AHEAD
 
-    def note(self, number: int, now: float) -> None:
-        """A request with this number arrived."""
+    def record_arrival(self, number: int, now: float) -> None:
+        """Records a request's sequence number: skipped numbers become gaps, and a late number closes its gap.
+
+        The first request opens no gaps, nor does a jump that would exceed ``MAX_MISSING_NUMBERS``.
+        """
         self._ahead = GUESS_AHEAD
         step = number - self._highest
         if step == 1:
             self._highest = number
         elif step > 1:
-            if self._highest and step <= MAX_JUMP and len(self._missing) + step <= MAX_MISSING:
+            if (
+                self._highest
+                and step <= MAX_SEQUENCE_JUMP
+                and len(self._missing) + step <= MAX_MISSING_NUMBERS
+            ):
                 for missing in range(self._highest + 1, number):
                     self._missing[missing] = now
             self._highest = number
@@ -111,12 +121,11 @@ class SequenceTracker:
 
     @property
     def oldest_unseen(self) -> int:
-        """The lowest number that has not arrived yet."""
+        """The lowest number of an open gap, or else the number after the highest that has arrived."""
         return min(self._missing, default=self._highest + 1)
 
     @property
-    def gaps(self) -> bool:
-        """Whether some number is missing now."""
+    def has_gaps(self) -> bool:
         return bool(self._missing)
 
     def take_missing(self, older_than: float) -> list[int]:
@@ -128,21 +137,24 @@ class SequenceTracker:
             del self._missing[number]
         return taken
 
-    def next_ones(self) -> range:
-        """The numbers after the highest received, which may have been taken without being sent."""
+    def guess_lost_numbers(self) -> range:
+        """Returns the numbers after the highest received, which may have been taken without being sent.
+
+        The range is empty before the first request.
+        """
         return range(self._highest + 1, self._highest + 1 + self._ahead) if self._highest else range(0)
 
 
 @dataclasses.dataclass(slots=True)
 class ClientTraffic:
-    """What the frames of a process say about it."""
+    """The counters and facts that the endpoint derives from a client process's frames."""
 
     counters: ClientCounters = dataclasses.field(default_factory=ClientCounters)
     numbers: SequenceTracker = dataclasses.field(default_factory=SequenceTracker)
     provider: bool = False
     seen_data_request: bool = False
     layerwise: bool = False  # it has saved or loaded layer by layer
-    queries: bool = False  # it has made the lookup of a layer-wise engine
+    has_queried: bool = False  # it has made the lookup of a layer-wise engine
     last_found_keys: int = 0  # by its last BATCH_QUERY
     last_leased_keys: int = 0
 
@@ -164,14 +176,14 @@ class ClientProcess:
     - ``planned_pause_until``: until then it lacks a MetaService by plan, as in a restart or a switchover.
     """
 
-    identity: Identity
+    identity: ProcessIdentity
     name: str = ""
     joined: bool = False
     left: bool = False
     connected_unix_seconds: float = 0.0
     disconnected_at: float | None = None  # monotonic
-    # Open connections on both ports: ``AdmissionControl.admit`` counts up, ``EndpointService.gone`` down. ``waiting``
-    # counts those of them that wait for admission.
+    # Open connections on both ports: ``AdmissionControl.admit`` counts up, ``EndpointService.on_client_closed`` down.
+    # ``waiting`` counts those of them that wait for admission.
     links: int = 0
     waiting: int = 0
     has_rank: bool | None = None
@@ -181,7 +193,7 @@ class ClientProcess:
     recomputes: bool = False
     planned_pause_until: float = -math.inf
     rank_owners: dict[int, str] = dataclasses.field(default_factory=dict)  # see ``relay.rank_reuse``
-    list_histories: dict[int, ListHistory] = dataclasses.field(default_factory=dict)  # by rank
+    list_statuses: dict[int, ListStatus] = dataclasses.field(default_factory=dict)  # by rank
     joins: int = 0  # how often it has asked for a rank
     ranks_stale: bool = False  # they may be out of date, so its data requests miss
     # Its newest ``StoreConnection``, which sets and clears this. ``relay.pump`` imports this module, hence ``object``.
@@ -199,30 +211,37 @@ class ClientProcess:
     carried_requests: list[tuple[Frame, int, float]] = dataclasses.field(default_factory=list)  # held ones
     deliver: Callable[[bytes], None] | None = None
     log_accesses: Callable[[list[bytes]], None] | None = None  # not for other nodes' clients
-    record_unanswered: Callable[[int, int], None] | None = None  # likewise; see ``number_file``
-    _deliverer: object = None
+    record_unanswered: Callable[[int, int], None] | None = None  # likewise; see ``state.sequence_file``
+    _answer_link: object = None
     _traffic: ClientTraffic = dataclasses.field(default_factory=ClientTraffic)
     _account_batch: Callable[[], None] | None = None
 
     @property
-    def survivor(self) -> bool:
-        """Whether a new MetaService admits it first, and waits for it."""
+    def is_survivor(self) -> bool:
+        """Whether the client has joined and not left, so that a new MetaService admits it first and waits for it."""
         return self.joined and not self.left
 
-    def with_rank(self, rank: int | None) -> ClientProcess:
-        """The entry that knows whose memory this rank has mapped. Behind one address each rank has its own."""
+    def process_with_rank(self, rank: int | None) -> ClientProcess:
+        """Returns the entry of this rank's process behind a shared address, or else this entry.
+
+        The returned entry knows whose memory the rank has mapped.
+        """
         return self if rank is None else self.by_rank.get(rank, self)
 
-    def note_rank(self, rank: int | None, process: ClientProcess) -> None:
+    def record_rank(self, rank: int | None, process: ClientProcess) -> None:
+        """Stores ``process`` in ``by_rank``, unless the process is this entry or the rank is invalid."""
         if process is not self and rank is not None and 0 <= rank < MAX_RANKS:
             self.by_rank[rank] = process
 
-    def defer(self, account_batch: Callable[[], None]) -> None:
-        """A link begins a batch of frames. That of another link ends, so frames count in the order of arrival."""
-        self.catch_up()
+    def begin_batch(self, account_batch: Callable[[], None]) -> None:
+        """Accounts for any open batch of frames, and stores the callback that will account for the new batch.
+
+        So frames of different links count in the order of arrival.
+        """
+        self.flush_batch()
         self._account_batch = account_batch
 
-    def catch_up(self) -> None:
+    def flush_batch(self) -> None:
         """Accounts for the open batch, if there is one (see ``relay.accounting``)."""
         if self._account_batch is not None:
             account_batch = self._account_batch
@@ -232,8 +251,11 @@ class ClientProcess:
 
     @property
     def traffic(self) -> ClientTraffic:
-        """Up to date until the next frame: do not keep it, or a part of it, across an ``await``."""
-        self.catch_up()
+        """The client's traffic, after accounting for the open batch of frames.
+
+        Up to date until the next frame: do not keep the result, or a part of it, across an ``await``.
+        """
+        self.flush_batch()
         return self._traffic
 
     @property
@@ -241,41 +263,44 @@ class ClientProcess:
         return self.traffic.counters
 
     @property
-    def numbers(self) -> SequenceTracker:
+    def sequence_tracker(self) -> SequenceTracker:
         return self.traffic.numbers
 
     @property
     def provider(self) -> bool:
-        """Whether it contributes memory to the pool."""
+        """Whether the client contributes memory to the pool."""
         return self.traffic.provider
 
     @provider.setter
     def provider(self, provider: bool) -> None:
         self.traffic.provider = provider
 
-    def attach(self, link: object, deliver: Callable[[bytes], None]) -> None:
-        """``link`` is the newest one that can take answers."""
-        self._deliverer = link
+    def attach_link(self, link: object, deliver: Callable[[bytes], None]) -> None:
+        """Makes ``link`` the link that takes the client's carried answers, through ``deliver``."""
+        self._answer_link = link
         self.deliver = deliver
 
-    def detach(self, link: object) -> None:
-        """``link`` can take no more; without effect if a newer one took its place."""
-        if self._deliverer is link:
-            self._deliverer = self.deliver = None
+    def detach_link(self, link: object) -> None:
+        """Stops delivering answers to ``link``. Does nothing if a newer link has taken its place."""
+        if self._answer_link is link:
+            self._answer_link = self.deliver = None
 
     @property
     def kind(self) -> ClientKind:
-        """A guess: S has no rank; F has one and asks for data; P only contributes memory."""
+        """The guessed kind: S has no rank, F has a rank and asks for data, P only contributes memory.
+
+        "?" before the handshake.
+        """
         if self.has_rank is None:
             return "?"
         if not self.has_rank:
             return "S"
         return "F" if self.traffic.seen_data_request else "P"
 
-    def harmless(self, answer: bytes) -> bytes:
-        """The frame to send in place of this one: a layer-wise save that cannot be finished is reported as finished.
+    def mask_failed_save(self, answer: bytes) -> bytes:
+        """Returns the answer, rewritten as a success if it says that a layer-wise save could not finish.
 
-        Its keys are then absent, as after an eviction. vLLM Ascend would end the engine for the error.
+        The save's keys are then absent, as after an eviction. vLLM Ascend would end the engine for the error.
         """
         return (
             framing.as_success(answer)
@@ -283,9 +308,12 @@ class ClientProcess:
             else answer
         )
 
-    def carry(self, answer: bytes, now: float) -> None:
-        """Answers a request that arrived behind our FIN: on the process's live link, or on its next one."""
-        answer = self.harmless(answer)
+    def carry_answer(self, answer: bytes, now: float) -> None:
+        """Delivers a synthetic answer on the client's live link, or queues the answer for the next link.
+
+        For a request that was pending at our FIN or arrived behind it. Counts in ``synthetic_answers``.
+        """
+        answer = self.mask_failed_save(answer)
         self.counters.synthetic_answers += 1
         if self.deliver is not None:
             self.deliver(answer)
@@ -294,13 +322,14 @@ class ClientProcess:
         if self.carried_since is None:
             self.carried_since = now
 
-    def take_carried(self) -> bytes:
+    def take_carried_answers(self) -> bytes:
         answers = b"".join(self.carried)
         self.carried.clear()
         self.carried_since = None
         return answers
 
     def as_dict(self) -> dict[str, Any]:
+        """Returns the client's row of the status, with its counters. ``fenced`` appears as "stranded"."""
         return {
             "pid": self.identity.pid,
             "address": self.identity.address,
@@ -332,8 +361,8 @@ class ClientTable:
         self.log_accesses: Callable[[list[bytes]], None] | None = None  # given to new entries
         self.record_unanswered: Callable[[int, int], None] | None = None  # likewise
         self._limit = limit
-        self._clients: dict[Identity, ClientProcess] = {}
-        self._dropped = ClientCounters()
+        self._clients: dict[ProcessIdentity, ClientProcess] = {}
+        self._evicted_counters = ClientCounters()
 
     def __iter__(self) -> Iterator[ClientProcess]:
         return iter(self._clients.values())
@@ -341,44 +370,54 @@ class ClientTable:
     def __len__(self) -> int:
         return len(self._clients)
 
-    def get(self, identity: Identity) -> ClientProcess | None:
+    def get(self, identity: ProcessIdentity) -> ClientProcess | None:
         return self._clients.get(identity)
 
-    def obtain(self, identity: Identity, name: str, unix_seconds: float) -> ClientProcess:
-        """The entry for this identity, made if need be."""
+    def get_or_create(self, identity: ProcessIdentity, name: str, unix_seconds: float) -> ClientProcess:
+        """Returns the client's entry. Creating a new entry may evict a disconnected client from a full table.
+
+        ``name`` and ``unix_seconds`` do not update an existing entry.
+        """
         client = self._clients.get(identity)
         if client is None:
-            self._evict()
+            self._evict_if_full()
             client = ClientProcess(identity, name=name, connected_unix_seconds=unix_seconds)
             client.log_accesses = self.log_accesses
             client.record_unanswered = self.record_unanswered
             self._clients[identity] = client
         return client
 
-    def forget_ended(self, is_alive: Callable[[Identity], bool]) -> int:
-        """Un-joins processes that no longer run, so that nobody waits for them. Returns how many."""
+    def forget_ended(self, is_alive: Callable[[ProcessIdentity], bool]) -> int:
+        """Clears ``joined`` of the disconnected clients that no longer run, and returns their number.
+
+        So nobody waits for them. Their entries stay.
+        """
         ended = [c for c in self._clients.values() if c.joined and not c.links and not is_alive(c.identity)]
         for client in ended:
             client.joined = False
         return len(ended)
 
     def survivors(self) -> list[ClientProcess]:
-        """Every process that has joined and is not known to have left or ended."""
-        return [client for client in self._clients.values() if client.survivor]
+        """Returns every process that has joined and is not known to have left or ended."""
+        return [client for client in self._clients.values() if client.is_survivor]
 
     def totals(self) -> ClientCounters:
-        """The sum over all clients, dropped ones included."""
-        totals = dataclasses.replace(self._dropped)
+        """Returns the sum of all clients' counters, including evicted clients."""
+        totals = dataclasses.replace(self._evicted_counters)
         for client in self._clients.values():
             totals.add(client.counters)
         return totals
 
-    def _evict(self) -> None:
+    def _evict_if_full(self) -> None:
+        """Removes the longest-disconnected clients until a new entry fits, and keeps their counts in the totals.
+
+        Joined clients go last. Connected and waiting clients stay, even if the table remains full.
+        """
         while len(self._clients) >= self._limit:
             idle = [c for c in self._clients.values() if not c.links and not c.waiting]
             if not idle:
                 return
             # Those that have joined go last: a forgotten survivor would be admitted only as a newcomer.
             oldest = min(idle, key=lambda c: (c.joined, c.disconnected_at or 0.0))
-            self._dropped.add(oldest.counters)
+            self._evicted_counters.add(oldest.counters)
             del self._clients[oldest.identity]

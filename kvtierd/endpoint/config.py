@@ -14,10 +14,10 @@ from kvtierd.endpoint.peers.names import certificate_names
 from kvtierd.endpoint.targets import (
     Address,
     AnyTarget,
+    DirectTarget,
     HopTlsFiles,
     Peer,
     PeerTarget,
-    Target,
     config_error,
     parse_target,
     target_dict,
@@ -33,9 +33,9 @@ _MAX_PEERS = 1024
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EndpointConfig:
-    """The file's content; durations are in seconds. Keys with a default may be missing: files outlive versions.
+    """The file's content; durations are in seconds. Options with a default may be missing: files outlive versions.
 
-    ``listen`` has the keys ``meta`` and ``config_store``. ``target`` has the same (the MetaService of this host), or is
+    ``listen`` has ``meta`` and ``config_store``. ``target`` has the same (the MetaService of this host), or is
     ``{"peer": "name"}`` (another node's endpoint), or null (no master at present). ``control_socket`` and
     ``state_file`` are absolute paths; their directories must exist. ``waiting_seconds`` is how long a new client is
     kept waiting before it is refused, ``waiting_room`` how many of its connections wait at most.
@@ -48,7 +48,7 @@ class EndpointConfig:
     carry the links of peers: 1 is the endpoint itself, 0 is automatic.
     """
 
-    listen: Target
+    listen: DirectTarget
     target: AnyTarget | None
     control_socket: Path
     state_file: Path
@@ -83,19 +83,19 @@ class EndpointConfig:
             "tls": None if self.tls is None else self.tls.as_dict(),
         }
 
-    def peer(self, name: str) -> Peer | None:
-        """The other node with this name, if it is listed."""
+    def find_peer(self, name: str) -> Peer | None:
+        """Returns the listed peer with this name; ``None`` for an unknown name and for this node itself."""
         # ``peers`` may list this node too.
         return next((peer for peer in self.peers if peer.name == name != self.node), None)
 
     def check_target(self, target: AnyTarget | None) -> None:
-        """Raises ``EndpointError`` when the target is not listed, or is this endpoint itself."""
+        """Raises ``EndpointError`` if the target is an unlisted peer, or this endpoint itself. ``None`` passes."""
         if isinstance(target, PeerTarget):
             if target.peer == self.node:
                 raise config_error(
                     f"target: {target.peer!r} is this node itself", hint="name its MetaService"
                 )
-            if self.peer(target.peer) is None:
+            if self.find_peer(target.peer) is None:
                 raise config_error(
                     f"target: {target.peer!r} is not among the peers",
                     hint=f"peers: {', '.join(peer.name for peer in self.peers) or 'none'}",
@@ -109,8 +109,8 @@ class EndpointConfig:
 
 
 # The lowest and highest allowed values. Every field of ``EndpointConfig`` needs an entry in one of these two tables, or
-# a branch of its own in ``_check``.
-_SECONDS = {
+# a branch of its own in ``_parse_option``.
+_SECONDS_RANGES = {
     "silence_seconds": (0.05, 60.0),
     "hold_seconds": (0.0, 60.0),
     "handshake_seconds": (0.1, 60.0),
@@ -118,7 +118,7 @@ _SECONDS = {
     "quiesce_limit_seconds": (1.0, 3600.0),
     "hop_seconds": (1.0, 600.0),
 }
-_COUNTS = {
+_COUNT_RANGES = {
     "waiting_room": (0, 65536),
     "max_connections": (1, 65536),
     "max_peer_links": (1, 65536),
@@ -127,7 +127,10 @@ _COUNTS = {
 
 
 def parse_config(value: object) -> EndpointConfig:
-    """The configuration from decoded JSON. Raises ``EndpointError`` that names the key and what would be right."""
+    """Returns the validated configuration from decoded JSON.
+
+    Raises ``EndpointError`` that names the option and what would be right.
+    """
     if not isinstance(value, dict):
         raise config_error("the configuration is not a JSON object")
     fields = {field.name: field for field in dataclasses.fields(EndpointConfig)}
@@ -139,10 +142,10 @@ def parse_config(value: object) -> EndpointConfig:
             raise config_error(f"key {name!r} is missing")
     checked: dict[str, Any] = {}
     for key, item in value.items():
-        checked[key] = _check(key, item)
+        checked[key] = _parse_option(key, item)
     config = EndpointConfig(**checked)
     addresses = [config.listen.meta, config.listen.config_store]
-    if isinstance(config.target, Target):
+    if isinstance(config.target, DirectTarget):
         addresses += [config.target.meta, config.target.config_store]
     if len(set(addresses)) != len(addresses):
         raise config_error(
@@ -154,6 +157,10 @@ def parse_config(value: object) -> EndpointConfig:
 
 
 def _check_cluster(config: EndpointConfig) -> None:
+    """Raises ``EndpointError`` if the TLS options or the names of cluster, node and peers are unusable.
+
+    Without ``peers`` and ``peer_listen``, the only error is ``tls`` together with ``insecure``.
+    """
     if config.tls is not None and config.insecure:
         raise config_error("tls and insecure = true exclude each other", hint="leave out one of them")
     if not config.peers and config.peer_listen is None:
@@ -176,13 +183,14 @@ def _check_cluster(config: EndpointConfig) -> None:
         raise config_error(f"peers: {error.message}", hint=error.hint) from error
 
 
-def _check(key: str, item: object) -> object:
+def _parse_option(key: str, item: object) -> object:
+    """Returns the option's JSON value as ``EndpointConfig`` stores it. Raises ``EndpointError`` if invalid."""
     if key == "listen":
-        return Target.parse(item, key)
+        return DirectTarget.parse(item, key)
     if key == "target":
         return parse_target(item)
     if key in ("control_socket", "state_file"):
-        path = _absolute_path(key, item)
+        path = _require_absolute_path(key, item)
         if key == "control_socket" and len(path.encode()) > _MAX_UNIX_PATH_BYTES:
             raise config_error(
                 f"{key}: {path!r} is longer than the {_MAX_UNIX_PATH_BYTES} bytes a unix socket can have"
@@ -201,27 +209,31 @@ def _check(key: str, item: object) -> object:
     if key == "peer_listen":
         return None if item is None else Address.parse(item, key)
     if key == "peers":
-        return _peers(item)
+        return _parse_peers(item)
     if key == "tls":
         if item is None:
             return None
         if not isinstance(item, dict) or set(item) != {"ca", "cert", "key"}:
             raise config_error('tls: expected {"ca": path, "cert": path, "key": path}')
-        return HopTlsFiles(**{name: _absolute_path(f"tls.{name}", path) for name, path in item.items()})
-    low, high = _SECONDS.get(key) or _COUNTS[key]
-    wanted = (int, float) if key in _SECONDS else (int,)
+        return HopTlsFiles(
+            **{name: _require_absolute_path(f"tls.{name}", path) for name, path in item.items()}
+        )
+    low, high = _SECONDS_RANGES.get(key) or _COUNT_RANGES[key]
+    wanted = (int, float) if key in _SECONDS_RANGES else (int,)
     if isinstance(item, bool) or not isinstance(item, wanted) or not low <= item <= high:
         raise config_error(f"{key}: expected a number from {low} to {high}, got {item!r}")
     return item
 
 
-def _absolute_path(key: str, item: object) -> str:
+def _require_absolute_path(key: str, item: object) -> str:
+    """Returns ``item`` if it is an absolute path, which need not exist. Else raises ``EndpointError``."""
     if not isinstance(item, str) or not item.startswith("/"):
         raise config_error(f"{key}: expected an absolute path, got {item!r}")
     return item
 
 
-def _peers(value: object) -> tuple[Peer, ...]:
+def _parse_peers(value: object) -> tuple[Peer, ...]:
+    """Returns the peers of a JSON list. Raises ``EndpointError`` for a malformed or too long list."""
     if not isinstance(value, list) or len(value) > _MAX_PEERS:
         raise config_error(f"peers: expected a list of at most {_MAX_PEERS} nodes")
     peers: list[Peer] = []
@@ -253,9 +265,10 @@ def load_config(path: Path) -> EndpointConfig:
 
 
 def wants_gate(config: EndpointConfig, config_path: Path | None) -> bool:
-    """Whether the reuse gate is to be on for a MetaService that starts now.
+    """Returns the ``reuse_gate`` option or, if that is unset, whether MemCache's version is tested with the gate.
 
-    MemCache's version is in a file beside the configuration, because it can change while the endpoint runs.
+    The version is read from a file beside the configuration, because it can change while the endpoint runs. A version
+    that cannot be read counts as untested.
     """
     if config.reuse_gate is not None or config_path is None:
         return bool(config.reuse_gate)

@@ -7,7 +7,7 @@ answered in order. Answer: ``{"id": same, "ok": true, "result": {...}}`` or ``{"
 =============  ============================================  =====================================================
 command        arguments                                     result
 =============  ============================================  =====================================================
-status                                                       the object described at ``status.status``
+status                                                       the object that ``build_status`` describes
 set_target     target: {meta, config_store} ``"host:port"``  ``{"target", "epoch"}``; see below
                or {peer} or null; epoch
 serve                                                        ``{"mode"}``: data requests pass
@@ -27,9 +27,9 @@ reload                                                       ``{"peers"}``: thei
 =============  ============================================  =====================================================
 
 A switchover adds ``start_relays``, ``preconnect`` (peer), ``delay_replication``, ``hold`` (seconds, meta_pid),
-``wait_gone``, ``wait_registered`` and ``release`` (serve), which ``hold.CallHold`` describes, and gives ``quiesce`` a
+``wait_gone``, ``wait_registered`` and ``release`` (serve), which ``CallHold`` describes, and gives ``quiesce`` a
 shorter ``settled_seconds``. ``open_access_log`` passes a descriptor with its answer; see ``access_log``.
-``set_recomputing`` (pids) names the clients that survive a failed load; the loads of all others wait (see ``relay.link``).
+``set_recomputing`` (pids) names the clients that survive a failed load; all other loads wait (see ``relay.routing``).
 
 What a daemon does in a cluster:
 
@@ -87,10 +87,13 @@ class CommandServer:
         self._tasks: set[asyncio.Task[None]] = set()  # counted, to limit the connections
 
     async def start(self) -> None:
-        """Binds the socket (mode 0660). Raises ``EndpointError`` (``endpoint.control-socket``)."""
+        """Binds the socket (mode 0660), replacing a stale one, and begins to serve.
+
+        Raises ``EndpointError`` (``endpoint.control-socket``) if that fails, or another process serves the socket.
+        """
         try:
             if self._path.is_socket():
-                await self._refuse_if_alive()
+                await self._raise_if_socket_in_use()
                 self._path.unlink()
             self._server = await asyncio.start_unix_server(
                 self._accept, str(self._path), limit=MAX_REQUEST_BYTES
@@ -111,7 +114,8 @@ class CommandServer:
         with contextlib.suppress(OSError):
             self._path.unlink()
 
-    async def _refuse_if_alive(self) -> None:
+    async def _raise_if_socket_in_use(self) -> None:
+        """Raises ``EndpointError`` if another process accepts connections on the socket."""
         try:
             async with asyncio.timeout(1.0):
                 _, writer = await asyncio.open_unix_connection(str(self._path))
@@ -125,6 +129,7 @@ class CommandServer:
         )
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Starts a task that serves the new connection, or closes the connection at ``MAX_CONNECTIONS``."""
         if len(self._tasks) >= MAX_CONNECTIONS:
             writer.close()
             return
@@ -133,13 +138,14 @@ class CommandServer:
         task.add_done_callback(self._tasks.discard)
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Answers request lines in order, and closes at their end, a timeout or an overlong line."""
         try:
             while True:
                 async with asyncio.timeout(IDLE_SECONDS):
                     line = await reader.readline()
                 if not line:
                     return
-                _send(writer, await self._answer(line))
+                _write_answer(writer, await self._handle_request(line))
                 async with asyncio.timeout(10.0):
                     await writer.drain()
         except ValueError:  # a line beyond the limit
@@ -152,7 +158,11 @@ class CommandServer:
         finally:
             writer.close()
 
-    async def _answer(self, line: bytes) -> dict[str, Any]:
+    async def _handle_request(self, line: bytes) -> dict[str, Any]:
+        """Parses a request line, runs the handler, and returns the answer object with the result or the error.
+
+        Only an ``EndpointError`` becomes an answer; the handler's other exceptions propagate.
+        """
         request_id: Any = None
         try:
             try:
@@ -168,8 +178,11 @@ class CommandServer:
             return {"id": request_id, "ok": False, "error": error.as_dict()}
 
 
-def _send(writer: asyncio.StreamWriter, answer: dict[str, Any]) -> None:
-    """A result's ``descriptor`` is passed with the line, unless earlier answers are still unsent."""
+def _write_answer(writer: asyncio.StreamWriter, answer: dict[str, Any]) -> None:
+    """Writes the answer as a JSON line.
+
+    A result's ``descriptor`` is taken out and passed with the line, or dropped if earlier answers are still unsent.
+    """
     descriptor = answer.get("result", {}).pop("descriptor", None)
     line = json.dumps(answer, separators=(",", ":")).encode() + b"\n"
     if descriptor is not None and not writer.transport.get_write_buffer_size():
@@ -183,7 +196,9 @@ def _send(writer: asyncio.StreamWriter, answer: dict[str, Any]) -> None:
 
 
 class EndpointControl:
-    """The daemon's side. One connection, opened when needed and again after a failure; calls queue up.
+    """The daemon's client of the control socket.
+
+    It keeps one connection, opened when needed and again after a failure; calls queue up.
 
     Every method raises ``EndpointError``: ``endpoint.unreachable`` when nobody answers in time, or the endpoint's
     own refusal with its code.
@@ -197,20 +212,26 @@ class EndpointControl:
         self._last_id = 0
 
     async def status(self) -> dict[str, Any]:
-        """See ``kvtierd.endpoint.status`` for the shape."""
+        """Returns the endpoint's status, which ``kvtierd.endpoint.commands.status`` describes."""
         return await self._call("status")
 
     async def set_target(self, target: Mapping[str, str] | None, *, epoch: int | None = None) -> None:
-        """New links go to this MetaService or peer, ``None``: to nobody; see the module for the forms and refusals."""
+        """Points new links at this MetaService or peer, or at nobody with ``None``.
+
+        The module's docstring has the forms and refusals.
+        """
         epoch_too = {} if epoch is None else {"epoch": epoch}
         await self._call("set_target", target=None if target is None else dict(target), **epoch_too)
 
     async def serve(self) -> None:
-        """Data requests pass again: after a start, a purge, or an aborted stop."""
+        """Lets data requests pass again, after a start, a purge or an aborted stop.
+
+        Requests still miss while the reuse gate is in doubt, during a quarantine, and without a master.
+        """
         await self._call("serve")
 
     async def recover(self) -> None:
-        """Data requests are answered as misses until ``serve``."""
+        """Has the endpoint answer data requests as misses until ``serve``."""
         await self._call("recover")
 
     async def quiesce(
@@ -233,19 +254,22 @@ class EndpointControl:
         return float(result["took_seconds"])
 
     async def begin_drain(self, name: str, seconds: float) -> None:
+        """Makes lookups miss until ``end_drain`` with this name, for at most ``seconds``."""
         await self._call("begin_drain", name=name, seconds=seconds)
 
     async def wait_drained(self) -> None:
+        """Waits up to ``DRAIN_SECONDS`` for the loads of answered lookups to end. Unfinished loads are no error."""
         await self._call("wait_drained", _wait_seconds=DRAIN_SECONDS)
 
     async def end_drain(self, name: str) -> None:
         await self._call("end_drain", name=name)
 
     async def set_recomputing(self, pids: list[int]) -> None:
+        """Tells the endpoint which client processes survive a failed load, so that their loads need not wait."""
         await self._call("set_recomputing", pids=pids)
 
     async def drain_until_ended(self, pid: int) -> None:
-        """The whole drain of an endpoint of 0.3.0. It lasts while this process runs, for 10 s at most."""
+        """Drains an endpoint of 0.3.0 with one command. The drain lasts while ``pid`` runs, for 10 s at most."""
         await self._call("drain", _wait_seconds=DRAIN_SECONDS, pid=pid)
 
     async def quarantine(self, *, on: bool) -> None:
@@ -253,9 +277,11 @@ class EndpointControl:
         await self._call("quarantine", _wait_seconds=DRAIN_SECONDS, on=on)
 
     async def forget_keys(self) -> None:
+        """Tells the endpoint, before a purge, to let no provider replay a present key later."""
         await self._call("forget_keys")
 
     async def unmount(self, rank: int) -> bool:
+        """Has the segment of a lost provider dropped. Returns false if the endpoint left the segment alone."""
         result = await self._call("unmount", rank=rank)
         return bool(result["unmounted"])
 
@@ -263,28 +289,41 @@ class EndpointControl:
         await self._call("start_relays")
 
     async def preconnect(self, peer: str) -> None:
+        """Has the endpoint open idle connections to the peer that is about to become master."""
         await self._call("preconnect", peer=peer)
 
     async def delay_replication(self) -> None:
+        """Has the endpoint withhold the providers' replies to REPLICATE until the next hold, for a second at most."""
         await self._call("delay_replication")
 
     async def hold(self, seconds: float, meta_pid: int | None = None) -> None:
+        """Has the endpoint hold new calls for at most ``seconds``, and waits for the calls under way.
+
+        ``meta_pid`` is the likely process of the next MetaService.
+        """
         await self._call("hold", seconds=seconds, meta_pid=meta_pid)
 
     async def wait_gone(self) -> None:
+        """Waits, during a hold, until the MetaService has ended."""
         await self._call("wait_gone")
 
     async def wait_registered(self) -> None:
+        """Waits, during a hold, until this node's providers have registered with the new MetaService."""
         await self._call("wait_registered")
 
     async def release(self, *, serve: bool) -> None:
+        """Ends the hold. With ``serve``, the held calls go to the new MetaService if all providers have registered."""
         await self._call("release", serve=serve)
 
     async def admit(self, who: str) -> None:
+        """Sets which clients the endpoint admits: "survivors" or "all"."""
         await self._call("admit", who=who)
 
     async def cut(self) -> int:
-        """Has every client connect and report its role again. Returns how many links."""
+        """Has every client connect and report its role again, and returns the number of links.
+
+        Also closes admission to new clients. A follower's endpoint refuses.
+        """
         return int((await self._call("cut"))["cut"])
 
     async def drop_peer(self, name: str) -> int:
@@ -300,8 +339,11 @@ class EndpointControl:
             self._disconnect()
 
     async def _call(self, command: str, *, _wait_seconds: float = 0.0, **arguments: Any) -> dict[str, Any]:
-        # One request at a time, so the next line is its answer. ``_wait_seconds`` is not sent: it extends the timeout
-        # by the time that the command itself may take.
+        """Sends a command and returns its result. Raises ``EndpointError`` for a refusal or a missing answer.
+
+        ``_wait_seconds`` is not sent: it extends the timeout by the time that the command itself may take.
+        """
+        # One request at a time, so the next line is its answer.
         async with self._lock:
             self._last_id += 1
             request = {"id": self._last_id, "command": command, **arguments}
@@ -332,6 +374,10 @@ class EndpointControl:
         )
 
     async def _exchange(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Sends the request, connecting if necessary, and returns the decoded answer.
+
+        Raises ``OSError``, or ``ValueError`` for a line that is no answer to this request.
+        """
         if self._streams is not None and (self._streams[0].at_eof() or self._streams[1].is_closing()):
             self._disconnect()  # the endpoint was restarted, or has closed the idle connection
         if self._streams is None:

@@ -13,27 +13,29 @@ import sys
 
 import uvloop
 
-from kvtierd.base.tasks import Background
+from kvtierd.base.tasks import BackgroundTasks
 from kvtierd.endpoint.gate.wiring import RemoteGate
-from kvtierd.endpoint.peer_relay import PeerRelay, RelayTimes
-from kvtierd.endpoint.peers.certificates import Certificates
+from kvtierd.endpoint.inbound.peer_relay import PeerRelay, RelayTimes
+from kvtierd.endpoint.peers.certificates import HopTlsContexts
 from kvtierd.endpoint.peers.channel import CHANNEL_VERSION, Message, RelayChannel
-from kvtierd.endpoint.relay.garbage import collect_regularly
+from kvtierd.endpoint.relay.garbage import collect_garbage_regularly
 from kvtierd.endpoint.targets import HopTlsFiles
 
 _PR_SET_PDEATHSIG = 1
 
 
 async def _serve() -> None:
+    """Executes the endpoint's messages from standard input, and exits the process when the endpoint is lost."""
     relay: PeerRelay
     gate = RemoteGate(on_lost=lambda: os._exit(1))
-    background = Background()
+    background = BackgroundTasks()
 
-    def receive(message: Message) -> None:
+    def handle_message(message: Message) -> None:
+        """Creates the relay, updates the gate's flags or sends a report; other messages go to the relay."""
         nonlocal relay
         match message:
             case ["configure", times, tls, gate_socket]:
-                certificates = None if tls is None else Certificates(HopTlsFiles(**tls))
+                certificates = None if tls is None else HopTlsContexts(HopTlsFiles(**tls))
                 relay = PeerRelay(RelayTimes(*times), certificates, channel.send, gate)
                 background.start("connecting to the gate", gate.connect(gate_socket))
             case ["gate", on]:
@@ -46,20 +48,21 @@ async def _serve() -> None:
             case _:
                 relay.receive(message)
 
-    def receive_or_exit(message: Message) -> None:
+    def handle_message_or_exit(message: Message) -> None:
         try:
-            receive(message)
+            handle_message(message)
         except Exception:  # the next report would acknowledge it
             logging.getLogger(__name__).exception("cannot carry out %s", message[0])
             os._exit(1)
 
-    channel = RelayChannel(socket.socket(fileno=os.dup(0)), receive_or_exit, lambda: os._exit(0))
+    channel = RelayChannel(socket.socket(fileno=os.dup(0)), handle_message_or_exit, lambda: os._exit(0))
     gc.freeze()
-    collect_regularly()
+    collect_garbage_regularly()
     await asyncio.Event().wait()
 
 
 def main() -> None:
+    """Runs a relay that ignores SIGTERM and SIGINT and dies with its parent. Exits for another channel version."""
     if sys.argv[1:] != [str(CHANNEL_VERSION)]:
         sys.exit("this relay process belongs to another version of kvtierd: restart the endpoint")
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # also ends a frozen process

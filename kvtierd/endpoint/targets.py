@@ -11,7 +11,7 @@ NO_HANDSHAKE = "does not answer a handshake"
 
 
 def config_error(message: str, *, hint: str = "") -> EndpointError:
-    """An error about the configuration, code ``endpoint.config``."""
+    """Returns an error about the configuration, with the code ``endpoint.config``."""
     return EndpointError(message, hint=hint, code="endpoint.config")
 
 
@@ -24,7 +24,10 @@ class Address:
 
     @classmethod
     def parse(cls, text: object, where: str = "address") -> Address:
-        """From ``"host:port"`` or ``"[v6]:port"``. Raises ``EndpointError``."""
+        """Parses ``"host:port"`` or ``"[v6]:port"``. Of the host, only the length is checked.
+
+        Raises ``EndpointError``, whose message begins with ``where``.
+        """
         if isinstance(text, str):
             host, colon, port = text.rpartition(":")
             host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
@@ -40,15 +43,15 @@ class Address:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Target:
+class DirectTarget:
     """A MetaService that is reached without a hop: its own port and its config-store port."""
 
     meta: Address
     config_store: Address
 
     @classmethod
-    def parse(cls, value: object, where: str = "target") -> Target:
-        """From ``{"meta": "host:port", "config_store": "host:port"}``. Raises ``EndpointError``."""
+    def parse(cls, value: object, where: str = "target") -> DirectTarget:
+        """Parses ``{"meta": "host:port", "config_store": "host:port"}``. Raises ``EndpointError``."""
         if not isinstance(value, dict) or set(value) != {"meta", "config_store"}:
             raise config_error(
                 f'{where}: expected {{"meta": "host:port", "config_store": "host:port"}}, got {value!r}'
@@ -59,7 +62,7 @@ class Target:
         )
 
     def as_dict(self) -> dict[str, str]:
-        """The form that ``parse`` reads."""
+        """Returns the form that ``parse`` reads."""
         return {"meta": str(self.meta), "config_store": str(self.config_store)}
 
     def __str__(self) -> str:
@@ -73,27 +76,27 @@ class PeerTarget:
     peer: str
 
     def as_dict(self) -> dict[str, str]:
-        """The form that ``parse_target`` reads."""
+        """Returns the form that ``parse_target`` reads."""
         return {"peer": self.peer}
 
     def __str__(self) -> str:
         return f"the endpoint of {self.peer}"
 
 
-AnyTarget = Target | PeerTarget
+AnyTarget = DirectTarget | PeerTarget
 
 
 def parse_target(value: object, where: str = "target") -> AnyTarget | None:
-    """From ``Target``'s form, ``{"peer": "name"}``, or ``None``: no master at present. Raises ``EndpointError``."""
+    """Parses two addresses, ``{"peer": "name"}``, or ``None`` for no master. Raises ``EndpointError``."""
     if value is None:
         return None
     if isinstance(value, dict) and set(value) == {"peer"} and isinstance(value["peer"], str):
         return PeerTarget(value["peer"])
-    return Target.parse(value, where)
+    return DirectTarget.parse(value, where)
 
 
 def target_dict(target: AnyTarget | None) -> dict[str, str] | None:
-    """The form that ``parse_target`` reads."""
+    """Returns the form that ``parse_target`` reads; ``None`` for no target."""
     return None if target is None else target.as_dict()
 
 
@@ -105,18 +108,18 @@ class Peer:
     address: Address
 
     def as_dict(self) -> dict[str, str]:
-        """The form in the configuration."""
+        """Returns the peer's entry in the configuration file."""
         return {"name": self.name, "address": str(self.address)}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HopTlsFiles:
-    """PEM files, by absolute path: the authority, this node's certificate (and chain), its key."""
+    """PEM files, by absolute path: the authority, this node's certificate (and chain), its private key."""
 
     ca: str
     cert: str
     key: str
 
     def as_dict(self) -> dict[str, str]:
-        """The form in the configuration."""
+        """Returns the paths as the configuration file has them."""
         return dataclasses.asdict(self)

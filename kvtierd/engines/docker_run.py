@@ -26,24 +26,24 @@ from kvtierd.errors import HostError
 from kvtierd.host.docker_client import CHANGE_SECONDS, OWNER_LABEL, ContainerState, DockerClient
 
 EXIT_TRY_AGAIN = 69
-# ``plan.units.FATAL_EXITS`` and ``units.diagnosis`` hold this number too.
+# ``plan.units.FATAL_EXITS`` and ``units.crash.diagnosis`` hold this number too.
 EXIT_FATAL = 78  # trying again cannot help
 EXIT_NOT_STARTED = 125
 EXIT_KILLED = 128 + signal.SIGKILL
-AGAIN_SECONDS = 1
+RETRY_SECONDS = 1
 POLL_SECONDS = 0.2
-_FATAL = frozenset({"docker.no-client", "docker.denied", "docker.no-image", "docker.no-mount"})
+_FATAL_ERROR_CODES = frozenset({"docker.no-client", "docker.denied", "docker.no-image", "docker.no-mount"})
 _NO_INIT = re.compile(r"docker-init|catatonit|container-init")
 
 
 def main() -> int:
-    """Runs the container and returns its exit status."""
+    """Runs the container and returns its exit status; ``EXIT_FATAL`` or ``EXIT_TRY_AGAIN`` if docker fails."""
     options = _parse_options()
     try:
-        return _Run(options).run()
+        return _ContainerRun(options).run()
     except HostError as error:
-        _report(f"{error.message}. {error.hint}".rstrip(". "))
-        return EXIT_FATAL if error.stable_code in _FATAL else EXIT_TRY_AGAIN
+        _print_error(f"{error.message}. {error.hint}".rstrip(". "))
+        return EXIT_FATAL if error.stable_code in _FATAL_ERROR_CODES else EXIT_TRY_AGAIN
     finally:
         signal.signal(signal.SIGALRM, signal.SIG_IGN)  # a late alarm must not replace the exit status
 
@@ -65,38 +65,43 @@ def _parse_options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-class _Run:
+class _ContainerRun:
     """One container, from its creation to its removal."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
         self._docker = DockerClient(options.docker)
-        # The signal handler ``_stop`` reads ``_id``, and may run between any two statements.
+        # The signal handler ``_on_stop_signal`` reads ``_id``, and may run between any two statements.
         self._id = ""
         # The container's main process on the host; 0 until it has been seen.
         self._pid = 0
         self._stop_requested = False
-        self._stopping: subprocess.Popen[bytes] | None = None
+        self._stop_process: subprocess.Popen[bytes] | None = None
 
     def run(self) -> int:
+        """Installs the signal handlers, runs the container to its end, and returns its exit status.
+
+        A leftover container is removed first. If docker has no init program, the run is repeated without ``--init``.
+        """
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGALRM):
-            signal.signal(number, self._stop)
-        # The deadline and the repetition in ``_stop`` share the one alarm timer. 0 sets no deadline.
+            signal.signal(number, self._on_stop_signal)
+        # The deadline and the repetition in ``_on_stop_signal`` share the one alarm timer. 0 sets no deadline.
         signal.setitimer(signal.ITIMER_REAL, self._options.deadline_seconds or 0)
         self._remove_leftover()
-        arguments = self._arguments()
+        arguments = self._build_create_arguments()
         try:
-            return self._create_and_attend(arguments)
+            return self._create_and_run(arguments)
         except HostError as error:
             if "--init" not in arguments or not _NO_INIT.search(error.message):
                 raise
-            _warn(
+            _print_warning(
                 f"running without --init, so a program that is still starting may ignore a stop: {error.message}"
             )
             arguments.remove("--init")
-            return self._create_and_attend(arguments)
+            return self._create_and_run(arguments)
 
     def _remove_leftover(self) -> None:
+        """Removes an existing container of this name. Raises ``HostError`` if that is not this daemon's."""
         leftover = self._docker.container(self._options.name) if self._options.name else None
         if leftover is None:
             return
@@ -111,38 +116,46 @@ class _Run:
             )
         self._docker.remove(leftover.id)
 
-    def _arguments(self) -> list[str]:
-        """Returns the arguments of ``docker create``."""
+    def _build_create_arguments(self) -> list[str]:
+        """Returns the arguments of ``docker create``. It may inspect the image, and run it to find its preload.
+
+        Missing ``--if-present`` mounts are dropped. With ``--owner``, the owner's label is added, mounts are made
+        strict, and search paths get the image's directories.
+        """
         words: list[str] = self._options.arguments[self._options.arguments.index("run") + 1 :]
-        words = _without_missing(words, self._options.if_present)
+        words = _drop_missing_mounts(words, self._options.if_present)
         if self._options.owner is None:
             return words
         options = words[: words.index("--")]
         (image, *command) = words[words.index("--") + 1 :]
         _, image_env = self._docker.image(image)
-        options = [_joined(word, image_env) for word in make_mounts_strict(options)]
+        options = [_with_image_search_path(word, image_env) for word in make_mounts_strict(options)]
         shell = self._options.preload_of
         if shell and (libraries := find_shell_preload(self._docker, image, shell)):
             options = [f"--env=LD_PRELOAD={libraries}", *options]
         return [f"--label={OWNER_LABEL}={self._options.owner}", *options, image, *command]
 
-    def _create_and_attend(self, arguments: list[str]) -> int:
+    def _create_and_run(self, arguments: list[str]) -> int:
+        """Creates, runs and removes the container, and returns its exit status.
+
+        If a stop signal came before the start, the container never runs and the status is that of SIGTERM.
+        """
         created = self._docker.call("create", *arguments, seconds=CHANGE_SECONDS)
         sys.stderr.write(created.stderr)
         self._id = created.stdout.strip()
         try:
             # A stop that came before ``_id`` was set has reached no container, so this one is not started.
-            return 128 + signal.SIGTERM if self._stop_requested else self._attend()
+            return 128 + signal.SIGTERM if self._stop_requested else self._start_and_wait()
         finally:
             container_id = self._id
             self._id = ""  # from now on a signal starts no docker stop
             with contextlib.suppress(HostError):  # it does not run, and the next start removes it
                 self._docker.remove(container_id)
 
-    def _attend(self) -> int:
-        """Starts the container and passes its output on until it has ended."""
-        client = self._spawn("start", "--attach", self._id)
-        # With the pid, ``_inspect_patiently`` can tell whether the container lives while docker's daemon is away.
+    def _start_and_wait(self) -> int:
+        """Starts the container, passes its output on until it has ended, and returns its exit status."""
+        client = self._spawn_docker("start", "--attach", self._id)
+        # With the pid, ``_inspect_with_retries`` can tell whether the container lives while docker's daemon is away.
         while not self._pid and client.poll() is None:
             time.sleep(POLL_SECONDS)
             with contextlib.suppress(HostError):
@@ -150,46 +163,52 @@ class _Run:
         while True:
             code = client.wait()
             detached_at = time.time()
-            state = self._inspect_patiently()
+            state = self._inspect_with_retries()
             if state is None:
                 # The container is gone. Popen gives signal N as -N, and an exit status gives it as 128 + N.
                 return code if code >= 0 else 128 - code
             if not state.pid:
-                return _exit_status(state)
-            _warn("docker's client has ended and the container still runs; attaching again")
-            time.sleep(AGAIN_SECONDS)
-            self._spawn("logs", f"--since={detached_at:.6f}", self._id).wait()
-            client = self._spawn("attach", "--no-stdin", "--sig-proxy=false", self._id)
+                return _report_exit(state)
+            _print_warning("docker's client has ended and the container still runs; attaching again")
+            time.sleep(RETRY_SECONDS)
+            self._spawn_docker("logs", f"--since={detached_at:.6f}", self._id).wait()
+            client = self._spawn_docker("attach", "--no-stdin", "--sig-proxy=false", self._id)
 
     def _inspect(self) -> ContainerState | None:
+        """Returns the container's state, or ``None`` if the container is gone, and remembers its pid."""
         state = self._docker.container(self._id)
         self._pid = self._pid or (state.pid if state else 0)
         return state
 
-    def _inspect_patiently(self) -> ContainerState | None:
-        """Waits for docker's daemon as long as the container's process may live."""
+    def _inspect_with_retries(self) -> ContainerState | None:
+        """Returns the container's state, waiting for docker's daemon as long as the container's process may live.
+
+        Returns ``None`` if the container is gone. Raises ``HostError`` if docker fails and the process has ended.
+        """
         while True:
             try:
                 return self._inspect()
             except HostError:
                 if self._pid and not is_running(self._pid):
                     raise
-            time.sleep(AGAIN_SECONDS)
+            time.sleep(RETRY_SECONDS)
 
-    def _stop(self, _number: int, _frame: FrameType | None) -> None:
-        """Asks docker to stop the container.
+    def _on_stop_signal(self, _number: int, _frame: FrameType | None) -> None:
+        """Asks docker to stop the container, and sets an alarm that calls this handler again.
 
-        It is repeated, since a stop does nothing before the container runs or while docker's daemon is away.
+        A stop does nothing before the container runs or while docker's daemon is away.
         """
         self._stop_requested = True
         # Do not repeat a pending stop: many programs exit uncleanly on a second SIGTERM.
-        if self._id and (self._stopping is None or self._stopping.poll() is not None):
+        if self._id and (self._stop_process is None or self._stop_process.poll() is not None):
             # -t is the one spelling that every docker takes: 28.0 renamed the long option.
             seconds = str(int(self._options.stop_seconds))
-            self._stopping = self._spawn("stop", "-t", seconds, self._id, output=subprocess.DEVNULL)
-        signal.alarm(AGAIN_SECONDS)
+            self._stop_process = self._spawn_docker(
+                "stop", "-t", seconds, self._id, output=subprocess.DEVNULL
+            )
+        signal.alarm(RETRY_SECONDS)
 
-    def _spawn(self, *arguments: str, output: int | None = None) -> subprocess.Popen[bytes]:
+    def _spawn_docker(self, *arguments: str, output: int | None = None) -> subprocess.Popen[bytes]:
         # A session of its own: our signals must not reach docker's client, which would pass them on and stop waiting.
         return subprocess.Popen(
             [self._docker.program, *arguments],
@@ -201,7 +220,7 @@ class _Run:
 
 
 def find_shell_preload(docker: DockerClient, image: str, shell: str) -> str:
-    """Finds the libraries that the image preloads for shells; "" if there are none.
+    """Runs the image's shell in a container and returns its ``LD_PRELOAD``; "" if it preloads nothing.
 
     The images of vLLM Ascend preload jemalloc in .bashrc, which only an interactive shell reads.
     """
@@ -214,24 +233,27 @@ def find_shell_preload(docker: DockerClient, image: str, shell: str) -> str:
     return libraries if ".so" in libraries else ""
 
 
-def _exit_status(state: ContainerState) -> int:
-    """Returns the exit status of a container that has ended, and prints any cause that its own output cannot show."""
+def _report_exit(state: ContainerState) -> int:
+    """Returns the exit status of a container that has ended, and prints any cause that its own output cannot show.
+
+    Raises ``HostError`` if docker has no init program. A container that never ran does not give 0.
+    """
     if _NO_INIT.search(state.error):
-        # ``_Run.run`` recognises this message, and tries again without --init.
+        # ``_ContainerRun.run`` recognises this message, and tries again without --init.
         raise HostError(state.error)
     if state.error:
-        _report(f"the container cannot start: {state.error}")
+        _print_error(f"the container cannot start: {state.error}")
     elif state.out_of_memory and state.exit_code:
-        _report(
+        _print_error(
             "the container ran out of memory, and the kernel sent SIGKILL; see memory_max and the host's memory"
         )
     elif state.exit_code == EXIT_KILLED:
-        _report("the container was killed by SIGKILL")
+        _print_error("the container was killed by SIGKILL")
     return state.exit_code or (0 if state.status in {"exited", "stopped", "removing"} else EXIT_NOT_STARTED)
 
 
-def _without_missing(arguments: list[str], paths: list[str]) -> list[str]:
-    """Drops the first ``-v`` of each path that the host lacks."""
+def _drop_missing_mounts(arguments: list[str], paths: list[str]) -> list[str]:
+    """Returns the arguments without the first ``-v`` of each path that the host lacks, and prints a note."""
     remaining = list(arguments)
     for path in paths:
         try:
@@ -250,7 +272,10 @@ def _without_missing(arguments: list[str], paths: list[str]) -> list[str]:
 
 
 def make_mounts_strict(options: list[str]) -> list[str]:
-    """Each ``-v`` of a host's path as ``--mount``, with which docker refuses a missing source instead of creating it."""
+    """Returns the options with each ``-v`` of a host's path rewritten as ``--mount``.
+
+    Docker then refuses a missing source instead of creating it. A ``-v`` with any mode but ``ro`` stays unchanged.
+    """
     result = list(options)
     for at, word in enumerate(options[:-1]):
         if word not in {"-v", "--volume"}:
@@ -263,19 +288,22 @@ def make_mounts_strict(options: list[str]) -> list[str]:
         if read_only:
             fields.append("readonly")
         # Two words replace two, so the positions in ``options`` stay valid for ``result``.
-        result[at : at + 2] = ["--mount", ",".join(map(_csv_field, fields))]
+        result[at : at + 2] = ["--mount", ",".join(map(_quote_csv_field, fields))]
     return result
 
 
-def _csv_field(text: str) -> str:
+def _quote_csv_field(text: str) -> str:
     """Quotes a field of ``--mount``, whose value docker reads as CSV."""
     if "," in text or '"' in text:
         return '"' + text.replace('"', '""') + '"'
     return text
 
 
-def _joined(option: str, image_env: Mapping[str, str]) -> str:
-    """Appends the image's directories to the value of an ``--env=NAME=VALUE`` that sets a search path."""
+def _with_image_search_path(option: str, image_env: Mapping[str, str]) -> str:
+    """Appends the image's directories to the value of an ``--env=NAME=VALUE`` that sets a search path.
+
+    Empty and repeated directories are dropped. Any other option is returned unchanged.
+    """
     match = re.fullmatch(r"--env=(PATH|LD_LIBRARY_PATH|PYTHONPATH)=(.*)", option)
     if match is None:
         return option
@@ -284,12 +312,12 @@ def _joined(option: str, image_env: Mapping[str, str]) -> str:
     return f"--env={match[1]}={':'.join(dict.fromkeys(filter(None, entries)))}"
 
 
-def _report(text: str) -> None:
+def _print_error(text: str) -> None:
     """Prints an error in the form in which the supervisor recognises the cause of a failure."""
     print(f"kvtierd docker: {text}", file=sys.stderr)
 
 
-def _warn(text: str) -> None:
+def _print_warning(text: str) -> None:
     print(f"kvtierd: WARNING: {text}", file=sys.stderr)
 
 

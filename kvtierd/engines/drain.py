@@ -1,7 +1,7 @@
 """Waits until an engine has no requests, up to a deadline, and reports how many are left.
 
 kvtierd is not in the request path, so it cannot reject requests: the engine must be taken out of the gateway
-(``node.gateway`` does that) or load balancer first.
+(``gateway.membership`` does that) or load balancer first.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable
 
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.plan.engine import EngineObservation
 
 DRAIN_SECONDS = 30.0  # before a restart or a stop
@@ -22,22 +22,23 @@ Observe = Callable[[], Awaitable[EngineObservation | None]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Drained:
+class DrainResult:
     """How a drain ended. ``left`` requests were still there; ``None`` when the engine does not say."""
 
     seconds: float
     left: int | None
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the drain cut off no request, as far as the engine's metrics tell."""
         return self.left == 0
 
     def describe(self) -> str:
+        """Returns a phrase with the drain's duration and any requests that the stop cuts off."""
         if self.left is None:
             return f"it does not say how many requests it has; waited {self.seconds:.1f} s"
         if self.left:
-            return f"after {self.seconds:.0f} s the stop cuts off {counted(self.left, 'request')} that had not finished"
+            return f"after {self.seconds:.0f} s the stop cuts off {pluralize(self.left, 'request')} that had not finished"
         return f"drained in {self.seconds:.1f} s"
 
 
@@ -47,8 +48,8 @@ async def drain(
     deadline_seconds: float,
     clock: Callable[[], float] = monotonic_seconds,
     ended: Callable[[], bool] = lambda: False,
-) -> Drained:
-    """Waits until the engine has been without requests for a moment, and nothing has moved in it.
+) -> DrainResult:
+    """Waits until the engine has had no requests and no progress for ``QUIET_SECONDS``, or until the deadline.
 
     Args:
         observe: one fresh observation of the engine, ``None`` when it does not answer.
@@ -73,7 +74,7 @@ async def drain(
             quiet_since = None if left else quiet_since
             progress = sample.progress
         if quiet_since is not None and now - quiet_since >= QUIET_SECONDS:
-            return Drained(now - started, 0)
+            return DrainResult(now - started, 0)
         if now - started >= deadline_seconds or ended():
-            return Drained(now - started, left)
+            return DrainResult(now - started, left)
         await asyncio.sleep(POLL_SECONDS)

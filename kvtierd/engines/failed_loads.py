@@ -37,12 +37,15 @@ class UnconfirmedReports(NamedTuple):
 
 
 @dataclasses.dataclass(slots=True)
-class _Source:
+class _SourceCount:
+    """The failed loads that one rank, or the scheduler, has reported."""
+
     loads: int = 0
     last_id: str | None = None
     lines_of_last: int = 0
 
-    def take(self, report: EngineObservation) -> None:
+    def add_report(self, report: EngineObservation) -> None:
+        """Adds the report's failed loads, unless the report is a further line about the previous load."""
         is_same = report.failed_load_id is not None and report.failed_load_id == self.last_id
         if is_same and self.lines_of_last != report.failed_load_lines:
             self.lines_of_last += 1
@@ -53,20 +56,23 @@ class _Source:
 
 
 @dataclasses.dataclass(slots=True)
-class _Output:
+class _RunReports:
+    """The reports of failed loads in the log of one run."""
+
     instance: str
     counted: list[int] = dataclasses.field(default_factory=list)  # checksums of lines, oldest first
     counted_earlier: collections.Counter[int] = dataclasses.field(default_factory=collections.Counter)
-    sources: dict[str | None, _Source] = dataclasses.field(default_factory=dict)
+    sources: dict[str | None, _SourceCount] = dataclasses.field(default_factory=dict)
     ids: list[str] = dataclasses.field(default_factory=list)  # of loads without a source, oldest first
     deferred: list[tuple[float, int]] = dataclasses.field(default_factory=list)  # time and new loads
     last_seconds: float = 0.0
     scheduler_seconds: float = -math.inf  # of its last line that was counted
 
-    def loads(self) -> int:
+    def highest_source_count(self) -> int:
         return max((source.loads for source in self.sources.values()), default=0)
 
     def count_new_loads(self, report: EngineObservation, now_seconds: float) -> int:
+        """Records a report, and returns how many of its failed loads had not been reported before."""
         if report.failed_load_source is None and report.failed_load_id is not None:
             if report.failed_load_id in self.ids:
                 return 0
@@ -82,9 +88,9 @@ class _Output:
             if several_ranks_failed and now_seconds < self.scheduler_seconds + REPEAT_SECONDS:
                 return 0
             self.scheduler_seconds = now_seconds
-        before = self.loads()
-        self.sources.setdefault(report.failed_load_source, _Source()).take(report)
-        return self.loads() - before
+        before = self.highest_source_count()
+        self.sources.setdefault(report.failed_load_source, _SourceCount()).add_report(report)
+        return self.highest_source_count() - before
 
 
 class FailedLoads:
@@ -96,14 +102,17 @@ class FailedLoads:
 
     def __init__(self, reread_lines: int) -> None:
         self._reread_lines = reread_lines
-        self._outputs: dict[str, _Output] = {}
+        self._outputs: dict[str, _RunReports] = {}
         self._failed_runs: set[tuple[str, str]] = set()
         self.unconfirmed: dict[str, UnconfirmedReports] = {}
 
-    def count(
+    def record_genuine(
         self, unit: str, instance: str, line: str, report: EngineObservation, now_seconds: float
     ) -> int:
-        """Takes a genuine report of failed loads, and returns how many of them are new."""
+        """Records a genuine report of failed loads, and returns how many of the loads are new.
+
+        Marks the run as failed and drops the unit's unconfirmed reports, unless the last daemon has read the line.
+        """
         output = self._register_line(unit, instance, line)
         if output is None:
             return 0
@@ -113,19 +122,22 @@ class FailedLoads:
     def defer(
         self, unit: str, instance: str, line: str, report: EngineObservation, now_seconds: float
     ) -> None:
-        """Takes a report that counts only after ``confirm``."""
+        """Records a report as unconfirmed. Its loads count only after ``confirm``."""
         if output := self._register_line(unit, instance, line):
             output.deferred.append((now_seconds, output.count_new_loads(report, now_seconds)))
             del output.deferred[:-MAX_DEFERRED]
             self._record_unconfirmed(unit, instance, now_seconds, may_be_real=True)
 
     def reject(self, unit: str, instance: str, line: str, now_seconds: float) -> None:
-        """Takes a report that never counts, since the engine's logger has not begun a message with it."""
+        """Records an unconfirmed report that never counts, since the engine's logger has not begun a message with it."""
         if self._register_line(unit, instance, line):
             self._record_unconfirmed(unit, instance, now_seconds, may_be_real=False)
 
     def confirm(self, unit: str, sign_seconds: float) -> int:
-        """Accepts the deferred reports near the time of a sign outside the log, and returns their new loads."""
+        """Accepts the deferred reports near the time of a sign outside the log, and returns their new loads.
+
+        If any report is accepted, the run is marked as failed and the unit's other unconfirmed reports are dropped.
+        """
         output = self._outputs.get(unit)
         if output is None:
             return 0
@@ -135,11 +147,11 @@ class FailedLoads:
             self._record_failure(unit, output.instance)
         return sum(confirmed)
 
-    def _register_line(self, unit: str, instance: str, line: str) -> _Output | None:
+    def _register_line(self, unit: str, instance: str, line: str) -> _RunReports | None:
         """Remembers the line and returns the state of its run; ``None`` if the last daemon has read the line."""
         output = self._outputs.get(unit)
         if output is None or output.instance != instance:
-            output = self._outputs[unit] = _Output(instance)
+            output = self._outputs[unit] = _RunReports(instance)
         checksum = zlib.crc32(line.encode(errors="replace"))
         if output.counted_earlier[checksum] > 0:
             output.counted_earlier[checksum] -= 1
@@ -150,10 +162,12 @@ class FailedLoads:
         return output
 
     def _record_failure(self, unit: str, instance: str) -> None:
+        """Marks the run as having a failed load, and drops the unit's unconfirmed reports."""
         self._failed_runs.add((unit, instance))
         self.unconfirmed.pop(unit, None)  # the remedy for this failure covers them
 
     def _record_unconfirmed(self, unit: str, instance: str, now_seconds: float, *, may_be_real: bool) -> None:
+        """Starts or extends the run's ``unconfirmed`` entry. Once true, ``may_be_real`` stays true in the entry."""
         earlier = self.unconfirmed.get(unit)
         first_seconds = now_seconds
         if earlier is not None and earlier.instance == instance:
@@ -162,15 +176,16 @@ class FailedLoads:
         self.unconfirmed[unit] = UnconfirmedReports(instance, first_seconds, now_seconds, may_be_real)
 
     def take_failed_runs(self) -> set[tuple[str, str]]:
-        """The unit and instance of each run that has logged a failed load since the last call."""
+        """Returns and forgets the unit and instance of each run that has logged a failed load since the last call."""
         runs = self._failed_runs
         self._failed_runs = set()
         return runs
 
-    def save(self) -> dict[str, tuple[str, list[int]]]:
-        """By unit, its instance and the checksums of the lines that were counted last."""
+    def export_state(self) -> dict[str, tuple[str, list[int]]]:
+        """Returns, by unit, the instance and the checksums of the lines that were counted last."""
         return {unit: (output.instance, list(output.counted)) for unit, output in self._outputs.items()}
 
     def restore(self, saved: Mapping[str, tuple[str, list[int]]]) -> None:
+        """Loads the previous daemon's ``export_state``, so that lines which are read again are not counted twice."""
         for unit, (instance, counted) in saved.items():
-            self._outputs[unit] = _Output(instance, list(counted), collections.Counter(counted))
+            self._outputs[unit] = _RunReports(instance, list(counted), collections.Counter(counted))

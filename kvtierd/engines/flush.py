@@ -13,7 +13,7 @@ IDLE_SECONDS = 3.0  # for the metrics to show a request that has arrived just be
 
 
 async def flush_caches(talk: EngineTalk, ask: Ask, observe: Observe) -> None:
-    """Flushes a drained engine.
+    """Empties the L1 and L2 of a drained engine through its HTTP API.
 
     A running request keeps its blocks, and vLLM then flushes nothing but still answers with status 200. So a flush
     counts only if the engine was idle from before it until after it.
@@ -23,23 +23,24 @@ async def flush_caches(talk: EngineTalk, ask: Ask, observe: Observe) -> None:
     """
     calls = next((talk.flush[tiers] for tiers in UPPER_TIERS if tiers in talk.flush), ())
     if not calls:
-        raise _not_flushed(talk.no_flush.get("L1", "it has no request for that"))
+        raise _not_flushed_error(talk.no_flush.get("L1", "it has no request for that"))
     before = await observe()
     if before is None or before.progress is None:
-        raise _not_flushed("its metrics do not show whether it is idle")
+        raise _not_flushed_error("its metrics do not show whether it is idle")
     if before.running or before.waiting or before.unfinished or before.l1_used_ratio:
-        raise _not_flushed("requests still use its blocks")
+        raise _not_flushed_error("requests still use its blocks")
     for call in calls:
         answer = await ask(call)
-        if _reports_failure(answer):
-            raise _not_flushed("it has refused")
+        if _is_failure_answer(answer):
+            raise _not_flushed_error("it has refused")
     drained = await drain(observe, deadline_seconds=IDLE_SECONDS)
     after = await observe()
-    if not drained.complete or after is None or after.progress != before.progress:
-        raise _not_flushed("it got requests meanwhile")
+    if not drained.is_complete or after is None or after.progress != before.progress:
+        raise _not_flushed_error("it got requests meanwhile")
 
 
-def _reports_failure(answer: bytes) -> bool:
+def _is_failure_answer(answer: bytes) -> bool:
+    """Returns whether the answer is a JSON object whose ``success`` is false."""
     try:
         content = json.loads(answer)
     except ValueError:
@@ -47,5 +48,5 @@ def _reports_failure(answer: bytes) -> bool:
     return isinstance(content, dict) and content.get("success") is False
 
 
-def _not_flushed(why: str) -> UnitError:
+def _not_flushed_error(why: str) -> UnitError:
     return UnitError("it cannot be flushed", why=why, code="engine.not-flushed")

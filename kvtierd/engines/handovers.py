@@ -34,7 +34,10 @@ class HandoverDetector:
         self._last_failure_seconds = 0.0
 
     def record_scrape(self, observation: EngineObservation, now_seconds: float) -> None:
-        """Takes an observation without kvtierd's probes, which need no handover."""
+        """Updates ``state`` from the first tokens and the failed handovers since the previous scrape.
+
+        The observation must be without kvtierd's probes, which need no handover.
+        """
         first_tokens = max((observation.ttft_buckets or {}).values(), default=0)
         # An abort is counted before the failure that it causes, so this difference never rises above its earlier value.
         failures = (observation.failed_handovers or 0) - (observation.aborted_requests or 0)
@@ -49,11 +52,13 @@ class HandoverDetector:
         self._first_tokens = first_tokens
 
     def _reset(self, state: HandoverState, failures: int) -> None:
+        """Sets ``state``, ends the series of failing scrapes, and takes ``failures`` as the new baseline."""
         self.state = state
         self._counted_failures = failures
         self._failing_scrapes = 0
 
     def _record_failure(self, failures: int, now_seconds: float) -> None:
+        """Counts a scrape with new failures, and sets ``state`` to "failing" once the failures have lasted."""
         if not self._failing_scrapes:
             self._first_failure_seconds = now_seconds
         self._counted_failures = failures
@@ -71,8 +76,8 @@ class HandoverWatch:
         self._node = node
         self._detectors: dict[tuple[str, str | None], HandoverDetector] = {}  # by unit and instance
 
-    def round(self) -> None:
-        """Forgets the runs that have ended."""
+    def run_round(self) -> None:
+        """Drops the detectors of runs that have ended, and clears their units' handover problem."""
         supervisor = self._node.supervisor
         for unit_id, instance in list(self._detectors):
             if supervisor.instance(unit_id) != instance:
@@ -80,6 +85,10 @@ class HandoverWatch:
                 supervisor.set_problem(unit_id, PROBLEM_SOURCE, None)
 
     def record_sample(self, unit_id: str, sample: TimedObservation) -> None:
+        """Passes a decode engine's scrape to its detector, and sets or clears the unit's problem on a change.
+
+        An error event is added when the handovers begin to fail.
+        """
         node = self._node
         if not self._is_decode_engine(unit_id):
             return

@@ -11,22 +11,22 @@ import dataclasses
 from collections.abc import Awaitable, Callable
 
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
+from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.drain import Observe, drain
-from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import HttpCall, UnitSpec
 
 CALL_SECONDS = 60.0  # an engine with many ranks joins the pool in this time, or something is wrong
 RETRY_SECONDS = 0.5
 MAX_REFUSALS = 5  # by an idle engine; more attempts would not help
-NOT_ALLOWED = frozenset({401, 403, 404, 405, 501})  # not worth retrying
+PERMANENT_STATUSES = frozenset({401, 403, 404, 405, 501})  # not worth retrying
 
 Ask = Callable[[HttpCall], Awaitable[bytes]]
 
 
-def calls_of(spec: UnitSpec, *, on: bool) -> tuple[HttpCall, ...]:
-    """The requests of the plan that attach or detach this engine's L3.
+def l3_switch_calls(spec: UnitSpec, *, on: bool) -> tuple[HttpCall, ...]:
+    """Returns the planned HTTP calls that attach (``on``) or detach this engine's L3.
 
     Raises:
         UnitError: ``unit.not-engine``; or ``engine.l3-fixed`` with the reason why this engine cannot.
@@ -48,18 +48,19 @@ def calls_of(spec: UnitSpec, *, on: bool) -> tuple[HttpCall, ...]:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Switched:
+class L3SwitchResult:
     """The total time of a switch, and how often the engine refused before it succeeded."""
 
     seconds: float
     refusals: int
 
     def describe(self) -> str:
-        again = f", after {counted(self.refusals, 'refusal')} because of requests" if self.refusals else ""
+        """Returns a phrase such as "in 2.5 s, after 1 refusal because of requests"."""
+        again = f", after {pluralize(self.refusals, 'refusal')} because of requests" if self.refusals else ""
         return f"in {self.seconds:.1f} s{again}"
 
 
-async def switch(
+async def send_switch_calls(
     unit_id: str,
     calls: tuple[HttpCall, ...],
     ask: Ask,
@@ -67,8 +68,8 @@ async def switch(
     *,
     deadline_seconds: float,
     clock: Callable[[], float] = monotonic_seconds,
-) -> Switched:
-    """Makes the calls, each when the engine is ready for it.
+) -> L3SwitchResult:
+    """Sends the calls in order, waiting for an idle engine where a call needs that, and retrying refusals.
 
     Args:
         unit_id: For messages.
@@ -80,7 +81,7 @@ async def switch(
 
     Raises:
         UnitError: ``engine.busy``: it never was without requests. ``engine.refused``, ``engine.no-answer`` and the
-            others of :func:`kvtierd.engines.talk.ask`. Earlier calls are not undone.
+            others of ``call_engine``. Earlier calls are not undone.
     """
     started = clock()
     # Counted over all calls, like the deadline.
@@ -93,7 +94,7 @@ async def switch(
                 if drained.left:
                     raise UnitError(
                         f"{unit_id} was not without requests for {deadline_seconds:.0f} s",
-                        why=f"it still has {counted(drained.left, 'request')}, and it does this between requests only",
+                        why=f"it still has {pluralize(drained.left, 'request')}, and it does this between requests only",
                         hint="take it out of your balancer first, or wait longer: --wait",
                         code="engine.busy",
                     )
@@ -105,7 +106,7 @@ async def switch(
                 # Longer each time, so as not to keep step with a health check, which is a request too.
                 pause_seconds = RETRY_SECONDS * refusals
                 over = clock() - started + pause_seconds > deadline_seconds
-                if error.status in NOT_ALLOWED or over or refusals >= MAX_REFUSALS:
+                if error.status in PERMANENT_STATUSES or over or refusals >= MAX_REFUSALS:
                     raise
             await asyncio.sleep(pause_seconds)
-    return Switched(clock() - started, refusals)
+    return L3SwitchResult(clock() - started, refusals)

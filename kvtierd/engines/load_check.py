@@ -18,11 +18,11 @@ from urllib.parse import urlsplit
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
-from kvtierd.engines.part_runs import Others
+from kvtierd.engines.part_runs import PartRunsByNode
 from kvtierd.errors import UnitError
-from kvtierd.node.identities import Fingerprints, Identities, UnprovenLoad, paths_of
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
+from kvtierd.node.stores.identities import Fingerprints, IdentityStore, UnprovenLoad, format_identity_paths
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.unit_state import UnitState
 
@@ -50,9 +50,12 @@ class _WatchedStart:
 
 
 class LoadCheck:
-    """Before each start, ``finish_last_run`` and then ``begin`` are called."""
+    """Checks that the files of an engine's weights do not change while the engine loads them.
 
-    def __init__(self, node: Node, identities: Identities, report_wrong_blocks: ReportWrongBlocks) -> None:
+    Before each start, ``finish_last_run`` and then ``begin`` are called.
+    """
+
+    def __init__(self, node: Node, identities: IdentityStore, report_wrong_blocks: ReportWrongBlocks) -> None:
         self._node = node
         self._identities = identities
         self._report_wrong_blocks = report_wrong_blocks
@@ -61,11 +64,14 @@ class LoadCheck:
         self._changes: dict[str, list[str]] = collections.defaultdict(list)
 
     async def finish_last_run(self, unit: str) -> None:
-        """Concludes a run that ended before its proof. Raises ``UnitError`` if the files keep changing."""
-        if unit in self._identities.unproven:
+        """Ends the check of a run that exited before its proof, and reports if the run may have stored wrong blocks.
+
+        Raises ``UnitError`` if the files have changed during ``MAX_CHANGED_STARTS`` starts in a row.
+        """
+        if unit in self._identities.unproven_loads:
             await self._starts[unit].reading.close()
-        if unit in self._identities.unproven:  # the work that was just closed may have concluded it
-            await self._conclude(unit, last_chance=True)
+        if unit in self._identities.unproven_loads:  # the work that was just closed may have concluded it
+            await self._conclude_ended_run(unit, last_chance=True)
         if len(self._changes[unit]) >= MAX_CHANGED_STARTS:
             last_file = self._changes.pop(unit)[-1]
             raise UnitError(
@@ -75,8 +81,11 @@ class LoadCheck:
             )
 
     def begin(self, unit: str, load: UnprovenLoad, url: str | None) -> None:
-        """Watches the run that starts next. ``url`` is the only way to make it compute, if there is such."""
-        self._identities.unproven[unit] = load
+        """Records the load of the unit's next run as unproven, and starts polling ``url`` until its port opens.
+
+        ``url`` is the only way to make the engine compute. With ``None``, the engine counts as reachable at once.
+        """
+        self._identities.unproven_loads[unit] = load
         self._starts[unit] = start = _WatchedStart(
             read_at_seconds=monotonic_seconds() + LOADING_SECONDS,
             previous_instance=self._node.supervisor.instance(unit),
@@ -85,9 +94,14 @@ class LoadCheck:
         if url is not None:
             start.polling.start(_wait_for_port, start, url)
 
-    def why_not_ready(self, spec: UnitSpec, instance: str, other_parts: Others) -> str | None:
-        """The last readiness check. Call it only once the engine has generated a token, or need not."""
-        load = self._identities.unproven.get(spec.id)
+    def check_readiness(self, spec: UnitSpec, instance: str, other_parts: PartRunsByNode) -> str | None:
+        """Returns why the engine is not ready, or ``None``, and starts the final comparison once it has loaded.
+
+        An engine is ready once its load is proven. A follower part is ready unless a file has changed.
+
+        This is the last readiness check. Call it only once the engine has generated a token, or need not.
+        """
+        load = self._identities.unproven_loads.get(spec.id)
         if load is None:
             return None
         start = self._starts[spec.id]
@@ -98,96 +112,119 @@ class LoadCheck:
         has_loaded = is_this_run and (others_serve or not start.is_follower)
         if has_loaded and not load.changed and not start.ended:
             start.loaded = start.reachable = True
-            start.reading.start(self._compare, spec.id)
+            start.reading.start(self._compare_files, spec.id)
         if load.changed:
-            return _because(load.changed)
-        return None if start.is_follower else f"{paths_of(load.keys)} must be read once more"
+            return _describe_changed_weights(load.changed)
+        return None if start.is_follower else f"{format_identity_paths(load.keys)} must be read once more"
 
-    def round(self) -> None:
-        for unit, load in self._identities.unproven.items():
+    def run_round(self) -> None:
+        """Starts the due comparisons of unproven loads, and queues the restart of engines whose files changed.
+
+        For a run that has ended unproven, reports in the background if the run may have stored wrong blocks.
+        """
+        for unit, load in self._identities.unproven_loads.items():
             start = self._starts[unit]
             view = self._node.view(unit)
             due = monotonic_seconds() >= start.read_at_seconds
             if view is not None and view.pid is not None:
                 if load.changed:
-                    self._restart(unit, load.changed)
+                    self._queue_urgent_restart(unit, load.changed)
                 elif due:
-                    start.reading.start(self._compare, unit)
+                    start.reading.start(self._compare_files, unit)
             elif view is None or view.state is not UnitState.STARTING:  # else it is about to get a process
                 if not start.ended:
                     start.ended = True
                     start.read_at_seconds = 0.0
                     start.reading.cancel()
                 elif due:
-                    start.reading.start(self._conclude, unit, last_chance=False)
+                    start.reading.start(self._conclude_ended_run, unit, last_chance=False)
 
     def cancel(self) -> None:
         for start in self._starts.values():
             start.reading.cancel()
             start.polling.cancel()
 
-    def _restart(self, unit: str, changed: str) -> None:
+    def _queue_urgent_restart(self, unit: str, changed_file: str) -> None:
+        """Queues a restart because a file has changed, unless a restart is pending or the engine is stopping."""
         start = self._starts[unit]
         stops_anyway = self._node.units()[unit].state is UnitState.STOPPING
-        if not stops_anyway and (start.restart is None or not start.restart.pending):
-            # It may store KV under the keys of other weights, so no constraint holds this restart back.
-            restart = Restart(unit, "recovery", _because(changed), drain=False, urgent=True)
+        if not stops_anyway and (start.restart is None or not start.restart.is_pending):
+            # It may store KV under the keys of other weights, so no constraint defers this restart.
+            restart = Restart(
+                unit, "recovery", _describe_changed_weights(changed_file), drain=False, urgent=True
+            )
             start.restart = self._node.queue_restart(restart)
 
-    async def _compare(self, unit: str) -> None:
-        """Compares the files of a running engine."""
-        load = self._identities.unproven[unit]
+    async def _compare_files(self, unit: str) -> None:
+        """Reads a running engine's weights again, and stores which file has changed, if any.
+
+        If none has and the engine had finished loading, the load is proven and its check ends.
+        """
+        load = self._identities.unproven_loads[unit]
         supervisor = self._node.supervisor
         is_last = self._starts[unit].loaded  # now: a read that began during the load proves nothing
         if is_last and not self._starts[unit].is_follower:
-            supervisor.set_problem(unit, "loaded", f"reads {paths_of(load.keys)} once more")
+            supervisor.set_problem(unit, "loaded", f"reads {format_identity_paths(load.keys)} once more")
         try:
-            changed = await self._changed_file(unit)
+            changed = await self._find_changed_file(unit)
         finally:
             supervisor.set_problem(unit, "loaded", None)
         if changed:
-            self._identities.unproven[unit] = load.model_copy(update={"changed": changed})
+            self._identities.unproven_loads[unit] = load.model_copy(update={"changed": changed})
             self._identities.save()
             supervisor.wake()
         elif changed is not None and is_last:
             self._changes.pop(unit, None)
-            self._forget(unit)
+            self._end_check(unit)
 
-    async def _conclude(self, unit: str, *, last_chance: bool) -> None:
-        """Finds out whether a run that has ended without its proof may have stored wrong blocks."""
-        load = self._identities.unproven[unit]
+    async def _conclude_ended_run(self, unit: str, *, last_chance: bool) -> None:
+        """Ends the check of a run that exited unproven, and reports if the run may have stored wrong blocks.
+
+        If the files cannot be read, the check stays open; with ``last_chance``, wrong blocks are reported instead.
+        """
+        load = self._identities.unproven_loads[unit]
         could_store = load.uses_pool and self._starts[unit].reachable
         changed: str | None = load.changed
         if could_store and not changed:
-            changed = await self._changed_file(unit)
+            changed = await self._find_changed_file(unit)
         if changed is None:
             if not last_chance:
                 return
-            self._report_wrong_blocks(unit, load, f"{paths_of(load.keys)} could not be read after its start")
+            self._report_wrong_blocks(
+                unit, load, f"{format_identity_paths(load.keys)} could not be read after its start"
+            )
         elif changed:
             self._changes[unit].append(changed)
             if could_store:
-                self._report_wrong_blocks(unit, load, _because(changed))
-        self._forget(unit)  # after the report, so that a crash in between loses nothing
+                self._report_wrong_blocks(unit, load, _describe_changed_weights(changed))
+        self._end_check(unit)  # after the report, so that a crash in between loses nothing
 
-    async def _changed_file(self, unit: str) -> str | None:
-        """A file that differs from before the start, "" if none does, or ``None`` if they cannot be read."""
-        load = self._identities.unproven[unit]
-        sampled = await self._identities.read(load.keys, load.user)
+    async def _find_changed_file(self, unit: str) -> str | None:
+        """Reads the weights, and returns a file that differs from before the start.
+
+        Returns "" if none does, or ``None`` if the files cannot be read. Also schedules the next read.
+        """
+        load = self._identities.unproven_loads[unit]
+        sampled = await self._identities.sample(load.keys, load.user)
         self._starts[unit].read_at_seconds = monotonic_seconds() + LOADING_SECONDS
         return _first_difference(load.files, sampled.files) if sampled.weights else None
 
-    def _forget(self, unit: str) -> None:
+    def _end_check(self, unit: str) -> None:
+        """Stops watching the unit's start, and removes its unproven load from the stored state."""
         self._starts.pop(unit).polling.cancel()
-        del self._identities.unproven[unit]
+        del self._identities.unproven_loads[unit]
         self._identities.save()
 
 
-def _because(changed_file: str) -> str:
+def _describe_changed_weights(changed_file: str) -> str:
     return f"its weights changed during its start, in {changed_file!a}"
 
 
 def _first_difference(before: Fingerprints, now: Fingerprints) -> str:
+    """Returns the path of the first file that was added, removed or changed, or "".
+
+    A top-level path that only ``now`` has is ignored.
+    """
     for path, files in before.items():
         differing = files.items() ^ now.get(path, {}).items()
         if differing:
@@ -197,12 +234,13 @@ def _first_difference(before: Fingerprints, now: Fingerprints) -> str:
 
 
 async def _wait_for_port(start: _WatchedStart, url: str) -> None:
-    while await _refuses(url):  # noqa: ASYNC110 - nothing tells when another process begins to listen
+    """Waits until the URL's port stops refusing connections, then marks the start as reachable."""
+    while await _is_connection_refused(url):  # noqa: ASYNC110 - nothing tells when another process begins to listen
         await asyncio.sleep(PORT_POLL_SECONDS)
     start.reachable = True
 
 
-async def _refuses(url: str) -> bool:
+async def _is_connection_refused(url: str) -> bool:
     address = urlsplit(url)
     try:
         async with asyncio.timeout(CONNECT_SECONDS):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import enum
 from typing import Final, NamedTuple
 
-from kvtierd.units.client_text import Continuation, without_log_tags
-from kvtierd.units.output_lines import split_line, split_trailing_process
+from kvtierd.units.output.client_text import Continuation, without_log_tags
+from kvtierd.units.output.lines import parse_output_line, split_trailing_process
 
 HEADER_CHARS: Final = 500
 MAX_HEADERS: Final = 256
@@ -23,7 +23,10 @@ class LogRecord(NamedTuple):
 
 
 def split_records(line: str, tag: str) -> list[LogRecord]:
-    """Splits a line before each tag. A record follows other text if that text's process has not ended its line."""
+    """Splits a line before each tag. A record follows other text if that text's process has not ended its line.
+
+    The untagged start of a ``Continuation`` is dropped.
+    """
     pieces = line.split(tag) if tag else [line]
     for index in range(1, len(pieces)):
         # Older vLLMs write the name of the process before the tag.
@@ -56,7 +59,11 @@ class ReportChecker:
         self._origins: dict[str, ReportOrigin] = {}  # by header, oldest first
 
     def check_record(self, text: str, *, has_report: bool, may_lack_beginning: bool) -> ReportOrigin:
-        """Takes each tagged record, and returns the origin of any report in the record."""
+        """Returns the origin of any report in a tagged record, and remembers that origin for the record's header.
+
+        The origin is ``CLIENT`` unless the first line under a warning's or error's header has a report. It is then
+        ``ENGINE``, or ``UNKNOWN`` with ``may_lack_beginning``. Call this for each tagged record.
+        """
         header = _problem_header(text)
         if not header:
             return ReportOrigin.CLIENT
@@ -77,5 +84,5 @@ def _problem_header(text: str) -> str:
     beginning = text[:HEADER_CHARS]
     if not any(level in beginning for level in _PROBLEM_LEVELS):  # spares most lines the parsing
         return ""
-    line = split_line(beginning)
+    line = parse_output_line(beginning)
     return line.header if line.level in _PROBLEM_LEVELS else ""

@@ -11,13 +11,13 @@ from pathlib import Path
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import LOG_TAGS
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import StateError
 from kvtierd.plan.docker import with_passed_variable
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.record import Record
-from kvtierd.units.client_text import LOG_TAG_BYTES, format_log_tag
+from kvtierd.units.output.client_text import LOG_TAG_BYTES, format_log_tag
 
 
 class _StoredTags(Record):
@@ -36,14 +36,17 @@ class LogTags:
         return self._tags.get(unit_id, "")
 
     def add_new_tag(self, spec: UnitSpec, driver: EngineDriver | None) -> UnitSpec:
-        """Returns the specification to start, with a new tag after any log prefix of the operator's."""
+        """Creates and stores a new tag, and returns the specification with the tag after the operator's log prefix.
+
+        Nothing changes if the driver has no variable for a prefix, or if the operator has set that to "".
+        """
         variable = getattr(driver, "log_prefix_variable", "")
         operator_wants_no_prefix = spec.env.get(variable) == ""
         if not variable or operator_wants_no_prefix:
             return spec
         tag = format_log_tag(secrets.token_bytes(LOG_TAG_BYTES))
         self._tags[spec.id] = tag
-        with suppressed("save the log tags", StateError):  # the status reports a full directory
+        with suppress_and_log("save the log tags", StateError):  # the status reports a full directory
             self._file.write({"tags": self._tags})
         env = {**spec.env, variable: spec.env.get(variable, "") + tag}
         argv = with_passed_variable(spec.argv, variable)

@@ -15,7 +15,7 @@ from kvtierd.engines.handovers import HandoverWatch
 from kvtierd.engines.hangs.watch import HangWatch
 from kvtierd.engines.load_evidence import LoadEvidence
 from kvtierd.engines.log_tags import LogTags
-from kvtierd.engines.output import LineObserver, watch_output
+from kvtierd.engines.output import OutputObserver, watch_output
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget, TimedObservation
 from kvtierd.node.state import Node
@@ -50,27 +50,32 @@ class EngineMonitor:
             adjust=self._without_probes,
             on_sample=self._record_sample,
         )
-        self.log_tags = LogTags(Path(node.settings.paths.runtime), node.events.damaged)
-        self.lines = LineObserver(node.backend.follow, self.log_tags.tag_of)
+        self.log_tags = LogTags(Path(node.settings.paths.runtime), node.events.report_damaged_file)
+        self.lines = OutputObserver(node.backend.follow, self.log_tags.tag_of)
         self._evidence = LoadEvidence(node, pool, open_incidents)
         self.hangs = HangWatch(node, self.scraper, probes, lambda: pool.may_block_calls)
         self.handovers = HandoverWatch(node)
         self._scraping = Job("scrape engines")
-        self._next_seconds = 0.0
+        self._next_scrape_seconds = 0.0
 
-    def round(self, plan: NodePlan) -> None:
-        """Follows new runs at once, and starts a scrape in the background when one is due, every ``[observe] interval``."""
+    def run_round(self, plan: NodePlan) -> None:
+        """Updates the watches for hangs, handovers, failed loads and output, and starts a scrape if one is due.
+
+        The watches send probes, degrade engines, and report fatal lines to the supervisor; they queue no restart.
+
+        New runs are followed at once. Scrapes run in the background, every ``[observe] interval``.
+        """
         node = self._node
-        self.hangs.round(plan)
-        self.handovers.round()
+        self.hangs.run_round(plan)
+        self.handovers.run_round()
         units = [node.supervisor.running_spec(unit) for unit in plan.units if unit.plugin]
         self._evidence.observe_pool(plan, monotonic_seconds())
         for unit in units:
             self._confirm_failed_loads(unit.id)
         watch_output(self.lines, node.supervisor, units, node.plugins.drivers.get)
-        if monotonic_seconds() < self._next_seconds or self._scraping.busy:
+        if monotonic_seconds() < self._next_scrape_seconds or self._scraping.busy:
             return
-        self._next_seconds = next_tick(monotonic_seconds(), node.settings.observe.interval)
+        self._next_scrape_seconds = next_tick(monotonic_seconds(), node.settings.observe.interval)
         targets = {}
         for unit in units:
             view = node.view(unit.id)
@@ -80,7 +85,7 @@ class EngineMonitor:
         self._scraping.start(self.scraper.scrape, targets)
 
     def problems(self) -> list[str]:
-        """Says whose metrics or output cannot be read, and whose log announces a crash that has not happened."""
+        """Returns a message for each engine whose metrics or output cannot be read, or that outlives a logged crash."""
         sources = (
             self.scraper.problems,
             self.lines.problems,
@@ -89,7 +94,11 @@ class EngineMonitor:
         return [f"{unit}: {text}" for problems in sources for unit, text in sorted(problems.items())]
 
     def _record_sample(self, unit_id: str, sample: TimedObservation) -> None:
-        self.benefits.take(unit_id, sample)
+        """Passes a scrape to the watches for benefit, handovers and failed loads.
+
+        That can degrade a decode engine, and confirm failed loads that were only logged so far.
+        """
+        self.benefits.record_sample(unit_id, sample)
         self.handovers.record_sample(unit_id, sample)
         self._evidence.record_metrics(unit_id, sample.observation.l3_failed_tokens, monotonic_seconds())
         self._confirm_failed_loads(unit_id)

@@ -14,21 +14,21 @@ from typing import Protocol
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.foreign import DeadlineCalls
-from kvtierd.base.tasks import spawn, suppressed, wait_until
+from kvtierd.base.tasks import spawn, suppress_and_log, wait_until
 from kvtierd.base.wording import unit_name
 from kvtierd.engines.failed_loads import FailedLoads
 from kvtierd.engines.log_records import ReportOrigin
-from kvtierd.engines.output_parser import OutputParser, ParsedBatch, merged
+from kvtierd.engines.output_parser import OutputParser, ParsedBatch, merge_observations
 from kvtierd.errors import KvtierError, PluginError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.model import UnitSpec
-from kvtierd.units.first_error import Crash
+from kvtierd.units.crash.first_error import Crash
 from kvtierd.units.supervisor import Supervisor
 
 LINES_BEFORE = 400  # an adopted engine logged its capacity long ago
 MAX_BATCH_LINES = 200
 MAX_BATCH_CHARS = 256 * 1024  # so that a flood of long prompts does not make the driver look hung
-MAX_WAITING = 1000  # lines; the rest waits in the log
+MAX_QUEUED_LINES = 1000  # lines; the rest waits in the log
 DRIVER_SECONDS = 5.0  # for a batch
 CATCH_UP_SECONDS = 3.0  # for the lines that an ended run has written last
 # The most that a crash is expected to take and to write, from its first error to the engine's end.
@@ -65,11 +65,12 @@ class _FollowedRun:
     survived_line: str | None = None
 
     def skip_survived_lines(self, lines: Sequence[str]) -> Sequence[str]:
+        """Returns the lines after the last ``survived_line``, or all lines if that is not among them."""
         ends = [index + 1 for index, line in enumerate(lines) if line == self.survived_line]
         return lines[max(ends, default=0) :]
 
 
-class LineObserver:
+class OutputObserver:
     """Follows the output of running engines; ``readings`` holds the values parsed from each current instance.
 
     Args:
@@ -86,7 +87,10 @@ class LineObserver:
         self.failed_loads = FailedLoads(LINES_BEFORE)
 
     def watch(self, engines: Mapping[str, tuple[str, EngineDriver]]) -> None:
-        """Follows exactly these engines: unit id -> (instance id, driver). Returns at once."""
+        """Follows exactly these engines: unit id -> (instance id, driver). Returns at once.
+
+        The readings and problems of all other runs are discarded.
+        """
         for unit_id, run in list(self._runs.items()):
             current_instance, _ = engines.get(unit_id, ("", None))
             if current_instance != run.instance:
@@ -97,7 +101,7 @@ class LineObserver:
         for unit_id, (instance, driver) in engines.items():
             if unit_id not in self._runs:
                 parser = OutputParser(driver, self._tag_of(unit_id), may_be_cut=True)
-                task = spawn(f"parse the output of {unit_id}", self._read(unit_id, instance, parser))
+                task = spawn(f"parse the output of {unit_id}", self._parse_output(unit_id, instance, parser))
                 self._runs[unit_id] = _FollowedRun(instance, parser, task)
 
     def confirm_failed_loads(self, unit_id: str, sign_seconds: float) -> None:
@@ -105,8 +109,8 @@ class LineObserver:
         if loads := self.failed_loads.confirm(unit_id, sign_seconds):
             self._add_failed_loads(unit_id, loads)
 
-    def crash(self, unit_id: str, instance: str) -> Crash | None:
-        """What has begun the crash of a run that is followed; ``None`` while it has announced none."""
+    def crash_of(self, unit_id: str, instance: str) -> Crash | None:
+        """Returns the first error of a followed run's crash; ``None`` while the run has announced no crash."""
         run = self._find_run(unit_id, instance)
         return run.parser.crash if run else None
 
@@ -124,7 +128,10 @@ class LineObserver:
         return error.describe()
 
     def forget_survived_crash(self, unit_id: str, *, is_serving: bool, now_seconds: float) -> None:
-        """Forgets a fatal error after which the engine has served for longer than a crash takes."""
+        """Times how long the engine serves after a fatal line, and forgets the crash after ``CRASH_SECONDS``.
+
+        Applies only to engines into whose log clients can write.
+        """
         run = self._runs[unit_id]
         if not (is_serving and run.parser.logs_client_text and run.parser.crash):
             run.serves_despite_crash_seconds = None
@@ -136,7 +143,7 @@ class LineObserver:
             run.parser.forget_crash()
 
     def unconfirmed_crashes(self, now_seconds: float) -> dict[str, str]:
-        """Returns a problem for each engine that serves although its log announces a crash. None quotes the log."""
+        """Returns a problem for each engine that serves although its log announces a crash. The log is not quoted."""
         return {
             unit_id: "its log has a fatal error, but it still answers, so a client may have written that line:"
             f" read kvtierctl logs {unit_name(unit_id)}, and if requests fail, run kvtierctl restart {unit_name(unit_id)}"
@@ -148,7 +155,11 @@ class LineObserver:
     async def final_crash(
         self, unit_id: str, instance: str, driver: EngineDriver, last_lines: Sequence[str], tail: Tail
     ) -> Crash | None:
-        """What has begun the crash of the unit's ended run. Its log is read again unless it was followed in time."""
+        """Returns the first error of an ended run's crash, or ``None``.
+
+        The log is read again with ``tail`` unless it was followed in time. ``last_lines`` show whether the reader has
+        caught up, and stand in for a log that cannot be read.
+        """
         run = self._find_run(unit_id, instance)
         # The reader starts a moment after the run or the daemon, with the last LINES_BEFORE lines. If the crash came
         # first, its first error is further back, behind a traceback for every open request.
@@ -164,23 +175,26 @@ class LineObserver:
                 return parser.crash
         lines = last_lines
         if not caught_up:
-            with suppressed(f"read the log of {unit_id}", KvtierError):
+            with suppress_and_log(f"read the log of {unit_id}", KvtierError):
                 lines = await tail(unit_id, CRASH_LINES)
         if run is not None:
             lines = run.skip_survived_lines(lines)
-        return await self._crash_in(lines, unit_id, driver)
+        return await self._find_crash_in(lines, unit_id, driver)
 
-    async def _crash_in(self, lines: Sequence[str], unit_id: str, driver: EngineDriver) -> Crash | None:
+    async def _find_crash_in(self, lines: Sequence[str], unit_id: str, driver: EngineDriver) -> Crash | None:
+        """Has the driver parse the lines in its thread, and returns the crash that they announce, or ``None``."""
         parser = OutputParser(driver, self._tag_of(unit_id))
 
-        def read() -> None:
+        def parse_until_crash_ends() -> None:
             for start in range(0, len(lines), MAX_BATCH_LINES):
                 parser.parse_batch(lines[start : start + MAX_BATCH_LINES])
                 if parser.fault is not None or parser.is_crash_complete:
                     return
 
-        with suppressed(f"parse the last lines of {unit_id}", PluginError):
-            await self._calls.ask(f"read_line() for the end of {unit_id}", read, seconds=DRIVER_SECONDS)
+        with suppress_and_log(f"parse the last lines of {unit_id}", PluginError):
+            await self._calls.ask(
+                f"read_line() for the end of {unit_id}", parse_until_crash_ends, seconds=DRIVER_SECONDS
+            )
         return parser.crash
 
     async def close(self) -> None:
@@ -194,10 +208,15 @@ class LineObserver:
         run = self._runs.get(unit_id)
         return run if run is not None and run.instance == instance else None
 
-    async def _read(self, unit_id: str, instance: str, parser: OutputParser) -> None:
-        """Feeds the output to the driver. It owns the task that follows the log, and cancels it however it ends."""
-        lines: asyncio.Queue[str] = asyncio.Queue(MAX_WAITING)
-        follower = spawn(f"follow the output of {unit_id}", self._follow_into(lines, unit_id, instance))
+    async def _parse_output(self, unit_id: str, instance: str, parser: OutputParser) -> None:
+        """Feeds a run's output to the driver and stores the results, until the output ends or the driver is disabled.
+
+        It owns the task that follows the log, and always cancels that task at the end.
+        """
+        lines: asyncio.Queue[str] = asyncio.Queue(MAX_QUEUED_LINES)
+        follower = spawn(
+            f"follow the output of {unit_id}", self._copy_output_to_queue(lines, unit_id, instance)
+        )
         try:
             while parser.fault is None:
                 batch = await _next_batch(lines, follower)
@@ -220,38 +239,49 @@ class LineObserver:
             follower.cancel()
 
     def _store_batch(self, unit_id: str, instance: str, batch: ParsedBatch) -> None:
+        """Merges a batch's values into ``readings``, and counts, defers or rejects its reports of failed loads."""
         if batch.values is None:
             return
         earlier = self.readings.get(unit_id, EngineObservation())
-        self.readings[unit_id] = merged(earlier, batch.values.model_copy(update={"failed_loads": None}))
+        self.readings[unit_id] = merge_observations(
+            earlier, batch.values.model_copy(update={"failed_loads": None})
+        )
         now = monotonic_seconds()
         for line, report, origin in batch.load_reports:
             if origin is ReportOrigin.ENGINE:
-                self._add_failed_loads(unit_id, self.failed_loads.count(unit_id, instance, line, report, now))
+                self._add_failed_loads(
+                    unit_id, self.failed_loads.record_genuine(unit_id, instance, line, report, now)
+                )
             elif origin is ReportOrigin.CLIENT:
                 self.failed_loads.reject(unit_id, instance, line, now)
             else:
                 self.failed_loads.defer(unit_id, instance, line, report, now)
 
     def _add_failed_loads(self, unit_id: str, loads: int) -> None:
+        """Adds to the failed loads in the unit's ``readings``. Does nothing if the unit has no reading."""
         if reading := self.readings.get(unit_id):
             total = (reading.failed_loads or 0) + loads
             self.readings[unit_id] = reading.model_copy(update={"failed_loads": total})
 
-    async def _follow_into(self, lines: asyncio.Queue[str], unit_id: str, instance: str) -> None:
-        with suppressed(f"follow the output of {unit_id}", KvtierError):
+    async def _copy_output_to_queue(self, lines: asyncio.Queue[str], unit_id: str, instance: str) -> None:
+        """Queues the run's last ``LINES_BEFORE`` lines and then new lines. A ``KvtierError`` only ends the copying."""
+        with suppress_and_log(f"follow the output of {unit_id}", KvtierError):
             async with contextlib.aclosing(self._follow(unit_id, LINES_BEFORE, instance=instance)) as output:  # type: ignore[type-var]
                 async for line in output:
                     await lines.put(line)
 
 
 def watch_output(
-    lines: LineObserver,
+    lines: OutputObserver,
     supervisor: Supervisor,
     units: Iterable[UnitSpec],
     find_driver: Callable[[str], EngineDriver | None],
 ) -> None:
-    """Follows the running engines among ``units`` and reports fatal lines to the supervisor. Call it periodically."""
+    """Follows the running engines among ``units`` and reports fatal lines to the supervisor. Call it periodically.
+
+    All other runs are no longer followed. A fatal line that a client may have written is withdrawn if the engine goes
+    on serving.
+    """
     followed = {}
     is_serving = {}
     for unit in units:
@@ -263,12 +293,12 @@ def watch_output(
     lines.watch(followed)
     for unit_id, (instance, _) in followed.items():
         lines.forget_survived_crash(unit_id, is_serving=is_serving[unit_id], now_seconds=monotonic_seconds())
-        crash = lines.crash(unit_id, instance)
-        supervisor.report_output(unit_id, instance, crash.cause if crash else None)
+        crash = lines.crash_of(unit_id, instance)
+        supervisor.set_fatal_sign(unit_id, instance, crash.cause if crash else None)
 
 
 async def _next_batch(lines: asyncio.Queue[str], follower: asyncio.Task[None]) -> list[str]:
-    """Waits for at least one line; returns an empty list at the end of the output."""
+    """Waits for a line, and returns the queued lines up to a batch's limits; empty at the end of the output."""
     if lines.empty() and not follower.done():
         first = asyncio.create_task(lines.get())
         try:

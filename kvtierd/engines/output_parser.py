@@ -9,25 +9,25 @@ from typing import NamedTuple
 
 from kvtierd.base.foreign import describe_exception
 from kvtierd.engines.log_records import CUT_START_LINES, LogRecord, ReportChecker, ReportOrigin, split_records
-from kvtierd.memcache.start_errors import FirstMemcacheError, read_start_error
+from kvtierd.memcache.start_errors import FirstMemcacheError, parse_start_error
 from kvtierd.plan.engine import EngineDriver, EngineObservation
-from kvtierd.units.client_text import without_request
-from kvtierd.units.first_error import Crash, FirstError
+from kvtierd.units.crash.first_error import Crash, FirstErrorFinder
+from kvtierd.units.output.client_text import without_request
 
 # A line is slow if it takes more CPU time than this. Slow lines and errors are counted over a run's whole output.
 SLOW_SECONDS = 0.02
-MAX_SLOW = 20
+MAX_SLOW_LINES = 20
 MAX_ERRORS = 5
 MAX_LINE_CHARS = 64 * 1024
 
 
-def merged(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
-    """``older`` updated with every value that ``newer`` has."""
+def merge_observations(older: EngineObservation, newer: EngineObservation) -> EngineObservation:
+    """Returns a copy of ``older``, updated with every value of ``newer`` that is not ``None``."""
     return older.model_copy(update={name: value for name, value in vars(newer).items() if value is not None})
 
 
 def logs_client_text(driver: EngineDriver | None) -> bool:
-    """Whether the driver says that clients can write into its engine's output."""
+    """Returns whether the driver says that clients can write into its engine's output."""
     return bool(getattr(driver, "logs_client_text", False))
 
 
@@ -68,8 +68,8 @@ class OutputParser:
         self._checker = ReportChecker()
         self._cut_start_lines = CUT_START_LINES if may_be_cut else 0  # that are still to come
         self._has_seen_tag = False
-        self._first_error = FirstError()
-        self._crash: tuple[FirstError, Crash | None] = (self._first_error, None)  # as of the last batch
+        self._first_error = FirstErrorFinder()
+        self._crash: tuple[FirstErrorFinder, Crash | None] = (self._first_error, None)  # as of the last batch
         self.logs_client_text = logs_client_text(driver)
         self.error: str | None = None
         self.fault: str | None = None
@@ -79,7 +79,7 @@ class OutputParser:
 
     @property
     def crash(self) -> Crash | None:
-        """What has begun the crash; ``None`` while the run has announced no crash."""
+        """The first error of the run's crash; ``None`` while the run has announced no crash."""
         # A batch that was under way during ``forget_crash`` stores the result of the discarded reader.
         reader, crash = self._crash
         return crash if reader is self._first_error else None
@@ -89,9 +89,13 @@ class OutputParser:
         return self._first_error.is_complete
 
     def forget_crash(self) -> None:
-        self._first_error = FirstError()
+        self._first_error = FirstErrorFinder()
 
     def parse_batch(self, lines: Sequence[str]) -> ParsedBatch:
+        """Returns the values and load reports that the driver finds in the lines, and updates the attributes.
+
+        It stops early and sets ``fault`` if the driver has failed or been slow too often.
+        """
         batch = ParsedBatch()
         if self._tag and not self._has_seen_tag:
             self._has_seen_tag = any(self._tag in line for line in lines)
@@ -112,16 +116,21 @@ class OutputParser:
         return batch
 
     def _parse_record(self, record: LogRecord, line: str, batch: ParsedBatch) -> None:
+        """Adds a record's values and load report to ``batch``, and records any fatal or MemCache error.
+
+        Only the record's first ``MAX_LINE_CHARS`` are parsed. ``line``, which contains the record, is only stored with
+        a report or a fatal error.
+        """
         text = record.text[:MAX_LINE_CHARS]
-        parsed = self._ask_driver(text)
+        parsed = self._parse_with_driver(text)
         fatal = self._find_own_fatal_error(text, parsed)
         self._first_error.read(text, fatal)
         if self.memcache_error is None:
-            self._read_memcache_error(text)
+            self._record_memcache_error(text)
         if fatal:
             self.last_fatal_line = line
         if parsed is not None:
-            batch.values = parsed if batch.values is None else merged(batch.values, parsed)
+            batch.values = parsed if batch.values is None else merge_observations(batch.values, parsed)
         report = parsed if parsed is not None and parsed.failed_loads else None
         if not self.logs_client_text:
             origin = ReportOrigin.ENGINE
@@ -134,19 +143,24 @@ class OutputParser:
         if report is not None:
             batch.load_reports.append(LoadReport(line, report, origin))
 
-    def _read_memcache_error(self, text: str) -> None:
+    def _record_memcache_error(self, text: str) -> None:
+        """Sets ``memcache_error`` if the text, outside any logged request, has a MemCache error of known cause."""
         # Requests are cut out only of the few lines that need it.
-        error = read_start_error(text) and read_start_error(without_request(text))
+        error = parse_start_error(text) and parse_start_error(without_request(text))
         if error and error.cause:
             self.memcache_error = error
 
     def _find_own_fatal_error(self, text: str, parsed: EngineObservation | None) -> str | None:
         """Returns the fatal error that the driver finds outside a logged request, since the status shows its text."""
         if parsed is not None and parsed.fatal and (own_text := without_request(text)) != text:
-            parsed = self._ask_driver(own_text)
+            parsed = self._parse_with_driver(own_text)
         return parsed.fatal if parsed else None
 
-    def _ask_driver(self, text: str) -> EngineObservation | None:
+    def _parse_with_driver(self, text: str) -> EngineObservation | None:
+        """Returns the driver's ``read_line`` result.
+
+        If that fails, counts the failure, sets ``error`` and returns ``None``.
+        """
         try:
             parsed = self._driver.read_line(text)
             if parsed is not None and not isinstance(parsed, EngineObservation):
@@ -160,8 +174,9 @@ class OutputParser:
         return parsed
 
     def _why_disable_driver(self) -> str | None:
+        """Returns "fails" or "is too slow" at the limits, else ``None``; always ``None`` with ``logs_client_text``."""
         if self.logs_client_text:
             return None  # or a few awkward requests would hide all later failed loads
         if self._errors >= MAX_ERRORS:
             return "fails"
-        return "is too slow" if self._slow_lines >= MAX_SLOW else None
+        return "is too slow" if self._slow_lines >= MAX_SLOW_LINES else None

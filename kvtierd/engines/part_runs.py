@@ -18,10 +18,10 @@ from kvtierd.base.wording import state_sentence
 from kvtierd.cluster.peers.facts import PartRun
 
 OVERTAKEN_SECONDS = 3.0  # an older heartbeat may arrive this long after a newer one
-Others = Mapping[str, PartRun | None]  # by node; None: it is silent, or its kvtierd is too old to say
+PartRunsByNode = Mapping[str, PartRun | None]  # by node; None: it is silent, or its kvtierd is too old to say
 
 
-class Order(enum.StrEnum):
+class OperatorOrder(enum.StrEnum):
     """What an operator can order for all parts. The values are sent to peers and stored."""
 
     START = "start"
@@ -30,7 +30,7 @@ class Order(enum.StrEnum):
 
 @dataclasses.dataclass(slots=True)
 class Pairing:
-    """What a node remembers of its part.
+    """Which runs on other nodes this node's part is paired with, and the operator's last order.
 
     Attributes:
         instance: The run that the next six fields are about.
@@ -59,12 +59,15 @@ class Pairing:
         """The runs that may be connected to this one. The other nodes pair their runs with it accordingly."""
         return self.partners | self.replacements
 
-    def update(self, here: str, local_run: PartRun, others: Others, head: str, now_seconds: float) -> None:
-        """Pairs this node's run with the runs of the others, and notes when one of those has ended.
+    def update(
+        self, local_node: str, local_run: PartRun, others: PartRunsByNode, head: str, now_seconds: float
+    ) -> None:
+        """Pairs this node's run with the other parts' runs, and sets ``broken`` when a partner has ended.
 
-        A follower that is stopping counts as ended. A ``head`` does not: it needs its followers for its last requests.
+        A follower that is stopping counts as ended, unless an operator has stopped the engine. A ``head`` does not: it
+        needs its followers for its last requests. A new or ended local run resets the pairing, but not the order.
         """
-        # ``here`` and ``head`` are names of nodes; ``head`` is "" on the head's own node.
+        # ``head`` is the name of a node, and "" on the head's own node.
         if not local_run.running or local_run.instance != self.instance:
             self.instance = local_run.instance if local_run.running else ""
             self.partners = {}
@@ -80,38 +83,41 @@ class Pairing:
             partner = self.partners.get(name)
             if partner is None:
                 # A run that is still paired with this part's previous run is about to end.
-                is_available = other.partners.get(here, local_run.instance) == local_run.instance
+                is_available = other.partners.get(local_node, local_run.instance) == local_run.instance
                 if _is_up(other) and is_available:
                     self.partners[name] = other.instance
                     self.paired_at_seconds = now_seconds
             elif partner == other.instance:
                 self.has_served |= local_run.state == other.state == "ready"
                 # A follower that an operator stops runs on until its head has finished the last requests.
-                follower_ends = not _is_up(other) and name != head and other.order != Order.STOP
+                follower_ends = not _is_up(other) and name != head and other.order != OperatorOrder.STOP
                 if not other.running or follower_ends:
-                    self.broken = self.broken or f"its part on {name} has ended{_because(other)}"
+                    self.broken = self.broken or f"its part on {name} has ended{_reason_suffix(other)}"
             elif now_seconds - self.paired_at_seconds >= OVERTAKEN_SECONDS:
                 # Sooner after the pairing, another instance may be the partner's previous run in a late heartbeat.
-                self._follow_replacement(here, name, other, is_head=name == head)
+                self._handle_replaced_partner(local_node, name, other, is_head=name == head)
 
-    def _follow_replacement(self, here: str, name: str, other: PartRun, *, is_head: bool) -> None:
-        """Ends this run, since another has replaced its partner. If the two may be connected, they end or serve together."""
+    def _handle_replaced_partner(self, local_node: str, name: str, other: PartRun, *, is_head: bool) -> None:
+        """Marks this run as broken, since a new run has replaced its partner on the node ``name``.
+
+        If this run may be connected to the new run, the two end or serve together instead.
+        """
         reason = f"its part on {name} has been restarted"
         if self.has_served:
             self.broken = self.broken or reason
             return
         self.replacements[name] = other.instance
-        if _is_up(other) and here not in other.partners:
+        if _is_up(other) and local_node not in other.partners:
             return  # if this run ended unseen, the other would be paired with the next one, and hang
         # A head gets ready only with all its followers, and this node has had no other run meanwhile.
-        is_connected = is_head and other.state == "ready" and other.partners.get(here) == self.instance
+        is_connected = is_head and other.state == "ready" and other.partners.get(local_node) == self.instance
         if is_connected:
             self.partners[name] = self.replacements.pop(name)
         else:
             self.broken = self.broken or reason
 
-    def take_order(self, others: Others) -> str:
-        """Returns an operator's order from another node that is new here, else ""."""
+    def adopt_newer_order(self, others: PartRunsByNode) -> str:
+        """Stores and returns an operator's order from another node if it is newer than the stored order; else ""."""
         orders = [(other.order_number, other.order) for other in others.values() if other is not None]
         # With equal numbers the words decide, so all nodes agree, and "stop" wins.
         last = max(orders, default=(0, ""))
@@ -121,9 +127,13 @@ class Pairing:
         return self.order
 
     def why_not_restart(
-        self, local_run: PartRun, others: Others, head: str, *, for_settings: bool
+        self, local_run: PartRun, others: PartRunsByNode, head: str, *, for_settings: bool
     ) -> str | None:
-        """Returns why a working part may not be restarted now. ``head`` is the head's node, or "" if it is this one."""
+        """Returns why this part may not be restarted now, or ``None``. A broken or ended part always may.
+
+        A paired follower leaves the restart to its head. A ready part waits for a silent partner, and a restart
+        ``for_settings`` for partners with the old settings. ``head`` is the head's node, or "" if that is this node.
+        """
         paired = {name: others.get(name) for name in self.partners}
         if self.broken or not local_run.running:
             return None
@@ -139,21 +149,25 @@ class Pairing:
         return f"its head on {head} drains the engine and restarts all parts" if paired.get(head) else None
 
 
-def why_not_start(here: str, others: Others) -> str | None:
-    """Returns why this node's part must wait before it starts."""
+def why_not_start(local_node: str, others: PartRunsByNode) -> str | None:
+    """Returns a reason while another part has stopped or failed, or is still paired with this node; else ``None``."""
     for name, other in others.items():
         # This part has ended, but its partner has not followed yet. Parts connect only at their start,
         # so a new run here could not work with that one.
-        if other is not None and other.running and here in other.partners:
+        if other is not None and other.running and local_node in other.partners:
             return f"waits for the last run of its part on {name} to end"
         if other is not None and other.state in {"failed", "stopped"}:
-            return f"waits for its part on {name}, {state_sentence('which', other.state)}{_because(other)}"
+            return (
+                f"waits for its part on {name}, {state_sentence('which', other.state)}{_reason_suffix(other)}"
+            )
     return None
 
 
 def _is_up(run: PartRun) -> bool:
+    """Returns whether the part runs and is not stopping."""
     return run.running and run.state != "stopping"
 
 
-def _because(run: PartRun) -> str:
+def _reason_suffix(run: PartRun) -> str:
+    """Returns the run's reason as " (reason)", or ""."""
     return f" ({run.reason})" if run.reason else ""

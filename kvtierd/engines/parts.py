@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 
 from kvtierd.base.clock import boottime_seconds
-from kvtierd.base.tasks import Background
+from kvtierd.base.tasks import BackgroundTasks
 from kvtierd.cluster.peers.facts import EnginePart
 from kvtierd.node.state import Node
 
@@ -22,20 +22,20 @@ class PartState(enum.StrEnum):
 
 
 class EngineParts:
-    """Asks the other parts regularly, unless this one runs with a ready pool.
+    """The L3 state of the parts of multi-host engines. Other parts are polled unless this part runs with a ready pool.
 
     Attributes:
-        own: This node's parts, for its heartbeats.
+        local_parts: This node's parts, for its heartbeats.
     """
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.own: tuple[EnginePart, ...] = ()
+        self.local_parts: tuple[EnginePart, ...] = ()
         self._poll_at = 0.0
-        self._polls = Background()
+        self._polls = BackgroundTasks()
 
-    def on(self, name: str, unit: str) -> EnginePart | None:
-        """The part of the engine ``unit`` on the node ``name``.
+    def find_part(self, name: str, unit: str) -> EnginePart | None:
+        """Returns the part of the engine ``unit`` that the node ``name`` has last reported.
 
         Returns ``None`` if that part is stopped, or if the node is silent or too old to report its parts.
         """
@@ -43,10 +43,13 @@ class EngineParts:
         return next((part for part in facts.engine_parts if part.unit == unit), None) if facts else None
 
     def publish(self, parts: dict[EnginePart, tuple[str, ...]]) -> None:
-        """Records this node's parts of engines for the next heartbeat, each with the nodes of its engine."""
+        """Stores this node's parts, and sends heartbeats to their engines' nodes on a change or when a poll is due.
+
+        ``parts`` maps each part to the nodes of its engine.
+        """
         network = self._node.membership.network
-        changed = self.own != tuple(parts)
-        self.own = tuple(parts)
+        changed = self.local_parts != tuple(parts)
+        self.local_parts = tuple(parts)
         at_rest = all(part.state == PartState.L3_ON and part.pool_ready for part in parts)
         poll_is_due = not at_rest and boottime_seconds() >= self._poll_at
         if changed or poll_is_due:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.base.wording import unit_name
 from kvtierd.node.state import Node
 from kvtierd.plan.model import EnginePatch, UnitSpec
@@ -14,14 +14,14 @@ from kvtierd.plan.model import EnginePatch, UnitSpec
 def remove_markers(state_dir: Path, spec: UnitSpec) -> None:
     """Removes the markers of the last run before a start, so that they do not vouch for the new run."""
     for patch in spec.patches:
-        with suppressed(
+        with suppress_and_log(
             f"remove the marker of a patch of {spec.id}", OSError
         ):  # a patch never prevents a start
             _locate_marker(state_dir, spec, patch).unlink(missing_ok=True)
 
 
 def describe_missing_patches(node: Node) -> list[str]:
-    """Returns a note for each patch that a started engine has not loaded."""
+    """Returns a note for each patch that a started engine has not loaded. Engines without the pool are skipped."""
     notes = []
     for spec in map(node.supervisor.running_spec, node.plan.units if node.plan else ()):
         view = node.view(spec.id) if spec.patches and spec.uses_pool else None
@@ -31,7 +31,7 @@ def describe_missing_patches(node: Node) -> list[str]:
             f"{spec.id} has not loaded kvtierd's {patch.name}, so {patch.harm};"
             f" kvtierctl logs {unit_name(spec.id)} or kvtierctl plan may say why"
             for patch in spec.patches
-            if not os.path.lexists(_locate_marker(node.state, spec, patch))
+            if not os.path.lexists(_locate_marker(node.state_dir, spec, patch))
         ]
     return notes
 

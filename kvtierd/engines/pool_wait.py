@@ -16,27 +16,27 @@ from kvtierd.engines.parts import EngineParts, PartState
 from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineDriver
-from kvtierd.plan.model import NodePlan, UnitSpec
-from kvtierd.plan.pool_wait import (
+from kvtierd.plan.engines.pool_wait import (
     WITHOUT_POOL,
     AfterWait,
-    after_wait,
-    wait_seconds,
+    action_after_wait,
+    pool_wait_seconds,
     why_needs_pool,
     without_pool,
 )
+from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID
 from kvtierd.pool.link import PoolLink
 from kvtierd.quantities import format_duration
 from kvtierd.units.unit_state import UnitState
-from kvtierd.units.views import Gate, UnitView
+from kvtierd.units.views import StartPrecondition, UnitView
 
 JOIN_SECONDS = 10.0  # two samples of the pool's clients
 PROBLEM_SOURCE = "pool"
 
 
 class PoolUse(enum.Enum):
-    """How an engine stands to the pool."""
+    """Whether an engine uses the pool, waits for it, or runs without it."""
 
     USUAL = enum.auto()  # it uses the pool, or has not begun to wait for it
     WAITING = enum.auto()  # the pool was missing at its start, and has not been ready since
@@ -45,8 +45,8 @@ class PoolUse(enum.Enum):
 
 
 @dataclasses.dataclass(slots=True)
-class _Wait:
-    """What is remembered of one engine.
+class _EngineWait:
+    """The state of one engine's wait for the pool.
 
     Attributes:
         since: When it began to wait. That is kept until the pool is ready, so that a restart does not wait again.
@@ -59,12 +59,18 @@ class _Wait:
     restart: Restart | None = None
 
     def begin(self, now: float) -> None:
+        """Sets ``since``, unless the wait has begun already."""
         if self.since is None:
             self.since = now
 
 
-def _problem(use: PoolUse, why_no_pool: str | None, join_failure: str, *, has_other_parts: bool) -> str:
-    """Returns why a running engine has no pool; "" if it has one, or if the engine's head on another node reports it."""
+def _describe_pool_problem(
+    use: PoolUse, why_no_pool: str | None, join_failure: str, *, has_other_parts: bool
+) -> str:
+    """Returns why a running engine has no pool, or "" if the engine has the pool.
+
+    With ``has_other_parts``, only ``L3_OFF`` gives a text, on the head as on a follower.
+    """
     if use is PoolUse.L3_OFF:
         if why_no_pool:
             return f"{why_no_pool}; it is restarted when the pool is ready"
@@ -81,6 +87,7 @@ def _problem(use: PoolUse, why_no_pool: str | None, join_failure: str, *, has_ot
 
 
 def _head_wants_l3_off(head: EnginePart | None, *, runs_with_l3_off: bool) -> bool:
+    """Returns whether the head runs with L3 off, or ``runs_with_l3_off`` while the head has not decided."""
     if head is None or head.state == PartState.WAITING:
         return runs_with_l3_off  # the head has not decided, so this part stays as it is
     return head.state == PartState.L3_OFF
@@ -101,7 +108,7 @@ class PoolWait:
         self,
         node: Node,
         pool: PoolLink,
-        why_no_pool: Gate,
+        why_no_pool: StartPrecondition,
         now: Callable[[], float] = monotonic_seconds,
         *,
         explain_failed_join: Callable[[str], str] = lambda _unit_id: "",
@@ -111,35 +118,42 @@ class PoolWait:
         self._why_no_pool = why_no_pool
         self._now = now
         self._explain_failed_join = explain_failed_join
-        self._waits: collections.defaultdict[str, _Wait] = collections.defaultdict(_Wait)
+        self._waits: collections.defaultdict[str, _EngineWait] = collections.defaultdict(_EngineWait)
         self.parts = EngineParts(node)
 
-    def why_not_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Returns why the engine must still wait for the pool before it starts. The first such answer begins its wait."""
-        why = self._why_no_pool(spec, views) or self._why_not_elsewhere(spec)
+    def begin_or_check_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+        """Returns why the engine must still wait for the pool, or ``None``. The first reason starts the wait's timer.
+
+        After the time limit, an engine that has no L3 or joins by itself gets ``None``. Any other engine waits until
+        ``update_units`` turns its L3 off, or without limit if it needs the pool.
+        """
+        why = self._why_no_pool(spec, views) or self._why_no_pool_elsewhere(spec)
         plan = self._node.plan
         # ``awaits_pool`` marks the variant with L3 off that ``without_pool`` makes. Its wait is already over.
         if why is None or spec.awaits_pool:
             return None
         if plan is None:
             return why
-        after = self._after_wait(spec)
+        after = self._action_after_wait(spec)
         if after == "wait":
-            needs = why_needs_pool(spec, self._node.settings, self._driver(spec))
+            needs = why_needs_pool(spec, self._node.settings, self._find_driver(spec))
             return f"{why}; cannot start without the pool: {needs}"
         self._waits[spec.id].begin(self._now())
         # With "start" (it has no L3) or "join" (it joins later by itself), the engine starts as planned. With "restart"
-        # it is held back until ``units`` replaces its specification with the one that has L3 off.
-        if after != "restart" and self._wait_is_over(spec, plan):
+        # its start is deferred until ``update_units`` gives it the specification that has L3 off.
+        if after != "restart" and self._is_wait_over(spec, plan):
             return None
-        limit = format_duration(wait_seconds(self._node.settings, plan))
-        silent = self._why_parts_are_silent(spec)
+        limit = format_duration(pool_wait_seconds(self._node.settings, plan))
+        silent = self._describe_silent_parts(spec)
         return f"{why}; starts without the pool after {limit}{f', but {silent}' if silent else ''}"
 
-    def units(self, plan: NodePlan) -> Sequence[UnitSpec]:
-        """The units to run now. Call it in every round: it also updates the engines' problems and restarts."""
+    def update_units(self, plan: NodePlan) -> Sequence[UnitSpec]:
+        """Returns the units to run now, with L3 off for engines that have given up waiting for the pool.
+
+        Call it in every round: it also updates the engines' problems and restarts, and publishes this node's parts.
+        """
         wanted = [self._update_engine(spec, plan) if spec.kind == "engine" else spec for spec in plan.units]
-        if self._node.membership.clustered:
+        if self._node.membership.is_clustered:
             self._publish_parts(plan)
         for unit in self._waits.keys() - {spec.id for spec in plan.units}:
             del self._waits[unit]
@@ -148,13 +162,17 @@ class PoolWait:
         return plan.units  # the very same object, by which the supervisor sees that it can skip its pass
 
     def _publish_parts(self, plan: NodePlan) -> None:
+        """Hands this node's parts to ``parts.publish``, which may send heartbeats.
+
+        Stopped and failed parts are left out.
+        """
         nodes_by_part = {}
         for spec in plan.units:
-            if part := self._own_part(spec):
-                nodes_by_part[part] = self._nodes(spec)
+            if part := self._local_part(spec):
+                nodes_by_part[part] = self._spanned_nodes(spec)
         self.parts.publish(nodes_by_part)
 
-    def _use(self, spec: UnitSpec) -> PoolUse:
+    def _pool_use_of(self, spec: UnitSpec) -> PoolUse:
         wait = self._waits[spec.id]
         if spec.uses_pool and self._node.supervisor.running_spec(spec).awaits_pool:
             return PoolUse.L3_OFF
@@ -163,97 +181,115 @@ class PoolWait:
         return PoolUse.USUAL if wait.since is None else PoolUse.WAITING
 
     def _update_engine(self, spec: UnitSpec, plan: NodePlan) -> UnitSpec:
-        """Updates the engine's timers, problem and restart. Returns the specification with which it should run now."""
+        """Returns the specification with which the engine should run now, with L3 on or off.
+
+        Updates the engine's timers and pool problem, and queues or drops the restart that would switch its L3.
+        """
         node = self._node
         # Both read ``since``, so they come before it is reset below.
         self._update_join_timer(spec)
-        use = self._use(spec)
-        others = self._others(spec)
+        use = self._pool_use_of(spec)
+        others = self._other_parts(spec)
         runs_with_l3_off = use is PoolUse.L3_OFF
         view = node.view(spec.id) if others or use is not PoolUse.USUAL else None
         if view is None:
             node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, None)
             return spec
 
-        why = self._why_no_pool(spec, node.units()) or self._why_not_elsewhere(spec)
+        why = self._why_no_pool(spec, node.units()) or self._why_no_pool_elsewhere(spec)
         if runs_with_l3_off:
             # A part that cannot follow a restart would take the engine down.
-            why = why or self._why_parts_are_silent(spec)
+            why = why or self._describe_silent_parts(spec)
         head = self._remote_head_node(spec)
         if why is None:
             self._waits[spec.id].since = None
-        elif not head and not runs_with_l3_off and self._another_part_waits(spec):
+        elif not head and not runs_with_l3_off and self._is_another_part_waiting(spec):
             self._waits[spec.id].begin(self._now())  # the head keeps the time for all parts
 
         join_failure = self._explain_failed_join(spec.id)
-        self._report_problem(spec, view, _problem(use, why, join_failure, has_other_parts=bool(others)))
+        self._report_problem(
+            spec, view, _describe_pool_problem(use, why, join_failure, has_other_parts=bool(others))
+        )
         if head:
             wants_l3_off = _head_wants_l3_off(others[head], runs_with_l3_off=runs_with_l3_off)
         else:
-            wants_l3_off = why is not None and (runs_with_l3_off or self._gives_up(spec, view, plan))
-        needs_restart = bool(view.pid) and wants_l3_off != runs_with_l3_off and node.planned
-        self._request_restart(view, head, off=wants_l3_off, wanted=needs_restart)
-        return without_pool(spec, self._driver(spec), plan.files) if wants_l3_off else spec
+            wants_l3_off = why is not None and (
+                runs_with_l3_off or self._should_start_with_l3_off(spec, view, plan)
+            )
+        needs_restart = bool(view.pid) and wants_l3_off != runs_with_l3_off and node.has_tried_planning
+        self._update_restart_request(view, head, l3_off=wants_l3_off, wanted=needs_restart)
+        return without_pool(spec, self._find_driver(spec), plan.files) if wants_l3_off else spec
 
     def _report_problem(self, spec: UnitSpec, view: UnitView, problem: str) -> None:
+        """Sets the pool problem of a running engine that should use the pool; otherwise, or with "", clears it."""
         degraded = problem and spec.uses_pool and view.pid is not None
         text = f"{WITHOUT_POOL}: {problem}" if degraded else None
         self._node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, text)
 
-    def _another_part_waits(self, spec: UnitSpec) -> bool:
-        return any(part and part.state == PartState.WAITING for part in self._others(spec).values())
+    def _is_another_part_waiting(self, spec: UnitSpec) -> bool:
+        return any(part and part.state == PartState.WAITING for part in self._other_parts(spec).values())
 
-    def _gives_up(self, spec: UnitSpec, view: UnitView, plan: NodePlan) -> bool:
-        """Whether the engine, or another part of it, has waited long enough to start with L3 off."""
-        if view.pid is not None and not self._another_part_waits(spec):
+    def _should_start_with_l3_off(self, spec: UnitSpec, view: UnitView, plan: NodePlan) -> bool:
+        """Returns whether the wait is over, the action after it is "restart", and no other part is stopped or silent.
+
+        Returns false for a running engine, unless another of its parts is waiting.
+        """
+        if view.pid is not None and not self._is_another_part_waiting(spec):
             return False
         return (
-            self._wait_is_over(spec, plan)
-            and self._after_wait(spec) == "restart"
-            and not self._why_parts_are_silent(spec)
+            self._is_wait_over(spec, plan)
+            and self._action_after_wait(spec) == "restart"
+            and not self._describe_silent_parts(spec)
         )
 
-    def _nodes(self, spec: UnitSpec) -> tuple[str, ...]:
-        """The nodes of a multi-host engine that uses the pool, its head first; none for any other unit."""
-        if not (spec.uses_pool and self._node.membership.clustered):
+    def _spanned_nodes(self, spec: UnitSpec) -> tuple[str, ...]:
+        """Returns the nodes of a multi-host engine that uses the pool, its head first; empty for any other unit."""
+        if not (spec.uses_pool and self._node.membership.is_clustered):
             return ()
         return self._node.spanned_nodes(spec)
 
-    def _others(self, spec: UnitSpec) -> dict[str, EnginePart | None]:
-        """The engine's parts on other nodes."""
+    def _other_parts(self, spec: UnitSpec) -> dict[str, EnginePart | None]:
+        """Returns the engine's parts on other nodes, by node; ``None`` stands for a stopped or silent part."""
         local_node = self._node.plan.node if self._node.plan is not None else None
-        return {name: self.parts.on(name, spec.id) for name in self._nodes(spec) if name != local_node}
+        return {
+            name: self.parts.find_part(name, spec.id)
+            for name in self._spanned_nodes(spec)
+            if name != local_node
+        }
 
     def _remote_head_node(self, spec: UnitSpec) -> str:
-        """The other node that decides for this part, which is a key of ``_others``; or ""."""
-        nodes = self._nodes(spec)
-        if nodes and nodes[0] in self._others(spec):
+        """Returns the node of the engine's head if that is another node (a key of ``_other_parts``); else ""."""
+        nodes = self._spanned_nodes(spec)
+        if nodes and nodes[0] in self._other_parts(spec):
             return nodes[0]
         return ""
 
-    def _own_part(self, spec: UnitSpec) -> EnginePart | None:
+    def _local_part(self, spec: UnitSpec) -> EnginePart | None:
+        """Returns the state of this node's part; ``None`` if that is stopped, failed or not of a multi-host engine."""
         node = self._node
-        view = node.view(spec.id) if node.planned and self._nodes(spec) else None
+        view = node.view(spec.id) if node.has_tried_planning and self._spanned_nodes(spec) else None
         if view is None or view.state in {UnitState.STOPPED, UnitState.FAILED}:
             return None
         l3 = PartState.L3_OFF if node.supervisor.running_spec(spec).awaits_pool else PartState.L3_ON
         state = l3 if view.pid and view.state is not UnitState.STOPPING else PartState.WAITING
         return EnginePart(spec.id, state, self._why_no_pool(spec, node.units()) is None)
 
-    def _why_not_elsewhere(self, spec: UnitSpec) -> str | None:
-        others = self._others(spec)
+    def _why_no_pool_elsewhere(self, spec: UnitSpec) -> str | None:
+        """Returns a reason if another part has no ready pool or the head runs with L3 off; else ``None``."""
+        others = self._other_parts(spec)
         head = self._remote_head_node(spec)
         if missing := [name for name, part in others.items() if part and not part.pool_ready]:
             return f"waits for the pool on {', '.join(missing)}"
         part = others.get(head)
         return f"its head on {head} runs with L3 off" if part and part.state == PartState.L3_OFF else None
 
-    def _why_parts_are_silent(self, spec: UnitSpec) -> str | None:
-        names = [name for name, part in self._others(spec).items() if part is None]
+    def _describe_silent_parts(self, spec: UnitSpec) -> str | None:
+        """Returns a message that names the nodes whose part is stopped or does not answer, or ``None``."""
+        names = [name for name, part in self._other_parts(spec).items() if part is None]
         return f"its part on {', '.join(names)} is stopped or does not answer" if names else None
 
     def _is_unjoined(self, spec: UnitSpec) -> bool:
-        """Whether the engine serves although it has never connected through the endpoint.
+        """Returns whether the engine serves although it has never connected through the endpoint.
 
         Only engines that join late can be in this state.
         """
@@ -263,9 +299,10 @@ class PoolWait:
             return False  # nothing is known of this run
         if client.linked is not None or self._pool.status is None:
             return False  # it has connected, or there is no endpoint that could tell
-        return self._after_wait(supervisor.running_spec(spec)) == "join"
+        return self._action_after_wait(supervisor.running_spec(spec)) == "join"
 
     def _update_join_timer(self, spec: UnitSpec) -> None:
+        """Sets the time by which an unjoined engine should have joined the pool, or clears it for any other engine."""
         wait = self._waits[spec.id]
         if not self._is_unjoined(spec):
             wait.join_due_at = None
@@ -273,24 +310,28 @@ class PoolWait:
             is_late_already = wait.since is not None  # it has waited for the pool before its start
             wait.join_due_at = self._now() + (0.0 if is_late_already else JOIN_SECONDS)
 
-    def _request_restart(self, view: UnitView, head: str, *, off: bool, wanted: bool) -> None:
+    def _update_restart_request(self, view: UnitView, head: str, *, l3_off: bool, wanted: bool) -> None:
+        """Queues one restart of this run to turn L3 off or on. If none is ``wanted``, drops a waiting request.
+
+        ``head`` is the node of a remote head, or "". With a ``head``, the restart is urgent and does not drain.
+        """
         last_request = self._waits[view.id].restart
         # A restart that has begun is left to finish.
         if not wanted:
             if last_request and last_request.state == "waiting":
-                last_request.end("dropped", "the pool's state has changed")
+                last_request.mark_ended("dropped", "the pool's state has changed")
             return
         if (
             last_request
-            and last_request.pending
+            and last_request.is_pending
             and last_request.before
             and last_request.before.instance == view.instance
         ):
             return  # this run's restart is already queued
         if head:  # the head's restart was budgeted, and it cannot serve until this part follows
-            reason = f"its head on {head} was started with L3 {'off' if off else 'on'}"
+            reason = f"its head on {head} was started with L3 {'off' if l3_off else 'on'}"
             restart = Restart(view.id, "recovery", reason, drain=False, urgent=True)
-        elif off:
+        elif l3_off:
             restart = Restart(
                 view.id, "recovery", "another part has no pool", target=RestartTarget.RUNNING, budgeted=True
             )
@@ -301,15 +342,16 @@ class PoolWait:
             )
         self._waits[view.id].restart = self._node.queue_restart(restart)
 
-    def _wait_is_over(self, spec: UnitSpec, plan: NodePlan) -> bool:
+    def _is_wait_over(self, spec: UnitSpec, plan: NodePlan) -> bool:
         since = self._waits[spec.id].since
-        return since is not None and self._now() - since >= wait_seconds(self._node.settings, plan)
+        return since is not None and self._now() - since >= pool_wait_seconds(self._node.settings, plan)
 
-    def _after_wait(self, spec: UnitSpec) -> AfterWait:
+    def _action_after_wait(self, spec: UnitSpec) -> AfterWait:
+        """Returns what the engine does if its wait ends without a pool: "wait", "start", "join" or "restart"."""
         node = self._node
         endpoint = node.view(ENDPOINT_ID)
         admits = endpoint is not None and endpoint.serving and not node.hugepages.problem
-        return after_wait(spec, node.settings, self._driver(spec), endpoint=admits)
+        return action_after_wait(spec, node.settings, self._find_driver(spec), endpoint=admits)
 
-    def _driver(self, spec: UnitSpec) -> EngineDriver | None:
+    def _find_driver(self, spec: UnitSpec) -> EngineDriver | None:
         return self._node.plugins.drivers.get(spec.plugin) if spec.plugin else None

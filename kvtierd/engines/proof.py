@@ -1,7 +1,7 @@
 """The engines' readiness check: an engine is ready once it has generated a token, or an embedding if that is its work.
 
 An open port is not enough: vLLM answers /health before it can generate, and an engine whose worker died keeps
-answering. The check runs once per instance, after the probes pass; then ``node.hangs`` watches the engine.
+answering. The check runs once per instance, after the probes pass; then ``engines.hangs`` watches the engine.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PROOF_SECONDS = 60.0  # the first token of a large model may take long: kernels 
 RETRY_SECONDS = 2.0
 
 
-class _Failure(NamedTuple):
+class _FailedProbe(NamedTuple):
     instance: str
     why: str
     at_seconds: float
@@ -39,10 +39,13 @@ class GenerationProof:
         # By unit, the instance and its latest request. The task outlives the ``check`` that began it; it is cancelled by
         # a ``check`` of another instance, or by ``close``.
         self._requests: dict[str, tuple[str, asyncio.Task[None]]] = {}
-        self._failed: dict[str, _Failure] = {}  # by unit
+        self._failed: dict[str, _FailedProbe] = {}  # by unit
 
     async def check(self, spec: UnitSpec, process: UnitProcess) -> str | None:
-        """Returns ``None`` once this instance has generated a token or need not; before that, what it waits for."""
+        """Returns ``None`` once this instance has generated a token or need not; before that, why it is not ready.
+
+        It starts a probe in the background when one is due.
+        """
         if spec.talk is None or spec.talk.generation is None:
             return None
         if self._proved.get(spec.id) == process.instance:
@@ -56,7 +59,7 @@ class GenerationProof:
         idle = task is None or task.done()
         due = failure is None or loop.time() - failure.at_seconds >= RETRY_SECONDS
         if idle and due:
-            task = spawn(f"first token of {spec.id}", self._prove(spec, process))
+            task = spawn(f"first token of {spec.id}", self._probe_and_record(spec, process))
             self._requests[spec.id] = (process.instance, task)
             await asyncio.wait({task}, timeout=0.2)  # a small engine has answered by then
             if self._proved.get(spec.id) == process.instance:
@@ -67,11 +70,12 @@ class GenerationProof:
             return f"it has not generated a token: {failure.why}"
         return "waits for its first generated token"
 
-    def _last_failure(self, spec: UnitSpec, process: UnitProcess) -> _Failure | None:
+    def _last_failure(self, spec: UnitSpec, process: UnitProcess) -> _FailedProbe | None:
         failure = self._failed.get(spec.id)
         return failure if failure is not None and failure.instance == process.instance else None
 
-    async def _prove(self, spec: UnitSpec, process: UnitProcess) -> None:
+    async def _probe_and_record(self, spec: UnitSpec, process: UnitProcess) -> None:
+        """Sends a probe, and records the instance as proven or why the probe failed. May call ``on_embeds``."""
         try:
             embedding = await self._probes.send(spec, process.instance, timeout_seconds=PROOF_SECONDS)
         except UnitError as error:
@@ -82,7 +86,7 @@ class GenerationProof:
             if embedding is not None:
                 self._on_embeds(spec)
             return
-        self._failed[spec.id] = _Failure(process.instance, why, asyncio.get_running_loop().time())
+        self._failed[spec.id] = _FailedProbe(process.instance, why, asyncio.get_running_loop().time())
 
     async def close(self) -> None:
         """Cancels the requests in progress."""

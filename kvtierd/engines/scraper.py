@@ -34,7 +34,7 @@ class TimedObservation(NamedTuple):
     instance: str | None = None
 
 
-class _Parsed(NamedTuple):
+class _ParsedMetrics(NamedTuple):
     """A driver's last answer, and the metrics that it was for, without those that the driver ignores."""
 
     target: ScrapeTarget
@@ -64,7 +64,7 @@ class EngineScraper:
         self.samples: dict[str, TimedObservation] = {}
         self.problems: dict[str, str] = {}
         self._targets: dict[str, ScrapeTarget] = {}
-        self._parsed: dict[str, _Parsed] = {}
+        self._parsed: dict[str, _ParsedMetrics] = {}
         self._calls = DeadlineCalls()
 
     async def scrape(self, targets: Mapping[str, ScrapeTarget]) -> None:
@@ -75,19 +75,20 @@ class EngineScraper:
                 self.samples.pop(gone, None)
                 self.problems.pop(gone, None)
                 self._parsed.pop(gone, None)
-        await asyncio.gather(*(self._scrape_one(t) for t in targets.values()))
+        await asyncio.gather(*(self._scrape_target(t) for t in targets.values()))
 
     async def observe_now(self, unit_id: str) -> EngineObservation | None:
         """Scrapes one engine now; ``None`` if it is not a target or the scrape fails."""
         target = self._targets.get(unit_id)
         if target is None:
             return None
-        await self._scrape_one(target)
+        await self._scrape_target(target)
         # A failed scrape leaves the previous sample in place, so ``problems`` decides whether this one is fresh.
         sample = self.samples.get(unit_id)
         return None if unit_id in self.problems or sample is None else sample.observation
 
-    async def _scrape_one(self, target: ScrapeTarget) -> None:
+    async def _scrape_target(self, target: ScrapeTarget) -> None:
+        """Scrapes an engine, stores the observation and calls ``on_sample``. An error goes into ``problems`` instead."""
         try:
             text = await self._fetch(target.url)
         except (KvtierError, OSError) as error:  # TimeoutError is an OSError
@@ -95,7 +96,7 @@ class EngineScraper:
             self.problems[target.unit_id] = f"its metrics cannot be read: {reason or 'no answer in time'}"
             return
         try:
-            observation = await self._parse(target, text)
+            observation = await self._parse_metrics(target, text)
         except Exception as error:  # noqa: BLE001 - plugin code may raise anything
             self.problems[target.unit_id] = f"its driver cannot read its metrics: {describe_exception(error)}"
         else:
@@ -104,12 +105,16 @@ class EngineScraper:
             self.problems.pop(target.unit_id, None)
             self._on_sample(target.unit_id, self.samples[target.unit_id])
 
-    async def _parse(self, target: ScrapeTarget, text: str) -> EngineObservation:
-        """Runs the driver in its own thread, so that a hung driver blocks only this engine's metrics."""
+    async def _parse_metrics(self, target: ScrapeTarget, text: str) -> EngineObservation:
+        """Returns the driver's observation of the metrics, or the cached observation if they have not changed.
+
+        Changes in the driver's ``ignored_metrics`` do not count. Raises ``TypeError`` if the driver returns no
+        observation. The driver runs in its own thread, so that a hung driver blocks only this engine's metrics.
+        """
         last = self._parsed.get(target.unit_id)
         ignored = getattr(target.driver, "ignored_metrics", ())
         relevant = (
-            _samples_starting_with(ignored).sub("", text) if ignored and isinstance(ignored, tuple) else text
+            _line_prefix_pattern(ignored).sub("", text) if ignored and isinstance(ignored, tuple) else text
         )
         if last is not None and last.target == target and last.text == relevant:
             return last.observation
@@ -122,11 +127,11 @@ class EngineScraper:
             raise TypeError(f"observe() returned {type(answer).__name__}")
         if last is not None and last.observation == answer:
             answer = last.observation  # the same object lets later steps reuse their results
-        self._parsed[target.unit_id] = _Parsed(target, relevant, answer)
+        self._parsed[target.unit_id] = _ParsedMetrics(target, relevant, answer)
         return answer
 
 
 @functools.lru_cache(maxsize=32)
-def _samples_starting_with(prefixes: tuple[str, ...]) -> re.Pattern[str]:
-    """Matches each line after the first that starts with one of the prefixes, with the newline before it."""
+def _line_prefix_pattern(prefixes: tuple[str, ...]) -> re.Pattern[str]:
+    """Returns a pattern for each line after the first that starts with one of the prefixes, with the newline before it."""
     return re.compile(rf"\n(?:{'|'.join(map(re.escape, prefixes))}).*")

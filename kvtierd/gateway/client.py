@@ -35,26 +35,30 @@ class GatewayRefusedError(GatewayError):
 async def list_workers(
     plan: GatewayPlan, driver: GatewayDriver, *, timeout_seconds: float = 2.0
 ) -> dict[str, WorkerState]:
-    """The workers that the gateway has now, by ``Worker.id``. Raises GatewayError."""
-    return await ask(plan.url, plan.workers_call, driver.read_workers, timeout_seconds)
+    """Fetches the workers that the gateway has now, by ``Worker.id``. Raises ``GatewayError``."""
+    return await call_gateway(plan.url, plan.workers_call, driver.read_workers, timeout_seconds)
 
 
 async def remove_worker(plan: GatewayPlan, removal: HttpCall, *, timeout_seconds: float = 2.0) -> None:
     """Sends the driver's request to remove a worker, with the admin key. Raises ``GatewayError``."""
     key_file = plan.workers_call.bearer_file if plan.workers_call else None
-    await ask(plan.url, removal.model_copy(update={"bearer_file": key_file}), bytes, timeout_seconds)
+    await call_gateway(plan.url, removal.model_copy(update={"bearer_file": key_file}), bytes, timeout_seconds)
 
 
-async def observe(
+async def scrape_gateway(
     plan: GatewayPlan, driver: GatewayDriver, *, timeout_seconds: float = 2.0
 ) -> GatewayObservation:
-    """One scrape of the gateway's metrics. Raises GatewayError."""
+    """Fetches the gateway's metrics and returns the driver's observation of them. Raises ``GatewayError``."""
     # ``metrics_url`` already includes the path.
     call = HttpCall(method="GET", path="")
-    return await ask(plan.metrics_url, call, lambda body: driver.observe(body.decode()), timeout_seconds)
+    return await call_gateway(
+        plan.metrics_url, call, lambda body: driver.observe(body.decode()), timeout_seconds
+    )
 
 
-async def ask(base_url: str, call: HttpCall | None, read: Callable[[bytes], T], timeout_seconds: float) -> T:
+async def call_gateway(
+    base_url: str, call: HttpCall | None, read: Callable[[bytes], T], timeout_seconds: float
+) -> T:
     """Makes a call to the gateway, and returns what ``read`` makes of the body. Raises ``GatewayError``."""
     if not base_url or call is None:
         raise GatewayError("this node runs no gateway", code="gateway.not-here")

@@ -13,23 +13,24 @@ from collections.abc import Collection, Iterable
 from pydantic import TypeAdapter
 
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.files import holds, write_even_if_full
+from kvtierd.base.files import is_file_up_to_date, write_even_if_full
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GATEWAY_WORKERS
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
+from kvtierd.gateway.compat import restart_turn
 from kvtierd.gateway.placeholders import Placeholders
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
-from kvtierd.gateway.workers import Confirmation, WorkerReport, count_engines, restart_turn, worker_list
+from kvtierd.gateway.workers import Confirmation, WorkerReport, choose_workers, count_engines
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import ModelWorkers
-from kvtierd.plan.addresses import engine_hosts
 from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, Worker, WorkerState
+from kvtierd.plan.network.addresses import allowed_engine_hosts
 from kvtierd.settings import GatewaySettings
 
 CLAIM_SECONDS = 15.0  # a node that is silent for this long loses its turn to restart
@@ -40,7 +41,7 @@ MAX_REMOVALS = 8  # for each look at the gateway
 
 
 @functools.cache
-def _stored() -> TypeAdapter[dict[str, WorkerReport]]:
+def _reports_adapter() -> TypeAdapter[dict[str, WorkerReport]]:
     return TypeAdapter(dict[str, WorkerReport])
 
 
@@ -56,12 +57,14 @@ class LocalGateway:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._file = StateFile(node.state / GATEWAY_WORKERS.name, GATEWAY_WORKERS, node.events.damaged)
+        self._file = StateFile(
+            node.state_dir / GATEWAY_WORKERS.name, GATEWAY_WORKERS, node.events.report_damaged_file
+        )
         self._saved: dict[str, WorkerReport] | None = None
         self.save_problem = ""
         self._started_seconds = monotonic_seconds()
         self._heard_seconds: dict[str, float] = {}
-        self._turn = ""
+        self._turn_holder = ""
         self._excluded: dict[str, str] = {}
         # When each id and each address left the list; infinite while it is in.
         self._left_seconds: dict[str, float] = {}
@@ -90,11 +93,11 @@ class LocalGateway:
 
     @functools.cached_property
     def reports(self) -> dict[str, WorkerReport]:
-        """The latest report of each node's engines. The saved ones are restored on first use."""
-        return self._file.load(lambda content: _stored().validate_python(content["nodes"]), {})
+        """The live mapping of each node's latest report of its engines. Saved reports are restored on first use."""
+        return self._file.load(lambda content: _reports_adapter().validate_python(content["nodes"]), {})
 
-    def by_model(self) -> tuple[ModelWorkers, ...]:
-        """How many engines of each model and role the gateway routes to; empty while that is not known."""
+    def count_routed_by_model(self) -> tuple[ModelWorkers, ...]:
+        """Returns how many engines of each model and role the gateway routes to; empty while that is not known."""
         plan = self._plan
         if plan is None or not self._last_answer.running or self._last_answer.problem:
             return ()
@@ -104,11 +107,11 @@ class LocalGateway:
             if worker is not None and worker.id in self._last_answer.routed:
                 routed[_served_name(worker, plan), worker.role] += 1
         roles = ("prefill", "decode") if plan.disaggregated else ("both",)
-        expected = {(name, role) for name in self._known_names(plan) for role in roles}
+        expected = {(name, role) for name in self._known_served_names(plan) for role in roles}
         return tuple(ModelWorkers(*key, routed[key]) for key in sorted(expected | routed.keys()))
 
-    def _known_names(self, plan: GatewayPlan) -> set[str]:
-        """The served names of the engines that nodes have reported and that fit the gateway, running or not."""
+    def _known_served_names(self, plan: GatewayPlan) -> set[str]:
+        """Returns the served names of the reported engines whose role fits the gateway, running or not."""
         entries = (entry for report in self.reports.values() for entry in report.engines)
         return {e.served_name for e in entries if e.served_name and (e.role != "both") == plan.disaggregated}
 
@@ -119,7 +122,7 @@ class LocalGateway:
         return view.pid if view else None
 
     def why_not_start(self) -> str | None:
-        """Returns why the gateway may not start yet."""
+        """Returns a reason while the list of workers is unwritten or has the last launcher's ports; else ``None``."""
         if self._write_problem:
             return self._write_problem
         if self._lists_launchers_ports:
@@ -128,11 +131,16 @@ class LocalGateway:
         return None
 
     async def accept_from_peer(self, sender: str, request: pb.ReportWorkersRequest) -> pb.ReportWorkersReply:
-        """``accept`` for a call of another node. Raises ``ClusterError`` if the report is malformed."""
-        return confirmation_to_wire(await self.accept(sender, report_from_wire(request)))
+        """Runs ``accept_report`` for a peer's gRPC call. Raises ``ClusterError`` if the report is malformed."""
+        return confirmation_to_wire(await self.accept_report(sender, report_from_wire(request)))
 
-    async def accept(self, sender: str, report: WorkerReport) -> Confirmation:
-        """Replaces a node's report, and answers with what the gateway routes to now."""
+    async def accept_report(self, sender: str, report: WorkerReport) -> Confirmation:
+        """Stores a node's report, rewrites the worker file, and returns which of its workers the gateway routes to.
+
+        Also decides which node has the turn to restart, and removes workers that kvtierd did not list. A peer's
+        unchanged, confirmed report gets the last answer. A node without a gateway stores only its own report, and
+        answers "not running".
+        """
         plan = self._plan
         if plan is None and sender != self.name:
             return Confirmation(running=False)
@@ -149,40 +157,43 @@ class LocalGateway:
             for name, last_report in self.reports.items()
             if monotonic_seconds() - self._heard_seconds.get(name, self._started_seconds) < CLAIM_SECONDS
         }
-        self._turn = restart_turn(claims, self._turn)
+        self._turn_holder = restart_turn(claims, self._turn_holder)
         if sender != self.name and self._is_confirmed(sender, report):
             # This node's own reports keep the answer recent, so the cost at rest is linear in the nodes.
-            return self.confirmation(report)
-        await asyncio.shield(self._write())  # a cancelled write could overtake the next one
+            return self.confirmation_for(report)
+        await asyncio.shield(
+            self._write_workers_and_reports()
+        )  # a cancelled write could overtake the next one
         if plan is None:
             return Confirmation(running=False)
-        self._asking.start(self._ask, plan)  # reports that arrive together share one call
+        self._asking.start(self._refresh_routed_workers, plan)  # reports that arrive together share one call
         await self._asking.wait()
-        return self.confirmation(report)
+        return self.confirmation_for(report)
 
     def _is_confirmed(self, sender: str, report: WorkerReport) -> bool:
-        """Whether this report has been written already, and the gateway has followed it."""
+        """Returns whether this report has been written already, and the gateway routes accordingly."""
         # A write in progress may hold another report of this sender, and ``_saved`` does not show that yet.
         if self._writing.locked() or self._saved is None or self._saved.get(sender) != report:
             return False
-        answer = self.confirmation(report)
+        answer = self.confirmation_for(report)
         return answer.running and all(map(answer.confirms, report.engines))
 
-    def confirmation(self, report: WorkerReport) -> Confirmation:
-        """What the gateway last said of the workers in a report."""
+    def confirmation_for(self, report: WorkerReport) -> Confirmation:
+        """Returns the gateway's last answer, narrowed to the workers in a report."""
         ids = [entry.worker.id for entry in report.engines if entry.worker is not None]
         return dataclasses.replace(
             self._last_answer,
             routed={i: self._last_answer.routed[i] for i in ids if i in self._last_answer.routed},
             excluded={i: self._excluded[i] for i in ids if i in self._excluded},
             problem=self._write_problem or self._last_answer.problem,
-            turn=self._turn,
+            turn=self._turn_holder,
             traffic=self.traffic,
         )
 
-    async def _write(self) -> None:
+    async def _write_workers_and_reports(self) -> None:
+        """Writes the gateway's worker file and saves any changed reports. A failure is stored as a problem."""
         async with self._writing:
-            # Copied under the lock, so that the last write has the newest reports. ``accept`` changes them during the
+            # Copied under the lock, so that the last write has the newest reports. ``accept_report`` changes them during the
             # waits.
             reports = dict(self.reports)
             if (plan := self._plan) is not None:
@@ -190,7 +201,7 @@ class LocalGateway:
             if reports != self._saved:
                 try:
                     await asyncio.to_thread(
-                        self._file.write, {"nodes": _stored().dump_python(reports, mode="json")}
+                        self._file.write, {"nodes": _reports_adapter().dump_python(reports, mode="json")}
                     )
                     self._saved = reports
                     self.save_problem = ""
@@ -200,20 +211,23 @@ class LocalGateway:
                     )
 
     async def _write_workers(self, plan: GatewayPlan, reports: dict[str, WorkerReport]) -> None:
-        """Writes the gateway's list of workers. This also repairs a file that somebody else has changed or removed."""
+        """Writes the gateway's list of workers and placeholders, or stores in ``_write_problem`` why that failed.
+
+        This also repairs a file that somebody else has changed or removed.
+        """
         settings = self._node.settings.gateway or GatewaySettings()
         choose = functools.partial(
-            worker_list,
+            choose_workers,
             reports,
             self.name,
             plan.model,
-            engine_hosts(self._node.settings),
+            allowed_engine_hosts(self._node.settings),
             models=plan.models if settings.model is None else None,
             mixed_weights=settings.mixed_weights,
         )
         workers, self._excluded = choose(disaggregated=plan.disaggregated)
         view = self._node.view(plan.unit or "")
-        served_names = self._known_names(plan)
+        served_names = self._known_served_names(plan)
         if not workers and view is not None and view.stale:
             # The roles may have changed, and nothing was restarted yet.
             (workers, self._excluded) = choose(disaggregated=not plan.disaggregated)
@@ -221,7 +235,7 @@ class LocalGateway:
         if view is None:
             served_names = set()  # the supervisor has yet to see this plan
         launcher = view if plan.driver == SmgDriver.name else None
-        placeholders = await self.placeholders.beside(
+        placeholders = await self.placeholders.update_listed(
             workers, served_names, launcher, disaggregated=plan.disaggregated
         )
         workers = [*workers, *placeholders]
@@ -229,14 +243,14 @@ class LocalGateway:
         has_launchers_ports = launcher is not None and bool(placeholders)
         self._lists_launchers_ports |= has_launchers_ports
         # Before the file is written, or ``_remove_unlisted`` could take a new worker for a foreign one.
-        self._note_listed(name for worker in workers for name in (worker.id, worker.url))
+        self._record_listed(name for worker in workers for name in (worker.id, worker.url))
         try:
             data = await self._calls.ask(
                 "render_workers()",
-                lambda: self._driver(plan).render_workers(workers).encode(),
+                lambda: self._require_driver(plan).render_workers(workers).encode(),
                 seconds=ASK_SECONDS,
             )
-            if not await asyncio.to_thread(holds, plan.workers_file, data, mode=0o644):
+            if not await asyncio.to_thread(is_file_up_to_date, plan.workers_file, data, mode=0o644):
                 await asyncio.to_thread(write_even_if_full, plan.workers_file, data, mode=0o644)
             self._write_problem = ""
             if self._lists_launchers_ports and not has_launchers_ports:
@@ -247,26 +261,33 @@ class LocalGateway:
         except Exception as error:  # noqa: BLE001 - the driver is plugin code
             self._write_problem = f"its driver cannot write the list of workers: {describe_exception(error)}"
 
-    def _note_listed(self, names: Iterable[str]) -> None:
+    def _record_listed(self, names: Iterable[str]) -> None:
         """Records the ids and addresses in the list, and remembers those that have left it for ``UNLISTED_SECONDS``."""
         now = monotonic_seconds()
         # ``min`` turns "still in" (infinite) into "left now"; the next line undoes that for those that remain.
         left = {name: min(at, now) for name, at in self._left_seconds.items() if now - at < UNLISTED_SECONDS}
         self._left_seconds = left | dict.fromkeys(names, math.inf)
 
-    def _driver(self, plan: GatewayPlan) -> GatewayDriver:
+    def _require_driver(self, plan: GatewayPlan) -> GatewayDriver:
+        """Returns the plan's gateway driver. Raises ``GatewayError`` if no plugin has the driver."""
         if (driver := self._node.plugins.gateways.get(plan.driver)) is None:
             raise GatewayError(f"no plugin has the driver {plan.driver!r}", code="gateway.plugin-missing")
         return driver
 
-    async def _ask(self, plan: GatewayPlan) -> None:
+    async def _refresh_routed_workers(self, plan: GatewayPlan) -> None:
+        """Asks the gateway which workers it routes to, and stores the answer or the error.
+
+        It then rewrites the list if the placeholders are out of date, and removes workers that kvtierd did not list.
+        """
         if self.pid is None:
             self._last_answer = Confirmation(running=False)
             return
         try:
-            states = await list_workers(plan, self._driver(plan), timeout_seconds=ASK_SECONDS)
-            routed = self.placeholders.observe({name for name, state in states.items() if state.routable})
-            # ``observe`` returns a subset of the ids that it was given, so each is in ``states``.
+            states = await list_workers(plan, self._require_driver(plan), timeout_seconds=ASK_SECONDS)
+            routed = self.placeholders.record_routable(
+                {name for name, state in states.items() if state.routable}
+            )
+            # ``record_routable`` returns a subset of the ids that it was given, so each is in ``states``.
             in_flight = {name: max(0, states[name].in_flight or 0) for name in routed}
             self.routed = in_flight.keys()
             self._last_answer = Confirmation(
@@ -275,12 +296,14 @@ class LocalGateway:
         except KvtierError as error:
             self._last_answer = Confirmation(problem=error.message_with_reason())
         else:
-            if self.placeholders.outdated:
-                await self._write()
+            if self.placeholders.is_list_outdated:
+                await self._write_workers_and_reports()
             await self._remove_unlisted(plan, states)
 
     async def _remove_unlisted(self, plan: GatewayPlan, states: dict[str, WorkerState]) -> None:
-        """Removes workers that kvtierd did not list.
+        """Removes up to ``MAX_REMOVALS`` workers that kvtierd did not list, and adds one error event for each.
+
+        Does nothing while the list cannot be written, or within ``UNLISTED_SECONDS`` of the daemon's start.
 
         Whoever has the admin key can add one, and it would get prompts and the clients' key.
         """
@@ -299,7 +322,7 @@ class LocalGateway:
                     outcome = f"it cannot be removed: {error.message}"
             if name not in self._unlisted:
                 message = (
-                    f"the gateway has a worker that kvtierd did not list, {readable(name[:200])}; {outcome}. It may"
+                    f"the gateway has a worker that kvtierd did not list, {sanitize(name[:200])}; {outcome}. It may"
                     ' have received prompts and the clients\' key: see docs/security.md, "The gateway"'
                 )
                 self._node.events.add("error", "gateway.unlisted-worker", message, unit=plan.unit or "")
@@ -307,7 +330,7 @@ class LocalGateway:
 
 
 def _served_name(worker: Worker, plan: GatewayPlan) -> str:
-    """A worker that reports no name has that of its model in the settings, or else the model's own."""
+    """Returns the name that the worker reports, else its model's name in the settings, else the model itself."""
     if worker.served_name:
         return worker.served_name
     for name, model in plan.models.items():

@@ -10,22 +10,22 @@ from collections.abc import Callable, Iterator, Mapping
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import fetch_text
-from kvtierd.base.tasks import spawn, suppressed, surviving
-from kvtierd.base.wording import listed
+from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors
+from kvtierd.base.wording import join_names
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.engines.drain import DRAIN_SECONDS, Drained, drain
+from kvtierd.engines.drain import DRAIN_SECONDS, DrainResult, drain
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.errors import ClusterError
+from kvtierd.gateway.compat import RestartClaim
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
 from kvtierd.gateway.workers import (
     Confirmation,
     EngineCount,
     EngineEntry,
-    RestartClaim,
     WorkerReport,
-    engine_entry,
+    next_engine_entry,
     worker_state,
 )
 from kvtierd.node.state import Node
@@ -58,7 +58,7 @@ class _Recipient:
 
 
 class GatewayMembership:
-    """The engines' side of the gateways. Does nothing without ``[gateway]``.
+    """Reports this node's engines to all gateways, and drains an engine before it stops. Idle without ``[gateway]``.
 
     Args:
         unfit: Returns why a running engine cannot serve, else "".
@@ -67,7 +67,7 @@ class GatewayMembership:
 
     Attributes:
         local: The gateway's side on this node.
-        claim: To the turn of nodes before 0.5.0; see ``rollout.earlier_releases``. ``round`` sends it.
+        claim: To the turn of nodes before 0.5.0; see ``rollout.compat``. ``run_round`` sends it.
         retired_names: The served names that an operator has given up on this node. The reports carry them.
     """
 
@@ -87,16 +87,16 @@ class GatewayMembership:
         self._changed_seconds: dict[str, float] = {}  # by unit: when it last went in or out
         self.retired_names: tuple[str, ...] = ()
         self.claim: RestartClaim = ""
-        self._claim: RestartClaim = ""  # as of the last round
+        self._reported_claim: RestartClaim = ""  # as of the last round
         self._claimed_seconds = 0.0  # while there is a claim: the time of the round that made it
-        # ``round`` adds each recipient with its task, and only that task removes it.
+        # ``run_round`` adds each recipient with its task, and only that task removes it.
         self._recipients: dict[str, _Recipient] = {}
-        self._withdrawn: list[tuple[str, str]] = []  # instances, once for each step that holds them out
+        self._withdrawn: list[tuple[str, str]] = []  # instances, once for each step that withdraws them
         self._drained: set[tuple[str, str]] = set()  # those of ``_withdrawn`` whose drain has ended
-        self._stops: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
+        self._drain_tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
         self._gateway_pid: int | None = None  # on this node, in the last round
         self._closed = False
-        self._unusable = ""  # why no gateway can serve a client
+        self._unusable_reason = ""  # why no gateway can serve a client
         self._usable_seconds = monotonic_seconds()
 
     @property
@@ -105,49 +105,58 @@ class GatewayMembership:
 
     # -- reporting
 
-    def round(self) -> None:
-        """Updates this node's report; a change is sent at once, in the background."""
+    def run_round(self) -> None:
+        """Rebuilds this node's report of its engines, and starts a reporting task for each new recipient.
+
+        A change is sent at once, in the background.
+        """
         plan = self._plan
         now = monotonic_seconds()
         if self._closed or (plan is None and not self._recipients):
             return
-        self._unusable = self._why_unusable(plan) if plan is not None else ""
-        if not self._unusable:
+        self._unusable_reason = self._why_unusable(plan) if plan is not None else ""
+        if not self._unusable_reason:
             self._usable_seconds = now
         before = self._entries
-        claim = self._claim
+        claim = self._reported_claim
         self._entries = self._next_entries(plan) if plan is not None else {}
-        self._claim = self.claim
+        self._reported_claim = self.claim
         for unit, entry in self._entries.items():
             old = before.get(unit)
             if old is None or (old.worker, old.listing) != (entry.worker, entry.listing):
                 self._changed_seconds[unit] = now
         if not claim:
             self._claimed_seconds = now
-        running = {entry.key for entry in self._entries.values() if entry.worker is not None}
-        # A finished drain is kept while its instance runs: it tells ``why_not_stop`` that the stop may go ahead.
-        self._stops = {i: task for i, task in self._stops.items() if i in running or not task.done()}
+        running = {entry.run_id for entry in self._entries.values() if entry.worker is not None}
+        # A finished drain is kept while its instance runs: it tells ``drain_before_stop`` that the stop may go ahead.
+        self._drain_tasks = {
+            i: task for i, task in self._drain_tasks.items() if i in running or not task.done()
+        }
         for name in self._recipient_names() - self._recipients.keys():
             recipient = self._recipients[name] = _Recipient()
             recipient.task = spawn(f"keep {name} informed of engines", self._keep_reporting(name))
         # The placeholders end with the gateway, and this node's report has the list written again.
         earlier_gateway_pid = self._gateway_pid
         self._gateway_pid = self.local.pid
-        if (before, claim) != (self._entries, self._claim) or earlier_gateway_pid != self._gateway_pid:
+        if (before, claim) != (
+            self._entries,
+            self._reported_claim,
+        ) or earlier_gateway_pid != self._gateway_pid:
             for recipient in self._recipients.values():
                 recipient.wake.set()
 
     def _recipient_names(self) -> set[str]:
-        """The gateways' nodes and this one, which saves the report for the next daemon."""
+        """Returns the gateways' nodes and this node, which saves the report for the next daemon."""
         return {*self._plan.nodes, self.local.name} if self._plan is not None else set()
 
     def _next_entries(self, plan: GatewayPlan) -> dict[str, EngineEntry]:
+        """Returns each local engine's entry for the next report, by unit."""
         # A new daemon starts from the report that the last one saved, so that adopted engines stay listed.
         before = self._entries or {
             e.unit: e for e in self.local.reports.get(self.local.name, WorkerReport()).engines
         }
         return {
-            view.id: engine_entry(
+            view.id: next_engine_entry(
                 view,
                 self._planned_worker(plan, view),
                 before.get(view.id),
@@ -161,6 +170,7 @@ class GatewayMembership:
         }
 
     def _planned_worker(self, plan: GatewayPlan, view: UnitView) -> Worker | str:
+        """Returns the worker that the engine's current instance would be listed as, or why it cannot be listed."""
         node = self._node
         old_worker = self._old_worker(view.id)
         template = old_worker or plan.workers.get(view.id)
@@ -172,14 +182,18 @@ class GatewayMembership:
         return template.model_copy(update={"id": f"{template.id}/{view.instance}"})
 
     async def _keep_reporting(self, name: str) -> None:
+        """Sends reports to a node, on each change and periodically, and stores its answers.
+
+        Once the node is no recipient any more, it gets an empty report and is forgotten.
+        """
         recipient = self._recipients[name]
         while name in self._recipient_names():
             # Both before the report is built: a change during the call must cause another report, and the
             # answer to this one must not count as confirming it.
             recipient.wake.clear()
             asked_seconds = monotonic_seconds()
-            report = WorkerReport(tuple(self._entries.values()), self._claim, self.retired_names)
-            answer = await self._send(name, report)
+            report = WorkerReport(tuple(self._entries.values()), self._reported_claim, self.retired_names)
+            answer = await self._send_report(name, report)
             if (answer.turn, answer.routed.keys()) != (recipient.answer.turn, recipient.answer.routed.keys()):
                 self._node.supervisor.wake()
             recipient.answer = answer
@@ -187,35 +201,43 @@ class GatewayMembership:
             if not answer.problem:
                 recipient.answered_seconds = monotonic_seconds()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._pause_seconds(answer)):
+                async with asyncio.timeout(self._seconds_to_next_report(answer)):
                     await recipient.wake.wait()
-        await self._send(name, WorkerReport())  # nobody would keep its list up to date
+        await self._send_report(name, WorkerReport())  # nobody would keep its list up to date
         del self._recipients[name]
 
-    def _pause_seconds(self, answer: Confirmation) -> float:
+    def _seconds_to_next_report(self, answer: Confirmation) -> float:
+        """Returns the pause, which is shorter during an unconfirmed change, a claim or a problem."""
         unconfirmed = [unit for unit, entry in self._entries.items() if not answer.confirms(entry)]
         awaits_launcher = self._gateway_pid is not None and self.local.placeholders.awaits_launcher
-        if awaits_launcher or any(map(self._is_recent, unconfirmed)):
+        if awaits_launcher or any(map(self._has_changed_recently, unconfirmed)):
             return POLL_SECONDS
-        if unconfirmed or self._claim or answer.problem:
+        if unconfirmed or self._reported_claim or answer.problem:
             return RETRY_SECONDS
         return REPORT_SECONDS * max(1.0, len(self._recipients) / 10)
 
-    async def _send(self, name: str, report: WorkerReport) -> Confirmation:
-        """Never raises, so that the reports go on. Any failure becomes the answer's problem."""
-        with surviving(f"report engines to {name}"):
+    async def _send_report(self, name: str, report: WorkerReport) -> Confirmation:
+        """Sends a report to a node and returns the answer. Any failure becomes the answer's ``problem``.
+
+        It never raises, so that the reports go on.
+        """
+        with survive_errors(f"report engines to {name}"):
             try:
-                answer = await self._deliver(name, report)
+                answer = await self._deliver_report(name, report)
             except Exception as error:
                 answer = Confirmation(problem=describe_exception(error))
                 raise  # to be logged and counted
-        # ``surviving`` swallows the error that is raised again above, so this is reached after a failure too.
+        # ``survive_errors`` swallows the error that is raised again above, so this is reached after a failure too.
         return answer
 
-    async def _deliver(self, name: str, report: WorkerReport) -> Confirmation:
+    async def _deliver_report(self, name: str, report: WorkerReport) -> Confirmation:
+        """Passes a report to the local gateway or a peer, and returns the answer.
+
+        A ``ClusterError`` becomes its ``problem``.
+        """
         try:
             if name == self.local.name:
-                return await self.local.accept(name, report)
+                return await self.local.accept_report(name, report)
             if (link := self._node.membership.network.links.get(name)) is None:
                 return Confirmation(
                     problem="it is no peer of this kvtierd; restart kvtierd after changing [cluster]"
@@ -225,40 +247,45 @@ class GatewayMembership:
             return Confirmation(problem=error.why or error.message)
 
     async def close(self) -> None:
-        """Sends a last report.
+        """Cancels the drains and the reporting tasks, closes the placeholders, and sends a last report.
 
-        Engines that were being drained are listed again in it, since their drain ends with this daemon.
+        That report lists engines again that were being drained, since their drain ends with this daemon.
         """
         self._withdrawn = []
         self.local.placeholders.close()
-        self.round()
+        self.run_round()
         # Only after that round, which builds the last report and does nothing once this is set.
         self._closed = True
-        tasks = [*self._stops.values(), *(r.task for r in self._recipients.values() if r.task is not None)]
+        tasks = [
+            *self._drain_tasks.values(),
+            *(r.task for r in self._recipients.values() if r.task is not None),
+        ]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         report = WorkerReport(tuple(self._entries.values()), retired_names=self.retired_names)
-        with suppressed("send the last report to the gateways", TimeoutError):
+        with suppress_and_log("send the last report to the gateways", TimeoutError):
             async with asyncio.timeout(RETRY_SECONDS):
-                await asyncio.gather(*(self._send(name, report) for name in self._recipients))
+                await asyncio.gather(*(self._send_report(name, report) for name in self._recipients))
 
     # -- confirmations
 
-    def _gateways(self) -> dict[str, _Recipient]:
+    def _gateway_recipients(self) -> dict[str, _Recipient]:
+        """Returns the recipients that have a gateway by the plan, by node name in sorted order."""
         names = sorted(self._plan.nodes) if self._plan is not None else ()
         return {name: self._recipients[name] for name in names if name in self._recipients}
 
-    def _is_recent(self, unit: str) -> bool:
-        # ``round`` records a time for every unit in ``_entries``, and callers pass no other.
+    def _has_changed_recently(self, unit: str) -> bool:
+        """Returns whether the engine's worker or listing has changed within ``CONFIRM_SECONDS``."""
+        # ``run_round`` records a time for every unit in ``_entries``, and callers pass no other.
         return monotonic_seconds() - self._changed_seconds[unit] < CONFIRM_SECONDS
 
-    def _unconfirmed(self, unit: str) -> list[str]:
-        """The gateways' nodes that have not confirmed the engine's last change."""
+    def _nodes_yet_to_confirm(self, unit: str) -> list[str]:
+        """Returns the gateways' nodes that have not confirmed the engine's last change."""
         entry = self._entries.get(unit)
         return [
             name
-            for name, gateway in self._gateways().items()
+            for name, gateway in self._gateway_recipients().items()
             if entry is not None
             and (gateway.asked_seconds < self._changed_seconds[unit] or not gateway.answer.confirms(entry))
         ]
@@ -266,31 +293,40 @@ class GatewayMembership:
     # -- for the decision on restarts
 
     def is_worker(self, unit: str) -> bool:
+        """Returns whether the plan puts this unit behind the gateway."""
         return self._plan is not None and unit in self._plan.workers
 
-    def are_alike(self, unit: str, other: str) -> bool:
+    def have_same_model_and_role(self, unit: str, other: str) -> bool:
+        """Returns whether two local engines have the same served name and role. An unknown unit has "" for both."""
         first, second = (self._entries.get(name, EngineEntry(name)) for name in (unit, other))
         return (first.served_name, first.role) == (second.served_name, second.role)
 
     def is_listed(self, unit: str) -> bool:
+        """Returns whether the engine is offered to the gateways, even as a fallback, or is only temporarily withdrawn."""
         entry = self._entries.get(unit)
-        # A withdrawn engine is out of the lists, but counts as listed until the step that holds it out has ended.
-        return entry is not None and (entry.listing != "out" or entry.key in self._withdrawn)
+        # A withdrawn engine is out of the lists, but counts as listed until the step that withdrew it has ended.
+        return entry is not None and (entry.listing != "out" or entry.run_id in self._withdrawn)
 
     def is_joining(self, unit: str) -> bool:
+        """Returns whether the engine was listed within ``CONFIRM_SECONDS`` and a gateway has yet to confirm that."""
         entry = self._entries.get(unit)
-        return bool(entry and entry.listing == "in" and self._is_recent(unit) and self._unconfirmed(unit))
+        return bool(
+            entry
+            and entry.listing == "in"
+            and self._has_changed_recently(unit)
+            and self._nodes_yet_to_confirm(unit)
+        )
 
     def why_not_our_turn(self) -> str | None:
-        """Returns why this node may not restart an engine now.
+        """Returns a reason while another node has the turn to restart, or no answer is as new as this node's claim.
 
-        The first gateway's node that answers decides; if none answers, the restart goes ahead.
+        The first gateway's node that answers decides; if none answers, or outside a cluster, returns ``None``.
         """
-        if not self._node.membership.clustered:
+        if not self._node.membership.is_clustered:
             return None
-        for name, gateway in self._gateways().items():
+        for name, gateway in self._gateway_recipients().items():
             # An answer from before this node's claim may name a turn that has passed to another node since.
-            if not self._claim or gateway.asked_seconds < self._claimed_seconds:
+            if not self._reported_claim or gateway.asked_seconds < self._claimed_seconds:
                 return f"{name} is being asked whether another node restarts an engine"
             if turn := gateway.answer.turn:
                 return (
@@ -301,29 +337,36 @@ class GatewayMembership:
     # -- orderly stops
 
     @contextlib.contextmanager
-    def withdrawn(self, unit: str) -> Iterator[None]:
-        """Keeps the engine's current instance out of the lists; it goes back in if it still serves afterwards."""
+    def withdraw_temporarily(self, unit: str) -> Iterator[None]:
+        """Keeps the engine's current instance out of the gateways' lists during the ``with`` block.
+
+        The instance is listed again if it still serves afterwards.
+        """
         if not self.is_listed(unit):
             yield
             return
-        key = self._entries[unit].key
+        key = self._entries[unit].run_id
         # ``close`` replaces the list, so the key is removed from the one to which it was added.
         withdrawn = self._withdrawn
         withdrawn.append(key)
         try:
-            self.round()
+            self.run_round()
             yield
         finally:
             withdrawn.remove(key)
             self._drained.intersection_update(withdrawn)
             self._node.supervisor.wake()
 
-    async def drain(self, unit: str, deadline_seconds: float) -> Drained:
-        """Waits until the gateways have dropped an engine that is out of the list, then for its requests."""
+    async def drain(self, unit: str, deadline_seconds: float) -> DrainResult:
+        """Waits until the gateways have dropped an unlisted engine, then until its requests have finished.
+
+        ``deadline_seconds`` limits only the second wait. A gateway that does not confirm within ``CONFIRM_SECONDS``
+        causes a warning event.
+        """
         node = self._node
         entry = self._entries.get(unit)
-        # ``entry`` stays that of the instance to drain, even if ``round`` replaces it during the waits below.
-        while (missing := self._unconfirmed(unit)) and self._is_recent(unit):  # noqa: ASYNC110 - also a deadline
+        # ``entry`` stays that of the instance to drain, even if ``run_round`` replaces it during the waits below.
+        while (missing := self._nodes_yet_to_confirm(unit)) and self._has_changed_recently(unit):  # noqa: ASYNC110 - also a deadline
             await asyncio.sleep(POLL_SECONDS / 4)
         if missing:
             node.events.add(
@@ -339,37 +382,38 @@ class GatewayMembership:
         if spec.metrics_url and (driver := node.plugins.drivers.get(spec.plugin or "")):
             await scraper.scrape({unit: ScrapeTarget(unit, spec.metrics_url, driver)})
 
-        def ended() -> bool:
+        def has_instance_ended() -> bool:
             view = node.view(unit)
             return view is None or entry is None or view.pid is None or view.instance != entry.instance
 
         outcome = await drain(
-            lambda: scraper.observe_now(unit), deadline_seconds=deadline_seconds, ended=ended
+            lambda: scraper.observe_now(unit), deadline_seconds=deadline_seconds, ended=has_instance_ended
         )
-        # This spares the stop that follows a second drain. An engine that is not held out may get requests again.
-        if entry is not None and entry.key in self._withdrawn:
-            self._drained.add(entry.key)
+        # This spares the stop that follows a second drain. An engine that is not withdrawn may get requests again.
+        if entry is not None and entry.run_id in self._withdrawn:
+            self._drained.add(entry.run_id)
         return outcome
 
-    def why_not_stop(self, unit: str) -> str | None:
-        """The supervisor's stop gate: an engine that is stopped or removed from the plan is drained first.
+    def drain_before_stop(self, unit: str) -> str | None:
+        """Starts draining a listed engine, and returns why its stop must wait; ``None`` once it may stop.
 
-        Asking records the stop, which begins that drain.
+        This is the supervisor's precondition for stopping an engine, also one that was removed from the plan.
         """
         if not self._recipients:
-            self.round()  # the daemon's first pass may already stop an adopted engine
+            self.run_round()  # the daemon's first pass may already stop an adopted engine
         entry = self._entries.get(unit)
-        if entry is None or entry.key in self._drained:
+        if entry is None or entry.run_id in self._drained:
             return None
-        if entry.key not in self._stops and self.is_listed(unit):
-            self._stops[entry.key] = spawn(f"drain {unit}", self._drain_to_stop(unit))
-        task = self._stops.get(entry.key)
+        if entry.run_id not in self._drain_tasks and self.is_listed(unit):
+            self._drain_tasks[entry.run_id] = spawn(f"drain {unit}", self._drain_and_report(unit))
+        task = self._drain_tasks.get(entry.run_id)
         return None if task is None or task.done() else "it is being drained"
 
-    async def _drain_to_stop(self, unit: str) -> None:
+    async def _drain_and_report(self, unit: str) -> None:
+        """Drains the engine, adds an event with the result, and wakes the supervisor for the stop."""
         outcome = await self.drain(unit, DRAIN_SECONDS)
         self._node.events.add(
-            "info" if outcome.complete else "warning", "engine.drained", outcome.describe(), unit=unit
+            "info" if outcome.is_complete else "warning", "engine.drained", outcome.describe(), unit=unit
         )
         self._node.supervisor.wake()
 
@@ -377,17 +421,20 @@ class GatewayMembership:
 
     def traffic(self) -> dict[str, Traffic]:
         """Returns, by node, what the running gateways have last said of their clients."""
-        answers = {name: gateway.answer.traffic for name, gateway in self._gateways().items()}
+        answers = {name: gateway.answer.traffic for name, gateway in self._gateway_recipients().items()}
         answers[self.local.name] = self.local.traffic
         return {name: traffic for name, traffic in answers.items() if traffic is not None}
 
     def status(self) -> pb.Gateway | None:
-        """This node's engines as all gateways see them, and those of other nodes as the gateway here does."""
+        """Returns this node's engines as all gateways see them, and other nodes' engines as the local gateway does.
+
+        Returns ``None`` if no gateway is planned.
+        """
         plan = self._plan
         local = self.local
         if plan is None:
             return None
-        answers = {name: gateway.answer for name, gateway in self._gateways().items()}
+        answers = {name: gateway.answer for name, gateway in self._gateway_recipients().items()}
         counts: tuple[EngineCount, ...] = ()
         if (
             local.name not in answers
@@ -399,7 +446,7 @@ class GatewayMembership:
         workers = [worker_message(local.name, entry, answers) for entry in self._entries.values()]
         for name, report in sorted(local.reports.items()):
             if name != local.name:
-                answers = {local.name: local.confirmation(report)}
+                answers = {local.name: local.confirmation_for(report)}
                 workers += [worker_message(name, entry, answers) for entry in report.engines]
         settings = self._node.settings.gateway
         return pb.Gateway(
@@ -411,9 +458,12 @@ class GatewayMembership:
         )
 
     async def refresh(self) -> None:
-        """Asks the gateways now, since at rest their answers are seconds old. It waits only briefly for a silent one."""
+        """Reports to all gateways now, and waits up to ``REFRESH_SECONDS`` for their answers.
+
+        At rest, the stored answers are seconds old.
+        """
         began_seconds = monotonic_seconds()
-        gateways = self._gateways().values()
+        gateways = self._gateway_recipients().values()
         for gateway in gateways:
             gateway.wake.set()
         while monotonic_seconds() - began_seconds < REFRESH_SECONDS:
@@ -422,7 +472,7 @@ class GatewayMembership:
             await asyncio.sleep(POLL_SECONDS / 4)
 
     def all_workers(self) -> list[pb.GatewayWorker]:
-        """The engines of all nodes as the gateways see them. Of some, only model, role and state may be known."""
+        """Returns the engines of all nodes as the gateways see them. Of some, only model, role and state may be known."""
         status = self.status() or pb.Gateway()
         workers = list(status.workers)
         for count in status.counts:
@@ -434,10 +484,10 @@ class GatewayMembership:
                 workers.append(pb.GatewayWorker(model=count.model, role=count.role, state=state))
         return workers
 
-    def explain(self, unit: str) -> list[pb.GatewayWorker]:
-        """Explains for ``kvtierctl why`` whether an engine is listed.
+    def explain_listing(self, unit: str) -> list[pb.GatewayWorker]:
+        """Returns a local engine's state at the gateways, with its reason, for ``kvtierctl why``.
 
-        For the gateway or no unit, it covers all engines that are not listed.
+        For the gateway's unit or "", returns all engines whose state is not "in".
         """
         status = self.status()
         if status is None or self._plan is None:
@@ -448,7 +498,10 @@ class GatewayMembership:
 
     @property
     def notes(self) -> list[str]:
-        """Reports a launcher that cannot hold the placeholders' ports. ``restart`` replaces only the launcher's child."""
+        """A note if the gateway's launcher is too old to own the placeholders' ports; else empty.
+
+        It advises a stop and a start, since ``restart`` replaces only the launcher's child.
+        """
         if not self.local.placeholders.launcher_is_old:
             return []
         note = (
@@ -459,24 +512,25 @@ class GatewayMembership:
         return [note]
 
     def problems(self) -> list[str]:
+        """Returns messages on gateways that have long failed to confirm or to serve, and on a failure to save reports."""
         problems = [
             f"the gateway on {name} does not confirm its workers: {gateway.answer.problem}"
-            for name, gateway in self._gateways().items()
+            for name, gateway in self._gateway_recipients().items()
             if gateway.answer.problem and monotonic_seconds() - gateway.answered_seconds > 3 * CONFIRM_SECONDS
         ]
-        if self._unusable and monotonic_seconds() - self._usable_seconds >= UNUSABLE_SECONDS:
-            problems.append(self._unusable)
+        if self._unusable_reason and monotonic_seconds() - self._usable_seconds >= UNUSABLE_SECONDS:
+            problems.append(self._unusable_reason)
         return [*problems, self.local.save_problem] if self.local.save_problem else problems
 
     def _why_unusable(self, plan: GatewayPlan) -> str:
-        """Returns why no gateway could serve a client, unless the units' own problems or a start explain that."""
+        """Returns why no gateway can serve a client; "" if one can, or if a start or a unit's own problem explains it."""
         node = self._node
-        answers = [gateway.answer for gateway in self._gateways().values()]
+        answers = [gateway.answer for gateway in self._gateway_recipients().values()]
         own_gateway = node.view(plan.unit or "")
         has_own_problem = own_gateway is not None and own_gateway.state not in _STATES_WITHOUT_PROBLEM
         if not answers or any(answer.problem for answer in answers) or has_own_problem or node.is_stopped:
             return ""
-        nodes = listed(sorted(plan.nodes))
+        nodes = join_names(sorted(plan.nodes))
         if not any(answer.running for answer in answers):
             if own_gateway is not None:
                 return f"the gateway on {nodes} is stopped, so no client is served; kvtierctl start gateway"
@@ -489,7 +543,7 @@ class GatewayMembership:
         return f"the gateway on {self.local.name} routes to no engine; kvtierctl why gateway says what is missing"
 
     def _are_engines_settled(self) -> bool:
-        """Whether no engine is on its way to the gateway, and none here has a problem of its own."""
+        """Returns whether all local engines are ready and all engines of peers serve."""
         node = self._node
         views = [view for view in node.supervisor.views() if view.kind == "engine"]
         replicas = [r for facts in node.membership.peer_facts(PEER_SECONDS).values() for r in facts.replicas]

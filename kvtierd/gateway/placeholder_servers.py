@@ -30,7 +30,10 @@ class PlaceholderServers:
         self._connections: list[asyncio.Transport] = []  # oldest first
 
     async def open(self, names: Iterable[str]) -> dict[str, int]:
-        """Returns the port of each name. A name is missing if no server can be opened for it. Calls must not overlap."""
+        """Opens a server for each name that has none, and returns the port of each name.
+
+        A name is missing if no server can be opened for it. Calls must not overlap.
+        """
         loop = asyncio.get_running_loop()
         ports = {}
         for name in names:
@@ -43,6 +46,7 @@ class PlaceholderServers:
         return ports
 
     def close(self) -> None:
+        """Closes the servers, and aborts their open connections."""
         for server in self._servers.values():
             server.close()
         self._servers.clear()
@@ -60,6 +64,7 @@ class _PlaceholderConnection(asyncio.Protocol):
         self._answered = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Limits the connection to ``CONNECTION_SECONDS``, and aborts the oldest beyond ``MAX_CONNECTIONS``."""
         self._transport = cast("asyncio.Transport", transport)
         self._deadline = asyncio.get_running_loop().call_later(CONNECTION_SECONDS, self._transport.abort)
         self._connections.append(self._transport)
@@ -74,30 +79,33 @@ class _PlaceholderConnection(asyncio.Protocol):
             self._answered = True
             # The client closes the connection. Closing it here, with a body still arriving, would reset it, and the
             # client could lose the answer.
-            self._transport.write(_answer(self._name, self._head))
+            self._transport.write(_response_for_request(self._name, self._head))
 
     def connection_lost(self, _: Exception | None) -> None:
         self._deadline.cancel()
         self._connections.remove(self._transport)
 
 
-def _answer(name: str, head: bytes) -> bytes:
+def _response_for_request(name: str, head: bytes) -> bytes:
+    """Returns the placeholder's HTTP response: 200 for /health and /v1/models, 404 for other GETs, else 503."""
     if head.startswith(b"GET /v1/models "):
         model = {"id": name, "object": "model", "owned_by": "vllm"}
-        return _response(HTTPStatus.OK, {"object": "list", "data": [model]})
+        return _encode_json_response(HTTPStatus.OK, {"object": "list", "data": [model]})
     if head.startswith(b"GET /health "):
-        return _response(HTTPStatus.OK, {})
+        return _encode_json_response(HTTPStatus.OK, {})
     if head.startswith(b"GET "):
-        return _response(HTTPStatus.NOT_FOUND, {})
+        return _encode_json_response(HTTPStatus.NOT_FOUND, {})
     error = {
         "message": f"no engine serves {name} now",
         "type": "service_unavailable",
         "code": "no_available_workers",
     }
-    return _response(HTTPStatus.SERVICE_UNAVAILABLE, {"error": error}, f"Retry-After: {RETRY_AFTER_SECONDS}")
+    return _encode_json_response(
+        HTTPStatus.SERVICE_UNAVAILABLE, {"error": error}, f"Retry-After: {RETRY_AFTER_SECONDS}"
+    )
 
 
-def _response(status: HTTPStatus, content: object, *headers: str) -> bytes:
+def _encode_json_response(status: HTTPStatus, content: object, *headers: str) -> bytes:
     body = json.dumps(content)  # ASCII, so its length is that of its bytes
     lines = [
         f"HTTP/1.1 {status.value} {status.phrase}",

@@ -15,10 +15,10 @@ from collections.abc import Sequence, Set
 
 from pydantic import TypeAdapter
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.gateway.placeholder_servers import MAX_MODELS, PlaceholderServers
-from kvtierd.plan.addresses import LOOPBACK
 from kvtierd.plan.gateway import Worker
+from kvtierd.plan.network.addresses import LOOPBACK
 from kvtierd.units.in_place import ask_main_process
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
@@ -33,7 +33,7 @@ class Placeholders:
     A placeholder stays listed until the gateway routes to an engine of its model, or there would be a 404 between the two.
 
     Attributes:
-        awaits_launcher: One is missing because the launcher has only just been started.
+        awaits_launcher: A placeholder is missing because the launcher has only just been started.
         launcher_is_old: The running launcher cannot run the servers; ``None`` until a launcher has been asked.
     """
 
@@ -50,12 +50,15 @@ class Placeholders:
         self._routable: Set[str] = frozenset()
         self._closed = False
 
-    async def beside(
+    async def update_listed(
         self, engines: Sequence[Worker], known: Set[str], launcher: UnitView | None, *, disaggregated: bool
     ) -> list[Worker]:
-        """The placeholders to list with these engines, for the served names in ``known``.
+        """Returns a placeholder worker for each name in ``known`` that no engine serves yet, opening servers as needed.
 
-        ``launcher`` is the gateway's unit if ``run_smg.py`` is its command, whether it runs or not.
+        Returns no placeholders after ``close``, or if any engine's served name is unknown.
+
+        ``launcher`` is the gateway's unit if ``run_smg.py`` is its command, whether it runs or not. ``disaggregated``
+        only gives the placeholders the role "decode".
         """
         # Calls must not overlap, or a name could get two servers. ``LocalGateway`` calls this under its write lock.
         launcher_pid = launcher.pid if launcher else None
@@ -67,24 +70,29 @@ class Placeholders:
             await self._probe_launcher(launcher)
         self._engines = engines
         without_engine = known - {engine.served_name for engine in engines}
-        not_taken_over = (known & self._listed) - self._served()
+        not_taken_over = (known & self._listed) - self._names_with_routed_engine()
         wanted = without_engine | not_taken_over
         # An engine whose name is not known may have any, and must not share it with a placeholder.
         if self._closed or not all(engine.served_name for engine in engines):
             wanted = set()
         if missing := sorted(wanted - self._workers.keys())[: MAX_MODELS - len(self._workers)]:
             # The engines must be listed even if this fails.
-            with suppressed("open placeholders", OSError, ValueError):
-                ports = await self._open(missing, launcher)
-                self._workers |= {name: _worker(name, ports[name]) for name in missing if name in ports}
+            with suppress_and_log("open placeholders", OSError, ValueError):
+                ports = await self._open_servers(missing, launcher)
+                self._workers |= {
+                    name: _placeholder_worker(name, ports[name]) for name in missing if name in ports
+                }
         self._listed = set(wanted & self._workers.keys())
         is_starting = launcher is not None and launcher.state is UnitState.STARTING
         self.awaits_launcher = is_starting and self._listed != wanted
         role = {"role": "decode" if disaggregated else "both"}
         return [self._workers[name].model_copy(update=role) for name in sorted(self._listed)]
 
-    def observe(self, routable: Set[str]) -> set[str]:
-        """Notes the workers that the gateway routes to. Returns the engines that have taken over from their placeholder."""
+    def record_routable(self, routable: Set[str]) -> set[str]:
+        """Stores the ids that the gateway routes to, and returns those that count as routed engines.
+
+        Placeholders are left out, and so are engines whose model's placeholder is still routed.
+        """
         self._routable = routable
         standing = {name for name, worker in self._workers.items() if worker.id in routable}
         # An engine does not count as routed while the gateway may still send its model's requests to the placeholder.
@@ -92,28 +100,28 @@ class Placeholders:
         return set(routable) - hidden - {worker.id for worker in self._workers.values()}
 
     @property
-    def routed(self) -> int:
+    def routed_count(self) -> int:
         """How many of the gateway's healthy workers are placeholders."""
         return sum(worker.id in self._routable for worker in self._workers.values())
 
     @property
-    def outdated(self) -> bool:
-        """Whether one is listed although an engine has taken over."""
-        return bool(self._listed & self._served())
+    def is_list_outdated(self) -> bool:
+        """Whether a placeholder is listed although an engine has taken over."""
+        return bool(self._listed & self._names_with_routed_engine())
 
     def close(self) -> None:
         """Closes the daemon's own servers; no placeholder is listed from now on."""
         self._closed = True
         self._own_servers.close()
 
-    def _served(self) -> set[str]:
+    def _names_with_routed_engine(self) -> set[str]:
         return {engine.served_name for engine in self._engines if engine.id in self._routable}
 
     async def _probe_launcher(self, launcher: UnitView) -> None:
-        """Sets ``launcher_is_old`` by asking for no placeholders."""
+        """Sets ``launcher_is_old`` by asking for no placeholders. Does nothing until the launcher has started."""
         if launcher.pid is None or not launcher.started:
             return
-        with suppressed("probe the gateway's launcher", OSError):  # the next list tries again
+        with suppress_and_log("probe the gateway's launcher", OSError):  # the next list tries again
             try:
                 await _ask_for_ports(launcher.pid, [])
             except ConnectionRefusedError:
@@ -123,8 +131,11 @@ class Placeholders:
             else:
                 self.launcher_is_old = False
 
-    async def _open(self, names: list[str], launcher: UnitView | None) -> dict[str, int]:
-        """The ports of those names that have a server now."""
+    async def _open_servers(self, names: list[str], launcher: UnitView | None) -> dict[str, int]:
+        """Opens placeholder servers in the launcher, or in the daemon if the gateway cannot.
+
+        Returns the ports by name; empty while the launcher is down or does not listen yet.
+        """
         if launcher is None:
             return await self._own_servers.open(names)
         if launcher.pid is None:
@@ -138,9 +149,13 @@ class Placeholders:
 
 
 async def _ask_for_ports(launcher_pid: int, names: list[str]) -> bytes:
+    """Asks the launcher to open placeholders for the names, and returns its JSON answer with their ports.
+
+    Raises ``TimeoutError`` after ``LAUNCHER_SECONDS``.
+    """
     async with asyncio.timeout(LAUNCHER_SECONDS):
         return await ask_main_process(launcher_pid, "placeholders", names, MAX_ANSWER_BYTES)
 
 
-def _worker(name: str, port: int) -> Worker:
+def _placeholder_worker(name: str, port: int) -> Worker:
     return Worker(id=f"no-engine-{port}", url=f"http://{LOOPBACK}:{port}", served_name=name)

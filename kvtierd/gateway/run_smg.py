@@ -55,11 +55,12 @@ class StartError(Exception):
         self.status = status
 
 
-def _log(text: object) -> None:
+def _log_error(text: object) -> None:
     sys.stderr.write(f"ERROR: {text}\n")
 
 
 def _read_config(path: str) -> Any:
+    """Returns the file's parsed JSON, unvalidated. Raises ``StartError`` if the file is unreadable or no JSON."""
     try:
         return json.loads(Path(path).read_bytes())
     except (OSError, ValueError) as error:
@@ -69,13 +70,17 @@ def _read_config(path: str) -> Any:
 # --- the main process ---
 
 
-def _addresses(config_path: str) -> list[tuple[str, int]]:
-    """The clients' address, then that of the metrics. The listeners and a child's descriptors keep this order."""
+def _read_addresses(config_path: str) -> list[tuple[str, int]]:
+    """Returns the (host, port) for clients and that for metrics.
+
+    The listeners and a child's descriptors keep this order.
+    """
     options = _read_config(config_path)["options"]
     return [(options["host"], options["port"]), (options["prometheus_host"], options["prometheus_port"])]
 
 
 def _listen(host: str, port: int) -> socket.socket:
+    """Returns a non-blocking listening socket. Raises ``StartError`` if the address cannot be bound."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         listener = socket.create_server(
@@ -88,15 +93,19 @@ def _listen(host: str, port: int) -> socket.socket:
     return listener
 
 
-def _readable(sockets: list[socket.socket], timeout_seconds: float | None) -> list[object]:
-    """Unlike ``select``, this takes descriptors above 1023, which connections to the placeholders can lead to."""
+def _wait_readable(sockets: list[socket.socket], timeout_seconds: float | None) -> list[object]:
+    """Waits until any socket is readable, and returns the readable sockets; empty after the timeout.
+
+    Unlike ``select``, this takes descriptors above 1023, which connections to the placeholders can lead to.
+    """
     with selectors.PollSelector() as selector:
         for sock in sockets:
             selector.register(sock, selectors.EVENT_READ)
         return [key.fileobj for key, _ in selector.select(timeout_seconds)]
 
 
-def _control_socket(purpose: str) -> socket.socket:
+def _open_control_socket(purpose: str) -> socket.socket:
+    """Listens on the abstract Unix socket ``kvtierd-PURPOSE-PID``, with a random suffix if that name is taken."""
     control = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     name = f"\0kvtierd-{purpose}-{os.getpid()}"
     try:
@@ -108,7 +117,10 @@ def _control_socket(purpose: str) -> socket.socket:
 
 
 def _read_request(peer: socket.socket) -> Any:
-    """Raises ``OSError`` or ``ValueError`` unless it is JSON from root or from this user."""
+    """Returns the peer's parsed request.
+
+    Raises ``OSError`` or ``ValueError`` unless it is JSON from root or this user.
+    """
     # An abstract socket has no permissions, so the kernel is asked who calls: pid, uid and gid, 4 bytes each.
     _, uid, _ = struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     if uid not in {0, os.geteuid()}:
@@ -118,7 +130,7 @@ def _read_request(peer: socket.socket) -> Any:
 
 
 def _load_sibling(name: str) -> Any:
-    """A module in this file's directory, which is not on ``sys.path``."""
+    """Imports and returns a module from this file's directory, which is not on ``sys.path``."""
     spec = importlib.util.spec_from_file_location(name, Path(__file__).with_name(f"{name}.py"))
     assert spec is not None  # it is a source file
     assert spec.loader is not None
@@ -148,29 +160,32 @@ class Launcher:
     """The main process. A child reports on its channel how its start went, and drains when the channel is closed."""
 
     def __init__(self, argv: list[str]) -> None:
-        self._addresses = _addresses(argv[-1])
+        self._addresses = _read_addresses(argv[-1])
         servers = _load_sibling("placeholder_servers").PlaceholderServers()
         # Before the gateway can answer: kvtierd takes one that runs without this socket for an older release's.
-        placeholders = _serve_placeholders(_control_socket("placeholders"), servers)
+        placeholders = _serve_placeholders(_open_control_socket("placeholders"), servers)
         threading.Thread(target=asyncio.run, args=(placeholders,), daemon=True).start()
         self._listeners = [_listen(*address) for address in self._addresses]
-        self._control = _control_socket("restart")
+        self._control = _open_control_socket("restart")
         self._draining: list[subprocess.Popen[bytes]] = []
-        self._child, self._channel = self._start(argv)
+        self._child, self._channel = self._start_child(argv)
 
     def run(self) -> NoReturn:
-        """Serves restart requests until SIGTERM or the end of the current child."""
+        """Serves restart requests until SIGTERM or the end of the current child, which exits with status 1.
+
+        In both cases, closes the ports and terminates all children.
+        """
         try:
             while True:
-                readable = _readable([self._channel, self._control], 1 if self._draining else None)
+                readable = _wait_readable([self._channel, self._control], 1 if self._draining else None)
                 self._draining = [child for child in self._draining if child.poll() is None]
                 # The child has already reported its start, so its channel becomes readable only when it fails or ends.
                 if self._channel in readable:
-                    _log(f"SMG ended with status {self._child.wait()}")
+                    _log_error(f"SMG ended with status {self._child.wait()}")
                     sys.exit(1)
                 if readable:
                     with contextlib.suppress(OSError, ValueError), self._control.accept()[0] as peer:
-                        self._answer(peer)
+                        self._handle_restart_request(peer)
         finally:
             # Asked first, since the steps below end a healthy child too.
             crashed = self._child.poll() is not None
@@ -183,12 +198,16 @@ class Launcher:
                 for child in children:
                     child.wait()  # bounded by the unit's stop timeout
 
-    def _answer(self, peer: socket.socket) -> None:
+    def _handle_restart_request(self, peer: socket.socket) -> None:
+        """Starts a new child with the requested command, lets the old child drain, and answers "ok" or the error.
+
+        If the addresses have changed, nothing is started and no answer is sent.
+        """
         argv = _read_request(peer)
         try:
-            if _addresses(argv[-1]) != self._addresses:
+            if _read_addresses(argv[-1]) != self._addresses:
                 return  # no answer: kvtierd stops and starts the unit
-            started = self._start(argv)
+            started = self._start_child(argv)
         except StartError as error:
             peer.send(str(error).encode())
             return
@@ -201,7 +220,7 @@ class Launcher:
         self._child, self._channel = started
         peer.send(OK.encode())
 
-    def _start(self, argv: list[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    def _start_child(self, argv: list[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
         """Starts a child and waits until it accepts connections.
 
         On success the caller owns the child and its channel. A ``StartError`` leaves neither behind.
@@ -216,7 +235,7 @@ class Launcher:
             raise StartError(f"{argv[0]} cannot be run: {error.strerror}; check [gateway] python") from None
         answer = f"SMG did not start within {START_SECONDS:g} s"
         try:
-            if _readable([channel], START_SECONDS):
+            if _wait_readable([channel], START_SECONDS):
                 answer = channel.recv(MAX_MESSAGE_BYTES).decode(errors="replace")
         except SystemExit:  # SIGTERM; the child serves nobody yet
             child.kill()
@@ -234,8 +253,11 @@ class Launcher:
 # --- a child ---
 
 
-def _read_key(path: str) -> str:
-    """Reads a key from its file, by the same rules as ``kvtierd.base.secrets.files``."""
+def _read_key_file(path: str) -> str:
+    """Returns the last word of a key file, by the same rules as ``kvtierd.base.secrets.files``.
+
+    Raises ``StartError`` if the file is unreadable, a link, open to other users, or has no valid key.
+    """
     try:
         with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
@@ -249,11 +271,13 @@ def _read_key(path: str) -> str:
     return words[-1].decode()
 
 
-def _api_key(config: dict[str, Any]) -> str | None:
-    return _read_key(config["api_key_file"]) if config["api_key_file"] else None
+def _read_api_key(config: dict[str, Any]) -> str | None:
+    """Returns the clients' API key, or ``None`` if no key file is configured."""
+    return _read_key_file(config["api_key_file"]) if config["api_key_file"] else None
 
 
 def _install_hint() -> str:
+    """Returns the command that installs SMG."""
     try:
         from kvtierd.base.extras import install_hint
     except ImportError:
@@ -262,10 +286,11 @@ def _install_hint() -> str:
 
 
 def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
+    """Blocks until SMG answers and has all listed workers ready, or for a few seconds after its first answer."""
     import http.client
     import ssl
 
-    def ready_count() -> int:
+    def fetch_ready_count() -> int:
         connection = http.client.HTTPConnection(LOOPBACK, options["port"], timeout=2)
         if options["server_cert_path"]:
             tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -279,6 +304,7 @@ def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
             )
 
     def listed_count() -> int:
+        """Returns the number of workers in the discovery file; 0 if the file cannot be read."""
         try:
             return len(json.loads(Path(options["discovery_file"]).read_bytes())["workers"])
         except (OSError, ValueError, LookupError, TypeError):
@@ -288,7 +314,7 @@ def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
     since = None
     while True:  # the main process enforces the deadline
         with contextlib.suppress(OSError):
-            ready = ready_count()
+            ready = fetch_ready_count()
             since = since or time.monotonic()
             limit_seconds = ALL_WORKERS_SECONDS if ready else ANY_WORKER_SECONDS
             if ready >= listed_count() or time.monotonic() - since > limit_seconds:
@@ -297,7 +323,7 @@ def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
 
 
 def _find_listener(port: int) -> tuple[int, int, bytes] | None:
-    """This process's listener on a port: its descriptor, its epoll descriptor and its ``struct epoll_event``."""
+    """Returns (descriptor, epoll descriptor, ``struct epoll_event``) of this process's listener on a port, or ``None``."""
     layout = "=IQ" if os.uname().machine == "x86_64" else "@IQ"  # packed only there
     for info in Path("/proc/self/fdinfo").iterdir():
         with contextlib.suppress(OSError):  # closed meanwhile
@@ -308,6 +334,7 @@ def _find_listener(port: int) -> tuple[int, int, bytes] | None:
 
 
 def _is_on_port(fd: int, port: int, *, listening: bool) -> bool:
+    """Returns whether the descriptor is a socket on this local port that listens, or does not, as ``listening`` says."""
     with contextlib.suppress(OSError):  # no socket, or closed meanwhile
         sock = socket.socket(fileno=fd)
         try:
@@ -318,14 +345,15 @@ def _is_on_port(fd: int, port: int, *, listening: bool) -> bool:
     return False
 
 
-def _wait_for_clients(config_path: str, port: int, api_key: str | None) -> None:
-    """Keeps serving open connections, unless the key has changed.
+def _wait_for_clients_to_leave(config_path: str, port: int, api_key: str | None) -> None:
+    """Blocks until no connection on the port is open, the API key has changed, or ``KEEP_ALIVE_SECONDS`` are over.
 
-    On SIGTERM, SMG closes keep-alive connections without notice, which fails a request that is being sent just then.
+    An unusable configuration or key file also ends the wait. On SIGTERM, SMG closes keep-alive connections without
+    notice, which fails a request that is being sent just then.
     """
     deadline = time.monotonic() + KEEP_ALIVE_SECONDS
     with contextlib.suppress(StartError):
-        while time.monotonic() < deadline and _api_key(_read_config(config_path)) == api_key:
+        while time.monotonic() < deadline and _read_api_key(_read_config(config_path)) == api_key:
             if not any(
                 _is_on_port(int(fd.name), port, listening=False) for fd in Path("/proc/self/fd").iterdir()
             ):
@@ -333,8 +361,11 @@ def _wait_for_clients(config_path: str, port: int, api_key: str | None) -> None:
             time.sleep(1)
 
 
-def _swap(listener: tuple[int, int, bytes], new_fd: int) -> None:
-    """Moves a listening socket to the descriptor and the epoll registration of one of SMG's."""
+def _swap_listener(listener: tuple[int, int, bytes], new_fd: int) -> None:
+    """Replaces the socket behind one of SMG's listeners with that of ``new_fd``, also in epoll.
+
+    Closes ``new_fd``. Raises ``OSError`` if epoll refuses the new socket.
+    """
     fd, epoll_fd, event = listener
     epoll_ctl = ctypes.CDLL(None, use_errno=True).epoll_ctl  # select.epoll cannot set an event's data
     # epoll registers the socket behind a descriptor, so the old one is removed before ``dup2`` replaces it.
@@ -349,9 +380,12 @@ def _swap(listener: tuple[int, int, bytes], new_fd: int) -> None:
 def _share_ports(
     config_path: str, channel: socket.socket, fds: list[int], options: dict[str, Any], admin_key: str
 ) -> None:
-    """Runs beside SMG: gives it the shared sockets, and takes them away when it has to drain."""
+    """Gives SMG the shared sockets once it has workers, and takes them away when the channel is closed.
+
+    It runs in a thread beside SMG. When the clients have left, or on a failure, it ends this process with SIGTERM.
+    """
     try:
-        _, client_port = _addresses(config_path)[0]
+        _, client_port = _read_addresses(config_path)[0]
         # First, since SMG registers its listener twice. With the first registration, it would never accept again.
         _wait_for_workers(options, admin_key)
         listeners = []
@@ -360,20 +394,21 @@ def _share_ports(
                 time.sleep(0.02)
             listeners.append(listener)
         for index, listener in enumerate(listeners):
-            _swap(listener, fds[index])
+            _swap_listener(listener, fds[index])
         # Only after the swap: on this answer the main process lets the old child drain.
         channel.send(OK.encode())
         channel.recv(1)  # blocks until the main process closes the channel
         for listener in listeners:
             # SMG keeps accepting, but on a port that no client knows. Its open connections are not touched.
-            _swap(listener, _listen(LOOPBACK, 0).detach())
-        _wait_for_clients(config_path, client_port, options["api_key"])
+            _swap_listener(listener, _listen(LOOPBACK, 0).detach())
+        _wait_for_clients_to_leave(config_path, client_port, options["api_key"])
     finally:
         # SMG runs in the main thread and shuts down on this signal, also after a failure in this thread.
         os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _serve(config_path: str, channel: socket.socket, fds: list[int]) -> None:
+def _run_smg(config_path: str, channel: socket.socket, fds: list[int]) -> None:
+    """Runs SMG until it shuts down, on temporary ports until a thread swaps in ``fds``. Raises ``StartError``."""
     try:
         from smg.router import Router
         from smg.router_args import RouterArgs
@@ -381,9 +416,9 @@ def _serve(config_path: str, channel: socket.socket, fds: list[int]) -> None:
         raise StartError(f"SMG is not installed ({error}); to install it: {_install_hint()}") from None
     config = _read_config(config_path)
     options = config["options"]
-    admin_key = _read_key(config["admin_key_file"])
+    admin_key = _read_key_file(config["admin_key_file"])
     options["control_plane_api_keys"] = [("kvtierd", "kvtierd", admin_key, "admin")]
-    options["api_key"] = _api_key(config)
+    options["api_key"] = _read_api_key(config)
     # Bound but not listening: that reserves the ports, and SMG can still bind them.
     with socket.socket() as api, socket.socket() as metrics:
         for name, reserved in (("port", api), ("prometheus_port", metrics)):
@@ -418,7 +453,7 @@ def main() -> None:
     channel = socket.socket(fileno=fds[0]) if fds else None
     try:
         if channel is not None:
-            _serve(config_path, channel, fds[1:])
+            _run_smg(config_path, channel, fds[1:])
             return
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)  # a request takes two descriptors
         with contextlib.suppress(ValueError, OSError):
@@ -427,7 +462,7 @@ def main() -> None:
         Launcher([sys.executable, "-I", "-u", *sys.argv]).run()
     except StartError as error:
         if channel is None:
-            _log(error)
+            _log_error(error)
         else:
             channel.send(str(error).encode())
         sys.exit(error.status)

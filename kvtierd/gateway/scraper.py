@@ -31,12 +31,13 @@ class GatewayScraper:
         self._problem = ""
 
     async def poll(self, target: GatewayTarget, clock: Callable[[], float]) -> None:
+        """Scrapes the gateway once, and stores the observation and its counters, or the error."""
         try:
-            observation = await client.observe(target.plan, target.driver)
+            observation = await client.scrape_gateway(target.plan, target.driver)
         except client.GatewayError as error:
             self._problem = ": ".join(filter(None, (error.message, error.why)))
         else:
-            self._counters.take(
+            self._counters.record_sample(
                 clock(), target.instance, {name: getattr(observation, name) for name in COUNTERS}
             )
             self._latest = observation

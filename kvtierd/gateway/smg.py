@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from kvtierd.plan.addresses import LOOPBACK
 from kvtierd.plan.engine import API_VERSION
 from kvtierd.plan.gateway import GatewayContext, GatewayLaunch, GatewayObservation, Worker, WorkerState
 from kvtierd.plan.model import FileSpec, HttpCall, StopPolicy
+from kvtierd.plan.network.addresses import LOOPBACK
 from kvtierd.plan.samples import Sample, read_samples
 
 LAUNCHER = str(Path(__file__).with_name("run_smg.py"))
@@ -42,11 +42,12 @@ class SmgDriver:
     api_version = API_VERSION
 
     def launch(self, context: GatewayContext) -> GatewayLaunch:
+        """Returns the launcher's command and configuration file. Starts and writes nothing."""
         # ``run_smg.py`` reads these keys and several of the options by name. The file must stay its only argument.
         config = {
             "admin_key_file": context.admin_key_file,
             "api_key_file": context.settings.api_key_file,
-            "options": _options(context),
+            "options": _router_options(context),
         }
         file = FileSpec(path=f"{context.conf_dir}/smg.json", content=json.dumps(config, indent=2) + "\n")
         return GatewayLaunch(
@@ -60,11 +61,16 @@ class SmgDriver:
         )
 
     def render_workers(self, workers: Sequence[Worker]) -> str:
+        """Returns SMG's discovery file. Of several workers with one URL, only the last is kept."""
         # SMG rejects the whole file if an address occurs twice.
-        entries = {worker.url: _entry(worker) for worker in workers}
+        entries = {worker.url: _discovery_entry(worker) for worker in workers}
         return json.dumps({"version": 1, "workers": list(entries.values())}, indent=2) + "\n"
 
     def read_workers(self, body: bytes) -> dict[str, WorkerState]:
+        """Returns SMG's workers by kvtierd's id, or by URL if a worker has no such id.
+
+        A worker whose name is taken goes by SMG's own id. Raises ``ValueError`` if the body is not SMG's list.
+        """
         states: dict[str, WorkerState] = {}
         try:
             for worker in json.loads(body)["workers"]:
@@ -84,6 +90,10 @@ class SmgDriver:
         return states
 
     def observe(self, metrics_text: str) -> GatewayObservation:
+        """Parses SMG's metrics, leaving out the responses to health checks and to ``/workers``.
+
+        A missing series counts as 0. Raises ``ValueError`` if all series are missing.
+        """
         samples = read_samples(metrics_text, _METRICS)
         if not samples:
             raise ValueError("no metrics of SMG")
@@ -91,7 +101,7 @@ class SmgDriver:
         responses = Counter[str]()
         for sample in samples.get(_RESPONSES, ()):
             if not sample.labels.get("path", "").startswith(_CONTROL_PATHS):
-                responses[_status(sample.labels)] += int(sample.value)
+                responses[_response_status(sample.labels)] += int(sample.value)
         model_requests = Counter[str]()
         for sample in samples.get(_MODEL_REQUESTS, ()):
             model_requests[sample.labels.get("model", "")] += int(sample.value)
@@ -109,6 +119,10 @@ class SmgDriver:
 
 
 def _model_responses(samples: Mapping[str, list[Sample]]) -> dict[str, dict[str, int]]:
+    """Returns the counts of responses by model and HTTP status, from SMG's success and error counters.
+
+    Successes count as "2xx", and errors of an unknown type as "5xx".
+    """
     models: dict[str, Counter[str]] = defaultdict(Counter)
     for sample in samples.get(_MODEL_SUCCESSES, ()):
         models[sample.labels.get("model", "")]["2xx"] += int(sample.value)
@@ -118,12 +132,15 @@ def _model_responses(samples: Mapping[str, list[Sample]]) -> dict[str, dict[str,
     return dict(models)
 
 
-def _status(labels: Mapping[str, str]) -> str:
-    """A request that waited in the queue for too long gets 503, and counts as one that found it full."""
+def _response_status(labels: Mapping[str, str]) -> str:
+    """Returns the HTTP status in a sample's labels, but "429" for a timeout in the queue.
+
+    Such a request gets 503, and counts like a request that found the queue full.
+    """
     return "429" if labels.get("error_code") == "admission_queue_timeout" else labels.get("status_code", "")
 
 
-def _entry(worker: Worker) -> dict[str, Any]:
+def _discovery_entry(worker: Worker) -> dict[str, Any]:
     """Returns a worker's entry in SMG's list. It names no model, since SMG asks the engine for the name that it serves."""
     entry: dict[str, Any] = {"id": worker.id, "url": worker.url}
     if worker.role != "both":
@@ -137,7 +154,7 @@ def _entry(worker: Worker) -> dict[str, Any]:
     return entry
 
 
-def _options(context: GatewayContext) -> dict[str, Any]:
+def _router_options(context: GatewayContext) -> dict[str, Any]:
     """Returns SMG's options, as fields of its ``RouterArgs``."""
     settings = context.settings
     return {

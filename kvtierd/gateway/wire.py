@@ -4,15 +4,22 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
-from kvtierd.cluster.peers.events import one_line
-from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MODELS, bounded, checked_traffic, malformed, text
+from kvtierd.cluster.peers.events import sanitize_line
+from kvtierd.cluster.peers.wire import (
+    MAX_ENGINES,
+    MAX_MODELS,
+    malformed_error,
+    validate_count,
+    validate_text,
+    validate_traffic,
+)
 from kvtierd.cluster.v1 import peers_pb2 as pb
+from kvtierd.gateway.compat import RestartClaim
 from kvtierd.gateway.workers import (
     Confirmation,
     EngineCount,
     EngineEntry,
     Listing,
-    RestartClaim,
     WorkerReport,
     is_well_formed,
 )
@@ -23,8 +30,9 @@ MAX_COUNTS = 64  # models and roles in one confirmation
 
 
 def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
+    """Converts a report, with only its first ``MAX_ENGINES`` engines. Reasons and retired names are sanitized."""
     request = pb.ReportWorkersRequest(
-        restart=report.restart, retired_names=map(one_line, report.retired_names)
+        restart=report.restart, retired_names=map(sanitize_line, report.retired_names)
     )
     # The receiver refuses a whole message with more than ``MAX_ENGINES`` or ``MAX_COUNTS``, so senders cut the lists. A
     # peer of an older release applies its own limits.
@@ -33,7 +41,7 @@ def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
             unit=entry.unit,
             instance=entry.instance,
             listing=entry.listing,
-            reason=one_line(entry.reason),
+            reason=sanitize_line(entry.reason),
             served_name=entry.served_name,
             role=entry.role,
         )
@@ -55,30 +63,33 @@ def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
     """
     ids = [wire.id for wire in request.engines if wire.id]
     if len(set(ids)) != len(ids):
-        raise malformed("two workers with one id")
+        raise malformed_error("two workers with one id")
     engines = tuple(
         # In the order of the fields of ``EngineEntry``. An empty id means that the engine has no worker.
         EngineEntry(
-            text("unit", wire.unit),
-            text("instance", wire.instance),
-            _worker(wire, request.sender) if wire.id else None,
-            _one_of("listing", wire.listing, Listing),
-            text("reason", wire.reason),
-            text("served_name", wire.served_name),
-            text("role", wire.role),
+            validate_text("unit", wire.unit),
+            validate_text("instance", wire.instance),
+            _worker_from_wire(wire, request.sender) if wire.id else None,
+            _require_literal("listing", wire.listing, Listing),
+            validate_text("reason", wire.reason),
+            validate_text("served_name", wire.served_name),
+            validate_text("role", wire.role),
         )
-        for wire in bounded("engines", request.engines, MAX_ENGINES)
+        for wire in validate_count("engines", request.engines, MAX_ENGINES)
     )
-    retired_names = tuple(text("name", name) for name in bounded("names", request.retired_names, MAX_MODELS))
-    return WorkerReport(engines, _one_of("restart", request.restart, RestartClaim), retired_names)
+    retired_names = tuple(
+        validate_text("name", name) for name in validate_count("names", request.retired_names, MAX_MODELS)
+    )
+    return WorkerReport(engines, _require_literal("restart", request.restart, RestartClaim), retired_names)
 
 
 def confirmation_to_wire(answer: Confirmation) -> pb.ReportWorkersReply:
+    """Converts a confirmation, with only its first ``MAX_COUNTS`` counts. Reasons and the problem are sanitized."""
     return pb.ReportWorkersReply(
         routed=answer.routed,
-        excluded={worker: one_line(why) for worker, why in answer.excluded.items()},
+        excluded={worker: sanitize_line(why) for worker, why in answer.excluded.items()},
         running=answer.running,
-        problem=one_line(answer.problem),
+        problem=sanitize_line(answer.problem),
         turn=answer.turn,
         counts=[count._asdict() for count in answer.counts[:MAX_COUNTS]],
         traffic=answer.traffic,
@@ -87,35 +98,45 @@ def confirmation_to_wire(answer: Confirmation) -> pb.ReportWorkersReply:
 
 def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
     """Converts and validates a peer's confirmation. Raises ``ClusterError`` if it is malformed."""
-    excluded = {worker: text("reason", why) for worker, why in reply.excluded.items()}
+    excluded = {worker: validate_text("reason", why) for worker, why in reply.excluded.items()}
     counts = tuple(
-        EngineCount(text("model", count.model), text("role", count.role), count.routed, count.engines)
-        for count in bounded("counts", reply.counts, MAX_COUNTS)
+        EngineCount(
+            validate_text("model", count.model),
+            validate_text("role", count.role),
+            count.routed,
+            count.engines,
+        )
+        for count in validate_count("counts", reply.counts, MAX_COUNTS)
     )
-    problem = text("problem", reply.problem)
-    turn = text("turn", reply.turn)
-    traffic = checked_traffic(reply.traffic) if reply.HasField("traffic") else None
+    problem = validate_text("problem", reply.problem)
+    turn = validate_text("turn", reply.turn)
+    traffic = validate_traffic(reply.traffic) if reply.HasField("traffic") else None
     return Confirmation(dict(reply.routed), excluded, reply.running, problem, turn, counts, traffic)
 
 
-def _worker(wire: pb.ReportedEngine, sender: str) -> Worker:
+def _worker_from_wire(wire: pb.ReportedEngine, sender: str) -> Worker:
+    """Converts a peer's worker. Raises ``ClusterError`` if it is malformed or its id is not the sender's.
+
+    An unknown kind of handover becomes "".
+    """
     worker = Worker(
-        id=text("id", wire.id),
-        url=text("url", wire.url),
-        model=text("model", wire.model),
-        role=_one_of("role", wire.role, Worker.model_fields["role"].annotation),
+        id=validate_text("id", wire.id),
+        url=validate_text("url", wire.url),
+        model=validate_text("model", wire.model),
+        role=_require_literal("role", wire.role, Worker.model_fields["role"].annotation),
         bootstrap_port=wire.bootstrap_port or None,
         local_only=wire.local_only,
-        served_name=text("served_name", wire.served_name),
+        served_name=validate_text("served_name", wire.served_name),
         # A later release may know more kinds.
         handover=next((kind for kind in get_args(Handover) if kind == wire.handover), ""),
     )
     if not is_well_formed(worker, sender):
-        raise malformed(f"the id or the address of worker {wire.id[:80]!r}")
+        raise malformed_error(f"the id or the address of worker {wire.id[:80]!r}")
     return worker
 
 
-def _one_of(what: str, value: str, literal: object) -> Any:
+def _require_literal(field_name: str, value: str, literal: object) -> Any:
+    """Returns the value if the ``Literal`` type allows it; otherwise raises ``ClusterError``."""
     if value not in get_args(literal):
-        raise malformed(f"a {what} {value[:40]!r}")
+        raise malformed_error(f"a {field_name} {value[:40]!r}")
     return value

@@ -13,14 +13,14 @@ from typing import Literal, NamedTuple
 
 from kvtierd.base.wording import HEADLESS_PART
 from kvtierd.cluster.v1.peers_pb2 import Traffic
-from kvtierd.plan.addresses import MAX_PORT, canonical_host
+from kvtierd.gateway.compat import RestartClaim
 from kvtierd.plan.gateway import Worker
-from kvtierd.plan.gateway_unit import other_weights
+from kvtierd.plan.gateways.launch import describe_weights_mismatch
+from kvtierd.plan.network.addresses import MAX_PORT, canonical_host
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 Listing = Literal["in", "fallback", "out"]
-RestartClaim = Literal["", "waiting", "running"]
 
 ADOPTED_SECONDS = 90.0  # how long an adopted engine keeps its listing without having generated a token
 _URL = re.compile(r"https?://(?P<host>[\w.-]+|\[[\da-fA-F:.]+\]):(?P<port>\d{1,5})", re.ASCII)
@@ -46,8 +46,8 @@ class EngineEntry:
     role: str = ""
 
     @property
-    def key(self) -> tuple[str, str]:
-        """Identifies this run of the engine on its node."""
+    def run_id(self) -> tuple[str, str]:
+        """The unit and the instance, which identify this run of the engine on its node."""
         return self.unit, self.instance
 
 
@@ -70,7 +70,10 @@ class EngineCount(NamedTuple):
 
 
 def count_engines(reports: Iterable[WorkerReport], routed: Container[str]) -> tuple[EngineCount, ...]:
-    """Counts the reported engines by model and role. ``routed`` holds the ids of workers."""
+    """Counts the reported engines by served name and role. ``routed`` holds the ids of workers.
+
+    Headless parts are left out. An engine that is listed as "out" never counts as routed.
+    """
     groups: dict[tuple[str, str], list[bool]] = {}
     for entry in (entry for report in reports for entry in report.engines):
         if entry.reason == HEADLESS_PART:
@@ -104,14 +107,17 @@ class Confirmation:
     traffic: Traffic | None = None
 
     def confirms(self, entry: EngineEntry) -> bool:
-        """Whether the gateway has nothing left to do about this engine."""
+        """Returns whether the gateway is known to route to the engine if it should, and not to if it should not.
+
+        An entry without a worker is always confirmed.
+        """
         if entry.worker is None:
             return True
         wanted = self.running and entry.listing != "out" and entry.worker.id not in self.excluded
         return not self.problem and (entry.worker.id in self.routed) == wanted
 
 
-def engine_entry(
+def next_engine_entry(
     view: UnitView,
     planned: Worker | str,
     before: EngineEntry | None,
@@ -121,7 +127,7 @@ def engine_entry(
     unfit: str = "",
     suspect: str = "",
 ) -> EngineEntry:
-    """An engine's next entry.
+    """Returns an engine's entry for the next report: its worker, its listing, and why it is not "in".
 
     Args:
         planned: The worker that it would become now, or why it is none.
@@ -154,9 +160,13 @@ def engine_entry(
 def _next_listing(
     view: UnitView, before: EngineEntry, now_unix_seconds: float, *, unfit: str, suspect: str
 ) -> tuple[Listing, str]:
-    """Whether the gateway should list this run of an engine, and why not. The first case that applies decides."""
+    """Returns the listing for this run of an engine, and why that is not "in".
+
+    A run that is down, stopping or ``unfit`` is "out". A ``suspect`` or unhealthy run is "fallback" if it was listed,
+    else "out". An adopted run keeps its listing for ``ADOPTED_SECONDS``, and then becomes "fallback".
+    """
     if view.pid is None or view.state is UnitState.STOPPING:
-        return "out", f"it is {_STATES.get(view.state, view.state)}"
+        return "out", f"it is {_STATE_PHRASES.get(view.state, view.state)}"
     if unfit:
         return "out", unfit
     if view.serving and not suspect:
@@ -172,7 +182,7 @@ def _next_listing(
     return before.listing, before.reason
 
 
-_STATES: Mapping[str, str] = {
+_STATE_PHRASES: Mapping[str, str] = {
     UnitState.PLANNED: "not started yet",
     UnitState.BACKOFF: "down",
     UnitState.FAILED: "down",
@@ -180,7 +190,10 @@ _STATES: Mapping[str, str] = {
 
 
 def is_well_formed(worker: Worker, node: str) -> bool:
-    """Whether the id is one of this node's, and the ports exist. A gateway refuses its whole list for one bad worker."""
+    """Returns whether the worker's id belongs to ``node`` and its URL and ports are valid.
+
+    A gateway refuses its whole list for one bad worker.
+    """
     ports = _host_and_port(worker)[1], worker.bootstrap_port or 1
     own_id = re.fullmatch(rf"{re.escape(node)}/[!-~]+", worker.id)
     return bool(own_id) and all(0 < port <= MAX_PORT for port in ports)
@@ -192,7 +205,7 @@ def _host_and_port(worker: Worker) -> tuple[str, int]:
     return (canonical_host(url["host"]), int(url["port"])) if url else (worker.url, 0)
 
 
-def worker_list(
+def choose_workers(
     reports: Mapping[str, WorkerReport],
     here: str,
     model: str | None,
@@ -202,7 +215,10 @@ def worker_list(
     models: Mapping[str, str] | None = None,
     mixed_weights: bool = False,
 ) -> tuple[list[Worker], dict[str, str]]:
-    """The workers of the gateway on node ``here``, and by id why other offered ones are left out.
+    """Returns the workers to list for the gateway on node ``here``, and by id why other offered workers are left out.
+
+    A worker is left out for an unfit or duplicate address, the wrong role or other weights, and as a fallback beside a
+    healthy engine.
 
     Each served name stands for one model, normally the one in the settings. While no engine runs that model, one of
     the models that do run under the name takes its place.
@@ -220,7 +236,7 @@ def worker_list(
             continue
         if node != here and not is_well_formed(worker, node):
             continue  # saved by an earlier release; the id may be another node's
-        why = None if node == here else _why_not_from_peer(worker, node, here, peer_hosts)
+        why = None if node == here else _why_not_list_peer_worker(worker, node, here, peer_hosts)
         is_prefill_or_decode = worker.role != "both"
         if why is not None:
             excluded[worker.id] = why
@@ -231,9 +247,9 @@ def worker_list(
     workers = [worker for _, worker in offered]
     # The name "" groups the workers whose name does not count: all of them if only one model is served, and
     # otherwise those whose name is not known.
-    names = _names(workers) if models is not None else {worker.id: "" for worker in workers}
+    names = _served_names_by_id(workers) if models is not None else {worker.id: "" for worker in workers}
     if models is None or not mixed_weights:
-        excluded |= _with_other_weights(workers, names, {"": model or "", **(models or {})})
+        excluded |= _exclusions_for_other_weights(workers, names, {"": model or "", **(models or {})})
     offered = [(entry, worker) for entry, worker in offered if worker.id not in excluded]
     healthy = {(names[w.id], w.role) for e, w in offered if e.listing == "in"}
     by_address: dict[tuple[str, int], Worker] = {}
@@ -250,16 +266,20 @@ def worker_list(
     return sorted(by_address.values(), key=lambda w: w.id), excluded
 
 
-def _names(workers: Sequence[Worker]) -> dict[str, str]:
-    """Each worker's served name by id. A node before 0.3 reports none: it is taken to be that of the same model here."""
+def _served_names_by_id(workers: Sequence[Worker]) -> dict[str, str]:
+    """Returns each worker's served name by id. A node before 0.3 reports none, so that of the same model is taken."""
     by_model = {worker.model: worker.served_name for worker in workers if worker.served_name}
     return {worker.id: worker.served_name or by_model.get(worker.model, "") for worker in workers}
 
 
-def _with_other_weights(
+def _exclusions_for_other_weights(
     workers: Sequence[Worker], names: Mapping[str, str], wanted: Mapping[str, str]
 ) -> dict[str, str]:
-    """By id, why a worker must stay out so that each name stands for one model."""
+    """Returns, by id, why a worker must stay out so that each served name stands for one model.
+
+    ``names`` maps ids to served names, and ``wanted`` served names to models. If no worker has the wanted model, the
+    first model in sorted order stays. Beside named workers, a worker without a name stays out.
+    """
     offered: dict[str, set[str]] = collections.defaultdict(set)
     for worker in workers:
         offered[names[worker.id]].add(worker.model)
@@ -273,15 +293,16 @@ def _with_other_weights(
                 "it is not known under which name it serves, and the gateway has other models"
             )
         elif worker.model != served and name:
-            excluded[worker.id] = other_weights(worker.model, name, served)
+            excluded[worker.id] = describe_weights_mismatch(worker.model, name, served)
         elif worker.model != served:
             excluded[worker.id] = f"its model is {worker.model!r}, and the gateway serves {served!r}"
     return excluded
 
 
-def _why_not_from_peer(
+def _why_not_list_peer_worker(
     worker: Worker, node: str, here: str, peer_hosts: Mapping[str, Collection[str]]
 ) -> str | None:
+    """Returns a reason if the peer may run no engines, or its worker's address is loopback or unknown; else ``None``."""
     host, _ = _host_and_port(worker)
     if node not in peer_hosts:
         return f"{node} runs no engines, by the settings of {here}"
@@ -294,17 +315,11 @@ def _why_not_from_peer(
     return None
 
 
-def restart_turn(claims: Mapping[str, RestartClaim], holder: str) -> str:
-    """Returns the node that may restart an engine, among nodes before 0.5.0. It keeps the turn while it claims it."""
-    if claims.get(holder):
-        return holder
-    restarting = [node for node, claim in claims.items() if claim == "running"]
-    waiting = [node for node, claim in claims.items() if claim == "waiting"]
-    return min(restarting or waiting, default="")
-
-
 def worker_state(entry: EngineEntry, answers: Mapping[str, Confirmation]) -> tuple[str, str]:
-    """An engine's state for operators and its reason, from the answers of the gateways by node."""
+    """Returns an engine's state ("in", "joining", "leaving", "out" or "unknown") and the reason, for operators.
+
+    ``answers`` are those of the gateways, by node.
+    """
     if entry.worker is None:
         return "out", entry.reason
     worker_id = entry.worker.id
@@ -321,7 +336,7 @@ def worker_state(entry: EngineEntry, answers: Mapping[str, Confirmation]) -> tup
             missing.append(("out", answer.excluded[worker_id]))
         elif worker_id not in answer.routed:
             missing.append(
-                ("joining", f"listed, but the gateway on {node} has not found {entry.worker.url} healthy")
+                ("joining", f"listed, but the gateway on {node} has no 200 from {entry.worker.url}/health")
             )
     if routed:
         state = "in"

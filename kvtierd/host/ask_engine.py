@@ -28,8 +28,11 @@ MARK = "KVTIERD-ENGINE "
 SAMPLES = {"word": "kvtierd", "whole": "1", "number": "1.5", "size": "1K", "object": "{}", "list": "[]"}
 
 
-def accepted_by(action: argparse.Action) -> list[str]:
-    """The forms of value that an option accepts, found by calling its type function with samples."""
+def accepted_forms(action: argparse.Action) -> list[str]:
+    """Returns the forms of value that an option accepts, found by calling its type function with samples.
+
+    Returns ``["word"]`` for an option without a type, with choices, or that accepts no sample.
+    """
     kind: Any = action.type
     if kind is None or action.choices is not None:
         return ["word"]
@@ -44,10 +47,13 @@ def accepted_by(action: argparse.Action) -> list[str]:
 
 
 def describe_option(action: argparse.Action, names: list[str], deprecated: bool) -> dict[str, Any]:
-    """The ``EngineOption`` fields of an argparse action."""
+    """Returns the ``EngineOption`` fields of an argparse action, without those that do not apply.
+
+    A default is kept only if it is a string, number or boolean. A removed option is not also marked as deprecated.
+    """
     option: dict[str, Any] = {"names": names}
     if action.nargs != 0:
-        option["accepts"] = accepted_by(action)
+        option["accepts"] = accepted_forms(action)
     if action.choices is not None:
         option["choices"] = [str(choice) for choice in action.choices]
     if action.nargs not in (None, 0):
@@ -61,26 +67,27 @@ def describe_option(action: argparse.Action, names: list[str], deprecated: bool)
     return option
 
 
-def parser_of(parser: argparse.ArgumentParser, words: list[str]) -> argparse.ArgumentParser:
-    """The parser of the subcommand that these words name."""
+def find_subparser(parser: argparse.ArgumentParser, words: list[str]) -> argparse.ArgumentParser:
+    """Returns the parser of the innermost subcommand that these words name, else ``parser`` itself."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for word in words:
                 if word in action.choices:
-                    return parser_of(action.choices[word], words)
+                    return find_subparser(action.choices[word], words)
     return parser
 
 
-def options_of(start: list[str]) -> list[dict[str, Any]]:
-    """Runs the program up to its argument parsing and returns its options."""
+def capture_options(start: list[str]) -> list[dict[str, Any]]:
+    """Runs the program in this process up to its argument parsing, and returns its options. argparse stays patched."""
     options: list[dict[str, Any]] = []
 
     # A BaseException, so that an "except Exception" in the engine does not catch it.
-    class ReachedError(BaseException):
+    class ParserReachedError(BaseException):
         pass
 
-    def caught(self: argparse.ArgumentParser, *_: object) -> None:
-        parser = parser_of(self, start)
+    def collect_options_and_stop(self: argparse.ArgumentParser, *_: object) -> None:
+        """Stands in for ``parse_known_args``: appends the parser's options to the result, then raises."""
+        parser = find_subparser(self, start)
         names: dict[int, list[str]] = {}
         for name, action in parser._option_string_actions.items():  # also names that the help hides
             names.setdefault(id(action), []).append(name)
@@ -88,10 +95,10 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
         for action in {id(a): a for a in parser._option_string_actions.values()}.values():
             is_old = action in old or bool(getattr(action, "deprecated", False))
             options.append(describe_option(action, names[id(action)], is_old))
-        raise ReachedError
+        raise ParserReachedError
 
     # parse_args calls this method too. It is never restored, since the process ends after one answer.
-    setattr(argparse.ArgumentParser, "parse_known_args", caught)  # noqa: B010 - mypy refuses the plain way
+    setattr(argparse.ArgumentParser, "parse_known_args", collect_options_and_stop)  # noqa: B010 - mypy refuses the plain way
     try:
         if start[0] == "-m":
             sys.argv = start[1:]
@@ -99,13 +106,13 @@ def options_of(start: list[str]) -> list[dict[str, Any]]:
         else:
             sys.argv = start
             runpy.run_path(start[0], run_name="__main__")
-    except ReachedError:
+    except ParserReachedError:
         pass
     return options
 
 
-def files_of(path: str) -> Iterator[str]:
-    """Python files of an installed package, ``package/file.py`` or ``package/directory``; nothing of it is imported."""
+def find_package_files(path: str) -> Iterator[str]:
+    """Yields the installed Python files at ``package/file.py`` or below ``package/directory``, without importing."""
     package, _, rest = path.partition("/")
     spec = importlib.util.find_spec(package)
     for home in (spec.submodule_search_locations or []) if spec else []:
@@ -116,47 +123,62 @@ def files_of(path: str) -> Iterator[str]:
             yield from (os.path.join(directory, name) for name in sorted(names) if name.endswith(".py"))
 
 
-def fingerprints_of(paths: list[str]) -> dict[str, Any]:
-    """The SHA-256 of each file, and under ``modified_ns`` the times by which a cached answer is known to be outdated."""
+def fingerprint_files(paths: list[str]) -> dict[str, Any]:
+    """Returns each path's SHA-256 under ``fingerprints``, and the files' times under ``modified_ns``.
+
+    A path has the form ``package/file.py``. A file that is not installed gets the fingerprint "".
+
+    The times tell when a cached answer is outdated.
+    """
     fingerprints = dict.fromkeys(paths, "")
     modified_ns = {}
     for path in paths:
-        for file in files_of(path):
+        for file in find_package_files(path):
             modified_ns[file] = os.stat(file).st_mtime_ns
             with open(file, "rb") as stream:
                 fingerprints[path] = hashlib.sha256(stream.read()).hexdigest()
     return {"fingerprints": fingerprints, "modified_ns": modified_ns}
 
 
-def keys_in(paths: str) -> dict[str, Any]:
-    """The keys of a JSON option as the source of its readers has them: fields, names they look up, and those they refuse."""
+def scan_json_option_keys(paths: str) -> dict[str, Any]:
+    """Scans the source files at ``paths``, separated by blanks, for the JSON keys of an option.
+
+    Returns ``keys`` (fields and names that are looked up), ``refused`` (with the messages), and ``strict`` (whether
+    other names are forbidden).
+    """
     keys: set[str] = set()
     refused: dict[str, str] = {}
     strict = False
-    for file in (file for path in paths.split() for file in files_of(path)):
+    for file in (file for path in paths.split() for file in find_package_files(path)):
         with open(file, encoding="utf-8") as stream:
             nodes = list(ast.walk(ast.parse(stream.read())))
-        forbids = any(forbids_others(node) for node in nodes)
+        forbids = any(forbids_extra_fields(node) for node in nodes)
         strict = strict or forbids
         # Skip nested conditions: they reject a key only in combination with another.
         inner = {id(n) for o in nodes if isinstance(o, ast.If) for part in o.body for n in ast.walk(part)}
         for node in nodes:
-            keys.update(name for name in lookup_keys(node) if isinstance(name, str) and name.isidentifier())
+            keys.update(
+                name for name in possible_dict_keys(node) if isinstance(name, str) and name.isidentifier()
+            )
             if forbids and isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
                 keys.add(node.target.id)
             elif (
-                isinstance(node, ast.If) and id(node) not in inner and (reason := raise_message(node.body[0]))
+                isinstance(node, ast.If)
+                and id(node) not in inner
+                and (reason := message_of_raise(node.body[0]))
             ):
                 # A key is refused by 'if "key" in table: raise ...'. Of an "or", only the first part is read.
                 either = isinstance(node.test, ast.BoolOp) and isinstance(node.test.op, ast.Or)
                 test = node.test.values[0] if either else node.test  # type: ignore[attr-defined]
                 if isinstance(test, ast.Compare) and isinstance(test.ops[0], ast.In):
-                    refused.update({name: reason for name in lookup_keys(test) if isinstance(name, str)})
+                    refused.update(
+                        {name: reason for name in possible_dict_keys(test) if isinstance(name, str)}
+                    )
     return {"keys": sorted(keys - set(refused)), "refused": refused, "strict": strict}
 
 
-def forbids_others(node: ast.AST) -> bool:
-    """Whether a pydantic model here takes its own fields only; ``@config`` is vLLM's decorator for that."""
+def forbids_extra_fields(node: ast.AST) -> bool:
+    """Returns whether the node is pydantic's ``extra="forbid"``, or a class with vLLM's ``@config``, which implies it."""
     if isinstance(node, ast.keyword):
         return node.arg == "extra" and getattr(node.value, "value", "") == "forbid"
     return isinstance(node, ast.ClassDef) and any(
@@ -164,8 +186,8 @@ def forbids_others(node: ast.AST) -> bool:
     )
 
 
-def lookup_keys(node: ast.AST) -> list[Any]:
-    """The constants in this AST node that are, or may later be, used as dictionary keys."""
+def possible_dict_keys(node: ast.AST) -> list[Any]:
+    """Returns the constants in this AST node that are, or may later be, used as dictionary keys."""
     candidates: list[ast.AST] = []
     if isinstance(node, ast.Call) and getattr(node.func, "attr", "").startswith(("get", "pop")):
         candidates = list(node.args[:1])
@@ -186,12 +208,13 @@ def lookup_keys(node: ast.AST) -> list[Any]:
 
 
 def is_config_variable(node: ast.AST) -> bool:
+    """Returns whether the node is a variable or attribute whose name ends in "config"."""
     name: str = getattr(node, "id", "") or getattr(node, "attr", "")
     return name.endswith("config")
 
 
-def raise_message(statement: ast.stmt) -> str:
-    """The message of a ``raise``; "" for any other statement."""
+def message_of_raise(statement: ast.stmt) -> str:
+    """Returns the joined string constants of a ``raise`` statement; "" for any other statement."""
     if not isinstance(statement, ast.Raise):
         return ""
     constants = (
@@ -201,15 +224,17 @@ def raise_message(statement: ast.stmt) -> str:
 
 
 def main() -> None:
-    """Prints the result on stdout; the engine's own output is redirected to stderr."""
+    """Prints the engine's profile as one marked JSON line and exits. The engine's own output goes to stderr."""
     request = json.loads(sys.argv[1])
     answer = os.dup(1)
     os.dup2(2, 1)
-    result: dict[str, Any] = {"tables": {n: keys_in(path) for n, path in request.get("tables", {}).items()}}
+    result: dict[str, Any] = {
+        "tables": {n: scan_json_option_keys(path) for n, path in request.get("tables", {}).items()}
+    }
     if request.get("files"):
-        result.update(fingerprints_of(request["files"]))
+        result.update(fingerprint_files(request["files"]))
     try:
-        result["options"] = options_of(request["start"])
+        result["options"] = capture_options(request["start"])
         if not result["options"]:
             result["problem"] = "it does not read its arguments with argparse"
     except BaseException as error:

@@ -12,21 +12,21 @@ from pathlib import Path
 
 import psutil
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import HostError
 from kvtierd.host.docker_client import ContainerState, DockerClient
-from kvtierd.host.outside import run_outside
+from kvtierd.host.sandbox import run_outside
 from kvtierd.host.view import HostView
-from kvtierd.plan.homes import homes_directory
+from kvtierd.plan.runner.homes import homes_directory
 
 # The first process of each container that was seen running, so that probes go on while docker's daemon is away.
 _first_processes: dict[tuple[str, str], psutil.Process] = {}
 
 
 def docker_client(program: str, user: str | None = None, view: HostView | None = None) -> DockerClient:
-    """A client that runs as a unit's does: as its user, and outside the daemon's sandbox, where podman cannot work."""
+    """Returns a client that runs as a unit's does: as ``user``, and outside the daemon's sandbox, which breaks podman."""
 
-    def run(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
+    def run_outside_sandbox(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
         command = run_outside(view or HostView(), argv, timeout_seconds=seconds, user=user)
         with ThreadPoolExecutor(1) as thread:  # the caller's own thread may run an event loop
             result = thread.submit(asyncio.run, command).result()
@@ -36,18 +36,21 @@ def docker_client(program: str, user: str | None = None, view: HostView | None =
             raise OSError(result.error)
         return subprocess.CompletedProcess(argv, result.code, result.stdout, result.stderr)
 
-    return DockerClient(program, run, f"user {user}" if user else "this user")
+    return DockerClient(program, run_outside_sandbox, f"user {user}" if user else "this user")
 
 
 def inspect_container(name: str, docker: str, user: str | None = None) -> ContainerState | None:
-    """What docker says of a container now; ``None`` if there is none. Raises ``HostError`` if docker does not say."""
+    """Returns the container's state, or ``None`` if there is no such container, and caches its first process.
+
+    Raises ``HostError`` if docker gives no answer.
+    """
     state = docker_client(docker, user).container(name)
     remember_pid(name, docker, state.pid if state else 0)
     return state
 
 
 def remember_pid(name: str, docker: str, pid: int) -> None:
-    """Notes the first process of a container; 0: none is known."""
+    """Caches the first process of a container; a pid of 0, or of an ended process, clears the entry."""
     with contextlib.suppress(psutil.Error):
         if pid:
             _first_processes[name, docker] = psutil.Process(pid)
@@ -56,7 +59,7 @@ def remember_pid(name: str, docker: str, pid: int) -> None:
 
 
 def remembered_pid(name: str, docker: str) -> int | None:
-    """The first process that docker last named for a container, if it still lives. Does not block."""
+    """Returns the cached pid of a container's first process if that still lives, else ``None``. Does not block."""
     process = _first_processes.get((name, docker))
     with contextlib.suppress(psutil.Error):
         if process is not None and process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
@@ -65,10 +68,13 @@ def remembered_pid(name: str, docker: str) -> int | None:
 
 
 def container_pid(name: str, docker: str = "docker") -> int | None:
-    """The first process of a running container, which is no child of its unit; ``None`` if none can be found."""
+    """Returns and caches the pid of a running container's first process; ``None`` if none can be found.
+
+    That process is no child of its unit. The pid comes from the cache, else from docker, or from /proc if docker fails.
+    """
     if remembered_pid(name, docker) is None:
         answered = False
-        with suppressed(f"asking {docker} about the container {name}", HostError):
+        with suppress_and_log(f"asking {docker} about the container {name}", HostError):
             inspect_container(name, docker)
             answered = True
         if not answered:
@@ -77,7 +83,7 @@ def container_pid(name: str, docker: str = "docker") -> int | None:
 
 
 def _first_process_with_home(name: str) -> int:
-    """Without docker: the process 1 of a container of root that has this unit's home mounted; 0 if there is none."""
+    """Searches /proc for process 1 of a container of root with this unit's home mounted; returns its pid, or 0."""
     view = HostView()
     home = f"{homes_directory('')}/{name}"
     for pid in filter(str.isdigit, view.names("/proc")):
@@ -94,12 +100,12 @@ def _first_process_with_home(name: str) -> int:
 
 
 def container_hosts_file(name: str, docker: str = "docker") -> Path | None:
-    """The file on this host that a container sees as its /etc/hosts; ``None``: docker does not say.
+    """Returns the file on this host that a container sees as its /etc/hosts; ``None`` if docker names none.
 
     Docker copies the host's when it makes the container, also with the host's network; later changes of the host's do not
     reach it. It is mounted as a file: whoever changes it must write in place.
     """
-    with suppressed(f"finding the hosts file of the container {name}", HostError):
+    with suppress_and_log(f"finding the hosts file of the container {name}", HostError):
         state = inspect_container(name, docker)
         if state is not None and state.hosts_file.startswith("/"):
             return Path(state.hosts_file)
@@ -107,5 +113,5 @@ def container_hosts_file(name: str, docker: str = "docker") -> Path | None:
 
 
 def image_id(image: str, docker: str = "docker", user: str | None = None) -> str:
-    """The id of an image on this host. Raises ``HostError`` if it is missing or docker does not say."""
+    """Returns the id of an image on this host. Raises ``HostError`` if it is missing or docker gives no answer."""
     return docker_client(docker, user).image(image)[0]

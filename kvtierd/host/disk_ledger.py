@@ -17,7 +17,7 @@ Entries = dict[str, dict[str, Any]]  # identity -> {"name": what it was prepared
 
 
 class DiskLedger:
-    """The ledger in a state directory. A damaged one counts as empty, and ``warn`` is told."""
+    """The ledger of prepared disks in a state directory. A damaged file counts as empty, and ``warn`` is called."""
 
     def __init__(self, state_dir: str, warn: Callable[[str], object] = lambda _: None) -> None:
         self._path = Path(state_dir, DISKS.name)
@@ -25,9 +25,12 @@ class DiskLedger:
         self._warn = warn
 
     def read(self) -> Entries:
-        """Raises ``StateError`` if the file may not be read."""
+        """Returns the entries by disk identity; none for a missing or damaged file.
+
+        Raises ``StateError`` if unreadable.
+        """
         try:
-            return self._file.read(_parse) or {}
+            return self._file.read(_parse_entries) or {}
         except StateError as error:
             if error.stable_code != "state.damaged":
                 raise
@@ -35,12 +38,12 @@ class DiskLedger:
             return {}
 
     def write(self, entries: Entries) -> None:
-        """Use it inside ``locked()``."""
+        """Replaces the ledger's entries on disk. Call this inside ``locked()``."""
         self._file.write({"disks": entries})
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[Entries]:
-        """The entries, which no other process changes during the block."""
+        """Holds the lock file during the block and yields the entries. Raises ``HostError`` at once if it is taken."""
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             handle = try_lock(self._path.with_suffix(".lock"))
@@ -59,5 +62,5 @@ class DiskLedger:
             os.close(handle)
 
 
-def _parse(content: dict[str, Any]) -> Entries:
+def _parse_entries(content: dict[str, Any]) -> Entries:
     return {identity: {**entry, "name": str(entry["name"])} for identity, entry in content["disks"].items()}

@@ -62,11 +62,15 @@ class ContainerState(NamedTuple):
     host_config: dict[str, Any]
 
     def belongs_to(self, owner: str | None) -> bool:
-        """Whether the daemon with this runtime directory may remove it. Up to 0.2.0 kvtierd set ``--rm`` and no label."""
+        """Returns whether the daemon whose runtime directory is ``owner`` may remove the container.
+
+        The label decides. Without a label ``--rm`` does, which is all that kvtierd set up to 0.2.0.
+        """
         return bool(self.host_config.get("AutoRemove")) if self.owner is None else self.owner == owner
 
 
-def _run_here(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
+def _run_subprocess(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
+    """Runs the command in its own session and captures its text. A timeout raises, but an exit code does not."""
     return subprocess.run(
         argv,
         stdin=subprocess.DEVNULL,
@@ -80,7 +84,7 @@ def _run_here(argv: Sequence[str], seconds: float) -> subprocess.CompletedProces
 
 
 class DockerClient:
-    """Every method raises ``HostError`` with a code that begins with ``docker.``.
+    """A client of docker or podman. Every method raises ``HostError`` with a code that begins with ``docker.``.
 
     Args:
         program: The client's name or path.
@@ -88,13 +92,16 @@ class DockerClient:
         who: Who runs it, for messages.
     """
 
-    def __init__(self, program: str, run: Run = _run_here, who: str = "this user") -> None:
+    def __init__(self, program: str, run: Run = _run_subprocess, who: str = "this user") -> None:
         self.program = program
         self._run = run
         self._who = who
 
     def call(self, *arguments: str, seconds: float = ASK_SECONDS) -> subprocess.CompletedProcess[str]:
-        """Runs a command that must succeed."""
+        """Runs the client with these arguments and returns the result.
+
+        Raises ``HostError`` unless it succeeds in time.
+        """
         try:
             result = self._run([self.program, *arguments], seconds)
         except subprocess.TimeoutExpired:
@@ -110,11 +117,11 @@ class DockerClient:
                 code="docker.no-client",
             ) from None
         if result.returncode != 0:
-            raise self._error(arguments, result)
+            raise self._error_from_stderr(arguments, result)
         return result
 
     def container(self, name: str) -> ContainerState | None:
-        """The container with this name or id; ``None`` if there is none."""
+        """Returns the state of the container with this name or id; ``None`` if there is none."""
         try:
             details = self.inspect("container", name)
         except HostError as error:
@@ -135,13 +142,13 @@ class DockerClient:
         )
 
     def image(self, name: str) -> tuple[str, dict[str, str]]:
-        """The id and the environment of an image that is on this host."""
+        """Returns the id and the environment of an image. Raises ``HostError`` if the image is not on this host."""
         details = self.inspect("image", name)
         entries = (entry.partition("=") for entry in (details.get("Config") or {}).get("Env") or ())
         return details["Id"], {variable: value for variable, _, value in entries}
 
     def remove(self, container_id: str) -> None:
-        """Kills and removes a container with its anonymous volumes. It is gone afterwards."""
+        """Kills and removes a container with its anonymous volumes. A container that is already gone is no error."""
         try:
             self.call("rm", "--force", "--volumes", container_id, seconds=CHANGE_SECONDS)
         except HostError:
@@ -150,7 +157,10 @@ class DockerClient:
                 raise
 
     def inspect(self, kind: str, name: str) -> dict[str, Any]:
-        """All that docker says of a container or image."""
+        """Returns the first object that ``docker KIND inspect NAME`` prints, for a container or an image.
+
+        Raises ``HostError`` if there is no such object, or the output is not like docker's.
+        """
         output = self.call(kind, "inspect", name).stdout
         try:
             details: dict[str, Any] = json.loads(output)[0]
@@ -162,7 +172,9 @@ class DockerClient:
             ) from None
         return details
 
-    def _error(self, arguments: Sequence[str], result: subprocess.CompletedProcess[str]) -> HostError:
+    def _error_from_stderr(
+        self, arguments: Sequence[str], result: subprocess.CompletedProcess[str]
+    ) -> HostError:
         lines = [line for line in result.stderr.splitlines() if line.strip() and "--help'" not in line]
         last_line = lines[-1][:500] if lines else f"exit {result.returncode}"
         default_message = f"{self.program} {arguments[0]} failed: {last_line}"

@@ -28,7 +28,7 @@ _NO_RENAME = frozenset({errno.EBUSY, errno.EROFS, errno.EACCES, errno.EPERM, err
 
 
 def with_alias(data: bytes, name: str, address: str | None) -> bytes:
-    """The content with our line mapping ``name`` to ``address`` (``None``: without our line). Pure.
+    """Returns the content with kvtierd's line mapping ``name`` to ``address``, or without that line for ``None``.
 
     Our first line keeps its place; duplicates of it are removed.
 
@@ -39,7 +39,7 @@ def with_alias(data: bytes, name: str, address: str | None) -> bytes:
         raise HostError(f"{name!r} at {address!r} cannot be a line of a hosts file", code="hosts.name")
     other_lines: list[bytes] = []
     place: int | None = None
-    for line in _lines(data):
+    for line in _split_lines(data):
         if not _has_name(line, name):
             other_lines.append(line)
         elif MARK not in line:
@@ -61,13 +61,14 @@ def with_alias(data: bytes, name: str, address: str | None) -> bytes:
     return b"".join((*other_lines[:place], our_line, *other_lines[place:]))
 
 
-def _lines(data: bytes) -> list[bytes]:
-    """Splits at line feeds only, as the C library does."""
+def _split_lines(data: bytes) -> list[bytes]:
+    """Splits at line feeds only, as the C library does, and keeps them."""
     pieces = data.split(b"\n")
     return [p + b"\n" for p in pieces[:-1]] + ([pieces[-1]] if pieces[-1] else [])
 
 
 def _has_name(line: bytes, name: str) -> bool:
+    """Returns whether the lower-case ``name`` is one of the line's host names, in any case and outside a comment."""
     words = line.partition(b"#")[0].lower().split()
     return name.encode() in words[1:]
 
@@ -86,7 +87,7 @@ def point_alias(name: str, address: str | None, *, path: Path = HOSTS_FILE, in_p
             it was.
     """
     path = Path(os.path.realpath(path))
-    before = _read(path)
+    before = _read_hosts_file(path)
     after = with_alias(before, name, address)
     if after == before:
         return False
@@ -94,9 +95,9 @@ def point_alias(name: str, address: str | None, *, path: Path = HOSTS_FILE, in_p
         if in_place:
             _write_in_place(path, before, after)
         else:
-            _replace(path, before, after)
+            _replace_file(path, before, after)
     except OSError as error:
-        raise _read_only(path, error) from error
+        raise _read_only_error(path, error) from error
     return True
 
 
@@ -106,25 +107,26 @@ def check_writable(path: Path = HOSTS_FILE) -> None:
     try:
         os.close(os.open(path, os.O_RDWR | os.O_CLOEXEC))
     except FileNotFoundError as error:
-        raise _unreadable(path, error) from error
+        raise _unreadable_error(path, error) from error
     except OSError as error:
-        raise _read_only(path, error) from error
+        raise _read_only_error(path, error) from error
 
 
-def _read(path: Path) -> bytes:
+def _read_hosts_file(path: Path) -> bytes:
+    """Returns the content. Raises ``HostError`` if the file is missing, unreadable, irregular or above ``MAX_BYTES``."""
     try:
         with path.open("rb") as stream:
             if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
                 raise OSError(errno.EINVAL, "it is not a file")
             data = stream.read(MAX_BYTES + 1)
     except OSError as error:
-        raise _unreadable(path, error) from error
+        raise _unreadable_error(path, error) from error
     if len(data) > MAX_BYTES:
-        raise _unreadable(path, OSError(errno.EFBIG, f"it has more than {MAX_BYTES} bytes"))
+        raise _unreadable_error(path, OSError(errno.EFBIG, f"it has more than {MAX_BYTES} bytes"))
     return data
 
 
-def _replace(path: Path, before: bytes, after: bytes) -> None:
+def _replace_file(path: Path, before: bytes, after: bytes) -> None:
     """Replaces the file atomically, keeping mode, owner and attributes; falls back to writing in place."""
     status = path.stat()
     try:
@@ -133,7 +135,7 @@ def _replace(path: Path, before: bytes, after: bytes) -> None:
             after,
             mode=stat.S_IMODE(status.st_mode),
             owner=(status.st_uid, status.st_gid),
-            attributes=_attributes(path),
+            attributes=_read_extended_attributes(path),
         )
     except StateError as error:
         # write_atomic wraps the OSError. It is unwrapped here, so that point_alias reports it as hosts.read-only.
@@ -144,8 +146,8 @@ def _replace(path: Path, before: bytes, after: bytes) -> None:
         _write_in_place(path, before, after)
 
 
-def _attributes(path: Path) -> dict[str, bytes]:
-    """The extended attributes, which include the SELinux label."""
+def _read_extended_attributes(path: Path) -> dict[str, bytes]:
+    """Returns the file's readable extended attributes, which include the SELinux label."""
     attributes = {}
     for name in os.listxattr(path):
         with contextlib.suppress(OSError):
@@ -154,7 +156,7 @@ def _attributes(path: Path) -> dict[str, bytes]:
 
 
 def _write_in_place(path: Path, before: bytes, after: bytes) -> None:
-    """Writes from the first differing byte on, and restores the old content on failure (a full disk)."""
+    """Writes from the first differing byte on. On ``OSError`` (a full disk), restores the old content and re-raises."""
     shorter = min(len(before), len(after))
     start = next((i for i in range(shorter) if before[i] != after[i]), shorter)
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
@@ -170,6 +172,7 @@ def _write_in_place(path: Path, before: bytes, after: bytes) -> None:
 
 
 def _write_from(descriptor: int, data: bytes, start: int) -> None:
+    """Writes ``data[start:]`` at offset ``start``, truncates the file to the length of ``data``, and syncs it."""
     position = start
     while position < len(data):
         position += os.pwrite(descriptor, data[position:], position)
@@ -177,11 +180,11 @@ def _write_from(descriptor: int, data: bytes, start: int) -> None:
     os.fsync(descriptor)
 
 
-def _unreadable(path: Path, error: OSError) -> HostError:
+def _unreadable_error(path: Path, error: OSError) -> HostError:
     return HostError(f"{path} cannot be read: {error.strerror or error}", code="hosts.unreadable")
 
 
-def _read_only(path: Path, error: OSError) -> HostError:
+def _read_only_error(path: Path, error: OSError) -> HostError:
     return HostError(
         f"{path} cannot be written: {error.strerror or error}",
         why="it holds the master's alias; kvtierd.service sees /etc read-only unless told otherwise",

@@ -10,13 +10,13 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
-from kvtierd.host import npu_smi
-from kvtierd.host.ascend import AscendFindings, find_ascend
-from kvtierd.host.card_owners import with_owners
-from kvtierd.host.interpreters import DEFAULT_BINARY_HOME, probe_interpreter, probe_run_package
 from kvtierd.host.memory import read_fabric_bytes, read_memory
 from kvtierd.host.network import read_nics, read_ports
-from kvtierd.host.outside import run_outside
+from kvtierd.host.npu import npu_smi
+from kvtierd.host.npu.ascend import AscendFindings, find_ascend
+from kvtierd.host.npu.card_owners import with_owners
+from kvtierd.host.sandbox import run_outside
+from kvtierd.host.software.interpreters import DEFAULT_BINARY_HOME, probe_interpreter, probe_run_package
 from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import (
     AscendInstall,
@@ -84,12 +84,18 @@ async def take_inventory(
     # Each reader reports a failure in its result or in problems. One that raised would cancel all the others.
     async with asyncio.TaskGroup() as group:
         ascend_task = group.create_task(
-            _read("driver and CANN", lambda: find_ascend(view), no_ascend, problems)
+            _read_with_timeout("driver and CANN", lambda: find_ascend(view), no_ascend, problems)
         )
-        nics_task = group.create_task(_read("network interfaces", lambda: read_nics(view), no_nics, problems))
-        ports_task = group.create_task(_read("listening ports", lambda: read_ports(view), no_ports, problems))
+        nics_task = group.create_task(
+            _read_with_timeout("network interfaces", lambda: read_nics(view), no_nics, problems)
+        )
+        ports_task = group.create_task(
+            _read_with_timeout("listening ports", lambda: read_ports(view), no_ports, problems)
+        )
         packages_task = group.create_task(
-            _read("run packages", lambda: _run_packages(view, binary_homes), no_installs, problems)
+            _read_with_timeout(
+                "run packages", lambda: _find_run_packages(view, binary_homes), no_installs, problems
+            )
         )
         npus_task = group.create_task(read_npus(view, timeout_seconds=npu_smi_timeout_seconds))
         disk_tasks = [group.create_task(_inspect_disk(view, name, state_dir)) for name in disks]
@@ -152,27 +158,32 @@ class NpuReading(NamedTuple):
 
 
 async def read_npus(view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_SECONDS) -> NpuReading:
-    """Reads the NPUs from ``npu-smi info`` and ``-m``; else from ``-l``, or else from /dev."""
+    """Reads the NPUs from ``npu-smi info`` and ``-m``; else from ``-l``, or else from /dev.
+
+    A failing npu-smi shows in the result's ``problems`` and ``fault``, and raises no error.
+    """
     program = "npu-smi"
     if view.live and shutil.which(program) is None:
         program = _NPU_SMI_HOME
 
-    async def ask(*words: str) -> CommandResult:
+    async def run_npu_smi_info(*words: str) -> CommandResult:
         return await run_outside(view, [program, "info", *words], timeout_seconds=timeout_seconds)
 
-    info, mapping = await asyncio.gather(ask(), ask("-m"))  # a driver that hangs costs one time limit
+    info, mapping = await asyncio.gather(
+        run_npu_smi_info(), run_npu_smi_info("-m")
+    )  # a driver that hangs costs one time limit
     report = npu_smi.parse_info(info.stdout)
     problems = list(report.problems) if info.ok or report.npus else []
     if not info.ok:
         problems.insert(0, f"no NPU is listed: {info.describe()}" if info.error else info.describe())
     chips = npu_smi.parse_mapping(mapping.stdout) if mapping.ok else ()
-    npus = npu_smi.apply_mapping(report.npus, chips) or npu_smi.from_mapping(chips)
+    npus = npu_smi.apply_mapping(report.npus, chips) or npu_smi.npus_from_mapping(chips)
     npu_smi_answers = info.code is not None
     if not npus and npu_smi_answers:
-        listing = await ask("-l")
+        listing = await run_npu_smi_info("-l")
         if listing.ok:
             npus = npu_smi.parse_list(listing.stdout)
-    npus = _with_physical_ids(view, npus) or _from_device_files(view)
+    npus = _with_physical_ids(view, npus) or _npus_from_device_files(view)
     fault: NpuSmiFault | None = info.fault
     if _CARD_OWNED in info.stdout + info.stderr and not report.npus:
         fault = "card-owned"
@@ -189,8 +200,8 @@ async def read_npus(view: HostView, *, timeout_seconds: float = NPU_SMI_TIMEOUT_
     return NpuReading(npus, tuple(problems), report.processes, fault)
 
 
-def accelerators(view: HostView) -> dict[str, str]:
-    """Huawei's accelerators on the PCI bus: address -> device id."""
+def list_pci_accelerators(view: HostView) -> dict[str, str]:
+    """Returns the device id of each of Huawei's accelerators on the PCI bus, by address."""
     device_ids = {}
     for address in view.names(_PCI):
         if view.text(f"{_PCI}/{address}/vendor") != _HUAWEI:
@@ -201,14 +212,17 @@ def accelerators(view: HostView) -> dict[str, str]:
     return device_ids
 
 
-def _device_numbers(view: HostView) -> list[int]:
+def _davinci_device_numbers(view: HostView) -> list[int]:
     return sorted(int(m[1]) for name in view.names("/dev") if (m := re.fullmatch(r"davinci(\d+)", name)))
 
 
-def _from_device_files(view: HostView) -> tuple[Npu, ...]:
-    """The dies in /dev. They are named after the PCI bus only if all are there, since the series depends on their number."""
-    numbers = _device_numbers(view)
-    on_bus = list(accelerators(view).values())
+def _npus_from_device_files(view: HostView) -> tuple[Npu, ...]:
+    """Returns a die for each ``/dev/davinciN``.
+
+    The dies are named after the PCI bus only if all are there, since the series depends on their number.
+    """
+    numbers = _davinci_device_numbers(view)
+    on_bus = list(list_pci_accelerators(view).values())
     name = _CHIPS.get(on_bus[0], "") if on_bus and len(on_bus) == len(numbers) else ""
     dies = 2 if chip_family(name) == "A3" else 1
     return tuple(
@@ -218,8 +232,11 @@ def _from_device_files(view: HostView) -> tuple[Npu, ...]:
 
 
 def _with_physical_ids(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]:
-    """Where npu-smi prints no physical ids, they are taken from /dev: logical ids count the dies in physical order."""
-    numbers = _device_numbers(view)
+    """Returns the dies with physical ids from /dev, if npu-smi printed none and /dev has as many dies.
+
+    Logical ids count the dies in physical order.
+    """
+    numbers = _davinci_device_numbers(view)
     if len(numbers) != len(npus) or any(npu.physical_id is not None for npu in npus):
         return npus
     physical = dict(zip(sorted(npu.device for npu in npus), numbers, strict=True))
@@ -227,6 +244,7 @@ def _with_physical_ids(view: HostView, npus: tuple[Npu, ...]) -> tuple[Npu, ...]
 
 
 def _with_numa_node(view: HostView, npu: Npu) -> Npu:
+    """Returns the die with the NUMA node of its PCI device, read from sysfs; unchanged if that is unknown."""
     if npu.bus_id is None:
         return npu
     node = view.integer(f"{_PCI}/{npu.bus_id.lower()}/numa_node")
@@ -240,13 +258,16 @@ async def _inspect_disk(view: HostView, name: str, state_dir: str) -> Disk:
     return await inspect_disk(view, name, state_dir)
 
 
-def _run_packages(view: HostView, homes: Sequence[str]) -> tuple[MemcacheInstall, ...]:
+def _find_run_packages(view: HostView, homes: Sequence[str]) -> tuple[MemcacheInstall, ...]:
     installs = (probe_run_package(view, home) for home in dict.fromkeys(homes))
     return tuple(install for install in installs if install is not None)
 
 
-async def _read(what: str, read: Callable[[], T], default: T, problems: list[str]) -> T:
-    """Runs a blocking reader with a timeout: reads from a dead mount or a broken driver may never return."""
+async def _read_with_timeout(what: str, read: Callable[[], T], default: T, problems: list[str]) -> T:
+    """Returns ``read()`` from a thread; on a timeout or ``OSError``, adds a problem and returns ``default``.
+
+    Reads from a dead mount or a broken driver may never return.
+    """
     try:
         # After a timeout the thread goes on and its result is dropped, so a reader must not change shared state.
         async with asyncio.timeout(FILES_TIMEOUT_SECONDS):

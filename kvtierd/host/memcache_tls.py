@@ -12,11 +12,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from kvtierd.base.files import holds, write_atomic
+from kvtierd.base.files import is_file_up_to_date, write_atomic
 from kvtierd.base.openat import make_directory, opener
 from kvtierd.errors import HostError
 from kvtierd.plan.model import MemcacheTls
-from kvtierd.plan.tls import CA, CERT, KEY, LIBRARIES, OPENSSL
+from kvtierd.plan.network.tls import CA, CERT, KEY, LIBRARIES, OPENSSL
 
 MAX_BYTES: Final = 64 * 1024 * 1024
 # Suffixes of the libraries' file names, the preferred one first.
@@ -40,7 +40,7 @@ def prepare_tls(
     """
     directory = Path(tls.directory)
     libraries = directory / OPENSSL
-    openssl_files = _openssl_for(tls, directories)
+    openssl_files = _choose_openssl(tls, directories)
     # Another user must be able to enter kvtierd's directories. The modes of the copies keep them private.
     mode = 0o700 if owner is None else 0o755
     make_directory(str(directory), mode=mode)
@@ -53,21 +53,22 @@ def prepare_tls(
         (source, libraries / name, 0o500) for name, source in zip(LIBRARIES, openssl_files, strict=True)
     ]
     copies.append((Path(tls.key), directory / KEY, 0o400))
-    return [str(target) for source, target, mode in copies if _copy(source, target, mode, owner)]
+    return [str(target) for source, target, mode in copies if _copy_if_changed(source, target, mode, owner)]
 
 
 def check_tls(tls: MemcacheTls) -> None:
     """Raises the ``HostError`` that ``prepare_tls`` would raise for its sources. Changes nothing."""
-    for source in (*_openssl_for(tls, None), tls.ca, tls.cert, tls.key):
+    for source in (*_choose_openssl(tls, None), tls.ca, tls.cert, tls.key):
         _read_source(Path(source))
 
 
-def _openssl_for(tls: MemcacheTls, directories: Iterable[str] | None) -> tuple[Path, Path]:
-    return find_openssl((tls.openssl,) if tls.openssl else (directories or _system_directories()))
+def _choose_openssl(tls: MemcacheTls, directories: Iterable[str] | None) -> tuple[Path, Path]:
+    """Returns libssl and libcrypto from ``tls.openssl`` if set, else from ``directories``, else from the system."""
+    return find_openssl((tls.openssl,) if tls.openssl else (directories or _system_library_directories()))
 
 
 def find_openssl(directories: Iterable[str]) -> tuple[Path, Path]:
-    """The files of libssl and libcrypto, of one version and one directory.
+    """Returns the first libssl and libcrypto that have one version and lie in one of these directories.
 
     Raises:
         HostError: ``tls.no-openssl``.
@@ -86,12 +87,13 @@ def find_openssl(directories: Iterable[str]) -> tuple[Path, Path]:
     )
 
 
-def _system_directories() -> tuple[str, ...]:
+def _system_library_directories() -> tuple[str, ...]:
     multiarch = sysconfig.get_config_var("MULTIARCH")
     return (*((f"/usr/lib/{multiarch}",) if multiarch else ()), *SYSTEM_DIRECTORIES)
 
 
 def _read_source(source: Path) -> bytes:
+    """Returns the file's content. Raises ``HostError`` if the file is unreadable or larger than ``MAX_BYTES``."""
     try:
         with open(source, "rb", opener=opener) as stream:
             data = stream.read(MAX_BYTES + 1)
@@ -106,9 +108,10 @@ def _read_source(source: Path) -> bytes:
     return data
 
 
-def _copy(source: Path, target: Path, mode: int, owner: tuple[int, int] | None) -> bool:
+def _copy_if_changed(source: Path, target: Path, mode: int, owner: tuple[int, int] | None) -> bool:
+    """Copies the file unless the target has this content, mode and owner; returns whether it wrote."""
     data = _read_source(source)
-    if holds(target, data, mode=mode, owner=owner):
+    if is_file_up_to_date(target, data, mode=mode, owner=owner):
         return False
     write_atomic(target, data, mode=mode, owner=owner)
     return True

@@ -8,8 +8,8 @@ from pathlib import PurePosixPath
 
 from kvtierd.errors import HostError
 from kvtierd.host.view import HostView
-from kvtierd.plan.fabric_memory import count_fabric_bytes
 from kvtierd.plan.inventory import HugepagePool, NumaNode, Record
+from kvtierd.plan.pool.fabric_memory import count_fabric_bytes
 from kvtierd.quantities import GIB, KIB, MIB
 
 HUGEPAGES = "/sys/kernel/mm/hugepages"
@@ -58,7 +58,7 @@ def read_memory(view: HostView) -> MemoryFindings:
     if available is None:
         problems.append("the kernel does not say how much memory is available; free memory is taken instead")
         available = meminfo.get("MemFree", 0)
-    pools = read_pools(view)
+    pools = read_hugepage_pools(view)
     if not pools:
         problems.append(f"the kernel has no hugepages: {HUGEPAGES} is missing or empty")
     return MemoryFindings(
@@ -67,14 +67,14 @@ def read_memory(view: HostView) -> MemoryFindings:
         kernel_page_size_bytes=_kernel_page_size(view),
         default_hugepage_size_bytes=meminfo.get("Hugepagesize"),
         hugepages=pools,
-        numa_nodes=read_nodes(view),
-        shm_total_bytes=_shm_total(view, total),
+        numa_nodes=read_numa_nodes(view),
+        shm_total_bytes=_shm_total_bytes(view, total),
         problems=tuple(problems),
     )
 
 
 def parse_meminfo(text: str) -> dict[str, int]:
-    """``/proc/meminfo`` or a node's ``meminfo``: sizes in bytes, counts (``HugePages_Total``) as they are."""
+    """Parses ``/proc/meminfo`` or a NUMA node's: sizes in bytes, counts (``HugePages_Total``) as they are."""
     values: dict[str, int] = {}
     # "MemTotal:  1024 kB", or in the file of a NUMA node "Node 0 HugePages_Free:  8".
     for match in re.finditer(r"^(?:Node +\d+ +)?([\w()]+): +(\d{1,18})( kB)?\s*$", text, flags=re.MULTILINE):
@@ -82,10 +82,10 @@ def parse_meminfo(text: str) -> dict[str, int]:
     return values
 
 
-def read_pools(view: HostView) -> tuple[HugepagePool, ...]:
-    """The hugepage sizes this kernel has, smallest first."""
+def read_hugepage_pools(view: HostView) -> tuple[HugepagePool, ...]:
+    """Returns the counts and the tightest cgroup limit for each hugepage size of this kernel, smallest first."""
     pools = []
-    for size_bytes, name in _sizes(view, HUGEPAGES):
+    for size_bytes, name in _hugepage_size_directories(view, HUGEPAGES):
         here = f"{HUGEPAGES}/{name}"
         total = view.integer(f"{here}/nr_hugepages")
         free = view.integer(f"{here}/free_hugepages")
@@ -107,7 +107,7 @@ def read_pools(view: HostView) -> tuple[HugepagePool, ...]:
 
 
 def _hugetlb_limits(view: HostView, size_bytes: int) -> list[tuple[int, str]]:
-    """(bytes, file) of each limit on the units' slice, on this process's cgroup and above them; cgroup 1 and 2."""
+    """Returns (bytes, file) of each limit on the units' slice, this process's cgroup and above; cgroup 1 and 2."""
     if size_bytes >= GIB:
         size_name = f"{size_bytes // GIB}GB"
     elif size_bytes >= MIB:
@@ -131,15 +131,15 @@ def _hugetlb_limits(view: HostView, size_bytes: int) -> list[tuple[int, str]]:
     return [(limit, file) for limit, file in limits if limit is not None and limit < _NO_LIMIT_BYTES]
 
 
-def read_nodes(view: HostView) -> tuple[NumaNode, ...]:
-    """The NUMA nodes that have memory or CPUs, in order; empty on a kernel without NUMA."""
+def read_numa_nodes(view: HostView) -> tuple[NumaNode, ...]:
+    """Returns the NUMA nodes in order, with their CPUs, memory and hugepages; none on a kernel without NUMA."""
     nodes = []
     for number in sorted(int(name[4:]) for name in view.names(NODES) if re.fullmatch(r"node\d{1,4}", name)):
         here = f"{NODES}/node{number}"
         meminfo = parse_meminfo(view.text(f"{here}/meminfo") or "")
         totals: dict[int, int] = {}
         frees: dict[int, int] = {}
-        for size_bytes, name in _sizes(view, f"{here}/hugepages"):
+        for size_bytes, name in _hugepage_size_directories(view, f"{here}/hugepages"):
             total = view.integer(f"{here}/hugepages/{name}/nr_hugepages")
             free = view.integer(f"{here}/hugepages/{name}/free_hugepages")
             if total is not None and free is not None:
@@ -168,21 +168,22 @@ def read_fabric_bytes(view: HostView) -> int | None:
     return count_fabric_bytes(blocks, int(block_size, 16))
 
 
-def _sizes(view: HostView, directory: str) -> list[tuple[int, str]]:
+def _hugepage_size_directories(view: HostView, directory: str) -> list[tuple[int, str]]:
+    """Returns (page size in bytes, name) of each ``hugepages-NkB`` in the directory, smallest first."""
     matches = (_SIZE_DIRECTORY.fullmatch(name) for name in view.names(directory))
     return sorted((int(match[1]) * KIB, match[0]) for match in matches if match)
 
 
 def _kernel_page_size(view: HostView) -> int:
-    """4096 on most hosts, 65536 on some aarch64 kernels."""
+    """Returns the base page size in bytes: 4096 on most hosts, 65536 on some aarch64 kernels."""
     if view.live:
         return os.sysconf("SC_PAGE_SIZE")
     sizes = parse_meminfo(view.text("/proc/self/smaps") or "")
     return sizes.get("KernelPageSize", _DEFAULT_PAGE_SIZE_BYTES)
 
 
-def _shm_total(view: HostView, memory_total_bytes: int) -> int | None:
-    """The size of /dev/shm: containers often have 64 MB, which is too little for engines."""
+def _shm_total_bytes(view: HostView, memory_total_bytes: int) -> int | None:
+    """Returns the size of /dev/shm, or ``None``. Containers often have 64 MB, which is too little for engines."""
     if view.live:
         try:
             stat = os.statvfs(SHM)

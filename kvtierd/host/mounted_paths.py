@@ -22,7 +22,7 @@ MAX_TEXT_BYTES = 1_000_000  # below the runner's limit for output
 
 
 class PathAnswer(NamedTuple):
-    """What a path has. ``error_number`` is 0 if it could be read."""
+    """The status and text of a path. ``error_number`` is 0 if the path could be read."""
 
     error_number: int
     modified_ns: int
@@ -31,18 +31,18 @@ class PathAnswer(NamedTuple):
     is_file: bool = False
 
     @property
-    def missing(self) -> bool:
+    def is_missing(self) -> bool:
         return self.error_number in {errno.ENOENT, errno.ENOTDIR}
 
 
 def reader_ids(user: str | None) -> list[int]:
-    """The uid, gid and groups that a child takes to read as ``user``; empty if it keeps ours."""
+    """Returns the uid, gid and groups that a child takes to read as ``user``; empty if it keeps the caller's."""
     account = file_owner(user)
     return account.ids if account else []
 
 
 @system_call
-async def look_at(
+async def inspect_path(
     path: str,
     *,
     with_text: bool = False,
@@ -51,7 +51,11 @@ async def look_at(
     ids: Sequence[int] = (),
     root: str = "",
 ) -> PathAnswer:
-    """Raises ``HostError`` if the path does not answer within ``seconds``, by default ``LOOK_SECONDS``.
+    """Returns a path's status or error number, and with ``with_text`` its text, as a child process reads them.
+
+    The text is cut at ``MAX_TEXT_BYTES``, and is "" for anything but a regular file.
+
+    Raises ``HostError`` if the path does not answer within ``seconds``, by default ``LOOK_SECONDS``.
 
     ``ids`` are a uid, gid and groups in place of those of ``user``. ``root`` is the directory that stands for ``/``.
     """

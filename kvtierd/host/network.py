@@ -17,7 +17,7 @@ from kvtierd.plan.inventory import Nic, PortOwner
 
 
 def read_nics(view: HostView) -> tuple[Nic, ...]:
-    """The interfaces, sorted by name; link-local IPv6 addresses are left out, since they need a zone to be used.
+    """Returns the interfaces, sorted by name, without link-local IPv6 addresses, which need a zone to be used.
 
     Raises:
         OSError: the kernel does not answer.
@@ -45,7 +45,7 @@ def read_nics(view: HostView) -> tuple[Nic, ...]:
 
 
 def read_ports(view: HostView) -> tuple[PortOwner, ...]:
-    """The listening TCP sockets, sorted by port. The owner is ``None`` without permission (not root).
+    """Returns the listening TCP sockets, sorted by port. The owner is ``None`` without permission (not root).
 
     Raises:
         OSError: the kernel does not answer.
@@ -73,8 +73,8 @@ def read_ports(view: HostView) -> tuple[PortOwner, ...]:
     )
 
 
-def still_listening(owners: Iterable[PortOwner]) -> tuple[PortOwner, ...]:
-    """Those of an earlier ``read_ports`` of this host whose socket and process still exist."""
+def filter_still_listening(owners: Iterable[PortOwner]) -> tuple[PortOwner, ...]:
+    """Returns the entries of an earlier ``read_ports`` of this host whose socket and process still exist."""
     listening = {(listener.port, listener.address) for listener in listeners_on(ALL_PORTS)}
     return tuple(
         owner
@@ -84,7 +84,7 @@ def still_listening(owners: Iterable[PortOwner]) -> tuple[PortOwner, ...]:
 
 
 def process_name(pid: int) -> str | None:
-    """The name of a process, ``None`` when it has exited or access is denied."""
+    """Returns the name of a process; ``None`` when it has exited or access is denied."""
     try:
         return psutil.Process(pid).name()
     except (psutil.Error, OSError):
@@ -98,6 +98,7 @@ def _with_process_name(owner: PortOwner) -> PortOwner:
 
 
 def _nic_from_files(view: HostView, name: str) -> Nic:
+    """Returns the interface's state and speed from sysfs, without addresses. The state "unknown" counts as up."""
     here = f"/sys/class/net/{name}"
     speed = view.integer(f"{here}/speed")
     return Nic(

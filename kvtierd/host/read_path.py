@@ -1,4 +1,4 @@
-"""A program that looks at one path, so that a mount that hangs holds up only this process.
+"""A program that inspects one path, so that a mount that hangs blocks only this process.
 
 Its arguments are a root directory or "", the path, how many bytes to read at most, and optionally the uid, gid and groups
 to read as. It prints a line with the error number (0 for none), the time of the last change in nanoseconds, 1 for a
@@ -13,7 +13,10 @@ import sys
 
 
 def read(path: str, max_bytes: int, own_descriptors: int) -> tuple[os.stat_result, bytes]:
-    """The status, and the content if it is a regular file. ``own_descriptors`` is the open /proc/self/fd."""
+    """Returns the path's status and, of a regular file, up to ``max_bytes``.
+
+    ``own_descriptors`` is the open /proc/self/fd.
+    """
     descriptor = os.open(path, os.O_PATH)  # opens no pipe and no device
     status = os.fstat(descriptor)
     if not max_bytes or not stat.S_ISREG(status.st_mode):
@@ -23,6 +26,7 @@ def read(path: str, max_bytes: int, own_descriptors: int) -> tuple[os.stat_resul
 
 
 def main() -> None:
+    """Takes the root directory and user that the arguments name, and prints the path's status line and content."""
     root, path, max_bytes, *ids = sys.argv[1:]
     own_descriptors = os.open("/proc/self/fd", os.O_PATH)  # another root has another /proc
     if root:

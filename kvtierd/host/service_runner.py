@@ -16,7 +16,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from kvtierd.base.accounts import runs_as
+from kvtierd.base.accounts import account_for_program
 from kvtierd.errors import HostError
 from kvtierd.host.view import OUTPUT_LIMIT_BYTES, CommandResult, CommandRunner
 
@@ -48,13 +48,16 @@ class ServiceRunner:
         env: Mapping[str, str] | None = None,
         user: str | None = None,
     ) -> CommandResult:
-        """See ``CommandRunner.run``. Without ``env`` the command inherits only our search paths."""
+        """Runs the command as a transient service, as ``CommandRunner.run`` describes.
+
+        Without ``env`` the command inherits only this process's search paths.
+        """
         words = tuple(argv)
         program = shutil.which(words[0], path=(env or {}).get("PATH"))
         if program is None:
             return CommandResult.not_installed(words)
         try:
-            account = await asyncio.to_thread(runs_as, words[0], user)
+            account = await asyncio.to_thread(account_for_program, words[0], user)
         except HostError as error:
             return CommandResult(words, error=f"cannot be run: {error.message}")
         properties = [
@@ -76,20 +79,20 @@ class ServiceRunner:
                     f"--property={text}" for text in (*properties, *files.properties, *self._properties)
                 ]
                 start = ["systemd-run", *options, "--", program, *arguments]
-                result = _with_output(await self._wait_for(start, files, timeout_seconds), files)
+                result = _with_output(await self._run_and_wait(start, files, timeout_seconds), files)
         except OSError as error:
             return CommandResult(words, error=f"needs to write to {COMMANDS_DIRECTORY}: {error.strerror}")
         return dataclasses.replace(result, argv=words)
 
-    async def _wait_for(
+    async def _run_and_wait(
         self, start: Sequence[str], files: _CommandFiles, timeout_seconds: float
     ) -> CommandResult:
-        """Runs systemd-run until the service ends, the time is over or its output is too long."""
+        """Returns the result of systemd-run; stops the service on a timeout, a cancellation or too much output."""
         may_still_run = True
         waiting = asyncio.create_task(self._runner.run(start, timeout_seconds=timeout_seconds))
         try:
             while not waiting.done():
-                if files.is_too_long():
+                if files.is_output_too_long():
                     return CommandResult(tuple(start))
                 await asyncio.wait([waiting], timeout=_SIZE_POLL_SECONDS)
             result = waiting.result()
@@ -119,13 +122,16 @@ class _CommandFiles:
             f"StandardError=append:{self.stderr}",
         )
 
-    def is_too_long(self) -> bool:
+    def is_output_too_long(self) -> bool:
         return any(file.stat().st_size > OUTPUT_LIMIT_BYTES for file in (self.stdout, self.stderr))
 
 
 @contextlib.contextmanager
 def _command_files(env: Mapping[str, str]) -> Iterator[_CommandFiles]:
-    """Private files for the time of the block, in a directory whose name begins with our process id."""
+    """Yields private files with ``env`` and for the output, and removes them after the block.
+
+    Their directory's name begins with this process's id. The files of killed callers are removed first.
+    """
     COMMANDS_DIRECTORY.mkdir(mode=0o700, parents=True, exist_ok=True)
     _remove_files_of_killed_callers()
     directory = Path(tempfile.mkdtemp(prefix=f"{os.getpid()}-", dir=COMMANDS_DIRECTORY))
@@ -133,7 +139,7 @@ def _command_files(env: Mapping[str, str]) -> Iterator[_CommandFiles]:
         files = _CommandFiles(directory)
         for file in (files.environment, files.stdout, files.stderr):
             file.touch(mode=0o600)
-        assignments = "".join(f'{name}="{_escaped(value)}"\n' for name, value in env.items())
+        assignments = "".join(f'{name}="{_escape_for_double_quotes(value)}"\n' for name, value in env.items())
         files.environment.write_text(assignments, encoding="utf-8", errors="surrogateescape")
         yield files
     finally:
@@ -147,23 +153,28 @@ def _remove_files_of_killed_callers() -> None:
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def _with_output(of_systemd_run: CommandResult, files: _CommandFiles) -> CommandResult:
-    """The command's result: systemd-run ends with its exit code, and prints only complaints of its own."""
-    if of_systemd_run.error:
-        return dataclasses.replace(of_systemd_run, error=f"needs systemd-run, which {of_systemd_run.error}")
-    stdout = _beginning(files.stdout)
-    stderr = _beginning(files.stderr) + of_systemd_run.stderr
-    if of_systemd_run.code in _EXITS_WITHOUT_OUTPUT and not (stdout or stderr):
+def _with_output(result: CommandResult, files: _CommandFiles) -> CommandResult:
+    """Returns systemd-run's result with the command's output from the files.
+
+    Output above the limit is truncated, and the exit code is then ``None``.
+
+    systemd-run ends with the command's exit code, and prints only complaints of its own.
+    """
+    if result.error:
+        return dataclasses.replace(result, error=f"needs systemd-run, which {result.error}")
+    stdout = _read_up_to_output_limit(files.stdout)
+    stderr = _read_up_to_output_limit(files.stderr) + result.stderr
+    if result.code in _EXITS_WITHOUT_OUTPUT and not (stdout or stderr):
         stderr = f"systemd cannot open the files in {COMMANDS_DIRECTORY}"
-    truncated = files.is_too_long()
-    code = None if truncated else of_systemd_run.code
-    return dataclasses.replace(of_systemd_run, code=code, stdout=stdout, stderr=stderr, truncated=truncated)
+    truncated = files.is_output_too_long()
+    code = None if truncated else result.code
+    return dataclasses.replace(result, code=code, stdout=stdout, stderr=stderr, truncated=truncated)
 
 
-def _beginning(path: Path) -> str:
+def _read_up_to_output_limit(path: Path) -> str:
     with path.open("rb") as file:
         return file.read(OUTPUT_LIMIT_BYTES).decode("utf-8", "replace")
 
 
-def _escaped(value: str) -> str:
+def _escape_for_double_quotes(value: str) -> str:
     return re.sub(r'["\\`$]', r"\\\g<0>", value)

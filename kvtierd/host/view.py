@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from kvtierd.base.accounts import runs_as
+from kvtierd.base.accounts import account_for_program
 from kvtierd.base.openat import opener
 from kvtierd.errors import HostError
 from kvtierd.plan.inventory import CommandFault
@@ -50,12 +50,12 @@ class CommandResult:
 
     @classmethod
     def not_installed(cls, argv: tuple[str, ...]) -> CommandResult:
-        """The result for a program that does not exist."""
+        """Returns the result for a program that does not exist."""
         return cls(argv, error="is not installed, or not on PATH", missing=True)
 
     @property
     def fault(self) -> CommandFault | None:
-        """The kind of failure; ``None`` when it is ok."""
+        """The kind of failure: "missing", "timeout" or "failed"; ``None`` after a success."""
         if self.ok:
             return None
         if self.missing:
@@ -64,14 +64,14 @@ class CommandResult:
 
     @property
     def ok(self) -> bool:
-        """Whether it ended with 0 and all of its output was kept."""
+        """Whether the command ended with 0 and all of its output was kept."""
         return self.code == 0 and not self.truncated
 
     def describe(self) -> str:
-        """Why it is not ok, in one line for an operator; empty when it is."""
+        """Returns one line with the command's first three words and why it failed; "" after a success."""
         if self.ok:
             return ""
-        # environments.failure_of and interpreters.probe_interpreter strip this prefix, and count on three words.
+        # ``describe_query_failure`` and ``probe_interpreter`` strip this prefix, and count on three words.
         name = " ".join(self.argv[:3])
         if self.error:
             return f"{name}: {self.error}"
@@ -98,7 +98,7 @@ class CommandRunner(Protocol):
         """Runs ``argv`` without a shell; ``env`` is the whole environment, ``None`` inherits.
 
         ``user`` owns the unit that the program belongs to: where we are root it is run as that user
-        (``kvtierd.base.accounts.runs_as``).
+        (``kvtierd.base.accounts.account_for_program``).
         """
         ...
 
@@ -114,12 +114,15 @@ class SystemRunner:
         env: Mapping[str, str] | None = None,
         user: str | None = None,
     ) -> CommandResult:
-        """See ``CommandRunner.run``. Takes at most ``timeout_seconds`` plus one second for the kill."""
+        """Runs the command as ``CommandRunner.run`` describes, and then kills what is left of its process group.
+
+        It takes at most ``timeout_seconds`` plus one second for the kill.
+        """
         started = time.monotonic()
         words = tuple(argv)
         who = ""
         try:
-            account = await asyncio.to_thread(runs_as, words[0], user)
+            account = await asyncio.to_thread(account_for_program, words[0], user)
             if account is not None:
                 who = f" as {account.name}"
                 # Do not leak root's environment to that user.
@@ -127,13 +130,13 @@ class SystemRunner:
                     {n: v for n, v in os.environ.items() if n in _INHERITED_VARIABLES} if env is None else env
                 )
             transport, collector = await asyncio.get_running_loop().subprocess_exec(
-                _Collector,
+                _OutputCollector,
                 *words,
                 stdin=asyncio.subprocess.DEVNULL,
                 env=None if env is None else dict(env),
                 cwd="/",
                 start_new_session=True,
-                **(account.process if account else {}),
+                **(account.popen_arguments if account else {}),
             )
         except FileNotFoundError:
             return CommandResult.not_installed(words)
@@ -171,7 +174,7 @@ class SystemRunner:
         )
 
 
-class _Collector(asyncio.SubprocessProtocol):
+class _OutputCollector(asyncio.SubprocessProtocol):
     """Keeps the first ``OUTPUT_LIMIT_BYTES`` of each stream.
 
     ``finished`` is set when the process has ended and its output is complete, or when it exceeds the limit (``full``).
@@ -225,14 +228,14 @@ class HostView:
 
     @property
     def machine(self) -> str:
-        """``aarch64`` or ``x86_64``. ``uname -i`` is not asked: it says ``unknown`` on many systems."""
+        """The architecture, such as ``aarch64`` or ``x86_64``. ``uname -i`` is not asked: it often says ``unknown``."""
         if self._machine:
             return self._machine
         # The kernel has this file since 6.1.
         return self.text("/proc/sys/kernel/arch") or platform.machine()
 
     def path(self, name: str) -> Path:
-        """The real path of an absolute name on that host.
+        """Returns the local path of an absolute name on the host; below another root, with links resolved inside it.
 
         Raises:
             OSError: too many symbolic links.
@@ -262,7 +265,7 @@ class HostView:
         return self.root.joinpath(*done)
 
     def read(self, name: str) -> str:
-        """A file's text, at most ``READ_LIMIT_BYTES``, undecodable bytes replaced.
+        """Returns a file's text, at most ``READ_LIMIT_BYTES``, with undecodable bytes replaced.
 
         Raises:
             OSError: it cannot be read.
@@ -273,14 +276,14 @@ class HostView:
             return file.read(READ_LIMIT_BYTES).decode("utf-8", "replace")
 
     def text(self, name: str) -> str | None:
-        """A file's text without surrounding blanks, ``None`` when it cannot be read."""
+        """Returns a file's text without surrounding blanks; ``None`` when it cannot be read."""
         try:
             return self.read(name).strip()
         except OSError:
             return None
 
     def integer(self, name: str) -> int | None:
-        """A file's content as a number, ``None`` when it cannot be read or is none."""
+        """Returns a file's content as an integer; ``None`` when it cannot be read or parsed."""
         text = self.text(name)
         try:
             return None if text is None else int(text)
@@ -288,14 +291,14 @@ class HostView:
             return None
 
     def names(self, directory: str) -> list[str]:
-        """The sorted names in a directory; empty when there is none or it may not be read."""
+        """Returns the sorted names in a directory; empty when the directory is missing or may not be read."""
         try:
             return sorted(entry.name for entry in self.path(directory).iterdir())
         except OSError:
             return []
 
     def exists(self, name: str) -> bool:
-        """Whether there is something at this path that we may see."""
+        """Returns whether the path exists and this process may see it."""
         try:
             return self.path(name).exists()
         except OSError:

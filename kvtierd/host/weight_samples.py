@@ -41,21 +41,21 @@ _VERSION_1_FILE = re.compile(
 
 
 def model_files(path: Path) -> dict[str, Path]:
-    """The files that an engine may load, by a name that is equal in every copy; none if the path does not exist."""
+    """Returns the files that an engine may load, by a name that is equal in every copy; none for a missing path."""
     if not path.is_dir():
-        return _single_file_model(path) if path.is_file() else {}
-    files = [file for file in _walk(path, ()) if not _TRAINING_STATE.fullmatch(file.name)]
+        return _files_of_single_file_model(path) if path.is_file() else {}
+    files = [file for file in _walk_model_directory(path, ()) if not _TRAINING_STATE.fullmatch(file.name)]
     configurations = [file for file in files if _CONFIGURATION.fullmatch(file.name)]
     weights = [file for file in files if _WEIGHTS.fullmatch(file.name)]
-    weights += _indexed(configurations)
+    weights += _files_named_by_indexes(configurations)
     if not weights:  # a format that is not known here
         weights = [file for file in files if _is_large(file) and not _LOG_OR_DOWNLOAD.fullmatch(file.name)]
-    loaded = (*configurations, *weights, *_own_code(configurations, files))
+    loaded = (*configurations, *weights, *_model_code_files(configurations, files))
     return {os.path.relpath(file, path): file for file in loaded}
 
 
-def _single_file_model(path: Path) -> dict[str, Path]:
-    """A GGUF file comes with the other parts of its split, and with the configuration and projector beside it."""
+def _files_of_single_file_model(path: Path) -> dict[str, Path]:
+    """Returns the file as "."; for GGUF also the parts of its split, and the configuration and projector beside it."""
     files = {".": path}
     if path.suffix != ".gguf":
         return files
@@ -67,8 +67,11 @@ def _single_file_model(path: Path) -> dict[str, Path]:
     return files | {file.name: file for file in beside}
 
 
-def _walk(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
-    """The files in and below a directory. ``above`` has the real paths that lead to it, since links may form a loop."""
+def _walk_model_directory(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
+    """Yields the files in and below a directory, except hidden ones and directories that no engine loads.
+
+    ``above`` has the real paths that lead to the directory, since links may form a loop.
+    """
     real = directory.resolve()
     if real in above or len(above) > MAX_DEPTH:
         return
@@ -78,24 +81,24 @@ def _walk(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
         if not os.path.isdir(entry):  # noqa: PTH112 - never raises
             yield entry
         elif not _UNLOADED_DIRECTORY.fullmatch(entry.name) and os.access(entry, os.R_OK | os.X_OK):
-            yield from _walk(entry, (*above, real))
+            yield from _walk_model_directory(entry, (*above, real))
 
 
-def _indexed(configurations: list[Path]) -> list[Path]:
-    """The files that an index names. A download may have the index of a format without its files."""
+def _files_named_by_indexes(configurations: list[Path]) -> list[Path]:
+    """Returns the existing files that a ``*.index.json`` names. A download may have an index without its files."""
     named: set[Path] = set()
     for index in configurations:
         if index.name.endswith(".index.json"):
-            names = set(map(str, _weight_map(index).values()))
+            names = set(map(str, _read_weight_map(index).values()))
             named |= {index.parent / name for name in names}
     return [file for file in named if file.is_file()]
 
 
-def _own_code(configurations: list[Path], files: list[Path]) -> list[Path]:
-    """The Python files that an ``auto_map`` names, and those that they import."""
+def _model_code_files(configurations: list[Path], files: list[Path]) -> list[Path]:
+    """Returns the Python files that an ``auto_map`` names, and the model's files that they import."""
     unused = {file for file in files if file.suffix == ".py"}
     used: list[Path] = []
-    references = [text for file in configurations for text in _AUTO_MAP.findall(_text_of(file))]
+    references = [text for file in configurations for text in _AUTO_MAP.findall(_read_text_if_regular(file))]
     while references:
         words = set(re.findall(r"\w+(?:-\w+)*", references.pop()))
         for file in list(unused):
@@ -103,18 +106,20 @@ def _own_code(configurations: list[Path], files: list[Path]) -> list[Path]:
             if module in words:
                 unused.remove(file)
                 used.append(file)
-                references += _IMPORT.findall(_text_of(file))
+                references += _IMPORT.findall(_read_text_if_regular(file))
     return used
 
 
-def _weight_map(index: Path) -> dict[str, object]:
+def _read_weight_map(index: Path) -> dict[str, object]:
+    """Returns the index's ``weight_map``; empty if the file is missing or malformed."""
     try:
-        return dict(json.loads(_text_of(index))["weight_map"])
+        return dict(json.loads(_read_text_if_regular(index))["weight_map"])
     except (ValueError, LookupError, TypeError):
         return {}
 
 
-def _text_of(file: Path) -> str:
+def _read_text_if_regular(file: Path) -> str:
+    """Returns the text, cut at ``MAX_HEADER_BYTES`` characters; "" for anything but a regular file."""
     if not file.is_file():  # a pipe would never open
         return ""
     with file.open(encoding="utf-8", errors="replace") as opened:
@@ -126,7 +131,10 @@ def _is_large(file: Path) -> bool:
 
 
 def version_1_files(path: Path) -> dict[str, Path]:
-    """The files that kvtierd 0.3 counts. This must not change: partners on such a node compute the same."""
+    """Returns the model's files that kvtierd 0.3 counts, by name.
+
+    This must not change: partners on such a node compute the same.
+    """
     if not path.is_dir():
         return {".": path} if path.is_file() else {}
     files = [f for f in (*path.iterdir(), *path.glob("[!.]*/*.safetensors")) if not f.name.startswith(".")]
@@ -134,7 +142,7 @@ def version_1_files(path: Path) -> dict[str, Path]:
 
 
 def fingerprint(file: int, size_bytes: int) -> str:
-    """A hash of the start, middle and end of every tensor of a safetensors file, or of 1,024 places in another."""
+    """Returns a hash of the start, middle and end of every tensor of a safetensors file, or of 1,024 places in another."""
     os.posix_fadvise(file, 0, 0, os.POSIX_FADV_RANDOM)  # read-ahead would fetch much of the file
     data_at = LENGTH_BYTES + int.from_bytes(os.pread(file, LENGTH_BYTES, 0), "little")
     header_fits = data_at <= min(size_bytes, MAX_HEADER_BYTES)
@@ -157,8 +165,11 @@ def fingerprint(file: int, size_bytes: int) -> str:
     return digest.hexdigest()[:32]
 
 
-def read(path: Path, fingerprints_by_stamp: dict[str, str]) -> tuple[str, str]:
-    """The stamp and the fingerprint of a file. The stamp changes with the file, and is "" if that is not certain."""
+def stamp_and_fingerprint(path: Path, fingerprints_by_stamp: dict[str, str]) -> tuple[str, str]:
+    """Returns a file's stamp and its fingerprint, which is computed only if the stamp is unknown.
+
+    The stamp changes with the file, and is "" if the file is too young for that to be certain.
+    """
     # Opening makes NFS ask its server for the attributes. Without O_NONBLOCK a pipe would never open.
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
         status = os.fstat(file.fileno())
@@ -171,6 +182,7 @@ def read(path: Path, fingerprints_by_stamp: dict[str, str]) -> tuple[str, str]:
 
 
 def main() -> None:
+    """Reads the request from stdin, becomes its user, and prints a JSON line for each of the models' files."""
     paths, fingerprints_by_stamp, ids, *version = json.load(sys.stdin)
     # A daemon of 0.3 names no version, and runs this program between an upgrade and its own restart.
     files_of = model_files if version == [2] else version_1_files
@@ -183,7 +195,9 @@ def main() -> None:
     with ThreadPoolExecutor(16) as readers:  # parallel reads hide the latency of a network file system
         for path in paths:
             files = files_of(Path(path))
-            results = readers.map(lambda file: read(file, fingerprints_by_stamp), files.values())
+            results = readers.map(
+                lambda file: stamp_and_fingerprint(file, fingerprints_by_stamp), files.values()
+            )
             for name, (stamp, digest) in zip(files, results, strict=True):
                 print(json.dumps([path, name, stamp, digest]), flush=True)
 

@@ -5,23 +5,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvtierd.importing.engine import EngineTable
-from kvtierd.plan.card_numbers import claimed_dies
-from kvtierd.plan.device_files import die_paths, driver_number, driver_numbers
 from kvtierd.plan.inventory import Npu, NumaNode
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.runner.device_files import die_paths, driver_number, driver_numbers
+from kvtierd.plan.validation.card_numbers import claimed_dies
 from kvtierd.quantities import format_cpu_list, parse_cpu_list
 
 
-def use_logical_numbers(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> None:
-    """Corrects the ``devices`` that came from device files, whose numbers are higher on a host that lacks a card."""
+def convert_to_logical_devices(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> None:
+    """Replaces the driver's numbers in ``devices`` with logical ones, if a container limited the dies.
+
+    The numbers of device files are higher on a host that lacks a card.
+    """
     logical = {driver_number(npu): npu.device for npu in npus}
     for engine in engines:
         if engine.dies is not None:
             engine.table["devices"] = [logical.get(number, number) for number in engine.table["devices"]]
 
 
-def use_cpus_of_nodes(engines: Sequence[EngineTable], nodes: Sequence[NumaNode]) -> None:
-    """Sets ``cpus`` for the engines that were bound to NUMA nodes."""
+def set_cpus_from_numa_nodes(engines: Sequence[EngineTable], nodes: Sequence[NumaNode]) -> None:
+    """Sets ``cpus`` for each engine that was bound to NUMA nodes, or adds a remark if this host lacks one."""
     cpus_by_node = {node.node: node.cpus for node in nodes if node.cpus}
     for engine in engines:
         wanted = engine.found.numa_nodes
@@ -38,7 +41,9 @@ def use_cpus_of_nodes(engines: Sequence[EngineTable], nodes: Sequence[NumaNode])
 def keep_spare_cards(engines: Sequence[EngineTable], plan: NodePlan, npus: Sequence[Npu]) -> bool:
     """Adds the unused cards of each old container to ``extra_devices``, so that the used ones keep their numbers.
 
-    Only one container can have a card, so those that ``plan`` gives to another are left out. Returns whether any was added.
+    Only one container can have a card, so those that ``plan`` gives to another are left out, and a card that several
+    engines could keep goes to the engine with the lowest cards. The engine gets a remark on kept and on lost cards.
+    Returns whether any card was added.
     """
     taken = {number for unit in plan.units for number in claimed_dies(unit)}
     has_added = False

@@ -11,12 +11,12 @@ from kvtierd.command_lines.unit_file import Assignment, Unit, ends_with_backslas
 from kvtierd.quantities import format_cpu_list, parse_cpu_list, size_setting
 
 MAX_CPU_RANGES: Final = 1024
-_TAKEN: Final = (
+_IMPORTED_DIRECTIVES: Final = (
     "ExecStart", "Environment", "EnvironmentFile", "UnsetEnvironment", "User", "Group", "SupplementaryGroups",
     "DynamicUser", "WorkingDirectory", "CPUAffinity", "AllowedCPUs", "Nice", "MemoryMax",
 )  # fmt: skip
 # Without these, the same command would mean something else.
-_STOPS: Final = {
+_FAULT_BY_PATTERN: Final = {
     r"Root(Directory|Image)|Bind(ReadOnly)?Paths|MountImages|Extension(Images|Directories)|ExecSearchPath": (
         "gives the engine other files than the host has at the same paths; remove it, and write the host's paths"
     ),
@@ -27,7 +27,7 @@ _STOPS: Final = {
     r"DynamicUser": "has no counterpart in kvtierd; make an account, and name it with User in place of this line",
 }
 # What is said of the others. The first pattern that matches counts.
-_DROPPED: Final = {
+_REMARK_BY_PATTERN: Final = {
     r"(Protect|Private|Restrict|SystemCall|SocketBind|Device)\w+|(ReadOnly|ReadWrite|Inaccessible|NoExec|Exec)(Paths|Directories)"
     r"|NoNewPrivileges|CapabilityBoundingSet|SecureBits|LockPersonality|MemoryDenyWriteExecute|TemporaryFileSystem"
     r"|ProcSubset|SELinuxContext|AppArmorProfile|SmackProcessLabel|IPEgressFilterPath": (
@@ -48,20 +48,20 @@ _DROPPED: Final = {
     r"LimitMEMLOCK|TasksMax": "dropped, since kvtierd lifts these limits: {}",
     r".*": "dropped, since kvtierd has no such setting: {}",
 }
-_OFF: Final = frozenset({"0", "no", "n", "false", "f", "off"})
-_SWITCH: Final = re.compile(
+_FALSE_VALUES: Final = frozenset({"0", "no", "n", "false", "f", "off"})
+_SANDBOX_SWITCH: Final = re.compile(
     r"(Protect|Private|Restrict)\w+|NoNewPrivileges|LockPersonality|MemoryDenyWriteExecute"
 )
 
 
 def directive_faults(unit: Unit) -> Iterator[str]:
-    """The lines that systemd does not read as they were meant, and the directives that cannot be left out."""
+    """Yields a message for each line that systemd misreads, and each directive that cannot be left out."""
     for directive in unit.assignments:
-        if mistake := _mistake(directive):
+        if mistake := _describe_mistake(directive):
             yield f"{directive.where}: {mistake}"
-    for directive in _effective(unit):
-        is_off = directive.value.lower() in _OFF
-        for pattern, why in _STOPS.items():
+    for directive in _effective_directives(unit):
+        is_off = directive.value.lower() in _FALSE_VALUES
+        for pattern, why in _FAULT_BY_PATTERN.items():
             if re.fullmatch(pattern, directive.key) and not is_off:
                 yield f"{directive.where}: {directive.key} {why}"
     for directive in unit.all("DeviceAllow"):
@@ -69,7 +69,8 @@ def directive_faults(unit: Unit) -> Iterator[str]:
             yield f"{directive.where}: DeviceAllow chooses cards; remove it, and set ASCEND_RT_VISIBLE_DEVICES"
 
 
-def _mistake(directive: Assignment) -> str:
+def _describe_mistake(directive: Assignment) -> str:
+    """Returns why systemd does not read the line as it was meant, such as a typo; "" if the line is fine."""
     key = directive.key
     if directive.section == "Container":
         return "podman makes a service of this file; import what systemctl cat prints for that service"
@@ -81,13 +82,13 @@ def _mistake(directive: Assignment) -> str:
         return "systemd ignores this option, since the line above it does not end with a backslash"
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9]*|X-[\w-]+", key):
         return "systemd ignores this line, which is no directive; retype or remove it"
-    if key in _TAKEN:
+    if key in _IMPORTED_DIRECTIVES:
         return (
             ""
             if directive.section == "Service"
             else f"systemd ignores {key} outside [Service]; move or remove it"
         )
-    for taken in _TAKEN:
+    for taken in _IMPORTED_DIRECTIVES:
         # The lengths keep ExecStartPre from being taken for a slip.
         if abs(len(key) - len(taken)) <= 1 and difflib.get_close_matches(
             key.lower(), [taken.lower()], cutoff=0.85
@@ -96,28 +97,39 @@ def _mistake(directive: Assignment) -> str:
     return ""
 
 
-def _effective(unit: Unit) -> list[Assignment]:
-    """The last line of each directive that is not reset. An empty CapabilityBoundingSet is the strictest one."""
+def _effective_directives(unit: Unit) -> list[Assignment]:
+    """Returns the last line of each directive, unless that line resets it with an empty value.
+
+    An empty CapabilityBoundingSet is kept, since it is the strictest one.
+    """
     last = {directive.key: directive for directive in unit.assignments}
     return [directive for key, directive in last.items() if directive.value or key == "CapabilityBoundingSet"]
 
 
-def dropped_directives(unit: Unit) -> list[str]:
-    """A remark for each kind of directive that is not taken over."""
-    names: dict[str, list[str]] = {remark: [] for remark in _DROPPED.values()}
-    for directive in _effective(unit):
-        is_off = _SWITCH.fullmatch(directive.key) and directive.value.lower() in _OFF
-        if directive.key not in _TAKEN and not is_off:
-            remark = next(text for pattern, text in _DROPPED.items() if re.fullmatch(pattern, directive.key))
+def describe_dropped_directives(unit: Unit) -> list[str]:
+    """Returns one remark for each kind of directive that is not taken over.
+
+    Directives that were reset, and sandbox switches that are off, are not mentioned.
+    """
+    names: dict[str, list[str]] = {remark: [] for remark in _REMARK_BY_PATTERN.values()}
+    for directive in _effective_directives(unit):
+        is_off = _SANDBOX_SWITCH.fullmatch(directive.key) and directive.value.lower() in _FALSE_VALUES
+        if directive.key not in _IMPORTED_DIRECTIVES and not is_off:
+            remark = next(
+                text for pattern, text in _REMARK_BY_PATTERN.items() if re.fullmatch(pattern, directive.key)
+            )
             names[remark].append(directive.key)
     return [f"{unit.file}: {remark.format(', '.join(keys))}" for remark, keys in names.items() if keys]
 
 
 def resource_settings(unit: Unit, remarks: list[str]) -> dict[str, Any]:
-    """``cpus``, ``nice`` and ``memory_max`` of ``[[engine]]``. Raises ``ValueError`` with the line."""
+    """Returns the ``cpus``, ``nice`` and ``memory_max`` that the unit sets, as ``[[engine]]`` settings.
+
+    A ``MemoryMax`` in percent only adds a remark. Raises ``ValueError``, with the line, for an invalid value.
+    """
     settings: dict[str, Any] = {}
-    wanted = _cpus(unit, "CPUAffinity")
-    allowed = _cpus(unit, "AllowedCPUs")
+    wanted = _parse_cpu_directive(unit, "CPUAffinity")
+    allowed = _parse_cpu_directive(unit, "AllowedCPUs")
     if cpus := (wanted & allowed) or allowed or wanted:
         settings["cpus"] = format_cpu_list(cpus)
     if nice := unit.last("Nice"):
@@ -134,7 +146,8 @@ def resource_settings(unit: Unit, remarks: list[str]) -> dict[str, Any]:
     return settings
 
 
-def _cpus(unit: Unit, key: str) -> set[int]:
+def _parse_cpu_directive(unit: Unit, key: str) -> set[int]:
+    """Returns the CPUs in all lines of a directive. Raises ``ValueError`` for invalid or too many ranges."""
     cpus: set[int] = set()
     range_count = 0
     for directive in unit.all(key):

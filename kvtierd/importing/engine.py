@@ -14,23 +14,28 @@ from typing import Any, Final
 from kvtierd.base.secrets.redact import redact
 from kvtierd.command_lines.engine import read_line
 from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
-from kvtierd.command_lines.words import MISSING_ARGUMENT
+from kvtierd.command_lines.unknown_parts import MISSING_ARGUMENT
 from kvtierd.drivers import BoundedDriver
-from kvtierd.importing.container import container_dies, container_settings, port_remarks, published
-from kvtierd.importing.found import FoundEngine, unknown_error
+from kvtierd.importing.container import (
+    container_dies,
+    container_settings,
+    find_published_address,
+    port_remarks,
+)
+from kvtierd.importing.found_engine import FoundEngine, unknown_input_error
 from kvtierd.importing.interpreter import find_interpreter
-from kvtierd.importing.owners import read_as, read_as_process
-from kvtierd.importing.relative_paths import REASON, RelativePaths
-from kvtierd.importing.rights import reader_of
-from kvtierd.plan.keys import path_on_host
+from kvtierd.importing.owners import read_as_account, read_as_process
+from kvtierd.importing.relative_paths import ABSOLUTE_PATH_REASON, RelativePathResolver
+from kvtierd.importing.rights import find_reading_account
+from kvtierd.plan.engines.identity import path_on_host
 
 VISIBLE_DEVICES: Final = "ASCEND_RT_VISIBLE_DEVICES"
-LOCAL_CONF: Final = "MMC_LOCAL_CONFIG_PATH"
+LOCAL_CONF_VARIABLE: Final = "MMC_LOCAL_CONFIG_PATH"
 _MAX_FILE_VARIABLES: Final = 16
-OWN_VARIABLES: Final = {
+MANAGED_VARIABLES: Final = {
     VISIBLE_DEVICES: "kvtierd sets it from devices; in a container the driver numbers them from 0",
     "ASCEND_VISIBLE_DEVICES": "kvtierd gives the container its devices and extra_devices",
-    LOCAL_CONF: "kvtierd writes MemCache's files",
+    LOCAL_CONF_VARIABLE: "kvtierd writes MemCache's files",
     "MMC_META_CONFIG_PATH": "kvtierd writes MemCache's files",
 }
 
@@ -56,7 +61,10 @@ class EngineTable:
 
 
 def read_engine_file(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
-    """A file as the engine sees it; ``None`` if it may not read it, or this host cannot tell."""
+    """Returns a file's text as the engine sees it; ``None`` if it may not read it, or this host cannot tell.
+
+    Unless the engine is a running process, a file that was read is appended to ``engine.files_read``.
+    """
     path = posixpath.join(engine.directory, path)
     if not path.startswith("/"):
         return None
@@ -64,13 +72,13 @@ def read_engine_file(engine: FoundEngine, mounts: Collection[str], path: str) ->
         return read_as_process(engine.pid, engine.process_ids, path)
     on_host = path_on_host(path, tuple(mounts))
     shared = engine.container is None or on_host != path or engine.container.binds(path)
-    text = read_as(reader_of(engine), on_host) if shared else None
+    text = read_as_account(find_reading_account(engine), on_host) if shared else None
     if text is not None:
         engine.files_read.append(Path(on_host))
     return text
 
 
-def engine_table(
+def build_engine_table(
     engine: FoundEngine,
     drivers: Mapping[str, BoundedDriver],
     taken_names: Collection[str],
@@ -78,36 +86,46 @@ def engine_table(
     *,
     keep_store: bool = False,
 ) -> EngineTable:
-    """Asks the drivers to convert the command. Raises ``KvtierError`` (``import.unknown``) if it cannot be understood."""
+    """Converts a found engine to settings with the first driver that recognises its command.
+
+    The engine gets a name outside ``taken_names``. Secrets are returned apart from the table; nothing is written to
+    ``secret_directory``.
+
+    Raises ``KvtierError`` (``import.unknown``) if the command cannot be understood.
+    """
     remarks = list(engine.remarks)
     try:
         container = container_settings(engine.container, remarks) if engine.container else {}
         mounts = container.get("mounts", ())
-        paths = RelativePaths(engine, functools.partial(_is_file, engine, mounts), remarks)
-        command = _command_with_files(engine, mounts, paths)
+        paths = RelativePathResolver(engine, functools.partial(_is_readable_file, engine, mounts), remarks)
+        command = _load_engine_command(engine, mounts, paths)
         command = command.model_copy(update={"keep_store": keep_store})
         # The driver is asked twice: its first answer gives the name, which the files for secrets carry.
-        plugin, first = next(_conversions(command, drivers))
-        name = _name(first, taken_names)
+        plugin, first = next(_convert_with_drivers(command, drivers))
+        name = _choose_engine_name(first, taken_names)
         stem = f"{secret_directory}/{name}"
         imported = drivers[plugin].import_command(command.model_copy(update={"secret_stem": stem})) or first
         imported = _with_absolute_paths(imported, drivers[plugin], paths)
         settings = {key: value for key, value in imported.settings.items() if value is not None}
         if engine.container:
             remarks += port_remarks(engine.container, settings.get("port", 0))
-        settings |= _address(engine, settings)
+        settings |= _address_settings(engine, settings)
         dies = container_dies(engine.container, dict(engine.env)) if engine.container else None
-        devices = _devices(engine, dies, imported)
+        devices = _used_devices(engine, dies, imported)
     except ValueError as error:
         missing_arguments = [remark for remark in engine.remarks if remark.endswith(MISSING_ARGUMENT)]
-        raise unknown_error([f"{engine.where}: {error}", *missing_arguments]) from None
+        raise unknown_input_error([f"{engine.where}: {error}", *missing_arguments]) from None
     python = str(settings.pop("python", ""))
     args = settings.pop("args", {})
-    python = find_interpreter(engine, python, functools.partial(_peek_at_file, engine, mounts), remarks)
+    python = find_interpreter(
+        engine, python, functools.partial(_read_file_unrecorded, engine, mounts), remarks
+    )
     env = {
-        k: v for k, v in engine.env.items() if k not in OWN_VARIABLES and k not in imported.moved_variables
+        k: v
+        for k, v in engine.env.items()
+        if k not in MANAGED_VARIABLES and k not in imported.moved_variables
     }
-    paths.note_variables(env)
+    paths.remark_on_variables(env)
     secret_files = dict(imported.secret_files)
     table = {"name": name, "plugin": plugin, **settings, "devices": devices, **container, **engine.settings}
     if python:
@@ -131,19 +149,27 @@ def engine_table(
     return EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks], dies)
 
 
-def _is_file(engine: FoundEngine, mounts: Collection[str], path: str) -> bool:
-    return _peek_at_file(engine, mounts, path) is not None
+def _is_readable_file(engine: FoundEngine, mounts: Collection[str], path: str) -> bool:
+    """Returns whether the engine can read the file as text; false for a binary or oversized file."""
+    return _read_file_unrecorded(engine, mounts, path) is not None
 
 
-def _peek_at_file(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
-    """Reads a file from which no secret is taken, and which so does not count among the engine's ``files_read``."""
+def _read_file_unrecorded(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
+    """Reads like ``read_engine_file`` without adding to ``files_read``, for a file from which no secret is taken."""
     return read_engine_file(dataclasses.replace(engine, files_read=[]), mounts, path)
 
 
-def _command_with_files(engine: FoundEngine, mounts: Collection[str], paths: RelativePaths) -> EngineCommand:
-    """The command, with the text of each readable file that ``EngineCommand.files`` describes."""
+def _load_engine_command(
+    engine: FoundEngine, mounts: Collection[str], paths: RelativePathResolver
+) -> EngineCommand:
+    """Returns the engine's command with the text of each readable file that ``EngineCommand.files`` describes.
+
+    Raises ``ValueError`` if the file of ``--config`` cannot be read.
+    """
     references = {word[word.index("@") :] for word in engine.argv if re.match(r"(--[\w-]+=)?@", word)}
-    variables = [name for name in engine.env if name.endswith("_CONFIG_PATH") and name not in OWN_VARIABLES]
+    variables = [
+        name for name in engine.env if name.endswith("_CONFIG_PATH") and name not in MANAGED_VARIABLES
+    ]
     references.update(f"@{engine.env[name]}" for name in variables[:_MAX_FILE_VARIABLES])
     files = {}
     for reference in references:
@@ -152,7 +178,7 @@ def _command_with_files(engine: FoundEngine, mounts: Collection[str], paths: Rel
     line = read_line(engine.argv, engine.where, "given")
     for option, value in itertools.pairwise(line.words if line else ()):
         if option == "--config":
-            path = paths.required("--config", value)
+            path = paths.require_absolute("--config", value)
             if (text := read_engine_file(engine, mounts, path)) is None:
                 raise ValueError(
                     f"{path} may set the engine's address, name and key, but it is missing here, not readable for the"
@@ -162,7 +188,7 @@ def _command_with_files(engine: FoundEngine, mounts: Collection[str], paths: Rel
     return EngineCommand(argv=engine.argv, env=dict(engine.env), files=files)
 
 
-def _conversions(
+def _convert_with_drivers(
     command: EngineCommand, drivers: Mapping[str, BoundedDriver]
 ) -> Iterator[tuple[str, ImportedEngine]]:
     """Yields the name and the answer of each driver that recognises the command."""
@@ -175,8 +201,8 @@ def _has_secret(values: dict[str, Any]) -> bool:
     return bool(redact(values) != values)
 
 
-def _name(imported: ImportedEngine, taken: Collection[str]) -> str:
-    """Names the engine after its model, with a number if that name is taken."""
+def _choose_engine_name(imported: ImportedEngine, taken: Collection[str]) -> str:
+    """Returns a name made from the served name or the model, with a number appended if that name is taken."""
     served = imported.options.get("served-model-name") or [str(imported.settings["model"])]
     model_name = posixpath.basename(served[0].rstrip("/")).lower()
     base = re.sub(r"[^a-z0-9._-]+", "-", model_name).strip("-._")[:40] or "engine"
@@ -188,25 +214,35 @@ def _name(imported: ImportedEngine, taken: Collection[str]) -> str:
     return name
 
 
-def _address(engine: FoundEngine, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Where clients reach the engine."""
+def _address_settings(engine: FoundEngine, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the ``host`` and ``port`` at which clients reach the engine; a published address comes first.
+
+    ``localhost`` becomes 127.0.0.1. Raises ``ValueError`` if the port is not an integer.
+    """
     if not isinstance(settings.get("port"), int):
         raise ValueError(f"{settings.get('port')!r} is not a port")
-    published_address = published(engine.container, settings["port"]) if engine.container else None
+    published_address = (
+        find_published_address(engine.container, settings["port"]) if engine.container else None
+    )
     host, port = published_address or (settings["host"], settings["port"])
     return {"host": "127.0.0.1" if host == "localhost" else host, "port": port}
 
 
 def _with_absolute_paths(
-    imported: ImportedEngine, driver: BoundedDriver, paths: RelativePaths
+    imported: ImportedEngine, driver: BoundedDriver, paths: RelativePathResolver
 ) -> ImportedEngine:
-    """The engine with absolute paths for its model and in its options, under the name that its clients use."""
+    """Returns a copy with absolute paths in the model and options, still served under the name that clients use.
+
+    Raises ``ValueError`` if the model or an input would be lost because its directory is unknown.
+    """
     old_model = str(imported.settings["model"])
     old_args = imported.settings.get("args") or {}
-    model = paths.model(old_model)
-    args = {name: paths.in_value(name, value) for name, value in old_args.items()}
-    reasons = {"model": REASON} if model != old_model else {}
-    reasons |= imported.reasons | {name: REASON for name in args if args[name] != old_args[name]}
+    model = paths.resolve_model(old_model)
+    args = {name: paths.resolve_value(name, value) for name, value in old_args.items()}
+    reasons = {"model": ABSOLUTE_PATH_REASON} if model != old_model else {}
+    reasons |= imported.reasons | {
+        name: ABSOLUTE_PATH_REASON for name in args if args[name] != old_args[name]
+    }
     if driver.served_names(model, args) != driver.served_names(old_model, args):
         named_args = args | {"served-model-name": old_model}
         if driver.served_names(model, named_args) == (old_model,):  # the driver knows this option
@@ -218,8 +254,11 @@ def _with_absolute_paths(
     return imported.model_copy(update={"settings": settings, "reasons": reasons})
 
 
-def _devices(engine: FoundEngine, dies: list[int] | None, imported: ImportedEngine) -> list[int]:
-    """The host's numbers of the dies that the engine uses: one for each worker, by default the first that it sees."""
+def _used_devices(engine: FoundEngine, dies: list[int] | None, imported: ImportedEngine) -> list[int]:
+    """Returns the host's numbers of the engine's dies: one for each worker, by default the first that it sees.
+
+    Raises ``ValueError`` if their count is unknown, or an option asks for a die that the engine does not see.
+    """
     visible = _visible_devices(engine, dies)
     indexes = imported.device_indexes
     if visible is None and imported.workers is None:
@@ -236,7 +275,10 @@ def _devices(engine: FoundEngine, dies: list[int] | None, imported: ImportedEngi
 
 
 def _visible_devices(engine: FoundEngine, dies: list[int] | None) -> list[int] | None:
-    """The host's numbers of the dies that the engine sees; ``None`` if nothing limits them."""
+    """Returns the host's numbers of the dies that the engine sees; ``None`` if nothing limits them.
+
+    Raises ``ValueError`` if ``ASCEND_RT_VISIBLE_DEVICES`` is malformed or does not fit the container's ``dies``.
+    """
     visible = engine.env.get(VISIBLE_DEVICES, "")
     if not visible:
         return dies

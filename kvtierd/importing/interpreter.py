@@ -7,8 +7,8 @@ import shutil
 from collections.abc import Callable
 
 from kvtierd.command_lines.shebang import parse_interpreter
-from kvtierd.importing.found import FoundEngine
-from kvtierd.importing.preparations import SYSTEM_PATH
+from kvtierd.importing.found_engine import FoundEngine
+from kvtierd.importing.setup_commands import SYSTEM_PATH
 
 
 def find_interpreter(
@@ -16,7 +16,9 @@ def find_interpreter(
 ) -> str:
     """Returns the engine's interpreter; "" for the default one.
 
-    ``from_driver`` is the one in its command. For a program such as ``/opt/bin/vllm``, that is only a guess.
+    ``from_driver`` is the interpreter in the command; unless that is an absolute path, returns ``engine.python``. For a
+    program such as ``/opt/bin/vllm`` it is only a guess, so the program's shebang decides. If the guess must do, a
+    remark is added.
     """
     if not from_driver.startswith("/"):
         return engine.python
@@ -27,7 +29,7 @@ def find_interpreter(
     named = parse_interpreter(text or "")
     if named.startswith("/"):
         return named
-    if named and (on_path := engine.python or _search_path(engine, named)):
+    if named and (on_path := engine.python or _find_on_engine_path(engine, named)):
         return on_path
     problem = "cannot be read here" if text is None else "does not name the path of its Python"
     remarks.append(
@@ -37,7 +39,8 @@ def find_interpreter(
     return from_driver
 
 
-def _search_path(engine: FoundEngine, name: str) -> str | None:
+def _find_on_engine_path(engine: FoundEngine, name: str) -> str | None:
+    """Returns the program's path in the engine's ``PATH``; ``None`` if it is missing, or for a container."""
     if engine.container is not None:
         return None
     path = engine.env.get("PATH", SYSTEM_PATH)

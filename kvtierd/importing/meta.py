@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from kvtierd.base.wording import listed
+from kvtierd.base.wording import join_names
 from kvtierd.settings.model import PathsSettings
 
 Table = Mapping[str, Any]
@@ -15,10 +15,14 @@ Table = Mapping[str, Any]
 _RIGHTS_OPTIONS: Final = ("--user=", "--group-add=", "--userns=", "--cap-drop=", "--security-opt=")
 
 
-def meta_runner(engines: Sequence[Table], *, has_pool: bool) -> dict[str, Any]:
-    """The keys of ``[meta]`` that give it the MemCache of an engine, and that engine's rights."""
-    if len(_users(engines)) == 1:
-        return _runner_of(engines[0]) if has_pool else {}
+def choose_meta_runner(engines: Sequence[Table], *, has_pool: bool) -> dict[str, Any]:
+    """Returns the ``[meta]`` settings (runner, image, python, user) that give it an engine's MemCache and rights.
+
+    If all engines have one user, these are the first engine's settings, or empty without a pool. With several users,
+    only an engine of root is copied; without a suitable one, or without a pool, the interpreter is kvtierd's own.
+    """
+    if len(_distinct_users(engines)) == 1:
+        return _runner_settings(engines[0]) if has_pool else {}
     # Every engine on the host loads MemCache's libraries from [meta] python, or else from any engine's interpreter.
     # With several users, these must be root's, even without a pool.
     if not has_pool:
@@ -26,22 +30,22 @@ def meta_runner(engines: Sequence[Table], *, has_pool: bool) -> dict[str, Any]:
     on_host = [engine for engine in engines if "image" not in engine]
     for engine in on_host:
         if "user" not in engine:
-            return {"python": sys.executable} | _runner_of(engine)
+            return {"python": sys.executable} | _runner_settings(engine)
     for engine in engines:
-        if "user" not in engine and len(_users(on_host)) <= 1:
-            return _runner_of(engine)
+        if "user" not in engine and len(_distinct_users(on_host)) <= 1:
+            return _runner_settings(engine)
     return {"python": sys.executable, "user": next(engine["user"] for engine in engines if "user" in engine)}
 
 
-def meta_remarks(meta: Table, engines: Sequence[Table]) -> Iterator[str]:
-    """What the operator must do about the users before the pool works."""
-    users = _users(engines)
+def meta_user_remarks(meta: Table, engines: Sequence[Table]) -> Iterator[str]:
+    """Yields a remark if the engines have different users, and one if MemCache's containers do not run as root."""
+    users = _distinct_users(engines)
     if len(users) > 1:
         yield (
-            f"the engines run as different users ({listed(users)}), and MemCache as {meta.get('user', 'root')};"
+            f"the engines run as different users ({join_names(users)}), and MemCache as {meta.get('user', 'root')};"
             " give [meta] and all engines that share the pool one user, and [meta] a python that they all trust"
         )
-    if user := user_inside(meta):
+    if user := container_user_of(meta):
         logs = f"{PathsSettings().logs}/memcache"
         yield (
             f"MemCache's containers get the engine's user {user}, which must be able to write their logs:"
@@ -49,8 +53,8 @@ def meta_remarks(meta: Table, engines: Sequence[Table]) -> Iterator[str]:
         )
 
 
-def user_inside(unit: Table) -> str:
-    """The name or number in ``--user`` of a unit's container; "" for root or the image's own user."""
+def container_user_of(unit: Table) -> str:
+    """Returns the name or number in ``--user`` of a unit's container; "" for root or the image's own user."""
     user = ""
     for word in unit.get("docker_args", ()):
         if word.startswith("--user="):
@@ -58,11 +62,13 @@ def user_inside(unit: Table) -> str:
     return "" if user in {"root", "0"} else user
 
 
-def _users(engines: Sequence[Table]) -> list[str]:
+def _distinct_users(engines: Sequence[Table]) -> list[str]:
+    """Returns each user of the engines once; an engine without ``user`` counts as root."""
     return list(dict.fromkeys(engine.get("user", "root") for engine in engines))
 
 
-def _runner_of(engine: Table) -> dict[str, Any]:
+def _runner_settings(engine: Table) -> dict[str, Any]:
+    """Returns the engine's runner, image, python and user, and those ``docker_args`` that set rights."""
     runner = {key: value for key, value in engine.items() if key in {"runner", "image", "python", "user"}}
     if options := [word for word in engine.get("docker_args", ()) if word.startswith(_RIGHTS_OPTIONS)]:
         runner["docker_args"] = options

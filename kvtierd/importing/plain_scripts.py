@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from kvtierd.importing.found import FoundEngine
+from kvtierd.importing.found_engine import FoundEngine
 from kvtierd.plain.identity import remove_fixed_identity
 from kvtierd.plain.scripts import ORIGIN_PREFIX
 
@@ -16,8 +16,11 @@ def find_script_directory(text: str) -> str:
     return rest.partition("\n")[0]
 
 
-def restore_command(engine: FoundEngine, script: str) -> FoundEngine:
-    """Returns the engine of a script without its fixed identity, which would keep it from other engines' blocks."""
+def strip_fixed_identity(engine: FoundEngine, script: str) -> FoundEngine:
+    """Returns the engine without the fixed identity that ``plan --scripts`` wrote, and with ``script_directory``.
+
+    That identity would keep it from other engines' blocks. The engine of any other script is returned unchanged.
+    """
     directory = find_script_directory(script)
     if not directory:
         return engine
@@ -28,12 +31,14 @@ def restore_command(engine: FoundEngine, script: str) -> FoundEngine:
 def remove_planned_options(table: dict[str, Any], directory: str, planned_argv: tuple[str, ...]) -> None:
     """Removes from an engine's table the mounts and docker options that its container gets anyway, or no longer needs.
 
-    ``planned_argv`` is the engine's command when it is planned without any.
+    ``planned_argv`` is the engine's command when it is planned without any. A mount from the scripts' ``directory`` is
+    needed only if ``args`` or ``env`` names its source. An emptied list is deleted.
     """
     planned = f" {' '.join(planned_argv)} "
     named_paths = str((table["args"], table["env"]))
 
     def is_needless(word: str) -> bool:
+        """Returns whether the word is an unused mount from the scripts' directory, or is planned anyway."""
         source, _, _ = word.partition(":")
         is_unused_mount = source.startswith(f"{directory}/") and source not in named_paths
         return is_unused_mount or f" {word} " in planned or f" {word.replace('=', ' ', 1)} " in planned

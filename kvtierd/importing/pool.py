@@ -7,47 +7,73 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd.mmc_conf.keyspec import FileKind
-from kvtierd.mmc_conf.lookup import find_key
+from kvtierd.mmc_conf.lookup import find_key_spec
 from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.mmc_conf.render import LEASE_TTL, LOG_LEVEL, WORLD_SIZE
-from kvtierd.mmc_conf.rules import DRAM, HIGH, LOCAL_STORE_URL, LOW, MAX_OF, META_URL, PROTOCOL
+from kvtierd.mmc_conf.rules import (
+    CEILING_OF,
+    DRAM_SIZE,
+    EVICT_THRESHOLD_HIGH,
+    EVICT_THRESHOLD_LOW,
+    LOCAL_STORE_URL,
+    META_URL,
+    PROTOCOL,
+)
 from kvtierd.mmc_conf.sizes import parse_mmc_size
-from kvtierd.plan.addresses import is_loopback
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.pool import host_reserve_bytes
+from kvtierd.plan.network.addresses import is_loopback
+from kvtierd.plan.pool.memory import host_reserve_bytes
 from kvtierd.quantities import GIB, size_setting
 from kvtierd.settings import PoolSettings
 
 _URL: Final = re.compile(r"tcp://\[?(.*?)\]?:(\d{1,5})/?")
 _PORTS: Final = {META_URL: ("port", 5000), LOCAL_STORE_URL: ("config_store_port", 6000)}
-# Keys that kvtierd sets from its own settings, and those of features that it sets up itself.
-_OWN: Final = re.compile(
-    "|".join(map(re.escape, (DRAM, MAX_OF[DRAM], PROTOCOL, WORLD_SIZE, LOG_LEVEL, HIGH, LOW, LEASE_TTL)))
+# Conf keys that kvtierd sets from its own settings, and those of features that it sets up itself.
+_MANAGED_CONF_KEY: Final = re.compile(
+    "|".join(
+        map(
+            re.escape,
+            (
+                DRAM_SIZE,
+                CEILING_OF[DRAM_SIZE],
+                PROTOCOL,
+                WORLD_SIZE,
+                LOG_LEVEL,
+                EVICT_THRESHOLD_HIGH,
+                EVICT_THRESHOLD_LOW,
+                LEASE_TTL,
+            ),
+        )
+    )
     + r"|.*(_url|log_path)"
 )
-_NOT_TAKEN: Final = re.compile(r".*(\.tls\.|hbm\.size|ubsio|\.storage\.|\.ha\.).*")
+_DROPPED_CONF_KEY: Final = re.compile(r".*(\.tls\.|hbm\.size|ubsio|\.storage\.|\.ha\.).*")
 
 
-def conf_values(text: str) -> dict[str, str]:
-    """The keys and values of one of MemCache's files."""
+def parse_conf_values(text: str) -> dict[str, str]:
+    """Returns the values in a MemCache conf file by conf key, without trailing comments."""
     return {entry.key: entry.value.partition("#")[0].strip() for entry in parse_conf(text.encode()).entries}
 
 
 def is_local_conf(text: str) -> bool:
-    """Whether the text is a mmc-local.conf with a size. A script that writes one is not."""
+    """Returns whether the text is a mmc-local.conf with a DRAM size. A script that writes such a file is not."""
     lines = map(str.strip, text.splitlines())
     first = next((line for line in lines if line and not line.startswith("#")), "")
-    return first.startswith(("ock.", "ubsio.")) and DRAM in conf_values(text)
+    return first.startswith(("ock.", "ubsio.")) and DRAM_SIZE in parse_conf_values(text)
 
 
-def old_pool(
+def convert_pool_confs(
     local: Mapping[str, str], meta: Mapping[str, str], dram_bytes: int, remarks: list[str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """``[pool]`` and ``[meta]`` for the keys of mmc-local.conf and mmc-meta.conf, and the memory of all ranks."""
+    """Returns the ``[pool]`` and ``[meta]`` tables for the values of mmc-local.conf and mmc-meta.conf.
+
+    ``dram_bytes`` is the memory of all ranks; with 0, ``dram`` is left out. A lost SSD tier, remote MetaService, secret
+    or feature is added to ``remarks``. Unknown keys, and those that kvtierd sets itself, are dropped silently.
+    """
     pool: dict[str, Any] = {"dram": size_setting(dram_bytes)} if dram_bytes else {}
     if PROTOCOL in local:
         pool["protocol"] = local[PROTOCOL].lower()
-    for name, key in (("evict_high", HIGH), ("evict_low", LOW)):
+    for name, key in (("evict_high", EVICT_THRESHOLD_HIGH), ("evict_low", EVICT_THRESHOLD_LOW)):
         if meta.get(key, "").isdecimal():
             pool[name] = int(meta[key])
     meta_table: dict[str, Any] = {}
@@ -63,35 +89,38 @@ def old_pool(
                     f"the old MetaService is at {host}; to share the pool with other hosts again, add [cluster]"
                 )
     remarks += describe_ssd(local)
-    further = {"local_conf": _further("local", local, remarks), "conf": _further("meta", meta, remarks)}
+    further = {
+        "local_conf": _extra_conf_values("local", local, remarks),
+        "conf": _extra_conf_values("meta", meta, remarks),
+    }
     return pool, meta_table | {name: keys for name, keys in further.items() if keys}
 
 
-def rank_bytes(local: Mapping[str, str]) -> int:
-    """The memory that each rank gave to the old pool; 0 if that is not known."""
+def dram_bytes_per_rank(local: Mapping[str, str]) -> int:
+    """Returns the memory that each rank gave to the old pool; 0 if that is not known."""
     try:
-        return parse_mmc_size(local.get(DRAM, "0"))
+        return parse_mmc_size(local.get(DRAM_SIZE, "0"))
     except ValueError:
         return 0
 
 
-def gives_no_memory(local: Mapping[str, str]) -> bool:
-    """Whether the size is written as 0, as for a client of a pool that other processes hold."""
+def has_zero_dram(local: Mapping[str, str]) -> bool:
+    """Returns whether the DRAM size is written as 0, as for a client of a pool in other processes' memory."""
     try:
-        return DRAM in local and parse_mmc_size(local[DRAM]) == 0
+        return DRAM_SIZE in local and parse_mmc_size(local[DRAM_SIZE]) == 0
     except ValueError:
         return False
 
 
 def meta_port(local: Mapping[str, str]) -> int:
-    """The port of the MetaService, which tells the pools of one host apart."""
+    """Returns the MetaService's port in a mmc-local.conf, or the default. It tells the pools of one host apart."""
     _, default = _PORTS[META_URL]
     url = _URL.fullmatch(local.get(META_URL, ""))
     return int(url[2]) if url else default
 
 
 def describe_ssd(local: Mapping[str, str]) -> list[str]:
-    """Returns a remark if the file turns the SSD tier on."""
+    """Returns a remark that the old SSD tier is not taken over; empty unless the tier is on and has disks."""
     disks = local.get("ubsio.disk.path", "").replace(":", ", ")
     is_enabled = local.get("ock.mmc.local_service.storage.enabled", "").lower() in {"true", "1"}
     if not (disks and is_enabled):
@@ -104,7 +133,10 @@ def describe_ssd(local: Mapping[str, str]) -> list[str]:
 
 
 def proposed_dram(inventory: Inventory, ranks: int, l2_bytes: int) -> str:
-    """The ranks' share of half the memory that the host can spare, in whole GiB each; "" if that is too little."""
+    """Returns a pool size: the ranks' share of half the host's spare memory, in whole GiB for each rank.
+
+    Returns "" if a rank would get less than 1 GiB.
+    """
     defaults = PoolSettings(dram=0)
     spare_bytes = (
         inventory.memory_available_bytes
@@ -116,18 +148,21 @@ def proposed_dram(inventory: Inventory, ranks: int, l2_bytes: int) -> str:
     return size_setting(each_gib * max(1, ranks) * GIB) if each_gib > 0 else ""
 
 
-def _further(kind: FileKind, values: Mapping[str, str], remarks: list[str]) -> dict[str, str]:
-    """The known keys that differ from MemCache's defaults and have no setting of their own."""
+def _extra_conf_values(kind: FileKind, values: Mapping[str, str], remarks: list[str]) -> dict[str, str]:
+    """Returns the known conf keys that differ from MemCache's defaults and have no setting of their own.
+
+    Secrets and features that kvtierd sets up itself are left out, with a remark unless the value is off or a path.
+    """
     extra_keys = {}
     for key, value in values.items():
-        spec = find_key(kind, key)
+        spec = find_key_spec(kind, key)
         if (
             spec is None
-            or _OWN.fullmatch(key)
+            or _MANAGED_CONF_KEY.fullmatch(key)
             or value.lower() in {"", *(str(d).lower() for _, d in spec.defaults)}
         ):
             continue
-        if not _NOT_TAKEN.fullmatch(key) and not spec.secret:
+        if not _DROPPED_CONF_KEY.fullmatch(key) and not spec.secret:
             extra_keys[key] = value
         elif value.lower() not in {"0", "false"} and not value.startswith("/"):
             remarks.append(

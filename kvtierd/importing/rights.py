@@ -8,23 +8,25 @@ import os
 import stat
 from pathlib import Path
 
-from kvtierd.base.accounts import Account, find_account, who_can_change
+from kvtierd.base.accounts import Account, find_account, find_non_root_writer
 from kvtierd.errors import HostError
-from kvtierd.host.environments import cann_scripts
-from kvtierd.importing.found import FoundEngine
-from kvtierd.importing.owners import is_public, other_owner, read_as, rights_error
+from kvtierd.host.software.environments import cann_scripts
+from kvtierd.importing.found_engine import FoundEngine
+from kvtierd.importing.owners import find_other_owner, is_world_readable, read_as_account, rights_error
+from kvtierd.plan.engines.identity import path_on_host
 from kvtierd.plan.environment import SEARCH_PATHS
-from kvtierd.plan.keys import path_on_host
 from kvtierd.settings import EngineSettings, Settings
 
 
-def author_of(engine: FoundEngine) -> tuple[Account, Path] | None:
-    """The user, other than root and the caller, who can change one of the engine's sources, and that source.
+def find_other_author(engine: FoundEngine) -> tuple[Account, Path] | None:
+    """Returns the user, besides root and the caller, who can change a source of the engine, and that source.
+
+    Returns ``None`` if there is no such user.
 
     Raises:
         KvtierError: ``import.rights``: there are several such users.
     """
-    authors = {owner.name: (owner, file) for file in engine.sources if (owner := other_owner(file))}
+    authors = {owner.name: (owner, file) for file in engine.sources if (owner := find_other_owner(file))}
     if len(authors) > 1:
         raise rights_error(
             ", and ".join(f"user {name} can change {file}" for name, (_, file) in authors.items())
@@ -32,30 +34,35 @@ def author_of(engine: FoundEngine) -> tuple[Account, Path] | None:
     return next(iter(authors.values()), None)
 
 
-def account_of(engine: FoundEngine | EngineSettings) -> Account | None:
-    """The account of the engine's user; ``None`` if it names none, or this host does not have it."""
+def find_engine_account(engine: FoundEngine | EngineSettings) -> Account | None:
+    """Returns the account of the engine's user; ``None`` if it names no user, or this host lacks the account."""
     with contextlib.suppress(HostError):
         return find_account(engine.user) if engine.user else None
     return None
 
 
-def reader_of(engine: FoundEngine) -> Account | None:
-    """Whose rights count for the files that an engine of a script names; ``None``: the caller's."""
-    if author := author_of(engine):
+def find_reading_account(engine: FoundEngine) -> Account | None:
+    """Returns the account with whose rights the files named by a script's engine are read; ``None``: the caller.
+
+    That is the other user who can change the script, or else, if the caller is root, the engine's user.
+    """
+    if author := find_other_author(engine):
         return author[0]
-    return account_of(engine) if os.geteuid() == 0 else None
+    return find_engine_account(engine) if os.geteuid() == 0 else None
 
 
-def within_its_rights(engine: FoundEngine) -> FoundEngine:
-    """An engine from another user's file runs as that user, even if the file asks for root.
+def restrict_to_author(engine: FoundEngine) -> FoundEngine:
+    """Returns the engine set to run as the other user who can change its files, even if they ask for root.
+
+    Without such a user, the engine keeps its account. An engine that names a third user is refused.
 
     Raises:
         KvtierError: ``import.rights``.
     """
-    account = account_of(engine)
+    account = find_engine_account(engine)
     if account is not None and account.owner[0] == 0:
         engine = dataclasses.replace(engine, user="")
-    author = author_of(engine)
+    author = find_other_author(engine)
     if author is None:
         return engine
     owner, file = author
@@ -73,9 +80,12 @@ def within_its_rights(engine: FoundEngine) -> FoundEngine:
     return engine
 
 
-def check_can_be_asked(engine: FoundEngine) -> None:
-    """Raises ``KvtierError`` (``import.rights``) if another user's interpreter or image would run as the caller."""
-    if os.geteuid() != 0 and (author := author_of(engine)):
+def check_safe_to_probe(engine: FoundEngine) -> None:
+    """Raises ``KvtierError`` (``import.rights``) if another user's interpreter or image would run as the caller.
+
+    That is so if the caller is not root, and another user can change a source of the engine.
+    """
+    if os.geteuid() != 0 and (author := find_other_author(engine)):
         owner, file = author
         raise rights_error(
             f"user {owner.name} can change {file}, and the interpreter or image in it would be asked with your rights",
@@ -83,44 +93,51 @@ def check_can_be_asked(engine: FoundEngine) -> None:
         )
 
 
-def safe_to_ask(settings: Settings) -> Settings:
-    """The settings for the inventory, without what root would run or read for another user."""
+def sanitize_for_inventory(settings: Settings) -> Settings:
+    """Returns the settings without what root would run or read for another user; unchanged for other callers."""
     if os.geteuid() != 0:
         return settings
-    return settings.model_copy(update={"engine": tuple(map(_engine_to_ask, settings.engine))})
+    return settings.model_copy(update={"engine": tuple(map(_sanitize_engine, settings.engine))})
 
 
-def _engine_to_ask(engine: EngineSettings) -> EngineSettings:
+def _sanitize_engine(engine: EngineSettings) -> EngineSettings:
+    """Returns the engine's settings without what root must not use for the inventory.
+
+    Root's engine on the host loses the search path entries and ``cann_home`` that others can change. A container loses
+    a model that its user cannot read.
+    """
     if engine.runner == "host" and engine.user is None:
         env = dict(engine.env)
         for name in SEARCH_PATHS & env.keys():
-            env[name] = ":".join(filter(_is_roots, env[name].split(":")))
-        cann_home = engine.cann_home if engine.cann_home and _is_roots_cann(engine.cann_home) else None
+            env[name] = ":".join(filter(_is_root_controlled_entry, env[name].split(":")))
+        cann_home = (
+            engine.cann_home if engine.cann_home and _is_root_controlled_cann(engine.cann_home) else None
+        )
         return engine.model_copy(update={"env": env, "cann_home": cann_home})
     # The inventory reads a container's model as root, whoever runs the client.
-    if engine.runner == "docker" and (account := account_of(engine)):
+    if engine.runner == "docker" and (account := find_engine_account(engine)):
         config = path_on_host(f"{engine.model}/config.json", engine.mounts)
-        if read_as(account, config) is None:
+        if read_as_account(account, config) is None:
             return engine.model_copy(update={"model": ""})
     return engine
 
 
-def _is_roots(entry: str) -> bool:
-    """Whether only root decides what is found in this entry of a search path."""
+def _is_root_controlled_entry(entry: str) -> bool:
+    """Returns whether only root decides what is found in this entry of a search path."""
     if entry.startswith("$"):  # one of kvtierd's or CANN's own paths
         return True
-    return entry.startswith("/") and os.access(entry, os.F_OK) and not who_can_change(entry)
+    return entry.startswith("/") and os.access(entry, os.F_OK) and not find_non_root_writer(entry)
 
 
-def _is_roots_cann(home: str) -> bool:
-    """Whether only root can change this toolkit's scripts, or create those that are missing."""
+def _is_root_controlled_cann(home: str) -> bool:
+    """Returns whether only root can change this toolkit's scripts, or create the missing ones."""
     for script in map(Path, cann_scripts(home, {})):
         existing = next(path for path in (script, *script.parents) if os.access(path, os.F_OK))
-        if who_can_change(str(existing)) or existing.stat().st_mode & stat.S_IWOTH:
+        if find_non_root_writer(str(existing)) or existing.stat().st_mode & stat.S_IWOTH:
             return False
     return True
 
 
-def is_private(engine: FoundEngine) -> bool:
-    """Whether it comes from something that not every user can read, such as a process's environment."""
-    return bool(engine.pid) or not all(map(is_public, (*engine.sources, *engine.files_read)))
+def has_private_source(engine: FoundEngine) -> bool:
+    """Returns whether the engine comes from a process's environment, or a file that not every user can read."""
+    return bool(engine.pid) or not all(map(is_world_readable, (*engine.sources, *engine.files_read)))

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterable
 from typing import Final
 
-from kvtierd.command_lines.words import IS_ARGUMENT, NOT_READ
+from kvtierd.command_lines.unknown_parts import IS_ARGUMENT, NOT_READ
 from kvtierd.errors import KvtierError
 
 ARGUMENTS_HINT: Final = (
@@ -33,7 +33,7 @@ def arguments_error(why: str) -> KvtierError:
 
 
 def may_need_arguments(reasons: Iterable[str], scripts: Iterable[str]) -> bool:
-    """Whether the reasons for a refusal may come from the unknown arguments of these scripts."""
+    """Returns whether the reasons for a refusal may come from the unknown arguments of these scripts."""
     text = "\n".join(reasons)
     if IS_ARGUMENT in text:
         return True

@@ -7,40 +7,41 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-_OWN_TABLES = frozenset({"args", "env", "kv-transfer", "conf", "local_conf"})
+_SUB_TABLES = frozenset({"args", "env", "kv-transfer", "conf", "local_conf"})
 
 
-def toml_text(settings: Mapping[str, Any]) -> str:
-    """The text of a settings file with these tables."""
+def format_settings_toml(settings: Mapping[str, Any]) -> str:
+    """Returns the text of a settings file with these tables. Empty tables are left out."""
     blocks: list[str] = []
     for name, value in settings.items():
         if isinstance(value, list):
             for table in value:
-                blocks += _blocks(f"[[{name}]]", name, table)
+                blocks += _format_table(f"[[{name}]]", name, table)
         elif value:
-            blocks += _blocks(f"[{name}]", name, value)
+            blocks += _format_table(f"[{name}]", name, value)
     return "\n".join(blocks)
 
 
-def _blocks(header: str, path: str, table: Mapping[str, Any]) -> Iterator[str]:
-    below = {key: value for key, value in table.items() if key in _OWN_TABLES and isinstance(value, dict)}
+def _format_table(header: str, path: str, table: Mapping[str, Any]) -> Iterator[str]:
+    """Yields the text of the table, and then that of each non-empty sub-table such as ``args`` or ``env``."""
+    below = {key: value for key, value in table.items() if key in _SUB_TABLES and isinstance(value, dict)}
     yield "".join(
-        f"{line}\n" for line in (header, *(_entry(k, v) for k, v in table.items() if k not in below))
+        f"{line}\n" for line in (header, *(_format_entry(k, v) for k, v in table.items() if k not in below))
     )
     for key, value in below.items():
         if value:
-            yield from _blocks(f"[{path}.{key}]", f"{path}.{key}", value)
+            yield from _format_table(f"[{path}.{key}]", f"{path}.{key}", value)
 
 
-def _entry(key: str, value: Any) -> str:
-    return f"{key if re.fullmatch(r'[A-Za-z0-9_-]+', key) else _value(key)} = {_value(value)}"
+def _format_entry(key: str, value: Any) -> str:
+    return f"{key if re.fullmatch(r'[A-Za-z0-9_-]+', key) else _format_value(key)} = {_format_value(value)}"
 
 
-def _value(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, Mapping):
-        return f"{{ {', '.join(_entry(key, item) for key, item in value.items())} }}"
+        return f"{{ {', '.join(_format_entry(key, item) for key, item in value.items())} }}"
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_value, value))}]"
+        return f"[{', '.join(map(_format_value, value))}]"
     # JSON's texts, numbers and truth values are TOML's too.
     text = json.dumps(value, ensure_ascii=False)
     return "".join(c if c.isprintable() else f"\\U{ord(c):08x}" for c in text)

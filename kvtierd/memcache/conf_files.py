@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.base.text_files import encoding_hint
 from kvtierd.errors import ConfError, KvtierError
 from kvtierd.mmc_conf.detect import detect_kind, kind_by_name
@@ -16,9 +16,12 @@ from kvtierd.mmc_conf.problems import ConfProblem, PathInfo, PathLookup, check_c
 MAX_FILE_BYTES = 1024 * 1024
 
 
-def kind_of(file: Path, opener: Callable[[str, int], int] | None = None) -> str | None:
-    """The kind of a file as ``detect_kind`` tells it; by name if it is unreadable or a pipe, which reading empties."""
-    with suppressed(f"detecting the kind of {file}", OSError, KvtierError):
+def detect_file_kind(file: Path, opener: Callable[[str, int], int] | None = None) -> str | None:
+    """Returns the kind of a configuration file as ``detect_kind`` tells it, or ``None``.
+
+    Only the name is used if the file is unreadable or a pipe, which reading empties.
+    """
+    with suppress_and_log(f"detecting the kind of {file}", OSError, KvtierError):
         if file.is_file():
             with open(file, "rb", opener=opener) as stream:
                 return detect_kind(stream.read(MAX_FILE_BYTES), file.name)
@@ -26,7 +29,10 @@ def kind_of(file: Path, opener: Callable[[str, int], int] | None = None) -> str 
 
 
 def path_info(path: str) -> PathInfo:
-    """Whether a path exists and whether it is a symbolic link, which MemCache rejects."""
+    """Returns whether a path exists, and its target if it is a symbolic link, which MemCache rejects.
+
+    A path that cannot be examined counts as missing.
+    """
     try:
         file = Path(path)
         target = str(file.resolve()) if file.is_symlink() else None
@@ -40,22 +46,22 @@ def check_conf_file(
     kind: str,
     version: str,
     *,
-    look: PathLookup = path_info,
+    look_up_path: PathLookup = path_info,
     a3: bool = False,
     opener: Callable[[str, int], int] | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """Everything that is wrong with a file, the file itself included.
+    """Reads a configuration file, and returns all problems of its content and, for "meta" and "local", its path.
 
     Args:
         file: the file.
-        kind: a result of ``kind_of``.
+        kind: a result of ``detect_file_kind``.
         version: the MemCache that will read it.
-        look: looks up the paths that it names; default: on this host.
+        look_up_path: looks up the paths that it names; default: on this host.
         a3: the host is an A3, where all sizes align to 1 GB.
         opener: opens the file, as for ``open``.
 
     Raises:
-        ConfError: the file cannot be read, or the version is unknown.
+        ConfError: the file cannot be read or exceeds ``MAX_FILE_BYTES``, or the version is unknown.
     """
     try:
         with open(file, "rb", opener=opener) as stream:
@@ -70,7 +76,7 @@ def check_conf_file(
         dataclasses.replace(problem, hint=encoding_hint(data, file) or problem.hint)
         if problem.code == "encoding"
         else problem
-        for problem in check_content(data, str(file), kind, version, path_info=look, a3=a3)
+        for problem in check_content(data, str(file), kind, version, path_info=look_up_path, a3=a3)
     ]
     if kind not in {"meta", "local"}:  # SGLang opens its files itself and follows links
         return tuple(problems)

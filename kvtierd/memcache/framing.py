@@ -33,7 +33,7 @@ HANDSHAKE_ACCEPTED = b"\x00\x00"
 NO_RANK = 0xFFFF_FFFF_FFFF_FFFF
 ANONYMOUS_HANDSHAKE = HANDSHAKE_MAGIC + bytes(4) + b"\xff" * 8
 
-Key = tuple[int, int]  # sequence number and opcode: only both together name a request
+RequestId = tuple[int, int]  # sequence number and opcode: only both together name a request
 
 RESULT_OK = 0
 RESULT_NOT_LINKED = -3014  # what a client itself reports while its link is down
@@ -150,7 +150,7 @@ class Frame(NamedTuple):
 
 
 class FrameDecoder:
-    """Bytes in, whole frames out; holds at most one incomplete frame.
+    """Splits a byte stream into whole frames, and buffers at most one incomplete frame.
 
     Raises ``FramingError`` from ``feed`` at the first header that breaks the rules; ``rest`` then gives
     everything not yet handed out, so that a relay can pass it on unchanged.
@@ -175,7 +175,10 @@ class FrameDecoder:
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[Frame]:
-        """The frames that ``data`` completes, oldest first."""
+        """Returns the frames that ``data`` completes, oldest first, and buffers the rest.
+
+        A bad header raises ``FramingError``, but only in the next call if good frames precede the header.
+        """
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed_bytes:
@@ -208,7 +211,7 @@ class FrameDecoder:
         return frames
 
     def feed_single(self, data: bytes) -> bytes | None:
-        """A cheaper ``feed`` for the usual reads: MemCache sends a header, then its body.
+        """Decodes the usual reads more cheaply than ``feed``: MemCache sends a header, then its body.
 
         Returns the frame if ``data`` completes exactly one, and ``b""`` if it begins one with a whole header. For
         anything else it returns ``None`` and leaves ``data`` to ``feed``.
@@ -234,7 +237,7 @@ class FrameDecoder:
 
 
 def parse_client_handshake(data: bytes) -> int | None:
-    """The client's rank, or ``None`` for a client without one.
+    """Returns the client's rank, or ``None`` for a client without a rank.
 
     Raises:
         FramingError: these 16 bytes are not a handshake.
@@ -246,12 +249,12 @@ def parse_client_handshake(data: bytes) -> int | None:
 
 
 def encode_frame(opcode: int, sequence: int, body: bytes) -> bytes:
-    """Header and body as they go over the wire."""
+    """Returns a whole frame: the header, followed by ``body``."""
     return HEADER.pack(0, opcode, len(body), sequence, 0) + body
 
 
 def key_count(opcode: int, raw: bytes) -> int:
-    """How many keys a request is about: 1 for single calls and unknown opcodes.
+    """Returns how many keys a request is about: 1 for single calls and unknown opcodes.
 
     Returns 0 if the count is too large for the body, and for giving leases back, which reads nothing.
     """
@@ -271,7 +274,10 @@ def key_count(opcode: int, raw: bytes) -> int:
 
 
 def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
-    """The keys of a lookup, read or write, and for a write the pool's bytes for each. Nothing if it is damaged."""
+    """Returns the keys of a lookup, read or write, and for a write the bytes that each takes in the pool.
+
+    Sizes are rounded up to 4 KiB and include all copies. Both lists are empty for a damaged frame or returned leases.
+    """
     try:
         is_single = opcode in _KEY_OFFSET
         offset = _KEY_OFFSET[opcode] if is_single else _COUNT_OFFSET[opcode] + 8  # behind a batch's count
@@ -279,7 +285,7 @@ def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
         count = key_count(opcode, raw)
         if opcode == _LEASE:
             at += 8 * count + 20  # a u64 for each key; then milliseconds, direction and the count of keys
-        keys, at = _strings(raw, at, count)
+        keys, at = _read_strings(raw, at, count)
         sizes = []
         if opcode in WRITE_OPCODES:
             for _ in keys:
@@ -293,13 +299,16 @@ def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
 
 
 def begins_layerwise_copy(opcode: int, raw: bytes) -> bool:
-    """Whether the request takes leases or allocates for ``batch_alloc``. The copies that follow send no frames."""
-    _, is_layerwise = requested_copy(opcode, raw)
+    """Returns whether a request takes leases or allocates for ``batch_alloc``. The copies that follow send no frames."""
+    _, is_layerwise = parse_copy_request(opcode, raw)
     return is_layerwise
 
 
-def requested_copy(opcode: int, raw: bytes) -> tuple[int, bool]:
-    """The operation under which the end of a read or write will be reported, and whether the copy is layer-wise."""
+def parse_copy_request(opcode: int, raw: bytes) -> tuple[int, bool]:
+    """Returns the operation number under which a read or write will be ended, and whether it is layer-wise.
+
+    A damaged frame gives ``(0, False)``.
+    """
     try:
         if opcode == _ALLOC:
             return _U64.unpack_from(raw, len(raw) - 8)[0], False
@@ -308,7 +317,7 @@ def requested_copy(opcode: int, raw: bytes) -> tuple[int, bool]:
         if opcode != _BATCH_ALLOC:
             return _U64.unpack_from(raw, FIELDS_AT)[0], False
         count = key_count(opcode, raw)
-        _keys, at = _strings(raw, _ITEMS_AT, count)
+        _keys, at = _read_strings(raw, _ITEMS_AT, count)
         _size_bytes, _copies, _medium, ranks = _ALLOC_OPTIONS.unpack_from(raw, at)
         options_bytes = _ALLOC_OPTIONS.size + 4 * ranks + 4  # the same for each key
         (flags,) = _U32.unpack_from(raw, at + options_bytes - 4)
@@ -319,7 +328,10 @@ def requested_copy(opcode: int, raw: bytes) -> tuple[int, bool]:
 
 
 def finished_operations(opcode: int, raw: bytes, keys: int) -> dict[int, int]:
-    """The operations that a request ends, each with its number of keys. ``keys`` is from ``finished_keys``."""
+    """Returns the number of keys by operation that a request ends; empty for a damaged frame.
+
+    ``keys`` is from ``count_finished_keys``, and must not be 0.
+    """
     at = _ITEMS_AT if opcode == _LEASE else len(raw) - 8 * keys
     try:
         has_one_for_each_key = at >= _ITEMS_AT and _U64.unpack_from(raw, at - 8)[0] == keys
@@ -333,8 +345,8 @@ def finished_operations(opcode: int, raw: bytes, keys: int) -> dict[int, int]:
     return collections.Counter(operations)
 
 
-def finished_keys(opcode: int, raw: bytes) -> int:
-    """For how many keys a request ends a copy: BATCH_UPDATE does, and so does giving leases back."""
+def count_finished_keys(opcode: int, raw: bytes) -> int:
+    """Returns for how many keys a request ends a copy: 0 except for BATCH_UPDATE and giving leases back."""
     if opcode == _BATCH_UPDATE:
         return key_count(opcode, raw)
     # key_count is 0 for leases that are given back, so their number is read from the frame below.
@@ -344,32 +356,38 @@ def finished_keys(opcode: int, raw: bytes) -> int:
 
 
 def finishes_read(opcode: int, raw: bytes) -> bool:
-    """Whether a request ends the copy of a load, and not that of a save."""
+    """Returns whether a request ends the copy of a load, and not that of a save."""
     if opcode == _BATCH_UPDATE:
         return raw[_ITEMS_AT : _ITEMS_AT + 1] == _READ_FINISHED
     return opcode == _LEASE and not key_count(opcode, raw)
 
 
 def is_part_of_load(opcode: int, raw: bytes, *, has_rank: bool) -> bool:
-    """Whether a request may be a round trip of a load. A layer-wise worker asks for addresses with BATCH_QUERY."""
+    """Returns whether a request begins or finishes a read, or is a BATCH_QUERY of a client with a rank.
+
+    A layer-wise worker asks for addresses with BATCH_QUERY.
+    """
     if opcode == _BATCH_QUERY:
         return has_rank
     return opcode in READ_OPCODES or finishes_read(opcode, raw)
 
 
 def is_failed_finish(answer: bytes) -> bool:
-    """Whether a whole frame answers BATCH_UPDATE with an error for some key."""
+    """Returns whether a whole frame answers BATCH_UPDATE with an error for some key."""
     # A result of zero is a success.
     return answer[OPCODE_AT] == _BATCH_UPDATE and any(answer[_ITEMS_AT:])
 
 
 def as_success(answer: bytes) -> bytes:
-    """The answer to BATCH_UPDATE without its errors."""
+    """Returns an answer to BATCH_UPDATE with every result set to success."""
     return answer[:_ITEMS_AT].ljust(len(answer), b"\0")
 
 
-def _strings(raw: bytes, at: int, count: int) -> tuple[list[bytes], int]:
-    """The strings and their end. Those of one length, as usual, take no loop."""
+def _read_strings(raw: bytes, at: int, count: int) -> tuple[list[bytes], int]:
+    """Returns ``count`` length-prefixed strings from offset ``at``, and the offset behind them.
+
+    Strings of equal length, as usual, take no loop.
+    """
     length = _U32.unpack_from(raw, at)[0]
     end = at + count * (4 + length)
     # Equal lengths have equal prefixes, so the first prefix serves as a separator. The result is then checked.
@@ -398,10 +416,11 @@ def parse_registration(raw: bytes) -> Registration | None:
     at = FIELDS_AT + 4  # behind the rank
     name_bytes = int.from_bytes(raw[at : at + 4], "little")
     # Before 1.2 it has no name of a backend.
-    return _registration(raw, at + 4 + name_bytes) or _registration(raw, at)
+    return _parse_registration_at(raw, at + 4 + name_bytes) or _parse_registration_at(raw, at)
 
 
-def _registration(raw: bytes, at: int) -> Registration | None:
+def _parse_registration_at(raw: bytes, at: int) -> Registration | None:
+    """Parses a REGISTER request whose vectors of segments begin at offset ``at``; ``None`` if they do not fit."""
     segment_counts = set()
     media_at = at + 8
     try:
@@ -419,28 +438,31 @@ def _registration(raw: bytes, at: int) -> Registration | None:
 
 
 def brings_memory(raw: bytes) -> bool:
-    """Whether a REGISTER request announces segments. One of an unknown layout may."""
+    """Returns whether a REGISTER request announces segments; true for an unknown layout."""
     registration = parse_registration(raw)
     return registration is None or bool(registration.media)
 
 
 def ends_registration(raw: bytes) -> bool:
-    """Whether a REGISTER request is the client's last. Nothing waits for more after one of an unknown layout."""
+    """Returns whether a REGISTER request is the client's last; true for an unknown layout, so that nothing waits."""
     registration = parse_registration(raw)
     return registration is None or not registration.entry_count
 
 
 def body_start(message_id: int) -> bytes:
-    """Version, message id and destination."""
+    """Returns the first 8 bytes of a body: version 0, the message id and destination 0."""
     return struct.pack("<hhI", 0, message_id, 0)
 
 
-def _results(message_id: int, keys: int, result: int) -> bytes:
+def _encode_results_body(message_id: int, keys: int, result: int) -> bytes:
+    """Returns the body of an answer that has the same result for each of ``keys`` keys."""
     return body_start(message_id) + _U64.pack(keys) + _I32.pack(result) * keys
 
 
 def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT_LINKED) -> bytes:
-    """A whole answer frame that wakes the caller of ``opcode`` and says ``result`` for each of its keys.
+    """Returns a whole answer frame that wakes the caller of ``opcode`` with ``result`` for each of its keys.
+
+    A count of keys too large for a frame is taken as 0.
 
     Each kind of call has a body of its own; for QUERY and BATCH_QUERY, which have no result field, the
     answer is a miss. An opcode not known here gets the plain response body, which woke every kind tried.
@@ -453,11 +475,11 @@ def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT
         case Opcode.IS_EXIST:
             body = body_start(4) + _I32.pack(result)
         case Opcode.BATCH_IS_EXIST:
-            body = _results(5, keys, result)
+            body = _encode_results_body(5, keys, result)
         case Opcode.BATCH_REMOVE:
-            body = _results(6, keys, result)
+            body = _encode_results_body(6, keys, result)
         case Opcode.BATCH_UPDATE:
-            body = _results(11, keys, result)
+            body = _encode_results_body(11, keys, result)
         case Opcode.BATCH_GET | Opcode.BATCH_ALLOC:  # five empty vectors, then a result per key
             body = body_start(8) + bytes(40) + _U64.pack(keys) + _I32.pack(result) * keys
         case Opcode.QUERY:
@@ -476,20 +498,26 @@ def error_answer(opcode: int, sequence: int, keys: int, result: int = RESULT_NOT
     return encode_frame(opcode, sequence, body)
 
 
-def wake_up(sequence: int) -> bytes:
-    """Wakes whatever waits for this number with an error; a client without such a waiter drops it."""
+def wake_up_answer(sequence: int) -> bytes:
+    """Returns an error frame that wakes any call with this sequence number; a client without such a call drops it."""
     body = body_start(2) + _I32.pack(RESULT_NOT_LINKED) + bytes(8)
     return encode_frame(Opcode.BATCH_IS_EXIST, sequence, body)
 
 
 def miss_answer(opcode: int, sequence: int, keys: int) -> bytes:
-    """Like ``error_answer``, but lookups, leases and removals get "not found": connectors raise on their errors."""
+    """Returns an ``error_answer``, with "not found" for lookups, leases and removals.
+
+    Connectors raise an exception if such a call returns an error.
+    """
     absent = opcode in LOOKUP_OPCODES or opcode in (Opcode.REMOVE, Opcode.BATCH_REMOVE, _LEASE)
     return error_answer(opcode, sequence, keys, RESULT_NOT_FOUND if absent else RESULT_NOT_LINKED)
 
 
-def lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
-    """How many of a lookup's keys were found, from the answer frame. A damaged answer counts as no hit."""
+def count_lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
+    """Returns how many of a lookup's keys were found, from the answer frame; 0 for a damaged answer.
+
+    ``keys`` is the request's count, and only a bound: an answer with more results counts as damaged.
+    """
     try:
         if opcode == _IS_EXIST:
             return int(_I32.unpack_from(raw, FIELDS_AT)[0] == RESULT_OK)
@@ -513,8 +541,8 @@ def lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
     return hits
 
 
-def granted_keys(opcode: int, raw: bytes, keys: int) -> int:
-    """How many keys were allocated for a write, or found for a read.
+def count_granted_keys(opcode: int, raw: bytes, keys: int) -> int:
+    """Returns how many keys an answer frame has allocated for a write, or found for a read; 0 if it is damaged.
 
     The results end the answer's body, but for leases. A GET that finds nothing says so by having no blobs, with result 0.
     """

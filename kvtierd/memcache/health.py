@@ -13,7 +13,7 @@ import dataclasses
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from kvtierd.memcache.answers import (
+from kvtierd.memcache.rest_replies import (
     ACTIVE,
     PROVIDER,
     UNKNOWN_ROLE,
@@ -68,12 +68,12 @@ class ExpectedPool:
     alignment_bytes: int
 
 
-def meta_conditions(observation: MetaObservation, expected: Collection[Address]) -> Verdict:
-    """What META_UP needs at one moment, without the hold-off.
+def check_meta_up(observation: MetaObservation, expected: Collection[Address]) -> Verdict:
+    """Returns a verdict on whether the MetaService is alive, healthy and listening: META_UP without the hold-off.
 
     Args:
         observation: The sample to check.
-        expected: The configured addresses. Others mean that MemCache ignored a key.
+        expected: The configured addresses. Others mean that MemCache ignored a conf key.
     """
     reasons = []
     if observation.instance is None:
@@ -90,13 +90,15 @@ def meta_conditions(observation: MetaObservation, expected: Collection[Address])
         if others:
             text += f" but on {', '.join(f'{host}:{port}' for host, port in others)}"
         reasons.append(text)
-    return _verdict(reasons)
+    return _verdict_from_reasons(reasons)
 
 
-def pool_ready(
+def check_pool_ready(
     state: PoolState, expected: ExpectedPool, *, purge_due: bool = False, doubt: str = ""
 ) -> Verdict:
-    """Whether the planned memory is present, within one alignment unit per provider.
+    """Returns a verdict on whether the planned memory is present and no purge is due.
+
+    One alignment unit per provider may be missing.
 
     Args:
         state: The reported pool.
@@ -114,11 +116,11 @@ def pool_ready(
         )
     if purge_due:
         reasons.append(f"the pool must be purged first: {doubt or 'its MetaService died uncleanly'}")
-    return _verdict(reasons)
+    return _verdict_from_reasons(reasons)
 
 
-def joinable(state: PoolState, expected: Mapping[int, str]) -> Verdict:
-    """Whether a new client may join.
+def check_joinable(state: PoolState, expected: Mapping[int, str]) -> Verdict:
+    """Returns a verdict on whether a new client may join: every expected rank must be back in its role.
 
     Args:
         state: The reported pool.
@@ -146,31 +148,31 @@ def joinable(state: PoolState, expected: Mapping[int, str]) -> Verdict:
             reasons.append(f"the segment of rank {number} is missing")
     reasons += [
         f"the role of rank {number} is unknown"
-        for number in unknown_roles(state.cluster)
+        for number in ranks_with_unknown_role(state.cluster)
         if number not in expected
     ]
-    return _verdict(reasons)
+    return _verdict_from_reasons(reasons)
 
 
-def unknown_roles(cluster: ClusterStatus) -> tuple[int, ...]:
-    """The ranks that have reconnected without a role: their report was lost, or they had not finished joining."""
+def ranks_with_unknown_role(cluster: ClusterStatus) -> tuple[int, ...]:
+    """Returns the ranks that have reconnected without a role: their report was lost, or they were still joining."""
     return tuple(rank.rank for rank in cluster.ranks if rank.role == UNKNOWN_ROLE)
 
 
 def joining_ranks(cluster: ClusterStatus) -> list[int]:
-    """The ranks that are connected but no members yet, as while they allocate their memory."""
+    """Returns the ranks that are connected but no members yet, as while they allocate their memory."""
     return sorted(cluster.alive - cluster.roles().keys())
 
 
-def orphaned_segments(state: PoolState) -> list[int]:
-    """The ranks that provide nothing, but of which the MetaService still counts an empty segment of DRAM."""
+def ranks_with_orphaned_segment(state: PoolState) -> list[int]:
+    """Returns the ranks that provide nothing, but of which the MetaService still counts an empty segment of DRAM."""
     roles = state.cluster.roles()
     empty = [s.rank for s in state.segments if s.medium == "DRAM" and s.total_bytes and not s.used_bytes]
     return [rank for rank in empty if rank is not None and roles.get(rank) not in (PROVIDER, UNKNOWN_ROLE)]
 
 
-def segments_without_provider(state: PoolState, linked_ranks: Collection[int]) -> list[int]:
-    """The ranks that provide nothing and have no provider's link, but whose DRAM the MetaService still counts."""
+def ranks_without_provider(state: PoolState, linked_ranks: Collection[int]) -> list[int]:
+    """Returns the ranks that have neither a provider's role nor its link, but whose DRAM the MetaService counts."""
     roles = state.cluster.roles()
     counted = {s.rank for s in state.segments if s.medium == "DRAM" and s.total_bytes and s.rank is not None}
     unlinked = sorted(counted.difference(linked_ranks))
@@ -180,12 +182,15 @@ def segments_without_provider(state: PoolState, linked_ranks: Collection[int]) -
 def ranks_with_orphaned_keys(
     state: PoolState, linked_ranks: Collection[int], *, sees_all_links: bool
 ) -> list[int]:
-    """The ranks without a provider's link in whose DRAM the MetaService may still have keys, as after a broken replay."""
+    """Returns the ranks without a provider's link whose DRAM is still in use, as after a broken replay.
+
+    Unless ``sees_all_links``, ranks whose role is provider or unknown are left out.
+    """
     roles = state.cluster.roles()
     in_use = {s.rank for s in state.segments if s.medium == "DRAM" and s.used_bytes and s.rank is not None}
     unlinked = sorted(in_use.difference(linked_ranks))
     return [rank for rank in unlinked if sees_all_links or roles.get(rank) not in (PROVIDER, UNKNOWN_ROLE)]
 
 
-def _verdict(reasons: list[str]) -> Verdict:
+def _verdict_from_reasons(reasons: list[str]) -> Verdict:
     return Verdict(not reasons, tuple(reasons))

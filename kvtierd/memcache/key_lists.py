@@ -4,7 +4,7 @@ Each provider keeps a *list* of the keys in its memory. The MetaService changes 
 replays it with REGISTER whenever it connects. An *entry* of such a list is kept here as one ``bytes``, to save memory:
 MemCache's description of the blob, and then the key.
 
-Every function takes a whole frame, and raises ``FramingError`` if that has another layout.
+The parsers take a whole frame. Unless their docstring says otherwise, another layout raises ``FramingError``.
 """
 
 from __future__ import annotations
@@ -44,90 +44,103 @@ def key_of(entry: Entry) -> bytes:
     return entry[BLOB_BYTES:]
 
 
-def writer_of(operation: int) -> int:
-    """The rank of the client that has numbered this operation."""
+def writer_rank(operation: int) -> int:
+    """Returns the rank of the client that has numbered this operation."""
     return operation >> 32
 
 
 def is_same_block(first: Entry, second: Entry) -> bool:
-    """Whether both name the same key at the same place."""
+    """Returns whether both entries name the same key at the same place."""
     return first[: PLACE.size] == second[: PLACE.size] and first[BLOB_BYTES:] == second[BLOB_BYTES:]
 
 
 def replayed_entries(register: bytes) -> list[Entry]:
-    """The part of a provider's list that one REGISTER request has."""
+    """Returns the entries of a provider's list that one REGISTER request carries."""
     registration = framing.parse_registration(register)
     if registration is None:
         raise FramingError("a registration of an unknown layout")
-    fields = _Fields(register, registration.entries_at)
+    fields = _FieldReader(register, registration.entries_at)
     entries = []
     for _ in range(registration.entry_count):
-        key = fields.string()
-        entries.append(fields.take(BLOB_BYTES) + key)
-    fields.take(1)  # whether it has SSDs
-    fields.end()
+        key = fields.read_string()
+        entries.append(fields.read_bytes(BLOB_BYTES) + key)
+    fields.read_bytes(1)  # whether it has SSDs
+    fields.check_end()
     return entries
 
 
 def replicated_changes(replicate: bytes) -> list[tuple[int, Entry]]:
-    """The operations of a REPLICATE request, each with its entry."""
-    fields = _Fields(replicate)
-    operations = fields.numbers("I")
-    keys = fields.strings()
-    blobs = fields.blobs()
-    fields.end(operations, keys, blobs)
+    """Returns the (operation, entry) pairs of a REPLICATE request."""
+    fields = _FieldReader(replicate)
+    operations = fields.read_numbers("I")
+    keys = fields.read_strings()
+    blobs = fields.read_blobs()
+    fields.check_end(operations, keys, blobs)
     return [(operation, blob + key) for operation, key, blob in zip(operations, keys, blobs, strict=True)]
 
 
 def replicate_request(sequence: int, changes: Sequence[tuple[int, Entry]]) -> bytes:
-    """The opposite of ``replicated_changes``."""
-    operations = _numbers("I", [operation for operation, _ in changes])
-    keys = _keys([entry for _, entry in changes])
-    blobs = _vector([entry[:BLOB_BYTES] for _, entry in changes])
-    return _request(Opcode.REPLICATE, sequence, [operations, keys, blobs])
+    """Returns a REPLICATE request frame with these (operation, entry) pairs."""
+    operations = _encode_numbers("I", [operation for operation, _ in changes])
+    keys = _encode_keys([entry for _, entry in changes])
+    blobs = _encode_vector([entry[:BLOB_BYTES] for _, entry in changes])
+    return _encode_request(Opcode.REPLICATE, sequence, [operations, keys, blobs])
 
 
-def change_results(answer: bytes, change_count: int) -> tuple[int, ...] | None:
-    """The results of a REPLICATE request; ``None`` unless the provider has applied it. A made-up answer has none."""
-    fields = _Fields(answer)
+def parse_replicate_results(answer: bytes, change_count: int) -> tuple[int, ...] | None:
+    """Returns each change's result from the answer to REPLICATE; ``None`` unless the provider has applied it.
+
+    A made-up answer has no results.
+    """
+    fields = _FieldReader(answer)
     try:
-        (result,) = struct.unpack("<i", fields.take(4))
-        results = fields.numbers("i")
+        (result,) = struct.unpack("<i", fields.read_bytes(4))
+        results = fields.read_numbers("i")
     except FramingError:
         return None
     return results if result == framing.RESULT_OK and len(results) == change_count else None
 
 
 def replicate_answer(sequence: int, results: Sequence[int]) -> bytes:
-    """The opposite of ``change_results``."""
-    body = framing.body_start(_RESPONSE) + struct.pack("<i", framing.RESULT_OK) + _numbers("i", results)
+    """Returns a frame that answers REPLICATE with success and these results of its changes."""
+    body = (
+        framing.body_start(_RESPONSE) + struct.pack("<i", framing.RESULT_OK) + _encode_numbers("i", results)
+    )
     return framing.encode_frame(Opcode.REPLICATE, sequence, body)
 
 
 def unregister_request(sequence: int, rank: int, media: Sequence[int]) -> bytes:
-    """The request that takes a rank's segments and their keys out of the pool. Its layout is the same in all versions."""
-    return _request(Opcode.UNREGISTER, sequence, [struct.pack("<I", rank), _numbers("H", media)])
+    """Returns the request frame that takes a rank's segments and their keys out of the pool.
+
+    Its layout is the same in all versions.
+    """
+    return _encode_request(
+        Opcode.UNREGISTER, sequence, [struct.pack("<I", rank), _encode_numbers("H", media)]
+    )
 
 
-def allocated(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
-    """What the answer to ALLOC or BATCH_ALLOC grants. A key that exists gets nothing, or layer-wise its own place."""
-    if not framing.granted_keys(opcode, answer, framing.key_count(opcode, request)):
+def parse_grant(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
+    """Returns the memory that the answer to ALLOC or BATCH_ALLOC grants.
+
+    A key that exists gets nothing, or layer-wise its own place.
+    """
+    if not framing.count_granted_keys(opcode, answer, framing.key_count(opcode, request)):
         return MemoryGrant([], 0)  # the answer to a call that has failed as a whole has other fields
-    fields = _Fields(answer)
+    fields = _FieldReader(answer)
     if opcode == Opcode.ALLOC:
-        keys = [_Fields(request).string()]
+        keys = [_FieldReader(request).read_string()]
         operation = request[-8:]
-        fields.take(4)  # protection, priority and the number of copies
-        copies = [fields.blobs()]
-        results = struct.unpack("<i", fields.take(4))
+        fields.read_bytes(4)  # protection, priority and the number of copies
+        copies = [fields.read_blobs()]
+        results = struct.unpack("<i", fields.read_bytes(4))
     else:
-        keys = _Fields(request).strings()
+        keys = _FieldReader(request).read_strings()
         operation = request[-16:-8]  # the length of the lease follows
         for kind in "HBQB":  # protections, priorities, leases and the numbers of copies
-            fields.numbers(kind)
-        copies = [fields.blobs() for _ in range(fields.count())]
-        results = fields.numbers("i")
-    fields.end(keys, copies, results)
+            fields.read_numbers(kind)
+        copies = [fields.read_blobs() for _ in range(fields.read_count())]
+        results = fields.read_numbers("i")
+    fields.check_end(keys, copies, results)
     entries = []
     for key, blobs, result in zip(keys, copies, results, strict=True):
         if result == framing.RESULT_OK:
@@ -135,28 +148,35 @@ def allocated(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
     return MemoryGrant(entries, int.from_bytes(operation, "little"))
 
 
-def without_ranks(opcode: int, sequence: int, answer: bytes, ranks: Container[int]) -> bytes:
-    """An answer that ``allocated`` has read, with an error for each key that lies in the memory of these ranks."""
+def answer_without_ranks(opcode: int, sequence: int, answer: bytes, ranks: Container[int]) -> bytes:
+    """Returns an allocation's answer with an error for each key that lies in the memory of these ranks.
+
+    ``parse_grant`` must have accepted the answer. A single ALLOC always gets the error.
+    """
     if opcode == Opcode.ALLOC:
         return framing.error_answer(opcode, sequence, 1)
-    fields = _Fields(answer)
-    unchanged = [_numbers(kind, fields.numbers(kind)) for kind in "HBQ"]
-    fields.numbers("B")
-    copies = [fields.blobs() for _ in range(fields.count())]
-    results = list(fields.numbers("i"))
+    fields = _FieldReader(answer)
+    unchanged = [_encode_numbers(kind, fields.read_numbers(kind)) for kind in "HBQ"]
+    fields.read_numbers("B")
+    copies = [fields.read_blobs() for _ in range(fields.read_count())]
+    results = list(fields.read_numbers("i"))
     for position, blobs in enumerate(copies):
         if any(_rank_of(blob) in ranks for blob in blobs):
             copies[position] = []
             results[position] = framing.RESULT_NOT_LINKED
-    counts = _numbers("B", [len(blobs) for blobs in copies])
-    changed = [counts, _vector([_vector(blobs) for blobs in copies]), _numbers("i", results)]
+    counts = _encode_numbers("B", [len(blobs) for blobs in copies])
+    changed = [
+        counts,
+        _encode_vector([_encode_vector(blobs) for blobs in copies]),
+        _encode_numbers("i", results),
+    ]
     return framing.encode_frame(
         opcode, sequence, answer[framing.HEADER_BYTES : FIELDS_AT] + b"".join(unchanged + changed)
     )
 
 
 def unwritten_part(grant: MemoryGrant, ranks: Container[int]) -> MemoryGrant:
-    """The entries in the memory of these ranks, but for keys that were readable before the grant."""
+    """Returns the part of a grant in the memory of these ranks, without keys that were readable before the grant."""
     entries = [entry for entry in grant.entries if _rank_of(entry) in ranks and entry[STATE_AT] != READABLE]
     return MemoryGrant(entries, grant.operation)
 
@@ -167,34 +187,37 @@ def _rank_of(entry: Entry) -> int:
 
 
 def copy_targets(opcode: int, request: bytes) -> list[Entry]:
-    """Where BLOB_COPY or BATCH_BLOB_COPY has a provider write, as when it reads blocks from its SSD."""
-    fields = _Fields(request)
+    """Returns the entries to which BLOB_COPY or BATCH_BLOB_COPY has a provider write, as from its SSD."""
+    fields = _FieldReader(request)
     if opcode == Opcode.BLOB_COPY:
-        keys = [fields.string()]
-        fields.take(BLOB_BYTES)  # the source
-        targets = [fields.take(BLOB_BYTES)]
+        keys = [fields.read_string()]
+        fields.read_bytes(BLOB_BYTES)  # the source
+        targets = [fields.read_bytes(BLOB_BYTES)]
     else:
-        keys = fields.strings()
-        fields.blobs()  # the sources
-        targets = fields.blobs()
-    fields.end(keys, targets)
+        keys = fields.read_strings()
+        fields.read_blobs()  # the sources
+        targets = fields.read_blobs()
+    fields.check_end(keys, targets)
     return [blob + key for key, blob in zip(keys, targets, strict=True)]
 
 
 def has_copied(answer: bytes, key_count: int) -> bool:
-    """Whether a provider reports success for every key of a BATCH_BLOB_COPY."""
-    return answer.endswith(_numbers("i", [framing.RESULT_OK] * key_count))
+    """Returns whether a provider reports success for every key of a BATCH_BLOB_COPY; false for another layout."""
+    return answer.endswith(_encode_numbers("i", [framing.RESULT_OK] * key_count))
 
 
 def ended_writes(update: bytes) -> list[tuple[int, bytes, int, bool]]:
-    """The rank, key and operation of each write whose end a BATCH_UPDATE request reports, and whether it is complete."""
-    fields = _Fields(update)
-    actions = fields.numbers("B")
-    keys = fields.strings()
-    ranks = fields.numbers("I")
-    media = fields.numbers("H")
-    operations = fields.numbers("Q")
-    fields.end(actions, keys, ranks, media, operations)
+    """Returns (rank, key, operation, succeeded) for each write to memory whose end a BATCH_UPDATE request reports.
+
+    Writes to SSDs, and keys for which the client has no save open, are left out.
+    """
+    fields = _FieldReader(update)
+    actions = fields.read_numbers("B")
+    keys = fields.read_strings()
+    ranks = fields.read_numbers("I")
+    media = fields.read_numbers("H")
+    operations = fields.read_numbers("Q")
+    fields.check_end(actions, keys, ranks, media, operations)
     reports = zip(actions, ranks, media, keys, operations, strict=True)
     return [
         (rank, key, operation, action == _WRITE_OK)
@@ -203,30 +226,35 @@ def ended_writes(update: bytes) -> list[tuple[int, bytes, int, bool]]:
     ]
 
 
-def without_effect_on(update: bytes, keys: Container[bytes]) -> bytes:
-    """A BATCH_UPDATE request that names no existing rank for these keys. Its answer keeps a result for each."""
-    fields = _Fields(update)
-    fields.numbers("B")
-    reported_keys = fields.strings()
+def update_without_effect_on(update: bytes, keys: Container[bytes]) -> bytes:
+    """Returns the BATCH_UPDATE request with a nonexistent rank for these keys, so that it does not affect them.
+
+    The answer still has a result for each key.
+    """
+    fields = _FieldReader(update)
+    fields.read_numbers("B")
+    reported_keys = fields.read_strings()
     ranks_at = fields.at
     ranks = [
         _NO_SUCH_RANK if key in keys else rank
-        for key, rank in zip(reported_keys, fields.numbers("I"), strict=True)
+        for key, rank in zip(reported_keys, fields.read_numbers("I"), strict=True)
     ]
-    return update[:ranks_at] + _numbers("I", ranks) + update[fields.at :]
+    return update[:ranks_at] + _encode_numbers("I", ranks) + update[fields.at :]
 
 
 def failed_write_request(sequence: int, grant: MemoryGrant) -> bytes:
-    """The BATCH_UPDATE request after which the MetaService forgets these keys and frees their memory."""
+    """Returns the BATCH_UPDATE request after which the MetaService forgets a grant's keys and frees their memory."""
     places = [PLACE.unpack_from(entry) for entry in grant.entries]
-    actions = _numbers("B", [_WRITE_FAILED] * len(places))
-    ranks = _numbers("I", [rank for _, _, rank, _ in places])
-    media = _numbers("H", [medium for _, _, _, medium in places])
-    operations = _numbers("Q", [grant.operation] * len(places))
-    return _request(Opcode.BATCH_UPDATE, sequence, [actions, _keys(grant.entries), ranks, media, operations])
+    actions = _encode_numbers("B", [_WRITE_FAILED] * len(places))
+    ranks = _encode_numbers("I", [rank for _, _, rank, _ in places])
+    media = _encode_numbers("H", [medium for _, _, _, medium in places])
+    operations = _encode_numbers("Q", [grant.operation] * len(places))
+    return _encode_request(
+        Opcode.BATCH_UPDATE, sequence, [actions, _encode_keys(grant.entries), ranks, media, operations]
+    )
 
 
-class _Fields:
+class _FieldReader:
     """Reads the fields of a frame in their order."""
 
     __slots__ = ("_frame", "at")
@@ -235,22 +263,26 @@ class _Fields:
         self._frame = frame
         self.at = at
 
-    def take(self, size_bytes: int) -> bytes:
+    def read_bytes(self, size_bytes: int) -> bytes:
+        """Returns the next ``size_bytes`` bytes and advances. Raises ``FramingError`` if the frame ends before."""
         start = self.at
         self.at = end = start + size_bytes
         if end > len(self._frame):
             raise FramingError("the frame ends within a field")
         return self._frame[start:end]
 
-    def count(self) -> int:
-        return int.from_bytes(self.take(_COUNT.size), "little")
+    def read_count(self) -> int:
+        """Reads the 64-bit length of a vector."""
+        return int.from_bytes(self.read_bytes(_COUNT.size), "little")
 
-    def string(self) -> bytes:
-        return self.take(int.from_bytes(self.take(_LENGTH.size), "little"))
+    def read_string(self) -> bytes:
+        """Reads a string with a 32-bit length, undecoded. Raises ``FramingError`` if the frame ends before."""
+        return self.read_bytes(int.from_bytes(self.read_bytes(_LENGTH.size), "little"))
 
-    def strings(self) -> list[bytes]:
+    def read_strings(self) -> list[bytes]:
+        """Reads a vector of strings, undecoded. Raises ``FramingError`` if the frame ends before."""
         # Each saved key passes here four times, so the loop makes no calls of ours.
-        count = self.count()
+        count = self.read_count()
         frame = self._frame
         end = self.at
         strings = []
@@ -261,35 +293,39 @@ class _Fields:
                 strings.append(frame[start:end])
         except struct.error:
             raise FramingError("the frame ends within a field") from None
-        self.take(end - self.at)
+        self.read_bytes(end - self.at)
         return strings
 
-    def blobs(self) -> list[bytes]:
-        data = self.take(self.count() * BLOB_BYTES)
+    def read_blobs(self) -> list[bytes]:
+        """Reads a vector of blob descriptions, each of ``BLOB_BYTES``."""
+        data = self.read_bytes(self.read_count() * BLOB_BYTES)
         return [data[start : start + BLOB_BYTES] for start in range(0, len(data), BLOB_BYTES)]
 
-    def numbers(self, kind: str) -> tuple[int, ...]:
-        count = self.count()
-        data = self.take(count * struct.calcsize(kind))
+    def read_numbers(self, kind: str) -> tuple[int, ...]:
+        """Reads a vector of integers whose ``struct`` format character is ``kind``."""
+        count = self.read_count()
+        data = self.read_bytes(count * struct.calcsize(kind))
         return struct.unpack(f"<{count}{kind}", data)
 
-    def end(self, *vectors: Sequence[object]) -> None:
-        """Checks that nothing follows, and that these vectors are equally long."""
+    def check_end(self, *vectors: Sequence[object]) -> None:
+        """Raises ``FramingError`` unless the whole frame has been read and these vectors are equally long."""
         if self.at != len(self._frame) or len(set(map(len, vectors))) > 1:
             raise FramingError("the frame has other fields than expected")
 
 
-def _vector(items: Sequence[bytes]) -> bytes:
+def _encode_vector(items: Sequence[bytes]) -> bytes:
     return _COUNT.pack(len(items)) + b"".join(items)
 
 
-def _numbers(kind: str, numbers: Sequence[int]) -> bytes:
+def _encode_numbers(kind: str, numbers: Sequence[int]) -> bytes:
+    """Returns a vector of integers whose ``struct`` format character is ``kind``, with its 64-bit length first."""
     return struct.pack(f"<Q{len(numbers)}{kind}", len(numbers), *numbers)
 
 
-def _keys(entries: Iterable[Entry]) -> bytes:
-    return _vector([_LENGTH.pack(len(key)) + key for key in map(key_of, entries)])
+def _encode_keys(entries: Iterable[Entry]) -> bytes:
+    """Returns the entries' keys as a vector of length-prefixed strings."""
+    return _encode_vector([_LENGTH.pack(len(key)) + key for key in map(key_of, entries)])
 
 
-def _request(opcode: int, sequence: int, fields: list[bytes]) -> bytes:
+def _encode_request(opcode: int, sequence: int, fields: list[bytes]) -> bytes:
     return framing.encode_frame(opcode, sequence, framing.body_start(opcode) + b"".join(fields))

@@ -1,6 +1,6 @@
 """Lists the TCP addresses that a process listens on.
 
-MemCache silently binds its defaults when a key is misspelt, so only its sockets show the real addresses.
+MemCache silently binds its defaults when a conf key is misspelt, so only its sockets show the real addresses.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvtierd.errors import MemcacheError
 
 @system_call
 def listening_addresses(pid: int) -> frozenset[tuple[str, int]]:
-    """(address, port) of every listening TCP socket of a process and its children.
+    """Returns (address, port) of every listening TCP socket of a process and its children.
 
     A process that has ended listens nowhere. Costs a few milliseconds.
 

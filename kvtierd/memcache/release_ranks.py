@@ -20,7 +20,9 @@ _SEQUENCE = 0x7476_6B7F
 async def release_free_ranks(
     host: str, port: int, world_size: int, tls: ssl.SSLContext | None = None, only: Collection[int] = ()
 ) -> None:
-    """Connects as each rank, reports links to all others, and leaves. The store refuses a rank that is in use.
+    """Has the config store tell all clients to unmap each unused rank, of ``only`` or else of all ranks.
+
+    Connects as each rank, reports links to all others, and leaves. The store refuses a rank that is in use.
 
     Raises:
         OSError: the store cannot be reached or does not answer.
@@ -29,8 +31,8 @@ async def release_free_ranks(
         for tries_left in reversed(range(TRIES)):
             try:
                 async with asyncio.timeout(RANK_SECONDS):
-                    if tls is None or await _is_free(host, port, rank, tls):
-                        await _release(host, port, rank, world_size, tls)
+                    if tls is None or await _probe_rank_is_free(host, port, rank, tls):
+                        await _release_rank(host, port, rank, world_size, tls)
                 break
             except (OSError, EOFError, asyncio.LimitOverrunError) as error:
                 if not tries_left or isinstance(error, ConnectionRefusedError):
@@ -38,8 +40,11 @@ async def release_free_ranks(
                 await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _is_free(host: str, port: int, rank: int, tls: ssl.SSLContext) -> bool:
-    """Asks as a new client, since a garbled answer to a reconnect looks like a refusal."""
+async def _probe_rank_is_free(host: str, port: int, rank: int, tls: ssl.SSLContext) -> bool:
+    """Connects to the config store as a new client with this rank, and returns whether the store accepts it.
+
+    A reconnect would not tell, since a garbled answer to it looks like a refusal. Other failures are raised.
+    """
     reader, writer = await asyncio.open_connection(host, port)
     with contextlib.closing(writer):
         writer.write(store.HELLO.pack(0, rank, store.UNSPECIFIED))
@@ -55,20 +60,24 @@ async def _is_free(host: str, port: int, rank: int, tls: ssl.SSLContext) -> bool
     return True
 
 
-async def _release(host: str, port: int, rank: int, world_size: int, tls: ssl.SSLContext | None) -> None:
+async def _release_rank(host: str, port: int, rank: int, world_size: int, tls: ssl.SSLContext | None) -> None:
+    """Reconnects as this rank, reports links to all other ranks and leaves, so that the clients unmap the rank.
+
+    Without TLS, returns early if the store refuses because the rank is in use.
+    """
     reader, writer = await asyncio.open_connection(host, port)
     with contextlib.closing(writer):
         writer.write(store.HELLO.pack(1, rank, store.UNSPECIFIED))
         if tls is not None:
             await writer.start_tls(tls)
         answer = await reader.read(len(HANDSHAKE_ACCEPTED))
-        if tls is not None:  # the answer may be garbled, so _is_free has been asked instead
+        if tls is not None:  # the answer may be garbled, so the caller has probed the rank instead
             await asyncio.sleep(TLS_SETTLE_SECONDS)
         elif answer != HANDSHAKE_ACCEPTED:
             return  # the rank is in use
         peers = set(range(world_size)) - {rank}
         for frame in (
-            store.link_report(rank, store.empty_provider(rank), peers, store.LINK_CONNECTED, 0),
+            store.encode_link_report(rank, store.encode_empty_provider(rank), peers, store.LINK_CONNECTED, 0),
             store.StoreMessage(store.GET_PREFIX, (b"kvtierd/",), sequence=_SEQUENCE).encode(),
         ):
             writer.write(frame[:HEADER_BYTES])  # the store overlooks the rest of a TLS record

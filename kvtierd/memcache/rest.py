@@ -11,21 +11,21 @@ from http import HTTPStatus
 
 from kvtierd.base.http import HttpError, TlsFiles, http_request
 from kvtierd.errors import MemcacheError
-from kvtierd.memcache.answers import (
+from kvtierd.memcache.health import PoolState
+from kvtierd.memcache.rest_replies import (
     Capacity,
     ClusterStatus,
     MetaHealth,
     Segment,
-    capacity_of,
+    capacity_from_segments,
+    cluster_status_from_segments,
     parse_all_segments,
     parse_capacity,
     parse_cluster_status,
     parse_health,
     parse_keys,
     parse_segments,
-    providers_of,
 )
-from kvtierd.memcache.health import PoolState
 
 _HINTS = {
     "http.url": "write metrics_url as http://HOST:PORT, or https:// with [meta] tls",
@@ -55,27 +55,32 @@ class MetaClient:
         self._timeout_seconds = timeout_seconds
 
     async def health(self) -> MetaHealth:
+        """Fetches and parses /health."""
         return parse_health(await self.get("/health"))
 
     async def capacity(self) -> Capacity:
-        """The pool's size and use by medium, in bytes."""
+        """Fetches the pool's size and use by medium, in bytes."""
         body = await self._get_if_offered("/api/v1/capacity/usage")
-        return capacity_of(await self.segments()) if body is None else parse_capacity(body)
+        return capacity_from_segments(await self.segments()) if body is None else parse_capacity(body)
 
     async def segments(self) -> tuple[Segment, ...]:
-        """The capacity and usage of each rank's memory."""
+        """Fetches the capacity and usage of each rank's memory."""
         body = await self._get_if_offered("/api/v1/capacity/segment_remaining")
         return (
             parse_all_segments(await self.get("/get_all_segments")) if body is None else parse_segments(body)
         )
 
     async def cluster_status(self) -> ClusterStatus:
-        """Which ranks are in the pool, in which role."""
+        """Fetches the pool's ranks and their roles; before MemCache 1.3, only the providers."""
         body = await self._get_if_offered("/api/v1/mf/cluster_status")
-        return providers_of(await self.segments()) if body is None else parse_cluster_status(body)
+        return (
+            cluster_status_from_segments(await self.segments())
+            if body is None
+            else parse_cluster_status(body)
+        )
 
     async def pool_state(self) -> PoolState:
-        """Capacity, segments and ranks, asked one after another (the service has no snapshot of all)."""
+        """Fetches capacity, segments and ranks, one after another (the service has no snapshot of all)."""
         return PoolState(
             capacity=await self.capacity(),
             segments=await self.segments(),
@@ -83,22 +88,22 @@ class MetaClient:
         )
 
     async def metrics_text(self) -> str:
-        """The metrics in Prometheus text format."""
+        """Fetches the metrics in Prometheus text format."""
         return (await self.get("/metrics")).decode(errors="replace")
 
     async def keys(self) -> tuple[str, ...]:
-        """All keys of the pool, in no order. For tests and small pools: a large one exceeds the body limit."""
+        """Fetches all keys of the pool, in no order. For tests and small pools: a large pool exceeds the body limit."""
         return parse_keys(await self.get("/get_all_keys"))
 
     async def get(self, path: str) -> bytes:
-        """The body of one GET. Raises ``MemcacheError``."""
+        """Sends a GET request and returns the body. Raises ``MemcacheError``."""
         body = await self._get_if_offered(path)
         if body is None:
             raise self._status_error(path, HTTPStatus.NOT_FOUND)
         return body
 
     async def _get_if_offered(self, path: str) -> bytes | None:
-        """The body of one GET; ``None`` if the MetaService has no such route."""
+        """Sends a GET request and returns the body, or ``None`` for status 404. Raises ``MemcacheError``."""
         try:
             # On a kept connection, since 1.3.0 never frees 1.1 KiB of each.
             answer = await http_request(

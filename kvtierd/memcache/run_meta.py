@@ -31,7 +31,10 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 def lock_problem() -> str | None:
-    """Why the lock file cannot be opened; MemCache says "already running" whatever the reason is."""
+    """Returns why MemCache's existing lock file cannot be opened, or ``None``.
+
+    MemCache says "already running" whatever the reason is.
+    """
     try:
         owner = LOCK.lstat().st_uid
     except OSError:
@@ -45,9 +48,13 @@ def lock_problem() -> str | None:
 
 
 def exit_at_stop_signal() -> None:
-    """Takes the stop signals away from MemCache. Call it before the library starts its threads."""
+    """Blocks SIGTERM and SIGINT, and starts a thread that ends the process at once when either arrives.
+
+    Call it before the library starts its threads. Does nothing with MemCache 1.0.
+    """
 
     def wait_and_exit() -> None:
+        """Waits for a stop signal, flushes the C streams, and ends the process with status 0."""
         signal.sigwait(STOP_SIGNALS)
         ctypes.CDLL(None).fflush(None)  # the last second of MemCache's log
         os._exit(0)

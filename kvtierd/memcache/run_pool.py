@@ -44,7 +44,7 @@ CLONE_NEWNS = 0x20000
 SOLE_OWNER_OF_DISKS = re.compile(rb"^ubsio\.standalone\.device_count *= *1$", re.MULTILINE)
 
 
-class Call(threading.Thread):
+class LibraryCallThread(threading.Thread):
     """One library call in a thread of its own; ``result`` is None until it has returned."""
 
     def __init__(self, function: Callable[..., int], *arguments: int) -> None:
@@ -54,7 +54,7 @@ class Call(threading.Thread):
         self.result: int | None = None
 
     def run(self) -> None:
-        """Makes the call. An exception counts as a refusal."""
+        """Makes the call and stores its result. An exception is logged, and gives the result -1."""
         try:
             self.result = self._function(*self._arguments)
         except Exception as error:  # noqa: BLE001 - whatever the extension module raises
@@ -63,12 +63,15 @@ class Call(threading.Thread):
 
 
 def log(text: str) -> None:
-    """One line for the operator, on stderr."""
+    """Prints one line for the operator on stderr."""
     print(f"kvtierd-pool: {text}", file=sys.stderr, flush=True)
 
 
-def stop_requested(seconds: float) -> bool:
-    """Waits up to ``seconds`` for a stop signal. SIGHUP is swallowed: there is nothing to reload."""
+def wait_for_stop_signal(seconds: float) -> bool:
+    """Waits up to ``seconds`` for a stop signal, and returns whether one came.
+
+    SIGHUP is swallowed: there is nothing to reload.
+    """
     deadline = time.monotonic() + seconds
     while True:
         left = deadline - time.monotonic()
@@ -79,8 +82,8 @@ def stop_requested(seconds: float) -> bool:
             return False
 
 
-def leave_other_owners_of_disks() -> None:
-    """Takes a mount namespace of its own, with the same mounts.
+def unshare_mount_namespace() -> None:
+    """Moves the process into a mount namespace of its own, with the same mounts. A failure is only logged.
 
     UBS IO takes all processes of one namespace for owners of the same disks, and would refuse a second holder.
     """
@@ -90,12 +93,15 @@ def leave_other_owners_of_disks() -> None:
 
 
 def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
-    """Joins the pool. None when it worked, else the exit status."""
+    """Joins the pool and prints the ready line. Returns ``None`` on success, else the exit status.
+
+    The status is 0 after a stop signal, ``EXIT_TRY_LATER`` after the deadline, or ``EXIT_REFUSED``.
+    """
     started = time.monotonic()
-    call = Call(store.init, device)
+    call = LibraryCallThread(store.init, device)
     call.start()
     while call.is_alive():
-        if stop_requested(POLL_SECONDS):
+        if wait_for_stop_signal(POLL_SECONDS):
             call.join(INIT_GRACE_SECONDS)
             if not call.is_alive():
                 # The wait has consumed the signal. Raised again, it stays pending until ``main`` leaves the pool for it.
@@ -116,11 +122,14 @@ def join_pool(store: Any, device: int, deadline_seconds: float) -> int | None:
 
 
 def leave_pool(store: Any, deadline_seconds: float) -> int:
-    """Closes the LocalService: its segment leaves the pool. The exit status."""
+    """Closes the LocalService, whose segment leaves the pool.
+
+    Returns ``EXIT_UNCLEAN`` after the deadline, and else 0, even if the close has failed.
+    """
     try:  # the C function behind close(), which itself keeps the interpreter lock past any deadline
-        call = Call(ctypes.CDLL(inspect.getfile(type(store))).mmc_uninit)
+        call = LibraryCallThread(ctypes.CDLL(inspect.getfile(type(store))).mmc_uninit)
     except (OSError, TypeError, AttributeError):
-        call = Call(store.close)
+        call = LibraryCallThread(store.close)
     call.start()
     call.join(deadline_seconds)
     if call.is_alive():
@@ -130,7 +139,7 @@ def leave_pool(store: Any, deadline_seconds: float) -> int:
 
 
 def main() -> int:
-    """Runs until a stop signal; returns the exit status."""
+    """Joins the pool, stays until a stop signal, leaves, and returns the exit status."""
     parser = argparse.ArgumentParser(description="Hold DRAM for the MemCache pool.")
     parser.add_argument("--device", type=int, required=True, help="the die this pool holder belongs to")
     parser.add_argument("--init-deadline", type=float, default=60.0, metavar="SECONDS")
@@ -141,7 +150,7 @@ def main() -> int:
         log(f"MMC_LOCAL_CONFIG_PATH={path!r} is not a file")
         return EXIT_CONFIG
     if SOLE_OWNER_OF_DISKS.search(Path(path).read_bytes()):
-        leave_other_owners_of_disks()
+        unshare_mount_namespace()
     signal.pthread_sigmask(signal.SIG_BLOCK, CAUGHT_SIGNALS)  # before the library starts its threads
     # Run by path, the script's directory is first in sys.path: its modules must not shadow the interpreter's own.
     sys.path[:] = [entry for entry in sys.path if Path(entry).resolve() != Path(__file__).resolve().parent]
@@ -157,7 +166,7 @@ def main() -> int:
     failed = join_pool(store, arguments.device, arguments.init_deadline)
     if failed is not None:
         return failed
-    while not stop_requested(1.0):  # the daemon takes a holder that never runs for frozen
+    while not wait_for_stop_signal(1.0):  # the daemon takes a holder that never runs for frozen
         pass
     return leave_pool(store, arguments.close_deadline)
 

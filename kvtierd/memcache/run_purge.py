@@ -33,7 +33,7 @@ POLL_SECONDS = 0.05
 
 
 def log(text: str) -> None:
-    """One line for the operator, on stderr."""
+    """Prints one line for the operator on stderr."""
     print(f"kvtierd-purge: {text}", file=sys.stderr, flush=True)
 
 
@@ -51,7 +51,7 @@ def purge(store: Any, device: int) -> int:
 
 
 def main() -> int:
-    """Purges within the deadline; the exit status."""
+    """Purges the pool within the deadline, and returns the exit status."""
     parser = argparse.ArgumentParser(description="Remove every key from the MemCache pool.")
     parser.add_argument("--device", type=int, default=0)
     parser.add_argument("--deadline", type=float, default=20.0, metavar="SECONDS")
@@ -75,14 +75,15 @@ def main() -> int:
     outcome: list[int] = []
     store = DistributedObjectStore()
 
-    def work() -> None:
+    def purge_in_thread() -> None:
+        """Purges the pool and appends the exit status to ``outcome``. An exception is logged and counts as a refusal."""
         try:
             outcome.append(purge(store, arguments.device))
         except Exception as error:  # noqa: BLE001 - whatever the extension module raises
             log(str(error))
             outcome.append(EXIT_REFUSED)
 
-    threading.Thread(target=work, daemon=True).start()
+    threading.Thread(target=purge_in_thread, daemon=True).start()
     while not outcome:
         if signal.sigtimedwait(STOP_SIGNALS, POLL_SECONDS) is not None:
             log("told to stop before it was done")

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 
 MAX_LINE_CHARS: Final = 600
 
@@ -31,7 +31,7 @@ class FirstMemcacheError(NamedTuple):
     remedy: str = ""
 
     def describe(self) -> str:
-        """Returns all that is known, in one line."""
+        """Returns one line that quotes the error, with its cause and remedy if they are known."""
         quotation = f"MemCache's first error: {self.line}"
         return f"{self.cause} ({quotation}); {self.remedy}" if self.cause else quotation
 
@@ -126,15 +126,18 @@ def find_start_error(lines: Iterable[str]) -> FirstMemcacheError | None:
     The cause may come from a later line, because MemCache also logs errors that it survives, such as a refused connection.
     """
     first = None
-    for error in filter(None, map(read_start_error, lines)):
+    for error in filter(None, map(parse_start_error, lines)):
         first = first or error
         if error.cause:
             return error._replace(line=first.line)
     return first
 
 
-def read_start_error(line: str) -> FirstMemcacheError | None:
-    """Returns the error of MemCache in one line of output, if there is one."""
+def parse_start_error(line: str) -> FirstMemcacheError | None:
+    """Returns MemCache's error in one line of output, with cause and remedy if known; ``None`` for other lines.
+
+    A failed import of MemCache counts too. The text is sanitized, and cut to about ``MAX_LINE_CHARS``.
+    """
     if "ERROR" not in line and "_hybrid" not in line:  # every line of an engine comes here
         return None
     match = _NATIVE_ERROR.search(line) or _IMPORT_ERROR.search(line)
@@ -144,7 +147,7 @@ def read_start_error(line: str) -> FirstMemcacheError | None:
     if len(text) > MAX_LINE_CHARS:
         # After a whole word: half a secret could not be masked.
         text = text[:MAX_LINE_CHARS].rpartition(" ")[0] + " ..."
-    text = readable(text)
+    text = sanitize(text)
     for known in _KNOWN_ERRORS:
         if re.search(known.pattern, text):
             return FirstMemcacheError(text, known.code, known.cause, known.remedy)

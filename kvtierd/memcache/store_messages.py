@@ -57,6 +57,7 @@ class StoreMessage(NamedTuple):
         return operation
 
     def encode(self) -> bytes:
+        """Returns the message as a whole frame."""
         lists = _encode_list(self.keys) + _encode_list(self.values)
         size = _START.size + len(lists)
         start = _START.pack(size, self.rank, self.request_id, self.kind)
@@ -64,7 +65,7 @@ class StoreMessage(NamedTuple):
 
 
 def decode(frame: bytes) -> StoreMessage:
-    """The message of a whole frame; only its sequence number if the body has another layout."""
+    """Returns the message in a whole frame, with only its sequence number if the body has another layout."""
     _, _, _, sequence, _ = HEADER.unpack_from(frame)
     unknown = StoreMessage(sequence=sequence)
     try:
@@ -79,7 +80,7 @@ def decode(frame: bytes) -> StoreMessage:
 
 
 def added_ranks(message: StoreMessage) -> set[int]:
-    """The ranks that an ADD introduces, except those that have not described themselves yet."""
+    """Returns the ranks that an ADD introduces with a description; empty for other or damaged messages."""
     if message.operation != ADD:
         return set()
     value = message.values[0]
@@ -97,25 +98,30 @@ def added_ranks(message: StoreMessage) -> set[int]:
     return ranks if offset == len(value) else set()
 
 
-def removal(recipient: int, ranks: Collection[int], request_id: bytes) -> bytes:
-    """Tells a client to unmap the memory of these ranks."""
+def encode_removal(recipient: int, ranks: Collection[int], request_id: bytes) -> bytes:
+    """Returns the frame that tells a client to unmap the memory of these ranks."""
     value = _COUNT.pack(len(ranks)) + b"".join(_RANK.pack(rank, 0) for rank in sorted(ranks))
     return StoreMessage(CONTROL, (REMOVE,), (value,), recipient, request_id=request_id).encode()
 
 
-def link_report(rank: int, description: bytes, peers: Collection[int], state: int, sequence: int) -> bytes:
-    """Tells the store the state of a rank's links. It ignores peers that are not connected."""
+def encode_link_report(
+    rank: int, description: bytes, peers: Collection[int], state: int, sequence: int
+) -> bytes:
+    """Returns the frame that tells the store the state of a rank's links.
+
+    The store ignores peers that are not connected.
+    """
     links = _COUNT.pack(len(peers)) + b"".join(_LINK.pack(peer, state) for peer in sorted(peers))
     return StoreMessage(CONTROL, (REPORT,), (description, links), rank, sequence).encode()
 
 
-def empty_provider(rank: int) -> bytes:
-    """The description of a provider without memory."""
+def encode_empty_provider(rank: int) -> bytes:
+    """Returns the encoded description of a provider without memory."""
     return _RANK.pack(rank, 0) + _COUNT.pack(0) + PROVIDER_ROLE
 
 
 def _read_list(data: bytes, offset: int) -> tuple[tuple[bytes, ...], int]:
-    """The list at the offset, and the offset behind it. The caller checks that this is within the data."""
+    """Returns the list at the offset, and the offset behind it, which the caller must check against the data's end."""
     items = []
     (count,) = _COUNT.unpack_from(data, offset)
     offset += _COUNT.size

@@ -12,14 +12,14 @@ from typing import Any, Literal
 
 from kvtierd.mmc_conf.keys import TLS_FILES
 from kvtierd.mmc_conf.keyspec import V1_1, V1_3, FileKind, KeySpec, ValueType
-from kvtierd.mmc_conf.lookup import find_key
+from kvtierd.mmc_conf.lookup import find_key_spec
 from kvtierd.mmc_conf.versions import MmcVersion
 
 JsonType = Literal["string", "integer", "boolean", "number", "object"]
 
 
 @dataclass(frozen=True, slots=True)
-class Attribute:
+class ConfigAttribute:
     """One JSON key. ``spec`` is the conf key it stands for, None for a key that only SGLang or pybind knows."""
 
     name: str
@@ -27,9 +27,9 @@ class Attribute:
     spec: KeySpec | None = None
     since: MmcVersion = V1_1
 
-    def known_in(self, version: MmcVersion) -> bool:
-        """Whether the class of this release has the attribute."""
-        return self.since <= version and (self.spec is None or self.spec.known_in(version))
+    def is_known_in(self, version: MmcVersion) -> bool:
+        """Returns whether this release's ``MetaConfig`` or ``LocalConfig`` has the attribute."""
+        return self.since <= version and (self.spec is None or self.spec.is_known_in(version))
 
 
 _TLS = ("enable", *TLS_FILES)
@@ -42,7 +42,7 @@ _HCOM_TLS = {
     for name in _TLS
     if name != "package.path"
 }
-_META = {
+_META_CONF_KEY_BY_ATTRIBUTE = {
     "meta_service_url": "ock.mmc.meta_service_url",
     "config_store_url": "ock.mmc.meta_service.config_store_url",
     "metrics_url": "ock.mmc.meta_service.metrics_url",
@@ -76,7 +76,7 @@ _META = {
     **_BLOCK_TLS,
     **_STORE_TLS,
 }
-_LOCAL = {
+_LOCAL_CONF_KEY_BY_ATTRIBUTE = {
     "meta_service_url": "ock.mmc.meta_service_url",
     "config_store_url": "ock.mmc.local_service.config_store_url",
     "log_level": "ock.mmc.log_level",
@@ -121,27 +121,31 @@ _SGLANG_STORAGE: Mapping[str, tuple[JsonType, ...]] = {
 """Keys of ``--hicache-storage-backend-extra-config`` that are SGLang's own, not LocalConfig's."""
 
 
-def _attribute(kind: FileKind, name: str, key: str) -> Attribute:
-    spec = find_key(kind, key)
+def _attribute_for_conf_key(kind: FileKind, name: str, key: str) -> ConfigAttribute:
+    """Returns the attribute ``name`` with the conf key's spec and type. Raises ``LookupError`` for an unknown key."""
+    spec = find_key_spec(kind, key)
     if spec is None:
         raise LookupError(f"{name} stands for {key}, which is not in the key table")
     json_type: dict[ValueType, JsonType] = {ValueType.BOOL: "boolean", ValueType.INT: "integer"}
-    return Attribute(name, (json_type.get(spec.type, "string"),), spec)
+    return ConfigAttribute(name, (json_type.get(spec.type, "string"),), spec)
 
 
-META_ATTRIBUTES: Mapping[str, Attribute] = {
+META_ATTRIBUTES: Mapping[str, ConfigAttribute] = {
     # 0 is lru, 1 is sharded_lru; the conf file has it as text.
-    "lru_type": Attribute("lru_type", ("integer",), since=V1_3),
-    **{name: _attribute("meta", name, key) for name, key in _META.items()},
+    "lru_type": ConfigAttribute("lru_type", ("integer",), since=V1_3),
+    **{name: _attribute_for_conf_key("meta", name, key) for name, key in _META_CONF_KEY_BY_ATTRIBUTE.items()},
 }
-STORAGE_ATTRIBUTES: Mapping[str, Attribute] = {
-    **{name: _attribute("local", name, key) for name, key in _LOCAL.items()},
-    **{name: Attribute(name, types) for name, types in _SGLANG_STORAGE.items()},
+STORAGE_ATTRIBUTES: Mapping[str, ConfigAttribute] = {
+    **{
+        name: _attribute_for_conf_key("local", name, key)
+        for name, key in _LOCAL_CONF_KEY_BY_ATTRIBUTE.items()
+    },
+    **{name: ConfigAttribute(name, types) for name, types in _SGLANG_STORAGE.items()},
 }
 
 
 def class_defaults(kind: FileKind, version: MmcVersion) -> Mapping[str, str]:
-    """The defaults of ``LocalConfig`` that a conf file does not have, by conf key."""
+    """Returns the defaults of ``LocalConfig`` that a conf file does not have, by conf key; empty for "meta"."""
     if kind == "meta":
         return {}
     return {
@@ -153,7 +157,7 @@ def class_defaults(kind: FileKind, version: MmcVersion) -> Mapping[str, str]:
 
 
 def json_type_of(value: Any) -> str:
-    """The JSON name of a decoded value's type; a boolean is no integer here."""
+    """Returns the JSON name of a decoded value's type; a boolean is no integer here."""
     match value:
         case bool():
             return "boolean"
@@ -171,8 +175,8 @@ def json_type_of(value: Any) -> str:
             return "null"
 
 
-def fits(value: Any, types: tuple[JsonType, ...]) -> bool:
-    """Whether a decoded value has one of the types. An integer is a number too, and 0 and 1 are booleans."""
+def has_json_type(value: Any, types: tuple[JsonType, ...]) -> bool:
+    """Returns whether a decoded value has one of the types. An integer is a number too, and 0 and 1 are booleans."""
     json_type = json_type_of(value)
     if json_type == "integer" and "boolean" in types:
         return value in {0, 1}

@@ -7,22 +7,22 @@ problems out; it never raises on any input and takes bounded time.
 
 from __future__ import annotations
 
-from kvtierd.mmc_conf.keyspec import KIND_NAMES, OTHER_KIND, V1_2, FileKind, KeySpec
-from kvtierd.mmc_conf.lookup import find_key, has_known_prefix, nearest_key
+from kvtierd.mmc_conf.keyspec import FILE_NAME_BY_KIND, OTHER_KIND, V1_2, FileKind, KeySpec
+from kvtierd.mmc_conf.lookup import find_key_spec, has_known_prefix, nearest_key
 from kvtierd.mmc_conf.parse import (
     MAX_PROBLEMS,
     ConfEntry,
+    describe_odd_character,
+    escape_for_message,
     is_foreign_comment,
-    odd_character,
     parse_conf,
-    printable,
 )
-from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, in_order
+from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, sort_problems
 from kvtierd.mmc_conf.rules import (
     LOCAL_STORE_URL,
     META_STORE_URL,
     ConfView,
-    all_defaults,
+    all_defaults_warning,
     check_local_rules,
     check_meta_rules,
 )
@@ -38,25 +38,27 @@ def check_meta(
     allow_exposed: bool = False,
     assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """What is wrong with an mmc-meta.conf, by line.
+    """Returns the errors and warnings of an mmc-meta.conf, sorted by line.
 
     Args:
         data: The file's bytes.
         version: The MemCache that will read it.
         path_info: Looks a path up (symbolic links, missing files); None: paths are judged by their text alone.
         allow_exposed: An HTTP service or port that other hosts can reach is only a warning.
-        assume_version: The known version whose keys to use when ``version`` is unknown.
+        assume_version: The known version whose conf keys to use when ``version`` is unknown.
 
     Raises:
         ConfError: ``conf.version``, when the version is unknown and nothing is assumed.
     """
-    view, problems = _read(data, "meta", resolve_version(version, assume=assume_version), path_info)
+    view, problems = _parse_and_check_lines(
+        data, "meta", resolve_version(version, assume=assume_version), path_info
+    )
     if view is not None:
         if not view.entries and all(problem.severity == "warning" for problem in problems):
-            problems.append(all_defaults(view))
+            problems.append(all_defaults_warning(view))
         check_meta_rules(view, allow_exposed=allow_exposed)
         problems += view.problems
-    return in_order(problems)
+    return sort_problems(problems)
 
 
 def check_local(
@@ -67,21 +69,29 @@ def check_local(
     a3: bool = False,
     assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """What is wrong with an mmc-local.conf, by line. ``a3``: the host is an A3, where all sizes align to 1 GB.
+    """Returns the errors and warnings of an mmc-local.conf, sorted by line.
+
+    ``a3`` says that the host is an A3, where all sizes align to 1 GB.
 
     The other arguments and the error are those of ``check_meta``.
     """
-    view, problems = _read(data, "local", resolve_version(version, assume=assume_version), path_info)
+    view, problems = _parse_and_check_lines(
+        data, "local", resolve_version(version, assume=assume_version), path_info
+    )
     if view is not None:
         check_local_rules(view, a3=a3)
         problems += view.problems
-    return in_order(problems)
+    return sort_problems(problems)
 
 
-def _read(
+def _parse_and_check_lines(
     data: bytes, kind: FileKind, version: MmcVersion, path_info: PathLookup | None
 ) -> tuple[ConfView | None, list[ConfProblem]]:
-    """The file's valid entries as a view, and the problems of its lines. No view: nothing could be read."""
+    """Returns a view of the entries that this release knows, and the problems of the single lines.
+
+    The view is ``None`` if the file cannot be parsed at all. Of a repeated conf key, the first entry counts. Entries
+    after ``MAX_PROBLEMS`` problems are left out.
+    """
     parsed = parse_conf(data, drops_foreign_keys=version >= V1_2)
     problems = list(parsed.problems)
     if not parsed.readable:
@@ -89,11 +99,11 @@ def _read(
     first_entries: dict[str, ConfEntry] = {}
     for entry in parsed.entries:
         if len(problems) >= MAX_PROBLEMS:
-            problems.append(_too_many(entry))
+            problems.append(_limit_reached_problem(entry))
             break
         spec = _check_key(entry, kind, version, problems)
         if entry.key in first_entries:
-            problems.append(_duplicate(first_entries[entry.key], entry))
+            problems.append(_duplicate_key_problem(first_entries[entry.key], entry))
             continue
         first_entries[entry.key] = entry
         if spec is not None:
@@ -101,12 +111,12 @@ def _read(
     supported_entries = {
         key: entry
         for key, entry in first_entries.items()
-        if (spec := find_key(kind, key)) and spec.known_in(version)
+        if (spec := find_key_spec(kind, key)) and spec.is_known_in(version)
     }
     return ConfView(kind, version, supported_entries, path_info=path_info), problems
 
 
-def _too_many(entry: ConfEntry) -> ConfProblem:
+def _limit_reached_problem(entry: ConfEntry) -> ConfProblem:
     return ConfProblem(
         entry.line,
         None,
@@ -116,7 +126,7 @@ def _too_many(entry: ConfEntry) -> ConfProblem:
     )
 
 
-def _duplicate(first: ConfEntry, second: ConfEntry) -> ConfProblem:
+def _duplicate_key_problem(first: ConfEntry, second: ConfEntry) -> ConfProblem:
     return ConfProblem(
         second.line,
         second.shown,
@@ -130,42 +140,49 @@ def _duplicate(first: ConfEntry, second: ConfEntry) -> ConfProblem:
 def _check_key(
     entry: ConfEntry, kind: FileKind, version: MmcVersion, problems: list[ConfProblem]
 ) -> KeySpec | None:
-    """The key's specification when this release knows it in this file; else a problem is added."""
-    spec = find_key(kind, entry.key)
-    if spec is not None and spec.known_in(version):
+    """Returns the conf key's spec if this release knows it in this file; else adds a problem and returns ``None``."""
+    spec = find_key_spec(kind, entry.key)
+    if spec is not None and spec.is_known_in(version):
         return spec
-    problems.append(_unknown_key(entry, spec, kind, version))
+    problems.append(_unknown_key_problem(entry, spec, kind, version))
     return None
 
 
-def _unknown_key(entry: ConfEntry, spec: KeySpec | None, kind: FileKind, version: MmcVersion) -> ConfProblem:
-    def problem(code: str, message: str, hint: str) -> ConfProblem:
+def _unknown_key_problem(
+    entry: ConfEntry, spec: KeySpec | None, kind: FileKind, version: MmcVersion
+) -> ConfProblem:
+    """Returns the error that says why a conf key is unknown: too new, removed, in the wrong file or misspelt.
+
+    A comment that does not begin with ``#`` is only a warning from MemCache 1.2 on.
+    """
+
+    def make_problem(code: str, message: str, hint: str) -> ConfProblem:
         return ConfProblem(entry.line, entry.shown, code, message, hint, column=entry.column)
 
-    file_name = KIND_NAMES[kind]
+    file_name = FILE_NAME_BY_KIND[kind]
     if spec is not None and spec.since > version:
-        return problem(
+        return make_problem(
             "key-too-new",
             f"{spec.name} exists since MemCache {spec.since}; {version} refuses the file because of it",
             f"remove the line, or use MemCache {spec.since} or later",
         )
     if spec is not None:
-        return problem(
+        return make_problem(
             "key-removed",
-            f"{spec.name} exists in MemCache {_span(spec)} only; {version} refuses the file because of it",
+            f"{spec.name} exists in MemCache {_format_version_range(spec)} only; {version} refuses the file because of it",
             "remove the line",
         )
-    if find_key(OTHER_KIND[kind], entry.key) is not None:
-        return _wrong_file(entry, kind)
+    if find_key_spec(OTHER_KIND[kind], entry.key) is not None:
+        return _wrong_file_problem(entry, kind)
     guess = nearest_key(entry.key, kind, version)
     hint = (
         f"did you mean {guess}?"
         if guess
         else f"remove the line; see the keys of {file_name} for MemCache {version}"
     )
-    odd = odd_character(entry.key)
+    odd = describe_odd_character(entry.key)
     if odd is not None and not is_foreign_comment(entry.key):
-        return problem(
+        return make_problem(
             "lookalike-key", f"the key contains {odd}, so it is not the key that it looks like", hint
         )
     if is_foreign_comment(entry.key):
@@ -185,26 +202,26 @@ def _unknown_key(entry: ConfEntry, spec: KeySpec | None, kind: FileKind, version
         )
     if not has_known_prefix(entry.key):
         effect = "silently drops the line and uses its default" if version >= V1_2 else "refuses the file"
-        return problem(
+        return make_problem(
             "unknown-prefix",
             f"{entry.shown} does not begin with 'ock.mmc.'; MemCache {version} {effect}",
             hint,
         )
     if entry.key.startswith("ubsio."):
-        return problem(
+        return make_problem(
             "unknown-key", f"{entry.shown} is not a key of UBS IO in MemCache {version}; it is dropped", hint
         )
-    return problem(
+    return make_problem(
         "unknown-key", f"MemCache {version} does not know {entry.shown}; it refuses the file", hint
     )
 
 
-def _span(spec: KeySpec) -> str:
+def _format_version_range(spec: KeySpec) -> str:
     return str(spec.since) if spec.until == spec.since else f"{spec.since} to {spec.until}"
 
 
-def _wrong_file(entry: ConfEntry, kind: FileKind) -> ConfProblem:
-    other = KIND_NAMES[OTHER_KIND[kind]]
+def _wrong_file_problem(entry: ConfEntry, kind: FileKind) -> ConfProblem:
+    other = FILE_NAME_BY_KIND[OTHER_KIND[kind]]
     if entry.key == META_STORE_URL:
         effect = "it is dropped here"
         hint = f"write {LOCAL_STORE_URL}"
@@ -218,7 +235,7 @@ def _wrong_file(entry: ConfEntry, kind: FileKind) -> ConfProblem:
         entry.line,
         entry.shown,
         "wrong-file",
-        f"{printable(entry.key)} belongs into {other}, not into {KIND_NAMES[kind]}; {effect}",
+        f"{escape_for_message(entry.key)} belongs into {other}, not into {FILE_NAME_BY_KIND[kind]}; {effect}",
         hint,
         column=entry.column,
     )

@@ -6,7 +6,7 @@ import re
 import unicodedata
 
 from kvtierd.mmc_conf.attributes import META_ATTRIBUTES, STORAGE_ATTRIBUTES
-from kvtierd.mmc_conf.keys import KEYS
+from kvtierd.mmc_conf.keys import CONF_KEYS
 from kvtierd.mmc_conf.ubsio import UBSIO_KEYS
 
 SETTINGS_TABLES = (
@@ -35,8 +35,8 @@ _LINE_KEY = re.compile(r"^(?:export )?[\"']?([\w.]+)[\"']? *[=:]", re.MULTILINE)
 _JSON_KEY = re.compile(
     r"(?:^|[{,]) *[\"'\u201c\u201d\u2018]?([\w.]+)[\"'\u201c\u201d\u2019]? *:", re.MULTILINE
 )
-_META_KEYS = {spec.name for spec in (*KEYS, *UBSIO_KEYS) if "meta" in spec.kinds}
-_LOCAL_KEYS = {spec.name for spec in (*KEYS, *UBSIO_KEYS) if "local" in spec.kinds}
+_META_KEYS = {spec.name for spec in (*CONF_KEYS, *UBSIO_KEYS) if "meta" in spec.kinds}
+_LOCAL_KEYS = {spec.name for spec in (*CONF_KEYS, *UBSIO_KEYS) if "local" in spec.kinds}
 # A file with one of these is meant for MemCache, even if it also has another program's keys.
 _MEMCACHE_JSON_KEYS = frozenset({"meta_service_url", "config_store_url", "dram_size"})
 # The first match wins: vLLM's argument may embed LMCache's keys, and both may embed Mooncake's.
@@ -49,7 +49,10 @@ _FOREIGN_KEYS = {
 
 
 def kind_by_name(name: str) -> str | None:
-    """Guesses the kind from the file's name alone; ``None`` for a .conf whose name does not tell."""
+    """Returns "meta" or "local" for a .conf so named, "sglang-meta" for a .json, and otherwise "settings".
+
+    Returns ``None`` for a .conf whose name does not tell.
+    """
     name = name.lower()
     if name.endswith(".json"):
         return "sglang-meta"
@@ -63,7 +66,9 @@ def kind_by_name(name: str) -> str | None:
 
 
 def detect_kind(data: bytes, name: str) -> str | None:
-    """The kind of file; the name counts only where the content fits several kinds. ``None``: neither tells.
+    """Returns the file's kind by its content, or else by its name, for which "settings" is the default.
+
+    Returns ``None`` only for a .conf of which neither tells.
 
     Kinds: settings, meta, local, sglang-meta, sglang-storage, and of other programs mooncake, lmcache, kv-transfer
     and other.
@@ -73,7 +78,7 @@ def detect_kind(data: bytes, name: str) -> str | None:
     conf_keys = set(_CONF_KEY.findall(text))
     line_keys = set(_LINE_KEY.findall(text))
 
-    # Settings may hold MemCache's keys as extras, and a conf file may have a stray [meta], so the majority decides.
+    # Settings may have MemCache's conf keys as extras, and a conf file may have a stray [meta], so the majority decides.
     table_count = len(_TABLE.findall(text))
     is_mostly_settings = table_count + len(line_keys - conf_keys) > len(conf_keys)
     if table_count and (name.endswith(".toml") or is_mostly_settings):
@@ -102,7 +107,10 @@ def _normalised_text(data: bytes) -> str:
 
 
 def _conf_kind(keys: set[str], name: str) -> str:
-    """Chooses the conf file that knows more of the keys. The name breaks a tie."""
+    """Returns "local" or "meta", whichever file knows more of the conf keys.
+
+    A tie is "meta", unless the file's name says "local".
+    """
     local_count = len(keys & _LOCAL_KEYS)
     meta_count = len(keys & _META_KEYS)
     if local_count == meta_count and kind_by_name(name) == "local":
@@ -111,7 +119,10 @@ def _conf_kind(keys: set[str], name: str) -> str:
 
 
 def _foreign_kind(keys: set[str]) -> str | None:
-    """Names the other program to which the keys belong, if any."""
+    """Returns "kv-transfer", "lmcache" or "mooncake" if one of the names is that program's; else ``None``.
+
+    With a typical JSON key of MemCache among the names, the result is always ``None``.
+    """
     if keys & _MEMCACHE_JSON_KEYS:
         return None
     for kind, pattern in _FOREIGN_KEYS.items():
@@ -121,7 +132,10 @@ def _foreign_kind(keys: set[str]) -> str | None:
 
 
 def _json_kind(keys: set[str]) -> str:
-    """Chooses the file of SGLang that knows more of the keys."""
+    """Returns "sglang-storage" or "sglang-meta", whichever knows more of the JSON keys; the latter for a tie.
+
+    Returns "other" for more than two JSON keys of which none is MemCache's.
+    """
     storage_count = len(keys & STORAGE_ATTRIBUTES.keys())
     meta_count = len(keys & META_ATTRIBUTES.keys())
     has_memcache_key = storage_count > 0 or meta_count > 0 or any("mmc." in key for key in keys)

@@ -12,7 +12,7 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from typing import Any
 
-from kvtierd.mmc_conf.parse import odd_character, printable
+from kvtierd.mmc_conf.parse import describe_odd_character, escape_for_message
 from kvtierd.mmc_conf.problems import ConfProblem
 from kvtierd.mmc_conf.values import QUOTES
 
@@ -23,8 +23,8 @@ _DECODER = json.JSONDecoder()
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
-    """One key of the object. ``line`` and ``column`` count from 1."""
+class JsonMember:
+    """One name and value of a JSON object, with its position. ``line`` and ``column`` count from 1."""
 
     name: str
     value: Any
@@ -41,36 +41,38 @@ class _JsonError(Exception):
         self.hint = hint
 
 
-def read_object(data: bytes) -> tuple[tuple[Member, ...], tuple[ConfProblem, ...]]:
-    """The members of a JSON object in their order, or the one problem that ends reading. Never raises."""
+def parse_json_object(data: bytes) -> tuple[tuple[JsonMember, ...], tuple[ConfProblem, ...]]:
+    """Returns a JSON object's members in order and no problem, or no members and the first problem. Never raises."""
     text, problem = _decode(data)
     if text is None:
         return (), (problem,) if problem else ()
     starts = [0, *(match.end() for match in re.finditer("\n", text))]
 
-    def place(position: int) -> tuple[int, int]:
+    def line_and_column(position: int) -> tuple[int, int]:
         line = bisect_right(starts, position)
         return line, position - starts[line - 1] + 1
 
     try:
-        members = _members(text)
+        members = _parse_members(text)
     except _JsonError as error:
-        line, column = place(error.position)
+        line, column = line_and_column(error.position)
         return (), (ConfProblem(line, None, error.code, error.message, error.hint, column=column),)
-    return tuple(Member(name, value, *place(position)) for name, value, position in members), ()
+    return tuple(JsonMember(name, value, *line_and_column(position)) for name, value, position in members), ()
 
 
 def _decode(data: bytes) -> tuple[str | None, ConfProblem | None]:
-    def problem(code: str, message: str, hint: str, line: int | None = 1) -> ConfProblem:
+    """Returns the UTF-8 text and ``None``, or ``None`` and the problem with the file's size or encoding."""
+
+    def make_problem(code: str, message: str, hint: str, line: int | None = 1) -> ConfProblem:
         return ConfProblem(line, None, code, message, hint)
 
     if len(data) > MAX_JSON_BYTES:
         size = f"the file has {len(data)} bytes"
-        return None, problem(
+        return None, make_problem(
             "file-too-big", size, "a configuration has a few hundred bytes: is this the right file?", None
         )
     if data.startswith(b"\xef\xbb\xbf"):
-        return None, problem(
+        return None, make_problem(
             "bom",
             "the file begins with a byte order mark; SGLang refuses it",
             "save the file as UTF-8 without a byte order mark",
@@ -80,26 +82,27 @@ def _decode(data: bytes) -> tuple[str | None, ConfProblem | None]:
     except UnicodeDecodeError as error:
         line = data[: error.start].count(b"\n") + 1
         message = f"byte 0x{data[error.start]:02x} is not UTF-8; SGLang refuses the file"
-        return None, problem("encoding", message, "save the file as UTF-8", line)
+        return None, make_problem("encoding", message, "save the file as UTF-8", line)
     if "\x00" in text:
         message = "the file contains NUL bytes: it is not UTF-8 text"
-        return None, problem(
+        return None, make_problem(
             "encoding", message, "save the file as UTF-8", text[: text.index("\x00")].count("\n") + 1
         )
     return text, None
 
 
-def _skip(text: str, position: int) -> int:
+def _skip_whitespace(text: str, position: int) -> int:
     match = _SPACE.match(text, position)
     return match.end() if match else position
 
 
-def _members(text: str) -> list[tuple[str, Any, int]]:
+def _parse_members(text: str) -> list[tuple[str, Any, int]]:
+    """Returns the name, value and name's offset of each member. Raises ``_JsonError`` at the first mistake."""
     members: list[tuple[str, Any, int]] = []
-    position = _skip(text, 0)
+    position = _skip_whitespace(text, 0)
     if text[position : position + 1] != "{":
-        raise _unexpected(text, position, "an object: the file must begin with {")
-    position = _skip(text, position + 1)
+        raise _unexpected_text_error(text, position, "an object: the file must begin with {")
+    position = _skip_whitespace(text, position + 1)
     if text[position : position + 1] == "}":
         _expect_end(text, position + 1)
         return members
@@ -113,12 +116,12 @@ def _members(text: str) -> list[tuple[str, Any, int]]:
                     "there is a comma after the last entry",
                     "remove the comma before }",
                 )
-            raise _unexpected(text, position, 'a key in double quotes (")')
-        name, position = _value(text, position)
-        position = _skip(text, position)
+            raise _unexpected_text_error(text, position, 'a key in double quotes (")')
+        name, position = _parse_value(text, position)
+        position = _skip_whitespace(text, position)
         if text[position : position + 1] != ":":
-            raise _unexpected(text, position, "a colon after the key")
-        value, position = _value(text, _skip(text, position + 1))
+            raise _unexpected_text_error(text, position, "a colon after the key")
+        value, position = _parse_value(text, _skip_whitespace(text, position + 1))
         members.append((name, value, key_position))
         if len(members) > _MAX_MEMBERS:
             raise _JsonError(
@@ -127,20 +130,21 @@ def _members(text: str) -> list[tuple[str, Any, int]]:
                 f"the object has more than {_MAX_MEMBERS} entries",
                 "is this the right file?",
             )
-        position = _skip(text, position)
+        position = _skip_whitespace(text, position)
         match text[position : position + 1]:
             case ",":
-                position = _skip(text, position + 1)
+                position = _skip_whitespace(text, position + 1)
             case "}":
                 _expect_end(text, position + 1)
                 return members
             case _:
-                raise _unexpected(text, position, "a comma or }")
+                raise _unexpected_text_error(text, position, "a comma or }")
 
 
-def _value(text: str, position: int) -> tuple[Any, int]:
+def _parse_value(text: str, position: int) -> tuple[Any, int]:
+    """Returns the JSON value at ``position`` and the offset after it, or raises ``_JsonError``."""
     if not text[position : position + 1]:
-        raise _unexpected(text, position, "a value")
+        raise _unexpected_text_error(text, position, "a value")
     try:
         return _DECODER.raw_decode(text, position)
     except json.JSONDecodeError as error:
@@ -148,7 +152,7 @@ def _value(text: str, position: int) -> tuple[Any, int]:
             raise _JsonError(
                 error.pos, "json", f"the text is not JSON: {error.msg}", 'close the string with "'
             ) from None
-        raise _unexpected(text, error.pos, "a value") from None
+        raise _unexpected_text_error(text, error.pos, "a value") from None
     except RecursionError:
         raise _JsonError(position, "json", "the value is nested too deeply", "write a plain value") from None
     except ValueError as error:  # an integer with thousands of digits
@@ -158,12 +162,14 @@ def _value(text: str, position: int) -> tuple[Any, int]:
 
 
 def _expect_end(text: str, position: int) -> None:
-    position = _skip(text, position)
+    """Raises ``_JsonError`` if anything but whitespace follows ``position``."""
+    position = _skip_whitespace(text, position)
     if position != len(text):
-        raise _unexpected(text, position, "the end of the file")
+        raise _unexpected_text_error(text, position, "the end of the file")
 
 
-def _unexpected(text: str, position: int, expected: str) -> _JsonError:
+def _unexpected_text_error(text: str, position: int, expected: str) -> _JsonError:
+    """Returns the error for what stands at ``position``, naming comments, wrong quotes and Python's constants."""
     rest = text[position : position + 2]
     if rest in {"//", "/*"} or rest[:1] == "#":
         mark = rest if rest[:1] == "/" else "#"
@@ -183,11 +189,11 @@ def _unexpected(text: str, position: int, expected: str) -> _JsonError:
     for wrong, right in (("True", "true"), ("False", "false"), ("None", "null")):
         if text.startswith(wrong, position):
             return _JsonError(position, "json", f"{wrong} is Python, not JSON", f"write {right}")
-    if odd := odd_character(rest[:1]):
+    if odd := describe_odd_character(rest[:1]):
         return _JsonError(
             position, "json", f"expected {expected}, found {odd}", "type it again in plain ASCII"
         )
-    shown = f"{printable(text[position : position + 20])!r}" if rest else "the end of the file"
+    shown = f"{escape_for_message(text[position : position + 20])!r}" if rest else "the end of the file"
     return _JsonError(
         position, "json", f"expected {expected}, found {shown}", "the file must be one JSON object"
     )

@@ -1,4 +1,4 @@
-"""The key table: every key of mmc-meta.conf and mmc-local.conf, by MemCache release.
+"""The table of all conf keys of mmc-meta.conf and mmc-local.conf, by MemCache release.
 
 Where the facts come from:
 
@@ -47,17 +47,18 @@ PROTOCOLS_1_0_2 = (*PROTOCOLS_1_0, "host_shm")
 PROTOCOLS_1_2 = (*PROTOCOLS_1_0_2, "device_urma", "device_uboe")
 
 
-def _always(default: str | None) -> tuple[tuple[MmcVersion, str | None], ...]:
+def _fixed_default(default: str | None) -> tuple[tuple[MmcVersion, str | None], ...]:
+    """Returns ``KeySpec.defaults`` for a default that is the same in every release."""
     return ((V1_0, default),)
 
 
-def _flag(
+def _bool_spec(
     name: str, kinds: tuple[FileKind, ...], since: MmcVersion, default: str = "false", note: str = ""
 ) -> KeySpec:
-    return KeySpec(name, kinds, ValueType.BOOL, since, defaults=_always(default), note=note)
+    return KeySpec(name, kinds, ValueType.BOOL, since, defaults=_fixed_default(default), note=note)
 
 
-def _number(
+def _int_spec(
     name: str,
     kinds: tuple[FileKind, ...],
     since: MmcVersion,
@@ -67,37 +68,44 @@ def _number(
     note: str = "",
 ) -> KeySpec:
     text = None if default is None else str(default)
-    return KeySpec(name, kinds, ValueType.INT, since, defaults=_always(text), low=low, high=high, note=note)
+    return KeySpec(
+        name, kinds, ValueType.INT, since, defaults=_fixed_default(text), low=low, high=high, note=note
+    )
 
 
-def _choice(
+def _choice_spec(
     name: str, kinds: tuple[FileKind, ...], since: MmcVersion, choices: tuple[str, ...], default: str
 ) -> KeySpec:
-    return KeySpec(name, kinds, ValueType.ENUM, since, defaults=_always(default), choices=((V1_0, choices),))
+    return KeySpec(
+        name, kinds, ValueType.ENUM, since, defaults=_fixed_default(default), choices=((V1_0, choices),)
+    )
 
 
-def _text(
+def _text_spec(
     name: str, kinds: tuple[FileKind, ...], since: MmcVersion, default: str = "", note: str = ""
 ) -> KeySpec:
-    return KeySpec(name, kinds, ValueType.TEXT, since, defaults=_always(default), note=note)
+    return KeySpec(name, kinds, ValueType.TEXT, since, defaults=_fixed_default(default), note=note)
 
 
-def _tls(
+def _tls_specs(
     prefix: str, kinds: tuple[FileKind, ...], since: MmcVersion, *, package: bool = True
 ) -> tuple[KeySpec, ...]:
-    """The keys of one TLS block. Key, certificate and CA must be real files, no symbolic links."""
+    """Returns the specs of one TLS block: its ``enable`` switch and its paths, ``package.path`` only with ``package``.
+
+    Private key, certificate and CA must be real files, no symbolic links.
+    """
     names = ["ca.path", "ca.crl.path", "cert.path", "key.path", "key.pass.path", "decrypter.path"]
     if package:
         names.append("package.path")
     return (
-        _flag(f"{prefix}.enable", kinds, since),
+        _bool_spec(f"{prefix}.enable", kinds, since),
         *(
             KeySpec(
                 f"{prefix}.{name}",
                 kinds,
                 ValueType.PATH,
                 since,
-                defaults=_always(""),
+                defaults=_fixed_default(""),
                 max_bytes=_TLS_PATH_MAX_BYTES,
             )
             for name in names
@@ -123,12 +131,12 @@ TLS_PREFIXES = (
 )
 """The TLS blocks. A block that is on needs ``ca.path``, ``cert.path`` and ``key.path``."""
 
-_SHARED = (
+_SHARED_KEYS = (
     KeySpec(
         "ock.mmc.meta_service_url",
         _BOTH,
         ValueType.URL,
-        defaults=_always("tcp://127.0.0.1:5000"),
+        defaults=_fixed_default("tcp://127.0.0.1:5000"),
         hot_since={"local": V1_1_3},
         note="must be the same in both files; a live change reaches full clients only, at their next reconnect",
     ),
@@ -136,19 +144,19 @@ _SHARED = (
         "ock.mmc.log_level",
         _BOTH,
         ValueType.ENUM,
-        defaults=_always("info"),
+        defaults=_fixed_default("info"),
         choices=((V1_0, ("debug", "info", "warn", "error")),),
         hot_since={"meta": V1_3},
     ),
-    *_tls("ock.mmc.tls", _BOTH, V1_0),
-    *_tls("ock.mmc.config_store.tls", _BOTH, V1_0),
+    *_tls_specs("ock.mmc.tls", _BOTH, V1_0),
+    *_tls_specs("ock.mmc.config_store.tls", _BOTH, V1_0),
     KeySpec(
         "ock.mmc.ubs_io.enable",
         _BOTH,
         ValueType.BOOL,
         V1_1,
         LAST_1_1,
-        _always("false"),
+        _fixed_default("false"),
         note="the SSD tier of 1.1",
     ),
 )
@@ -158,7 +166,7 @@ _META_KEYS = (
         "ock.mmc.meta_service.config_store_url",
         _META,
         ValueType.URL,
-        defaults=_always("tcp://127.0.0.1:6000"),
+        defaults=_fixed_default("tcp://127.0.0.1:6000"),
         note="the local file calls it ock.mmc.local_service.config_store_url",
     ),
     KeySpec(
@@ -168,7 +176,7 @@ _META_KEYS = (
         defaults=((V1_0, "127.0.0.1:8000"), (V1_0_1, "http://127.0.0.1:8000")),
         note="HTTP without authentication that can also write: keep it on loopback",
     ),
-    _flag(
+    _bool_spec(
         "ock.mmc.meta.ha.enable",
         _META,
         V1_0,
@@ -182,8 +190,8 @@ _META_KEYS = (
         max_bytes=_LOG_PATH_MAX_BYTES,
         note="MemCache appends /logs; a relative path is taken from the directory above Python's bin",
     ),
-    _number("ock.mmc.log_rotation_file_size", _META, V1_0, 1, 500, 20, "MB"),
-    _number("ock.mmc.log_rotation_file_count", _META, V1_0, 1, 50, 50),
+    _int_spec("ock.mmc.log_rotation_file_size", _META, V1_0, 1, 500, 20, "MB"),
+    _int_spec("ock.mmc.log_rotation_file_count", _META, V1_0, 1, 50, 50),
     KeySpec(
         "ock.mmc.evict_threshold_high",
         _META,
@@ -204,41 +212,41 @@ _META_KEYS = (
         hot_since={"meta": V1_3},
         note="per cent of the capacity; must be below evict_threshold_high",
     ),
-    _choice("ock.mmc.log_output_target", _META, V1_2, ("screen", "file", "both"), "file"),
+    _choice_spec("ock.mmc.log_output_target", _META, V1_2, ("screen", "file", "both"), "file"),
     KeySpec(
         "ock.mmc.meta.lease_ttl_ms",
         _META,
         ValueType.INT,
         V1_2,
-        defaults=_always("10000"),
+        defaults=_fixed_default("10000"),
         low=1,
         high=INT32_MAX,
         hot_since={"meta": V1_3},
         note="milliseconds that a blob stays leased to a reader or writer",
     ),
-    _number(
+    _int_spec(
         "ock.mmc.meta_service.metrics_report_interval_seconds", _META, V1_2, 0, 86400, 30, "0 turns it off"
     ),
-    *_tls("ock.mmc.metrics.tls", _META, V1_2),
-    _flag("ock.mmc.kv_events.enable", _META, V1_2),
-    KeySpec("ock.mmc.kv_events.endpoint", _META, ValueType.ENDPOINT, V1_2, defaults=_always("")),
-    _text("ock.mmc.kv_events.model_name", _META, V1_2),
-    _text("ock.mmc.kv_events.tenant_id", _META, V1_2, "default"),
-    _number("ock.mmc.kv_events.block_size", _META, V1_2, -INT32_MAX - 1, INT32_MAX, 0),
-    _number("ock.mmc.kv_events.queue_capacity", _META, V1_2, -INT32_MAX - 1, INT32_MAX, 65536),
-    _flag("ock.mmc.kv_events.hash_as_int", _META, V1_2, "true"),
-    _number("ock.mmc.kv_events.transport", _META, V1_3, 0, 0, 0),
-    _number("ock.mmc.storage.pending_wait.timeout", _META, V1_2, 1, 60000, None),
-    _flag("ock.mmc.storage.prefetch.enabled", _META, V1_2),
-    _number("ock.mmc.storage.async_flush.batch_limit", _META, V1_2_1, 8, 1024, None),
-    _number("ock.mmc.storage.async_flush.interval_ms", _META, V1_2_1, 200, 1000, None),
+    *_tls_specs("ock.mmc.metrics.tls", _META, V1_2),
+    _bool_spec("ock.mmc.kv_events.enable", _META, V1_2),
+    KeySpec("ock.mmc.kv_events.endpoint", _META, ValueType.ENDPOINT, V1_2, defaults=_fixed_default("")),
+    _text_spec("ock.mmc.kv_events.model_name", _META, V1_2),
+    _text_spec("ock.mmc.kv_events.tenant_id", _META, V1_2, "default"),
+    _int_spec("ock.mmc.kv_events.block_size", _META, V1_2, -INT32_MAX - 1, INT32_MAX, 0),
+    _int_spec("ock.mmc.kv_events.queue_capacity", _META, V1_2, -INT32_MAX - 1, INT32_MAX, 65536),
+    _bool_spec("ock.mmc.kv_events.hash_as_int", _META, V1_2, "true"),
+    _int_spec("ock.mmc.kv_events.transport", _META, V1_3, 0, 0, 0),
+    _int_spec("ock.mmc.storage.pending_wait.timeout", _META, V1_2, 1, 60000, None),
+    _bool_spec("ock.mmc.storage.prefetch.enabled", _META, V1_2),
+    _int_spec("ock.mmc.storage.async_flush.batch_limit", _META, V1_2_1, 8, 1024, None),
+    _int_spec("ock.mmc.storage.async_flush.interval_ms", _META, V1_2_1, 200, 1000, None),
     KeySpec(
         "ock.mmc.meta.backup.enable",
         _META,
         ValueType.BOOL,
         V1_1_3,
         V1_2,
-        _always("false"),
+        _fixed_default("false"),
         note="gone in 1.2.1",
     ),
     KeySpec(
@@ -251,15 +259,15 @@ _META_KEYS = (
         high=95,
         note="gone in 1.2.1, though vllm-ascend's sample still sets it; must be above evict_threshold_high",
     ),
-    _number("ock.mmc.evict_check_interval_seconds", _META, V1_3, 0, 86400, 5),
-    _number("ock.mmc.evict_yield_interval", _META, V1_3, 0, 100000, 0),
-    _number("ock.mmc.evict_yield_duration_us", _META, V1_3, 0, 10000, 100),
-    _number("ock.mmc.defrag_evict_threshold", _META, V1_3, 1, 99, 70),
-    _flag("ock.mmc.meta_service.alloc.max_value_mode.enabled", _META, V1_3),
-    _choice("ock.mmc.meta_service.lru_type", _META, V1_3, ("lru", "sharded_lru"), "sharded_lru"),
-    _number("ock.mmc.meta_service.lru_shard_count", _META, V1_3, 1, 1024, 16, "a power of two"),
+    _int_spec("ock.mmc.evict_check_interval_seconds", _META, V1_3, 0, 86400, 5),
+    _int_spec("ock.mmc.evict_yield_interval", _META, V1_3, 0, 100000, 0),
+    _int_spec("ock.mmc.evict_yield_duration_us", _META, V1_3, 0, 10000, 100),
+    _int_spec("ock.mmc.defrag_evict_threshold", _META, V1_3, 1, 99, 70),
+    _bool_spec("ock.mmc.meta_service.alloc.max_value_mode.enabled", _META, V1_3),
+    _choice_spec("ock.mmc.meta_service.lru_type", _META, V1_3, ("lru", "sharded_lru"), "sharded_lru"),
+    _int_spec("ock.mmc.meta_service.lru_shard_count", _META, V1_3, 1, 1024, 16, "a power of two"),
     replace(
-        _choice(
+        _choice_spec(
             "ock.mmc.meta_service.storage.metadata_mode",
             _META,
             V1_3,
@@ -268,11 +276,11 @@ _META_KEYS = (
         ),
         case_sensitive=True,
     ),
-    _flag("ock.mmc.zmq.enable_curve", _META, V1_3),
-    replace(_text("ock.mmc.zmq.private_key", _META, V1_3), max_bytes=40, secret=True),
-    replace(_text("ock.mmc.zmq.public_key", _META, V1_3), max_bytes=40),
-    _flag("ock.mmc.dynamic_config.enable", _META, V1_3, "true"),
-    _number("ock.mmc.dynamic_config.interval", _META, V1_3, 1, 300, 5, "seconds"),
+    _bool_spec("ock.mmc.zmq.enable_curve", _META, V1_3),
+    replace(_text_spec("ock.mmc.zmq.private_key", _META, V1_3), max_bytes=40, secret=True),
+    replace(_text_spec("ock.mmc.zmq.public_key", _META, V1_3), max_bytes=40),
+    _bool_spec("ock.mmc.dynamic_config.enable", _META, V1_3, "true"),
+    _int_spec("ock.mmc.dynamic_config.interval", _META, V1_3, 1, 300, 5, "seconds"),
 )
 
 _LOCAL_KEYS = (
@@ -280,7 +288,7 @@ _LOCAL_KEYS = (
         "ock.mmc.local_service.config_store_url",
         _LOCAL,
         ValueType.URL,
-        defaults=_always("tcp://127.0.0.1:6000"),
+        defaults=_fixed_default("tcp://127.0.0.1:6000"),
         hot_since={"local": V1_1_3},
         note="must be ock.mmc.meta_service.config_store_url of the meta file",
     ),
@@ -305,7 +313,7 @@ _LOCAL_KEYS = (
         "ock.mmc.local_service.hcom_url",
         _LOCAL,
         ValueType.URL,
-        defaults=_always("tcp://127.0.0.1:7000"),
+        defaults=_fixed_default("tcp://127.0.0.1:7000"),
         min_port=1024,
         note="each rank adds its number to the port",
     ),
@@ -317,7 +325,11 @@ _LOCAL_KEYS = (
         note="per rank, not per host",
     ),
     KeySpec(
-        "ock.mmc.local_service.hbm.size", _LOCAL, ValueType.SIZE, defaults=_always("0"), required=(V1_0, V1_0)
+        "ock.mmc.local_service.hbm.size",
+        _LOCAL,
+        ValueType.SIZE,
+        defaults=_fixed_default("0"),
+        required=(V1_0, V1_0),
     ),
     KeySpec(
         "ock.mmc.local_service.max.dram.size",
@@ -333,22 +345,26 @@ _LOCAL_KEYS = (
         V1_1,
         note="the largest hbm.size of all ranks",
     ),
-    *_tls("ock.mmc.local_service.hcom.tls", _LOCAL, V1_0, package=False),
-    _flag("ock.mmc.local_service.storage.enabled", _LOCAL, V1_2, note="the SSD tier, with the ubsio.* keys"),
-    _flag("ock.mmc.local_service.dram.best_effort.enabled", _LOCAL, V1_2),
-    _text("ock.mmc.local_service.backend_id", _LOCAL, V1_2),
-    _text("ock.mmc.local_service.config_store_url_domain", _LOCAL, V1_2, note="MemCache fills it in itself"),
+    *_tls_specs("ock.mmc.local_service.hcom.tls", _LOCAL, V1_0, package=False),
+    _bool_spec(
+        "ock.mmc.local_service.storage.enabled", _LOCAL, V1_2, note="the SSD tier, with the ubsio.* keys"
+    ),
+    _bool_spec("ock.mmc.local_service.dram.best_effort.enabled", _LOCAL, V1_2),
+    _text_spec("ock.mmc.local_service.backend_id", _LOCAL, V1_2),
+    _text_spec(
+        "ock.mmc.local_service.config_store_url_domain", _LOCAL, V1_2, note="MemCache fills it in itself"
+    ),
     replace(
-        _text("ock.mmc.local_service.tag", _LOCAL, V1_3),
+        _text_spec("ock.mmc.local_service.tag", _LOCAL, V1_3),
         form=(r"\w{1,30}", "up to 30 of A-Z, a-z, 0-9 and _"),
     ),
     replace(
-        _text("ock.mmc.local_service.tag_op_info", _LOCAL, V1_3),
+        _text_spec("ock.mmc.local_service.tag_op_info", _LOCAL, V1_3),
         max_bytes=255,
         form=(r"(\w{1,30}:[^:,]+:\w{1,30}(, ?|$))+", "TAG:PROTOCOL:TAG, or several with commas between"),
     ),
-    _number("ock.mmc.client.retry_milliseconds", _LOCAL, V1_0, 0, 600000, 0),
-    _number(
+    _int_spec("ock.mmc.client.retry_milliseconds", _LOCAL, V1_0, 0, 600000, 0),
+    _int_spec(
         "ock.mmc.client.timeout.seconds",
         _LOCAL,
         V1_0,
@@ -357,17 +373,19 @@ _LOCAL_KEYS = (
         60,
         "does not bound calls to a MetaService that hangs",
     ),
-    _number("ock.mmc.client.read_thread_pool.size", _LOCAL, V1_0, 1, 64, 32),
-    _number("ock.mmc.client.write_thread_pool.size", _LOCAL, V1_0, 1, 64, 4),
+    _int_spec("ock.mmc.client.read_thread_pool.size", _LOCAL, V1_0, 1, 64, 32),
+    _int_spec("ock.mmc.client.write_thread_pool.size", _LOCAL, V1_0, 1, 64, 4),
     KeySpec(
         "ock.mmc.client.aggregate.io", _LOCAL, ValueType.BOOL, defaults=((V1_0, "false"), (V1_1, "true"))
     ),
-    _number("ock.mmc.client.aggregate.num", _LOCAL, V1_1, 1, 131072, 122),
-    KeySpec("ock.mmc.client.batch_option.chunk.size", _LOCAL, ValueType.SIZE, V1_2, defaults=_always("8MB")),
-    _number("ock.mmc.client.batch_option.chunk.count", _LOCAL, V1_2, 1, 64, 3),
-    _flag("ock.mmc.dynamic_config.enable", _LOCAL, V1_1_3, "true"),
-    _number("ock.mmc.dynamic_config.interval", _LOCAL, V1_1_3, 1, 300, 5, "seconds"),
+    _int_spec("ock.mmc.client.aggregate.num", _LOCAL, V1_1, 1, 131072, 122),
+    KeySpec(
+        "ock.mmc.client.batch_option.chunk.size", _LOCAL, ValueType.SIZE, V1_2, defaults=_fixed_default("8MB")
+    ),
+    _int_spec("ock.mmc.client.batch_option.chunk.count", _LOCAL, V1_2, 1, 64, 3),
+    _bool_spec("ock.mmc.dynamic_config.enable", _LOCAL, V1_1_3, "true"),
+    _int_spec("ock.mmc.dynamic_config.interval", _LOCAL, V1_1_3, 1, 300, 5, "seconds"),
 )
 
-KEYS: tuple[KeySpec, ...] = (*_SHARED, *_META_KEYS, *_LOCAL_KEYS)
+CONF_KEYS: tuple[KeySpec, ...] = (*_SHARED_KEYS, *_META_KEYS, *_LOCAL_KEYS)
 """Every ``ock.mmc.*`` key of every release. A name can occur twice, once for each file."""

@@ -1,4 +1,4 @@
-"""The type of a key table entry: a key's files, type, range, defaults and the releases that support it."""
+"""The specification of a conf key: its files, type, range, defaults and the releases that support it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Literal, TypeVar
 from kvtierd.mmc_conf.versions import MmcVersion
 
 FileKind = Literal["meta", "local"]
-KIND_NAMES: Mapping[FileKind, str] = {"meta": "mmc-meta.conf", "local": "mmc-local.conf"}
+FILE_NAME_BY_KIND: Mapping[FileKind, str] = {"meta": "mmc-meta.conf", "local": "mmc-local.conf"}
 OTHER_KIND: Mapping[FileKind, FileKind] = {"meta": "local", "local": "meta"}
 
 PREFIX = "ock.mmc."
@@ -50,7 +50,7 @@ class KeySpec:
 
     Attributes:
         name: The key as it is written.
-        kinds: The files that may hold it.
+        kinds: The files that may contain it.
         type: How its value is read.
         since: The first release that knows it.
         until: The last one, or None.
@@ -85,31 +85,31 @@ class KeySpec:
     min_port: int = 1025
     note: str = ""
 
-    def known_in(self, version: MmcVersion) -> bool:
-        """Whether this release knows the key."""
+    def is_known_in(self, version: MmcVersion) -> bool:
         return self.since <= version and (self.until is None or version <= self.until)
 
     def default_in(self, version: MmcVersion) -> str | None:
-        return _at(self.defaults, version, None)
+        return _value_for_version(self.defaults, version, None)
 
     def choices_in(self, version: MmcVersion) -> tuple[str, ...]:
-        return _at(self.choices, version, ())
+        return _value_for_version(self.choices, version, ())
 
-    def required_in(self, version: MmcVersion) -> bool:
-        """Whether this release refuses a file without the key."""
+    def is_required_in(self, version: MmcVersion) -> bool:
+        """Returns whether this release refuses a file without the conf key."""
         if self.required is None:
             return False
         first, last = self.required
         return first <= version and (last is None or version <= last)
 
-    def hot_in(self, kind: FileKind, version: MmcVersion) -> bool:
-        """Whether this release reloads the key from this file without a restart."""
+    def is_hot_reloaded_in(self, kind: FileKind, version: MmcVersion) -> bool:
+        """Returns whether this release reloads the conf key from this file without a restart."""
         first = (self.hot_since or {}).get(kind)
         return first is not None and first <= version
 
 
-def _at(steps: tuple[tuple[MmcVersion, _T], ...], version: MmcVersion, otherwise: _T) -> _T:
-    latest = otherwise
+def _value_for_version(steps: tuple[tuple[MmcVersion, _T], ...], version: MmcVersion, default: _T) -> _T:
+    """Returns the value of the last (release, value) pair that is not newer than ``version``, else ``default``."""
+    latest = default
     for since, value in steps:
         if since <= version:
             latest = value

@@ -46,9 +46,11 @@ class ParsedConf:
 
 
 def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
-    """Entries and text problems of a conf file. Never raises; takes time linear in the file's size.
+    """Returns a conf file's entries and its syntax and encoding problems. Never raises; takes linear time.
 
-    ``drops_foreign_keys``: the release ignores keys with an unknown prefix, as 1.2 and later do.
+    Unknown and repeated keys are kept, and so is a comment after a value. Parsing stops at ``MAX_PROBLEMS``.
+    ``drops_foreign_keys`` says that the release ignores keys with an unknown prefix, as 1.2 and later do; that only
+    decides how a byte order mark is reported.
     """
     whole = _whole_file_problem(data)
     if whole is not None:
@@ -57,7 +59,9 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
     entries: list[ConfEntry] = []
     if data.startswith(_UTF8_BOM):
         data = data.removeprefix(_UTF8_BOM)
-        problems.append(_bom(data.partition(b"\n")[0].strip(), drops_foreign_keys=drops_foreign_keys))
+        problems.append(
+            _byte_order_mark_problem(data.partition(b"\n")[0].strip(), drops_foreign_keys=drops_foreign_keys)
+        )
     crlf_lines = data.count(b"\r\n")
     if crlf_lines:
         first = data[: data.index(b"\r\n")].count(b"\n") + 1
@@ -71,7 +75,7 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
                 "warning",
             )
         )
-    for number, raw in _lines(data):
+    for number, raw in _numbered_lines(data):
         entry = _parse_line(number, raw, problems)
         if entry is not None:
             entries.append(entry)
@@ -80,7 +84,8 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
     return ParsedConf(tuple(entries), tuple(problems))
 
 
-def _bom(first_line: bytes, *, drops_foreign_keys: bool) -> ConfProblem:
+def _byte_order_mark_problem(first_line: bytes, *, drops_foreign_keys: bool) -> ConfProblem:
+    """Returns an error if the byte order mark spoils a first line that MemCache reads; else a warning."""
     hint = "save the file as UTF-8 without a byte order mark"
     if b"=" not in first_line or (first_line.startswith(b"#") and drops_foreign_keys):
         message = (
@@ -94,6 +99,7 @@ def _bom(first_line: bytes, *, drops_foreign_keys: bool) -> ConfProblem:
 
 
 def _whole_file_problem(data: bytes) -> ConfProblem | None:
+    """Returns the problem of a file that is too big, or is UTF-16 or UTF-32; else ``None``."""
     if len(data) > MAX_FILE_BYTES:
         return ConfProblem(
             None,
@@ -115,7 +121,7 @@ def _whole_file_problem(data: bytes) -> ConfProblem | None:
     return None
 
 
-def _lines(data: bytes) -> Iterator[tuple[int, bytes]]:
+def _numbered_lines(data: bytes) -> Iterator[tuple[int, bytes]]:
     number = start = 0
     while start <= len(data):
         number += 1
@@ -127,6 +133,7 @@ def _lines(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEntry | None:
+    """Returns the line's entry; ``None`` for a blank line, a comment, or a bad line, which adds to ``problems``."""
     line = raw.strip(_BLANKS)
     if not line or (line.startswith(b"#") and b"\rock." not in line):  # a lone CR does not end a comment
         return None
@@ -141,12 +148,12 @@ def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEnt
             )
         )
         return None
-    text = _decode(number, line, problems)
+    text = _decode_line(number, line, problems)
     if text is None:
         return None
     left, equals, right = text.partition("=")
     if not equals:
-        problems.append(_no_equals(number, text))
+        problems.append(_missing_equals_problem(number, text))
         return None
     key = left.strip(" \t\r")
     value = right.strip(" \t\r")
@@ -161,11 +168,11 @@ def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEnt
             )
         )
         return None
-    return ConfEntry(key, value, number, shown=printable(key))
+    return ConfEntry(key, value, number, shown=escape_for_message(key))
 
 
-def _decode(number: int, line: bytes, problems: list[ConfProblem]) -> str | None:
-    """The line as text, or None if it cannot be decoded."""
+def _decode_line(number: int, line: bytes, problems: list[ConfProblem]) -> str | None:
+    """Returns the line as text; adds a problem and returns ``None`` for a NUL, a lone CR or invalid UTF-8."""
     if b"\x00" in line:
         problems.append(
             ConfProblem(
@@ -204,16 +211,18 @@ def _decode(number: int, line: bytes, problems: list[ConfProblem]) -> str | None
 
 
 def is_foreign_comment(text: str) -> bool:
-    """Whether it looks like a comment or an empty line to a person, though not to MemCache."""
+    """Returns whether the text looks like a comment or an empty line to a person, though not to MemCache."""
     text = text.replace("\u200b", "").replace("\ufeff", "").strip()
     return not text or text.startswith((";", "//", "#", "\uff03", "```"))
 
 
-def _no_equals(number: int, text: str) -> ConfProblem:
-    """A line that MemCache drops. It is harmless when it is only a comment in another language's style."""
+def _missing_equals_problem(number: int, text: str) -> ConfProblem:
+    """Returns the error for a line that MemCache drops; only a warning for a foreign comment or section header."""
     if is_foreign_comment(text) or (text.startswith("[") and text.endswith("]")):
         what = (
-            "a section header" if text.startswith("[") else f"a line that begins with '{printable(text[0])}'"
+            "a section header"
+            if text.startswith("[")
+            else f"a line that begins with '{escape_for_message(text[0])}'"
         )
         return ConfProblem(
             number,
@@ -225,7 +234,7 @@ def _no_equals(number: int, text: str) -> ConfProblem:
         )
     lookalike_note = " (only a full-width one, U+FF1D)" if "\uff1d" in text else ""
     # A line with a private key is a secret and is not quoted.
-    shown = "the line" if "private_key" in text else repr(printable(text))
+    shown = "the line" if "private_key" in text else repr(escape_for_message(text))
     return ConfProblem(
         number,
         None,
@@ -235,14 +244,14 @@ def _no_equals(number: int, text: str) -> ConfProblem:
     )
 
 
-def printable(text: str, limit: int = 120) -> str:
-    """Text for a message: control and invisible characters escaped, cut off when long."""
+def escape_for_message(text: str, limit: int = 120) -> str:
+    """Returns the text with control and invisible characters escaped, and cut off with "..." after ``limit``."""
     shown = "".join(c if c.isprintable() and c != "\xa0" else f"\\u{ord(c):04x}" for c in text[:limit])
     return shown + "..." if len(text) > limit else shown
 
 
-def odd_character(text: str) -> str | None:
-    """A description of the first character outside printable ASCII, or None."""
+def describe_odd_character(text: str) -> str | None:
+    """Returns the code point and name of the first character outside printable ASCII, or ``None``."""
     for character in text:
         if not " " <= character <= "~":
             name = unicodedata.name(character, "a control character")

@@ -35,7 +35,7 @@ class ConfProblem:
     replacement: str | None = None
 
     def as_dict(self) -> dict[str, Any]:
-        """The documented JSON: line, column, key, code, message, hint, severity."""
+        """Returns the documented JSON fields: line, column, key, code, message, hint and severity."""
         names = ("line", "column", "key", "code", "message", "hint", "severity")
         return {name: getattr(self, name) for name in names}
 
@@ -52,14 +52,17 @@ PathLookup = Callable[[str], PathInfo]
 """How the pure checker asks about the file system; the caller decides what it may see."""
 
 
-def in_order(problems: Iterable[ConfProblem]) -> tuple[ConfProblem, ...]:
-    """Problems by line, those without a line last; each only once."""
+def sort_problems(problems: Iterable[ConfProblem]) -> tuple[ConfProblem, ...]:
+    """Returns the problems by line and column, without duplicates; those without a line come last."""
     unique = dict.fromkeys(problems)
     return tuple(sorted(unique, key=lambda p: (p.line is None, p.line or 0, p.column or 0)))
 
 
 def check_conf_path(path: str, path_info: PathLookup) -> tuple[ConfProblem, ...]:
-    """MemCache refuses a configuration file that is a symbolic link (Kubernetes ``..data``, ``/etc/alternatives``)."""
+    """Returns an error if the path is a symbolic link, which MemCache refuses for a conf file; else empty.
+
+    Kubernetes' ``..data`` and ``/etc/alternatives`` make such links.
+    """
     info = path_info(path)
     if info.symlink_target is None:
         return ()

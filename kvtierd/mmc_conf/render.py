@@ -10,19 +10,19 @@ from collections.abc import Iterable, Mapping
 
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.check import check_local, check_meta
-from kvtierd.mmc_conf.keyspec import KIND_NAMES, FileKind
-from kvtierd.mmc_conf.lookup import find_key
+from kvtierd.mmc_conf.keyspec import FILE_NAME_BY_KIND, FileKind
+from kvtierd.mmc_conf.lookup import find_key_spec
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
-from kvtierd.mmc_conf.parse import printable
+from kvtierd.mmc_conf.parse import escape_for_message
 from kvtierd.mmc_conf.problems import ConfProblem
 from kvtierd.mmc_conf.rules import (
-    DRAM,
-    HBM,
+    CEILING_OF,
+    DRAM_SIZE,
+    EVICT_THRESHOLD_HIGH,
+    EVICT_THRESHOLD_LOW,
+    HBM_SIZE,
     HCOM_URL,
-    HIGH,
     LOCAL_STORE_URL,
-    LOW,
-    MAX_OF,
     META_STORE_URL,
     META_URL,
     METRICS_URL,
@@ -37,7 +37,7 @@ LOG_LEVEL = "ock.mmc.log_level"
 WORLD_SIZE = "ock.mmc.local_service.world_size"
 _HTTP = "http://"
 # These are warnings in an operator's file, but errors in a generated one.
-_ALSO_REFUSED = frozenset(
+_FATAL_WARNING_CODES = frozenset(
     {"size-unaligned", "url-form", "url-old-form", "url-trailing", "odd-character", "path-form"}
 )
 
@@ -49,14 +49,14 @@ def render_meta(
     allow_exposed: bool = False,
     assume_version: str | None = None,
 ) -> str:
-    """The text of an mmc-meta.conf for this release of MemCache.
+    """Returns the validated text of an mmc-meta.conf for this release of MemCache.
 
     Args:
         conf: What to set.
         version: The MemCache that will read the file.
         allow_exposed: Allow an HTTP service on all interfaces or a public address. It has no authentication and can
             write, so that is refused otherwise.
-        assume_version: The known version whose keys to use when ``version`` is unknown.
+        assume_version: The known version whose conf keys to use when ``version`` is unknown.
 
     Raises:
         ConfError: ``conf.<code>`` with the checker's code: the version is unknown, a value is wrong, or a key of
@@ -74,27 +74,29 @@ def render_meta(
         METRICS_URL: metrics_url,
         LOG_LEVEL: conf.log_level,
         LOG_PATH: conf.log_path,
-        HIGH: str(conf.evict_threshold_high),
-        LOW: str(conf.evict_threshold_low),
+        EVICT_THRESHOLD_HIGH: str(conf.evict_threshold_high),
+        EVICT_THRESHOLD_LOW: str(conf.evict_threshold_low),
         LEASE_TTL: None if conf.lease_ttl_ms is None else str(conf.lease_ttl_ms),
     }
-    text = _render("meta", release, settings, conf.extra)
-    _refuse("meta", check_meta(text.encode(), release, allow_exposed=allow_exposed))
+    text = _format_conf("meta", release, settings, conf.extra)
+    _raise_first_error("meta", check_meta(text.encode(), release, allow_exposed=allow_exposed))
     return text
 
 
 def render_local(
     conf: LocalConf, version: str | MmcVersion, *, a3: bool = False, assume_version: str | None = None
 ) -> str:
-    """The text of an mmc-local.conf for this release of MemCache. ``a3``: the host is an A3 (all sizes align to 1 GB).
+    """Returns the validated text of an mmc-local.conf for this release of MemCache.
+
+    ``a3`` says that the host is an A3, where all sizes align to 1 GB.
 
     Raises:
         ConfError: as for ``render_meta``; also for a size that is not aligned, since MemCache would take more.
     """
     release = resolve_version(version, assume=assume_version)
     limit_bytes = conf.dram_size_bytes if conf.max_dram_size_bytes is None else conf.max_dram_size_bytes
-    hbm = find_key("local", HBM)
-    hbm_is_wanted = conf.hbm_size_bytes != 0 or (hbm is not None and hbm.required_in(release))
+    hbm = find_key_spec("local", HBM_SIZE)
+    hbm_is_wanted = conf.hbm_size_bytes != 0 or (hbm is not None and hbm.is_required_in(release))
     settings = {
         META_URL: conf.meta_service_url,
         LOCAL_STORE_URL: conf.config_store_url,
@@ -102,47 +104,54 @@ def render_local(
         LOG_LEVEL: conf.log_level,
         WORLD_SIZE: str(conf.world_size),
         PROTOCOL: conf.protocol,
-        DRAM: _size(DRAM, conf.dram_size_bytes),
-        MAX_OF[DRAM]: _size(MAX_OF[DRAM], limit_bytes),
-        HBM: _size(HBM, conf.hbm_size_bytes) if hbm_is_wanted else None,
+        DRAM_SIZE: _format_size(DRAM_SIZE, conf.dram_size_bytes),
+        CEILING_OF[DRAM_SIZE]: _format_size(CEILING_OF[DRAM_SIZE], limit_bytes),
+        HBM_SIZE: _format_size(HBM_SIZE, conf.hbm_size_bytes) if hbm_is_wanted else None,
     }
-    text = _render("local", release, settings, conf.extra)
-    _refuse("local", check_local(text.encode(), release, a3=a3))
+    text = _format_conf("local", release, settings, conf.extra)
+    _raise_first_error("local", check_local(text.encode(), release, a3=a3))
     return text
 
 
-def _render(
+def _format_conf(
     kind: FileKind, version: MmcVersion, settings: Mapping[str, str | None], extra: Mapping[str, str]
 ) -> str:
+    """Returns a conf file's text: a heading, the set values that this release knows, and then ``extra``.
+
+    Raises ``ConfError`` if ``extra`` repeats a conf key of ``settings``.
+    """
     overlap = sorted(settings.keys() & extra.keys())
     if overlap:
         raise ConfError(
-            f"{overlap[0]} is set by kvtierd and cannot be set again as an extra key of {KIND_NAMES[kind]}",
+            f"{overlap[0]} is set by kvtierd and cannot be set again as an extra key of {FILE_NAME_BY_KIND[kind]}",
             hint="use kvtierd's own setting for it",
             code="conf.extra-conflict",
         )
     lines = [
-        f"# {KIND_NAMES[kind]} for MemCache {version}, written by kvtierd. Changes made here are overwritten."
+        f"# {FILE_NAME_BY_KIND[kind]} for MemCache {version}, written by kvtierd. Changes made here are overwritten."
     ]
     for name, value in settings.items():
-        spec = find_key(kind, name)
-        if value is not None and spec is not None and spec.known_in(version):
-            lines.append(_line(name, value))
+        spec = find_key_spec(kind, name)
+        if value is not None and spec is not None and spec.is_known_in(version):
+            lines.append(_format_entry(name, value))
     if extra:
-        lines += ["# From the settings, as they are.", *(_line(name, extra[name]) for name in sorted(extra))]
+        lines += [
+            "# From the settings, as they are.",
+            *(_format_entry(name, extra[name]) for name in sorted(extra)),
+        ]
     return "\n".join(lines) + "\n"
 
 
-def _line(name: str, value: str) -> str:
-    """One entry. A value must not be able to end its line, begin a comment or lose blanks."""
+def _format_entry(name: str, value: str) -> str:
+    """Returns ``name = value``. Raises ``ConfError`` if either would end the line, begin a comment or lose blanks."""
     for what, text in (("key", name), ("value", value)):
         would_be_misread = not text.isprintable() or text != text.strip() or "#" in text
         is_invalid_key = what == "key" and ("=" in text or not text)
         if would_be_misread or is_invalid_key:
-            shown = printable(name)
-            spec = find_key("meta", name) or find_key("local", name)
+            shown = escape_for_message(name)
+            spec = find_key_spec("meta", name) or find_key_spec("local", name)
             is_secret = spec is not None and spec.secret
-            about = repr(printable(value)) if what == "value" and not is_secret else f"the {what}"
+            about = repr(escape_for_message(value)) if what == "value" and not is_secret else f"the {what}"
             raise ConfError(
                 f"{shown}: {about} cannot be written to MemCache's files",
                 why="'#', line ends, control characters and blanks at the ends cannot be escaped there",
@@ -152,7 +161,8 @@ def _line(name: str, value: str) -> str:
     return f"{name} = {value}" if value else f"{name} ="
 
 
-def _size(name: str, size_bytes: int) -> str:
+def _format_size(name: str, size_bytes: int) -> str:
+    """Returns a size in MemCache's notation. Raises ``ConfError``, with the conf key's name, if it is negative."""
     if size_bytes < 0:
         raise ConfError(
             f"{name} cannot be negative ({size_bytes})", hint="give 0 or more bytes", code="conf.bad-size"
@@ -160,12 +170,13 @@ def _size(name: str, size_bytes: int) -> str:
     return format_mmc_size(size_bytes)
 
 
-def _refuse(kind: FileKind, problems: Iterable[ConfProblem]) -> None:
+def _raise_first_error(kind: FileKind, problems: Iterable[ConfProblem]) -> None:
+    """Raises ``ConfError`` for the first error, or warning that a generated file must not have."""
     for problem in problems:
-        if problem.severity == "error" or problem.code in _ALSO_REFUSED:
+        if problem.severity == "error" or problem.code in _FATAL_WARNING_CODES:
             where = f"{problem.key}: " if problem.key and problem.key not in problem.message else ""
             raise ConfError(
-                f"{KIND_NAMES[kind]}: {where}{problem.message}",
+                f"{FILE_NAME_BY_KIND[kind]}: {where}{problem.message}",
                 hint=problem.hint,
                 code=f"conf.{problem.code}",
             )

@@ -1,4 +1,4 @@
-"""Rules over several keys of one file: ports, thresholds, memory, TLS, exposure.
+"""Rules over several conf keys of one file: ports, thresholds, memory, TLS, exposure.
 
 A rule applies only when the values it needs are readable; unreadable ones have been reported already. Values that
 a file does not set take part with their defaults, since MemCache uses them: a port may collide with a default one.
@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 
 from kvtierd.mmc_conf.keys import TLS_FILES, TLS_PREFIXES
 from kvtierd.mmc_conf.keyspec import V1_1, FileKind, ValueType
-from kvtierd.mmc_conf.lookup import find_key, keys_of
+from kvtierd.mmc_conf.lookup import find_key_spec, supported_key_specs
 from kvtierd.mmc_conf.parse import ConfEntry
 from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, Severity
 from kvtierd.mmc_conf.sizes import align_up, alignment_bytes, format_mmc_size, parse_mmc_size
 from kvtierd.mmc_conf.urls import MAX_PORT, MmcUrl, Reach, UrlError, parse_url
-from kvtierd.mmc_conf.values import parse_bool, read_url
+from kvtierd.mmc_conf.values import parse_bool, parse_url_value
 from kvtierd.mmc_conf.versions import MmcVersion
 
 META_URL = "ock.mmc.meta_service_url"
@@ -25,12 +25,15 @@ METRICS_URL = "ock.mmc.meta_service.metrics_url"
 METRICS_TLS = "ock.mmc.metrics.tls.enable"
 LOCAL_STORE_URL = "ock.mmc.local_service.config_store_url"
 HCOM_URL = "ock.mmc.local_service.hcom_url"
-HIGH = "ock.mmc.evict_threshold_high"
-LOW = "ock.mmc.evict_threshold_low"
+EVICT_THRESHOLD_HIGH = "ock.mmc.evict_threshold_high"
+EVICT_THRESHOLD_LOW = "ock.mmc.evict_threshold_low"
 PROTOCOL = "ock.mmc.local_service.protocol"
-DRAM = "ock.mmc.local_service.dram.size"
-HBM = "ock.mmc.local_service.hbm.size"
-MAX_OF = {DRAM: "ock.mmc.local_service.max.dram.size", HBM: "ock.mmc.local_service.max.hbm.size"}
+DRAM_SIZE = "ock.mmc.local_service.dram.size"
+HBM_SIZE = "ock.mmc.local_service.hbm.size"
+CEILING_OF = {
+    DRAM_SIZE: "ock.mmc.local_service.max.dram.size",
+    HBM_SIZE: "ock.mmc.local_service.max.hbm.size",
+}
 NO_CLIENT_ONLY_RANKS_UNTIL = V1_1
 """Up to this release a rank must bring memory: dram.size and hbm.size must not both be 0."""
 
@@ -52,45 +55,45 @@ class ConfView:
     path_info: PathLookup | None = None
     problems: list[ConfProblem] = field(default_factory=list)
 
-    def text(self, name: str) -> str | None:
-        """The value as written, else the default of this release; None when the release has no such key."""
+    def get_text(self, name: str) -> str | None:
+        """Returns a conf key's value as written, else its default; ``None`` if this release has no default for it."""
         entry = self.entries.get(name)
         if entry is not None:
             return entry.value
         if name in self.defaults:
             return self.defaults[name]
-        spec = find_key(self.kind, name)
-        return spec.default_in(self.version) if spec is not None and spec.known_in(self.version) else None
+        spec = find_key_spec(self.kind, name)
+        return spec.default_in(self.version) if spec is not None and spec.is_known_in(self.version) else None
 
-    def number(self, name: str) -> int | None:
-        """The value as an integer, None when it is none."""
-        text = self.text(name)
+    def get_int(self, name: str) -> int | None:
+        """Returns the value or default as an integer; ``None`` if it is missing or no integer."""
+        text = self.get_text(name)
         try:
             return int(text) if text is not None and len(text) < 20 else None
         except ValueError:
             return None
 
-    def size(self, name: str) -> int | None:
-        """The value in bytes, None when it is no size or not set."""
-        text = self.text(name)
+    def get_size(self, name: str) -> int | None:
+        """Returns the value or default in bytes; ``None`` if it is missing or no size."""
+        text = self.get_text(name)
         try:
             return parse_mmc_size(text) if text is not None else None
         except ValueError:
             return None
 
-    def flag(self, name: str) -> bool:
-        """Whether a boolean is on."""
-        text = self.text(name)
+    def is_enabled(self, name: str) -> bool:
+        """Returns whether a boolean conf key is true, as written or by default."""
+        text = self.get_text(name)
         return text is not None and parse_bool(text) is True
 
-    def url(self, name: str) -> MmcUrl | None:
-        """The value as an address, None when it is none. A bare metrics_url counts, as MemCache takes it."""
-        text = self.text(name)
-        spec = find_key(self.kind, name)
+    def get_url(self, name: str) -> MmcUrl | None:
+        """Returns the value or default as an address, or ``None``. A bare metrics_url counts, as MemCache takes it."""
+        text = self.get_text(name)
+        spec = find_key_spec(self.kind, name)
         if text is None or spec is None:
             return None
         try:
-            return read_url(spec, text, self.kind, self.version)
+            return parse_url_value(spec, text, self.kind, self.version)
         except UrlError:
             if spec.type is not ValueType.METRICS_URL:
                 return None
@@ -99,20 +102,25 @@ class ConfView:
         except UrlError:
             return None
 
-    def report(self, name: str, code: str, message: str, hint: str, severity: Severity = "error") -> None:
-        """Adds a problem at the line of the key, or without a line when the file does not set it."""
+    def add_problem(
+        self, name: str, code: str, message: str, hint: str, severity: Severity = "error"
+    ) -> None:
+        """Adds a problem at the conf key's line, or without a line if the file does not set that conf key."""
         entry = self.entries.get(name)
         line, column, shown = (entry.line, entry.column, entry.shown) if entry else (None, None, name)
         self.problems.append(ConfProblem(line, shown, code, message, hint, severity, column))
 
-    def last_set(self, *names: str) -> str:
-        """The key to blame: the one of these that stands last in the file, else the first."""
+    def conf_key_to_blame(self, *names: str) -> str:
+        """Returns the name that stands last in the file; the first name if the file sets none of them."""
         present = [name for name in names if name in self.entries]
         return max(present, key=lambda n: self.entries[n].line or 0) if present else names[0]
 
 
 def check_meta_rules(view: ConfView, *, allow_exposed: bool) -> None:
-    """All rules of the meta file; problems are added to the view."""
+    """Applies all rules of mmc-meta.conf, and adds what they find to ``view.problems``.
+
+    With ``allow_exposed``, an exposed address is still reported, as a warning.
+    """
     _check_required(view)
     _check_thresholds(view)
     _check_meta_ports(view)
@@ -122,27 +130,27 @@ def check_meta_rules(view: ConfView, *, allow_exposed: bool) -> None:
     _check_meta_details(view)
 
 
-def all_defaults(view: ConfView) -> ConfProblem:
-    """The warning for a meta file that sets nothing."""
-    addresses = ", ".join(str(view.text(name)) for name in (META_URL, META_STORE_URL, METRICS_URL))
+def all_defaults_warning(view: ConfView) -> ConfProblem:
+    """Returns the warning for a meta file that sets nothing."""
+    addresses = ", ".join(str(view.get_text(name)) for name in (META_URL, META_STORE_URL, METRICS_URL))
     message = f"the file sets nothing, so all values are defaults: the MetaService listens on {addresses}"
     return ConfProblem(None, None, "all-defaults", message, "check that it is the right file", "warning")
 
 
 def check_local_rules(view: ConfView, *, a3: bool) -> None:
-    """All rules of the local file; problems are added to the view."""
+    """Applies all rules of mmc-local.conf, and adds what they find to ``view.problems``."""
     _check_required(view)
     _check_memory(view, a3=a3)
     _check_tls(view)
-    store = view.url(LOCAL_STORE_URL)
-    meta = view.url(META_URL)
+    store = view.get_url(LOCAL_STORE_URL)
+    meta = view.get_url(META_URL)
     if store and meta and store.port == meta.port:
         _report_same_port(view, META_URL, LOCAL_STORE_URL, meta.port)
     if (
-        view.flag("ock.mmc.local_service.storage.enabled")
-        and not (view.text("ubsio.disk.path") or "").strip()
+        view.is_enabled("ock.mmc.local_service.storage.enabled")
+        and not (view.get_text("ubsio.disk.path") or "").strip()
     ):
-        view.report(
+        view.add_problem(
             "ock.mmc.local_service.storage.enabled",
             "ssd-without-disk",
             "the SSD tier is on but ubsio.disk.path is not set; UBS IO then uses memory only",
@@ -152,13 +160,14 @@ def check_local_rules(view: ConfView, *, a3: bool) -> None:
 
 
 def _check_required(view: ConfView) -> None:
-    for spec in keys_of(view.kind, view.version):
+    """Adds an error to the view for each required conf key that is not set."""
+    for spec in supported_key_specs(view.kind, view.version):
         if (
-            spec.required_in(view.version)
+            spec.is_required_in(view.version)
             and spec.name not in view.entries
             and spec.name not in view.defaults
         ):
-            view.report(
+            view.add_problem(
                 spec.name,
                 "missing-key",
                 f"{spec.name} is not set; MemCache {view.version} refuses a file without it",
@@ -167,26 +176,32 @@ def _check_required(view: ConfView) -> None:
 
 
 def _check_thresholds(view: ConfView) -> None:
-    high = view.number(HIGH)
-    low = view.number(LOW)
+    """Adds an error to the view if the low eviction threshold is not below the high one."""
+    high = view.get_int(EVICT_THRESHOLD_HIGH)
+    low = view.get_int(EVICT_THRESHOLD_LOW)
     # A value out of range has been reported already.
     if high is None or low is None or low < high or not (1 <= high <= 99 and 1 <= low <= 98):
         return
-    default = next((name for name in (HIGH, LOW) if name not in view.entries), None)
+    default = next(
+        (name for name in (EVICT_THRESHOLD_HIGH, EVICT_THRESHOLD_LOW) if name not in view.entries), None
+    )
     default_note = f" ({default.removeprefix('ock.mmc.')} is the default)" if default else ""
-    view.report(
-        view.last_set(HIGH, LOW),
+    view.add_problem(
+        view.conf_key_to_blame(EVICT_THRESHOLD_HIGH, EVICT_THRESHOLD_LOW),
         "thresholds",
         f"evict_threshold_low {low} is not below evict_threshold_high {high}{default_note}; the MetaService does not start",
-        f"set {LOW} below {high}" if high > 1 else f"set {HIGH} to 2 or more and {LOW} below it",
+        f"set {EVICT_THRESHOLD_LOW} below {high}"
+        if high > 1
+        else f"set {EVICT_THRESHOLD_HIGH} to 2 or more and {EVICT_THRESHOLD_LOW} below it",
     )
 
 
 def _check_meta_ports(view: ConfView) -> None:
+    """Adds an error to the view for each of the MetaService's three addresses that repeats another's port."""
     names = (META_URL, META_STORE_URL, METRICS_URL)
     used: dict[int, str] = {}
     for name in names:
-        url = view.url(name)
+        url = view.get_url(name)
         if url is None:
             continue
         if url.port in used:
@@ -195,13 +210,17 @@ def _check_meta_ports(view: ConfView) -> None:
 
 
 def _report_same_port(view: ConfView, first: str, second: str, port: int) -> None:
-    blamed = view.last_set(first, second)
+    """Adds an error at whichever of the two conf keys stands later in the file.
+
+    The hint proposes a nearby port that none of the MetaService's addresses has; the host is not asked.
+    """
+    blamed = view.conf_key_to_blame(first, second)
     other = first if blamed == second else second
     other_entry = view.entries.get(other)
     where = f"line {other_entry.line}" if other_entry and other_entry.line else "the default"
-    used = {url.port for name in (META_URL, META_STORE_URL, METRICS_URL) if (url := view.url(name))}
+    used = {url.port for name in (META_URL, META_STORE_URL, METRICS_URL) if (url := view.get_url(name))}
     free = next(p for p in (port + 1, port + 2, port - 1, port - 2) if p <= MAX_PORT and p not in used)
-    view.report(
+    view.add_problem(
         blamed,
         "same-port",
         f"port {port} is also used by {other} ({where}); the MetaService does not start",
@@ -210,14 +229,18 @@ def _report_same_port(view: ConfView, first: str, second: str, port: int) -> Non
 
 
 def _check_exposure(view: ConfView, *, allow_exposed: bool) -> None:
+    """Adds a problem for each address that is public or on all interfaces, and for HTTP beyond loopback.
+
+    The former is an error unless ``allow_exposed``. HTTP on a private address or a host name is a warning.
+    """
     severity: Severity = "warning" if allow_exposed else "error"
     for name in (META_URL, META_STORE_URL, METRICS_URL):
-        url = view.url(name)
+        url = view.get_url(name)
         if url is None or url.reach == Reach.LOOPBACK:
             continue
         where = {Reach.ANY: "on every interface", Reach.PUBLIC: "on a public address"}.get(url.reach)
         if name == METRICS_URL:
-            view.report(
+            view.add_problem(
                 name,
                 "exposed",
                 f"the HTTP service listens {where or 'beyond loopback'} ({url}). {WHY_LOOPBACK}",
@@ -225,7 +248,7 @@ def _check_exposure(view: ConfView, *, allow_exposed: bool) -> None:
                 severity if where else "warning",
             )
         elif where:
-            view.report(
+            view.add_problem(
                 name,
                 "exposed",
                 f"the service listens {where} ({url}); without TLS everyone who reaches it can join the pool",
@@ -235,17 +258,17 @@ def _check_exposure(view: ConfView, *, allow_exposed: bool) -> None:
 
 
 def _check_tls(view: ConfView) -> None:
-    """Checks the enabled TLS blocks; like MemCache, ignores the disabled ones."""
+    """Adds errors for the missing or unusable files of enabled TLS blocks. Like MemCache, ignores disabled ones."""
     for prefix in TLS_PREFIXES:
-        if not view.flag(f"{prefix}.enable"):
+        if not view.is_enabled(f"{prefix}.enable"):
             continue
         missing = [
             n
             for n in (f"{prefix}.{part}" for part in ("ca.path", "cert.path", "key.path"))
-            if not view.text(n)
+            if not view.get_text(n)
         ]
         if missing:
-            view.report(
+            view.add_problem(
                 f"{prefix}.enable",
                 "tls-incomplete",
                 f"TLS is on but {', '.join(missing)} is not set; MemCache refuses to start",
@@ -256,10 +279,16 @@ def _check_tls(view: ConfView) -> None:
 
 
 def _check_https(view: ConfView) -> None:
-    url = view.url(METRICS_URL)
-    # text() is None for a release without this key, to which the rule does not apply.
-    if url is not None and url.scheme == "https" and view.text(METRICS_TLS) and not view.flag(METRICS_TLS):
-        view.report(
+    """Adds an error to the view if ``metrics_url`` has https while TLS for metrics is off."""
+    url = view.get_url(METRICS_URL)
+    # The text is None for a release without this conf key, to which the rule does not apply.
+    if (
+        url is not None
+        and url.scheme == "https"
+        and view.get_text(METRICS_TLS)
+        and not view.is_enabled(METRICS_TLS)
+    ):
+        view.add_problem(
             METRICS_URL,
             "https-without-tls",
             f"the MetaService exits at the start: https needs an mmc-meta.conf with {METRICS_TLS} and certificates",
@@ -268,22 +297,26 @@ def _check_https(view: ConfView) -> None:
 
 
 def _check_tls_file(view: ConfView, name: str) -> None:
-    path = view.text(name)
+    """Adds an error to the view if the conf key's path is relative, a symbolic link or missing.
+
+    An empty value is fine. Without ``path_info``, only a relative path is found.
+    """
+    path = view.get_text(name)
     if path and not path.startswith("/"):
         message = "TLS is on, so MemCache starts only in a working directory where it finds this path"
-        view.report(name, "relative-path", message, "write an absolute path")
+        view.add_problem(name, "relative-path", message, "write an absolute path")
     if view.path_info is None or not path or not path.startswith("/"):
         return
     info = view.path_info(path)
     if info.symlink_target is not None:
-        view.report(
+        view.add_problem(
             name,
             "symlink",
             f"{path!r} is a symbolic link to {info.symlink_target!r}; MemCache refuses it",
             "write the path that the link leads to, or copy the file (certbot and Kubernetes use links)",
         )
     elif not info.exists:
-        view.report(
+        view.add_problem(
             name,
             "missing-file",
             f"{path!r} does not exist; MemCache refuses to start",
@@ -292,33 +325,37 @@ def _check_tls_file(view: ConfView, name: str) -> None:
 
 
 def _check_meta_details(view: ConfView) -> None:
-    shards = view.number("ock.mmc.meta_service.lru_shard_count")
+    """Adds errors to the view for a bad shard count or rewarm watermark.
+
+    KV events without an address, and MemCache's own election, each add a warning.
+    """
+    shards = view.get_int("ock.mmc.meta_service.lru_shard_count")
     if shards is not None and 1 <= shards <= 1024 and shards & (shards - 1):
-        view.report(
+        view.add_problem(
             "ock.mmc.meta_service.lru_shard_count",
             "not-a-power-of-two",
             f"{shards} is not a power of two; the MetaService does not start",
             f"write {1 << (shards.bit_length() - 1)} or {1 << shards.bit_length()}",
         )
-    if view.flag("ock.mmc.kv_events.enable") and not view.text("ock.mmc.kv_events.endpoint"):
-        view.report(
+    if view.is_enabled("ock.mmc.kv_events.enable") and not view.get_text("ock.mmc.kv_events.endpoint"):
+        view.add_problem(
             "ock.mmc.kv_events.enable",
             "events-without-endpoint",
             "KV events are on but have no endpoint; none are published",
             "set ock.mmc.kv_events.endpoint, or turn them off",
             "warning",
         )
-    watermark = view.number("ock.mmc.rewarm.dram_watermark")
-    high = view.number(HIGH)
+    watermark = view.get_int("ock.mmc.rewarm.dram_watermark")
+    high = view.get_int(EVICT_THRESHOLD_HIGH)
     if watermark is not None and high is not None and 5 <= watermark <= high:
-        view.report(
+        view.add_problem(
             "ock.mmc.rewarm.dram_watermark",
             "thresholds",
             f"dram_watermark {watermark} is not above evict_threshold_high {high}; the MetaService does not start",
             "raise it, or lower evict_threshold_high",
         )
-    if view.flag("ock.mmc.meta.ha.enable"):
-        view.report(
+    if view.is_enabled("ock.mmc.meta.ha.enable"):
+        view.add_problem(
             "ock.mmc.meta.ha.enable",
             "foreign-election",
             "this turns on MemCache's election for Kubernetes; kvtierd elects the master itself",
@@ -328,20 +365,24 @@ def _check_meta_details(view: ConfView) -> None:
 
 
 def _check_memory(view: ConfView, *, a3: bool) -> None:
-    protocol = (view.text(PROTOCOL) or "").lower()
-    dram = view.size(DRAM)
-    hbm = view.size(HBM)
+    """Adds errors to the view for sizes that are above their ceiling, unusably 0, or HBM with ``host_shm``.
+
+    An unaligned size adds a warning, or on A3 an error.
+    """
+    protocol = (view.get_text(PROTOCOL) or "").lower()
+    dram = view.get_size(DRAM_SIZE)
+    hbm = view.get_size(HBM_SIZE)
     step_bytes = alignment_bytes(protocol, a3=a3)
     if protocol:
-        for name in (DRAM, HBM, *MAX_OF.values()):
+        for name in (DRAM_SIZE, HBM_SIZE, *CEILING_OF.values()):
             _check_alignment(view, name, protocol, step_bytes, a3=a3)
-    for name, limit_name in MAX_OF.items():
-        size = view.size(name)
-        limit = view.size(limit_name)
+    for name, limit_name in CEILING_OF.items():
+        size = view.get_size(name)
+        limit = view.get_size(limit_name)
         if size is None or limit is None:
             continue
         if align_up(size, step_bytes) > align_up(limit, step_bytes):
-            view.report(
+            view.add_problem(
                 limit_name,
                 "size-above-max",
                 f"{name} is {format_mmc_size(size)}, more than {limit_name} ({format_mmc_size(limit)}); MemCache refuses it",
@@ -349,15 +390,19 @@ def _check_memory(view: ConfView, *, a3: bool) -> None:
             )
     if dram == 0 and hbm == 0:
         _check_client_only(view)
-    for name in (HBM, MAX_OF[HBM]):
-        if protocol == "host_shm" and view.size(name):
-            view.report(
+    for name in (HBM_SIZE, CEILING_OF[HBM_SIZE]):
+        if protocol == "host_shm" and view.get_size(name):
+            view.add_problem(
                 name, "protocol-memory", "host_shm takes no HBM; MemCache refuses it", f"set {name} to 0"
             )
 
 
 def _check_alignment(view: ConfView, name: str, protocol: str, step_bytes: int, *, a3: bool) -> None:
-    size = view.size(name)
+    """Adds a warning, or on A3 an error, if the file sets this size to no multiple of ``step_bytes``.
+
+    ``protocol`` affects only the message.
+    """
+    size = view.get_size(name)
     entry = view.entries.get(name)
     if not size or entry is None or size % step_bytes == 0:
         return
@@ -368,7 +413,7 @@ def _check_alignment(view: ConfView, name: str, protocol: str, step_bytes: int, 
     if a3 and size % alignment_bytes(protocol) == 0:
         what = "on A3 the pool does not start with it"
     reason = "on A3" if a3 else f"for {protocol}"
-    view.report(
+    view.add_problem(
         name,
         "size-unaligned",
         f"{entry.value!r} is not a multiple of {step}, as it must be {reason}; {what}",
@@ -378,18 +423,19 @@ def _check_alignment(view: ConfView, name: str, protocol: str, step_bytes: int, 
 
 
 def _check_client_only(view: ConfView) -> None:
-    limit = view.size(MAX_OF[DRAM])
+    """Adds an error for a rank without memory, if the release refuses such ranks or no ceiling is set."""
+    limit = view.get_size(CEILING_OF[DRAM_SIZE])
     if view.version <= NO_CLIENT_ONLY_RANKS_UNTIL:
-        view.report(
-            DRAM,
+        view.add_problem(
+            DRAM_SIZE,
             "no-memory",
             f"dram.size and hbm.size are both 0; MemCache {view.version} refuses a rank that brings no memory",
             "give the rank memory, or use 1.1.1 or later",
         )
-    elif not limit and not view.size(MAX_OF[HBM]):
-        view.report(
-            DRAM,
+    elif not limit and not view.get_size(CEILING_OF[HBM_SIZE]):
+        view.add_problem(
+            DRAM_SIZE,
             "no-memory",
             "dram.size and hbm.size are both 0 and no max.dram.size is set; the pool does not start with that",
-            f"set {MAX_OF[DRAM]} to the dram.size of the ranks that bring memory",
+            f"set {CEILING_OF[DRAM_SIZE]} to the dram.size of the ranks that bring memory",
         )

@@ -29,7 +29,7 @@ class _Json(BaseModel):
     extra: dict[str, JsonValue] = Field(default_factory=dict)
 
     def values(self) -> dict[str, JsonValue]:
-        """What is set, by attribute name, ``extra`` last."""
+        """Returns the fields that are not ``None`` by name, then ``extra``. Raises ``ConfError`` if the two overlap."""
         fields: dict[str, Any] = self.model_dump(exclude_none=True, exclude={"extra"})
         overlap = sorted(fields.keys() & self.extra.keys())
         if overlap:
@@ -55,7 +55,7 @@ class SglangMetaConf(_Json):
 
     @classmethod
     def from_meta(cls, conf: MetaConf) -> SglangMetaConf:
-        """The same configuration as mmc-meta.conf, without its extra keys, which have other names here."""
+        """Converts a ``MetaConf``, without its extra conf keys, which have other names here."""
         return cls(**conf.model_dump(exclude={"extra"}))
 
 
@@ -83,7 +83,10 @@ class SglangStorageConf(_Json):
 
     @classmethod
     def from_local(cls, conf: LocalConf, *, prefetch_threshold: int | None = None) -> SglangStorageConf:
-        """The same configuration as mmc-local.conf, without its extra keys, which have other names here."""
+        """Converts a ``LocalConf``, without its extra conf keys, which have other names here.
+
+        A missing ``max_dram_size`` becomes the rank's own size, and an HBM size of 0 is left out.
+        """
         limit_bytes = conf.dram_size_bytes if conf.max_dram_size_bytes is None else conf.max_dram_size_bytes
         return cls(
             meta_service_url=conf.meta_service_url,
@@ -102,7 +105,9 @@ class SglangStorageConf(_Json):
 def render_sglang_meta(
     conf: SglangMetaConf, version: str | MmcVersion, *, allow_exposed: bool = False
 ) -> str:
-    """The text of metaservice_config.json; what this release does not know of ``conf`` is left out, but not of ``extra``.
+    """Returns the validated text of metaservice_config.json.
+
+    Fields that this release does not know are left out, but no entry of ``extra`` is.
 
     Raises:
         ConfError: ``conf.<code>`` with the checker's code.
@@ -111,26 +116,29 @@ def render_sglang_meta(
     values = {
         name: value
         for name, value in conf.values().items()
-        if name in conf.extra or META_ATTRIBUTES[name].known_in(release)
+        if name in conf.extra or META_ATTRIBUTES[name].is_known_in(release)
     }
     text = json.dumps(values, indent=4) + "\n"
-    _refuse("metaservice_config.json", check_sglang_meta(text.encode(), release, allow_exposed=allow_exposed))
+    _raise_first_error(
+        "metaservice_config.json", check_sglang_meta(text.encode(), release, allow_exposed=allow_exposed)
+    )
     return text
 
 
 def render_sglang_storage(conf: SglangStorageConf, version: str | MmcVersion, *, a3: bool = False) -> str:
-    """The JSON for ``--hicache-storage-backend-extra-config``, on one line; the caller passes it as one argument.
+    """Returns the validated JSON for ``--hicache-storage-backend-extra-config``, as one line and one argument.
 
     Raises:
         ConfError: ``conf.<code>`` with the checker's code; also for a size that is not aligned.
     """
     release = resolve_version(version)
     text = json.dumps(conf.values())
-    _refuse("SGLang's storage configuration", check_sglang_storage(text.encode(), release, a3=a3))
+    _raise_first_error("SGLang's storage configuration", check_sglang_storage(text.encode(), release, a3=a3))
     return text
 
 
-def _refuse(what: str, problems: tuple[ConfProblem, ...]) -> None:
+def _raise_first_error(what: str, problems: tuple[ConfProblem, ...]) -> None:
+    """Raises ``ConfError`` for the first error or unaligned size among the problems."""
     for problem in problems:
         if problem.severity == "error" or problem.code == "size-unaligned":
             where = f"{problem.key}: " if problem.key and problem.key not in problem.message else ""

@@ -7,17 +7,24 @@ from collections.abc import Mapping
 from kvtierd.mmc_conf.attributes import (
     META_ATTRIBUTES,
     STORAGE_ATTRIBUTES,
-    Attribute,
+    ConfigAttribute,
     class_defaults,
-    fits,
+    has_json_type,
     json_type_of,
 )
-from kvtierd.mmc_conf.jsontext import Member, read_object
+from kvtierd.mmc_conf.jsontext import JsonMember, parse_json_object
 from kvtierd.mmc_conf.keyspec import V1_1, FileKind
-from kvtierd.mmc_conf.lookup import nearest
-from kvtierd.mmc_conf.parse import ConfEntry, printable
-from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, in_order
-from kvtierd.mmc_conf.rules import DRAM, PROTOCOL, ConfView, all_defaults, check_local_rules, check_meta_rules
+from kvtierd.mmc_conf.lookup import find_nearest_name
+from kvtierd.mmc_conf.parse import ConfEntry, escape_for_message
+from kvtierd.mmc_conf.problems import ConfProblem, PathLookup, sort_problems
+from kvtierd.mmc_conf.rules import (
+    DRAM_SIZE,
+    PROTOCOL,
+    ConfView,
+    all_defaults_warning,
+    check_local_rules,
+    check_meta_rules,
+)
 from kvtierd.mmc_conf.values import check_value
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 
@@ -30,18 +37,18 @@ def check_sglang_meta(
     allow_exposed: bool = False,
     assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """What is wrong with SGLang's metaservice_config.json, by line and column. Arguments as for ``check_meta``.
+    """Returns the problems of SGLang's metaservice_config.json, by line and column. Arguments as for ``check_meta``.
 
     Unknown keys are errors: SGLang only warns of them and goes on with the default.
     """
     release = resolve_version(version, assume=assume_version)
-    view, problems = _read(data, "meta", META_ATTRIBUTES, release, path_info)
+    view, problems = _parse_and_check_members(data, "meta", META_ATTRIBUTES, release, path_info)
     if view is not None:
         if not view.entries and all(problem.severity == "warning" for problem in problems):
-            problems.append(all_defaults(view))
+            problems.append(all_defaults_warning(view))
         check_meta_rules(view, allow_exposed=allow_exposed)
-        problems += _renamed(view.problems, META_ATTRIBUTES)
-    return in_order(problems)
+        problems += _translate_to_json_names(view.problems, META_ATTRIBUTES)
+    return sort_problems(problems)
 
 
 def check_sglang_storage(
@@ -52,28 +59,36 @@ def check_sglang_storage(
     a3: bool = False,
     assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
-    """What is wrong with the JSON of ``--hicache-storage-backend-extra-config``. Arguments as for ``check_local``."""
+    """Returns the problems in the JSON of ``--hicache-storage-backend-extra-config``, by line and column.
+
+    The arguments are those of ``check_local``.
+    """
     release = resolve_version(version, assume=assume_version)
-    view, problems = _read(data, "local", STORAGE_ATTRIBUTES, release, path_info)
+    view, problems = _parse_and_check_members(data, "local", STORAGE_ATTRIBUTES, release, path_info)
     if view is not None:
         check_local_rules(view, a3=a3)
-        for name in (PROTOCOL, DRAM):
+        for name in (PROTOCOL, DRAM_SIZE):
             if name not in view.entries:
-                default = view.text(name)
+                default = view.get_text(name)
                 text = f"{name} is not set; MemCache takes {default}, which is hardly what was meant"
-                view.report(name, "default-used", text, "set it explicitly", "warning")
-        problems += _renamed(view.problems, STORAGE_ATTRIBUTES)
-    return in_order(problems)
+                view.add_problem(name, "default-used", text, "set it explicitly", "warning")
+        problems += _translate_to_json_names(view.problems, STORAGE_ATTRIBUTES)
+    return sort_problems(problems)
 
 
-def _read(
+def _parse_and_check_members(
     data: bytes,
     kind: FileKind,
-    attributes: Mapping[str, Attribute],
+    attributes: Mapping[str, ConfigAttribute],
     version: MmcVersion,
     path_info: PathLookup | None,
 ) -> tuple[ConfView | None, list[ConfProblem]]:
-    members, syntax_problems = read_object(data)
+    """Returns a view of the members under their conf keys, and the problems of the single members.
+
+    The view is ``None`` for invalid JSON, or a MemCache before 1.1. Members without a conf key in this release are left
+    out, a value of the wrong type becomes "", and the last of a repeated member wins.
+    """
+    members, syntax_problems = parse_json_object(data)
     problems = list(syntax_problems)
     if problems:
         return None, problems
@@ -83,71 +98,77 @@ def _read(
         )
         return None, [ConfProblem(None, None, "too-old", text, "use MemCache 1.1 or later")]
     entries: dict[str, ConfEntry] = {}
-    earlier_members: dict[str, Member] = {}
+    earlier_members: dict[str, JsonMember] = {}
     for member in members:
         if member.name in earlier_members:
             first = earlier_members[member.name].line
             problems.append(
-                _problem(
+                _error_at_member(
                     member,
                     "duplicate-key",
-                    f"{_shown(member)} is set in line {first} and again in line {member.line}; the last one wins",
+                    f"{_printable_name(member)} is set in line {first} and again in line {member.line}; the last one wins",
                     f"remove line {first} or line {member.line}",
                 )
             )
         earlier_members[member.name] = member
         attribute = attributes.get(member.name)
-        if attribute is None or not attribute.known_in(version):
-            problems.append(_unknown(member, attribute, attributes, version))
+        if attribute is None or not attribute.is_known_in(version):
+            problems.append(_unknown_member_problem(member, attribute, attributes, version))
             continue
         if member.name == "lru_type" and isinstance(member.value, int) and member.value not in {0, 1}:
             text = f"with lru_type {member.value} the MetaService does not start"
-            problems.append(_problem(member, "out-of-range", text, "write 0 for lru or 1 for sharded_lru"))
-        if not fits(member.value, attribute.types):
-            problems.append(_wrong_type(member, attribute))
+            problems.append(
+                _error_at_member(member, "out-of-range", text, "write 0 for lru or 1 for sharded_lru")
+            )
+        if not has_json_type(member.value, attribute.types):
+            problems.append(_wrong_type_problem(member, attribute))
             if attribute.spec is not None:  # set, but to nothing that a rule could use
                 entries[attribute.spec.name] = ConfEntry(
-                    attribute.spec.name, "", member.line, _shown(member), member.column
+                    attribute.spec.name, "", member.line, _printable_name(member), member.column
                 )
             continue
         spec = attribute.spec
         if spec is None:
             continue
         value = str(member.value).lower() if isinstance(member.value, bool) else str(member.value)
-        entry = ConfEntry(spec.name, value, member.line, _shown(member), member.column)
+        entry = ConfEntry(spec.name, value, member.line, _printable_name(member), member.column)
         entries[spec.name] = entry
         problems += check_value(spec, entry, kind, version, path_info)
     return ConfView(kind, version, entries, class_defaults(kind, version), path_info), problems
 
 
-def _shown(member: Member) -> str:
-    return printable(member.name)
+def _printable_name(member: JsonMember) -> str:
+    return escape_for_message(member.name)
 
 
-def _problem(member: Member, code: str, message: str, hint: str) -> ConfProblem:
-    return ConfProblem(member.line, _shown(member), code, message, hint, column=member.column)
+def _error_at_member(member: JsonMember, code: str, message: str, hint: str) -> ConfProblem:
+    return ConfProblem(member.line, _printable_name(member), code, message, hint, column=member.column)
 
 
-def _unknown(
-    member: Member, attribute: Attribute | None, attributes: Mapping[str, Attribute], version: MmcVersion
+def _unknown_member_problem(
+    member: JsonMember,
+    attribute: ConfigAttribute | None,
+    attributes: Mapping[str, ConfigAttribute],
+    version: MmcVersion,
 ) -> ConfProblem:
-    name = _shown(member)
+    """Returns the error for a member that is too new for this release, removed from it, or misspelt."""
+    name = _printable_name(member)
     if attribute is not None:
         since = max(attribute.since, attribute.spec.since) if attribute.spec else attribute.since
         if since > version:
-            return _problem(
+            return _error_at_member(
                 member,
                 "key-too-new",
                 f"{name} exists since MemCache {since}; with {version} SGLang ignores it",
                 f"remove it, or use MemCache {since} or later",
             )
-        return _problem(
+        return _error_at_member(
             member, "key-removed", f"{name} does not exist in MemCache {version} any more", "remove it"
         )
-    supported = [a for a in attributes.values() if a.known_in(version)]
+    supported = [a for a in attributes.values() if a.is_known_in(version)]
     by_key = {a.spec.name: a.name for a in supported if a.spec is not None}
-    guess = by_key.get(member.name) or nearest(member.name, (a.name for a in supported))
-    return _problem(
+    guess = by_key.get(member.name) or find_nearest_name(member.name, (a.name for a in supported))
+    return _error_at_member(
         member,
         "unknown-key",
         f"{name} is not a key here; SGLang ignores it with a warning in its log",
@@ -155,10 +176,10 @@ def _unknown(
     )
 
 
-def _wrong_type(member: Member, attribute: Attribute) -> ConfProblem:
+def _wrong_type_problem(member: JsonMember, attribute: ConfigAttribute) -> ConfProblem:
     json_type = json_type_of(member.value)
     wanted = " or ".join(attribute.types)
-    text = printable(str(member.value), 60)
+    text = escape_for_message(str(member.value), 60)
     match attribute.types[0]:
         case "string" if json_type in {"integer", "number", "boolean"}:
             hint = f'write "{text}" in double quotes'
@@ -167,27 +188,29 @@ def _wrong_type(member: Member, attribute: Attribute) -> ConfProblem:
         case "boolean" if text.lower() in {"true", "false", "1", "0"}:
             hint = f"write {'true' if text.lower() in {'true', '1'} else 'false'} without quotes"
         case _:
-            hint = f"write {_article(wanted)}"
+            hint = f"write {_with_indefinite_article(wanted)}"
     if attribute.spec is not None and attribute.spec.secret:
-        hint = f"write {_article(wanted)}"
-    return _problem(
+        hint = f"write {_with_indefinite_article(wanted)}"
+    return _error_at_member(
         member,
         "wrong-type",
-        f"{_shown(member)} is a JSON {json_type}, but must be {_article(wanted)}",
+        f"{_printable_name(member)} is a JSON {json_type}, but must be {_with_indefinite_article(wanted)}",
         hint,
     )
 
 
-def _article(name: str) -> str:
+def _with_indefinite_article(name: str) -> str:
     return f"{'an' if name[0] in 'aeiou' else 'a'} {name}"
 
 
-def _renamed(problems: list[ConfProblem], attributes: Mapping[str, Attribute]) -> list[ConfProblem]:
-    """Translates the ``ock.mmc.*`` keys in the problems to their JSON names."""
+def _translate_to_json_names(
+    problems: list[ConfProblem], attributes: Mapping[str, ConfigAttribute]
+) -> list[ConfProblem]:
+    """Returns the problems with each ``ock.mmc.*`` conf key replaced by its JSON name."""
     names = {a.spec.name: a.name for a in attributes.values() if a.spec is not None}
     longest_first = sorted(names, key=len, reverse=True)
 
-    def renamed(text: str) -> str:
+    def replace_conf_keys(text: str) -> str:
         for key in longest_first:
             text = text.replace(key, names[key])
         return text
@@ -197,8 +220,8 @@ def _renamed(problems: list[ConfProblem], attributes: Mapping[str, Attribute]) -
             p.line,
             names.get(p.key, p.key) if p.key else None,
             p.code,
-            renamed(p.message),
-            renamed(p.hint),
+            replace_conf_keys(p.message),
+            replace_conf_keys(p.hint),
             p.severity,
             p.column,
         )

@@ -23,7 +23,7 @@ _EXAMPLE = "write for example 128GB, 512MB or a number of bytes"
 
 
 def parse_mmc_size(text: str) -> int:
-    """Bytes from a size as MemCache writes it (a fraction of a byte is dropped).
+    """Returns the bytes of a size in MemCache's notation. A fraction of a byte is dropped.
 
     Raises:
         ValueError: what is wrong and what would be right; the text is fit for an operator.
@@ -48,7 +48,7 @@ def parse_mmc_size(text: str) -> int:
 
 
 def format_mmc_size(size_bytes: int) -> str:
-    """The shortest exact text without a decimal point: "128GB", "1536MB", "1TB", "0".
+    """Returns the shortest exact text without a decimal point: "128GB", "1536MB", "1TB", "0".
 
     ``parse_mmc_size(format_mmc_size(n)) == n`` for every n >= 0.
 
@@ -65,7 +65,7 @@ def format_mmc_size(size_bytes: int) -> str:
 
 
 def alignment_bytes(protocol: str, *, a3: bool = False) -> int:
-    """What a size must be a multiple of: 1 GB for ``device_*`` and for every protocol on A3, 2 MB for ``host_*``.
+    """Returns what a size must be a multiple of: 1 GB for ``device_*`` and on A3, otherwise 2 MB.
 
     MemCache silently rounds up to it, so an unaligned size takes more memory than it says.
     """
@@ -73,5 +73,5 @@ def alignment_bytes(protocol: str, *, a3: bool = False) -> int:
 
 
 def align_up(size_bytes: int, step_bytes: int) -> int:
-    """The smallest multiple of ``step_bytes`` that is not below ``size_bytes``: what MemCache makes of a size."""
+    """Rounds a size up to a multiple of ``step_bytes``, as MemCache does."""
     return -(-size_bytes // step_bytes) * step_bytes

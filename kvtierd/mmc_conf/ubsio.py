@@ -14,30 +14,49 @@ _LOCAL: tuple[FileKind, ...] = ("local",)
 _PREFIX = "ubsio."
 
 
-def _default(value: str | None) -> tuple[tuple[MmcVersion, str | None], ...]:
+def _fixed_default(value: str | None) -> tuple[tuple[MmcVersion, str | None], ...]:
+    """Returns ``KeySpec.defaults`` for a default that is the same in every release from 1.2 on."""
     return ((V1_2, value),)
 
 
-def _int(
+def _int_spec(
     name: str, low: int, high: int, default: int | None, since: MmcVersion = V1_2, note: str = ""
 ) -> KeySpec:
+    """Returns the spec of the integer ``ubsio.NAME`` of mmc-local.conf."""
     text = None if default is None else str(default)
     return KeySpec(
-        _PREFIX + name, _LOCAL, ValueType.INT, since, defaults=_default(text), low=low, high=high, note=note
+        _PREFIX + name,
+        _LOCAL,
+        ValueType.INT,
+        since,
+        defaults=_fixed_default(text),
+        low=low,
+        high=high,
+        note=note,
     )
 
 
-def _flag(name: str, default: str, note: str = "", since: MmcVersion = V1_2) -> KeySpec:
-    return KeySpec(_PREFIX + name, _LOCAL, ValueType.BOOL, since, defaults=_default(default), note=note)
+def _bool_spec(name: str, default: str, note: str = "", since: MmcVersion = V1_2) -> KeySpec:
+    """Returns the spec of the boolean ``ubsio.NAME`` of mmc-local.conf."""
+    return KeySpec(_PREFIX + name, _LOCAL, ValueType.BOOL, since, defaults=_fixed_default(default), note=note)
 
 
-def _choice(name: str, choices: tuple[str, ...], default: str) -> KeySpec:
+def _choice_spec(name: str, choices: tuple[str, ...], default: str) -> KeySpec:
+    """Returns the spec of the choice ``ubsio.NAME`` of mmc-local.conf, known since 1.2."""
     return KeySpec(
-        _PREFIX + name, _LOCAL, ValueType.ENUM, V1_2, defaults=_default(default), choices=((V1_2, choices),)
+        _PREFIX + name,
+        _LOCAL,
+        ValueType.ENUM,
+        V1_2,
+        defaults=_fixed_default(default),
+        choices=((V1_2, choices),),
     )
 
 
-def _any(name: str, since: MmcVersion = V1_2, until: MmcVersion | None = None, note: str = "") -> KeySpec:
+def _text_spec(
+    name: str, since: MmcVersion = V1_2, until: MmcVersion | None = None, note: str = ""
+) -> KeySpec:
+    """Returns the spec of the text ``ubsio.NAME`` of mmc-local.conf, without a default."""
     return KeySpec(_PREFIX + name, _LOCAL, ValueType.TEXT, since, until, note=note)
 
 
@@ -91,33 +110,33 @@ UBSIO_KEYS: tuple[KeySpec, ...] = (
         _LOCAL,
         ValueType.TEXT,
         V1_2,
-        defaults=_default(""),
+        defaults=_fixed_default(""),
         note="block devices separated by colons; nothing else may use them; without one only memory is used",
     ),
-    _int("mem.size_in_gb", 0, 3072, 10, note="GB for each process that has DRAM"),
-    _int("standalone.device_count", 0, 16, 0, note="how many processes of this host have DRAM"),
-    _flag("standalone.force_new_disk", "false", note="wipes the disks at every start"),
-    _int("segment.size_in_mb", 1, 16, 4),
-    _int("sdkmem.size_in_mb", 0, 4194304, 0),
-    _choice("log.level", ("error", "warn", "info", "debug", "trace"), "info"),
-    _flag("net.tls.enable.switch", "false"),
-    _flag("trace.enable", "true"),
-    _flag("data.crc.enable", "false"),
-    _flag("cache.qos.enable", "false"),
-    _flag("cli_tools.enable", "false"),
-    _int("wcache.evict_water_level", 0, 100, 0),
-    _int("wcache.disk_evict_water_level", 0, 100, 90),
-    _int("rcache.evict_water_level", 0, 100, 90),
-    _choice("bdm.io_engine", ("sync", "io_uring"), "sync"),
-    _int("bdm.batch_read.window_keys", 1, 1024, 128),
-    _int("bdm.batch_read.window_bytes_mb", 1, 1024, 64),
-    _int("bdm.batch_read.temp_pool_mb", 0, 65535, 0),
-    _int("work.io.timeout", 60, 300, 60, note="seconds"),
-    _int("batchget.thread.num", 8, 512, 32),
+    _int_spec("mem.size_in_gb", 0, 3072, 10, note="GB for each process that has DRAM"),
+    _int_spec("standalone.device_count", 0, 16, 0, note="how many processes of this host have DRAM"),
+    _bool_spec("standalone.force_new_disk", "false", note="wipes the disks at every start"),
+    _int_spec("segment.size_in_mb", 1, 16, 4),
+    _int_spec("sdkmem.size_in_mb", 0, 4194304, 0),
+    _choice_spec("log.level", ("error", "warn", "info", "debug", "trace"), "info"),
+    _bool_spec("net.tls.enable.switch", "false"),
+    _bool_spec("trace.enable", "true"),
+    _bool_spec("data.crc.enable", "false"),
+    _bool_spec("cache.qos.enable", "false"),
+    _bool_spec("cli_tools.enable", "false"),
+    _int_spec("wcache.evict_water_level", 0, 100, 0),
+    _int_spec("wcache.disk_evict_water_level", 0, 100, 90),
+    _int_spec("rcache.evict_water_level", 0, 100, 90),
+    _choice_spec("bdm.io_engine", ("sync", "io_uring"), "sync"),
+    _int_spec("bdm.batch_read.window_keys", 1, 1024, 128),
+    _int_spec("bdm.batch_read.window_bytes_mb", 1, 1024, 64),
+    _int_spec("bdm.batch_read.temp_pool_mb", 0, 65535, 0),
+    _int_spec("work.io.timeout", 60, 300, 60, note="seconds"),
+    _int_spec("batchget.thread.num", 8, 512, 32),
     # "local" is not in the reference, but 1.3.0 has underfs.local.root_path.
-    _choice("underfs.file_system_type", ("none", "ceph", "hdfs", "local"), "none"),
-    _any("bdm.batch_read.pipeline_depth", until=V1_2_1),
-    _any("bdm.batch_read.standalone.use_scratch_pool", until=V1_2_1),
+    _choice_spec("underfs.file_system_type", ("none", "ceph", "hdfs", "local"), "none"),
+    _text_spec("bdm.batch_read.pipeline_depth", until=V1_2_1),
+    _text_spec("bdm.batch_read.standalone.use_scratch_pool", until=V1_2_1),
     KeySpec(
         "ubsio.standalone.device_id_gather_timeout_sec",
         _LOCAL,
@@ -127,13 +146,13 @@ UBSIO_KEYS: tuple[KeySpec, ...] = (
         low=1,
         high=INT32_MAX,
     ),
-    _int("batch_read.pipeline_depth", 1, 64, 4, since=V1_3),
-    _flag("batch_read.standalone.use_scratch_pool", "true", since=V1_3),
-    _any("batch_read.copy_workers", since=V1_3),
-    _any("bdm.io_uring.sqpoll_mode", since=V1_3),
-    _any("bdm.sync.worker_num", since=V1_3),
-    _any("log.path", since=V1_3),
-    _any("underfs.batch_read.worker_num", since=V1_3),
-    _any("underfs.local.root_path", since=V1_3),
-    *(_any(name) for name in _UNDESCRIBED),
+    _int_spec("batch_read.pipeline_depth", 1, 64, 4, since=V1_3),
+    _bool_spec("batch_read.standalone.use_scratch_pool", "true", since=V1_3),
+    _text_spec("batch_read.copy_workers", since=V1_3),
+    _text_spec("bdm.io_uring.sqpoll_mode", since=V1_3),
+    _text_spec("bdm.sync.worker_num", since=V1_3),
+    _text_spec("log.path", since=V1_3),
+    _text_spec("underfs.batch_read.worker_num", since=V1_3),
+    _text_spec("underfs.local.root_path", since=V1_3),
+    *(_text_spec(name) for name in _UNDESCRIBED),
 )

@@ -77,12 +77,12 @@ def is_ip_address(text: str) -> bool:
 
 
 def parse_url(text: str, schemes: tuple[str, ...], *, min_port: int = MIN_PORT) -> MmcUrl:
-    """An address in one of the given forms; the scheme "" stands for the bare ``host:port``.
+    """Parses an address that has one of the schemes; the scheme "" stands for the bare ``host:port``.
 
     Raises:
         UrlError: ``url-scheme``, ``url-host``, ``url-port``, ``url-trailing`` or ``url``.
     """
-    example = _example(schemes)
+    example = _format_expected_forms(schemes)
     scheme, separator, rest = text.partition("://")
     if not separator:
         scheme = ""
@@ -113,6 +113,10 @@ def parse_url(text: str, schemes: tuple[str, ...], *, min_port: int = MIN_PORT) 
 
 
 def _check_host(text: str, host: str, *, bracketed: bool, example: str) -> None:
+    """Raises ``UrlError`` unless ``host`` is an IPv6 address if ``bracketed``, or else an IPv4 address or host name.
+
+    ``host`` comes without its brackets. ``text`` and ``example`` serve only the error's message and hint.
+    """
     if bracketed:
         try:
             ipaddress.IPv6Address(host)
@@ -133,6 +137,7 @@ def _check_host(text: str, host: str, *, bracketed: bool, example: str) -> None:
         raise UrlError("url-host", f"{text!r}: {host!r} is not a host name or address", f"write {example}")
 
 
-def _example(schemes: tuple[str, ...]) -> str:
+def _format_expected_forms(schemes: tuple[str, ...]) -> str:
+    """Returns the forms for a hint, such as ``tcp://HOST:PORT``, joined by "or". Leaves out etcd."""
     forms = [f"{scheme}://HOST:PORT" if scheme else "HOST:PORT" for scheme in schemes if scheme != "etcd"]
     return " or ".join(forms)

@@ -32,7 +32,7 @@ _VERSION = re.compile(r"\s*v?(\d{1,4})\.(\d{1,4})(?:\.(\d{1,4}))?(?:[-.+]?[A-Za-
 
 
 def resolve_version(text: str | MmcVersion, *, assume: str | None = None) -> MmcVersion:
-    """The known release that stands for ``text``.
+    """Returns the known MemCache release that stands for ``text``.
 
     "1.3" means the newest known patch of 1.3, and so does a patch newer than the newest known one. A minor
     version that is not known is refused, since MemCache exits on a key it does not know; the caller may name
@@ -55,7 +55,7 @@ def resolve_version(text: str | MmcVersion, *, assume: str | None = None) -> Mmc
             return min(newest, newest._replace(patch=int(match[3]))) if match[3] else newest
     if assume is not None:
         return resolve_version(assume)
-    nearest = _nearest(match)
+    nearest = _nearest_known_version(match)
     raise ConfError(
         f"MemCache {text!r} is not a version that kvtierd knows; known are {KNOWN_VERSIONS[0]} to {KNOWN_VERSIONS[-1]}",
         why="an older or newer MemCache may refuse to start because of a key it does not know",
@@ -65,7 +65,8 @@ def resolve_version(text: str | MmcVersion, *, assume: str | None = None) -> Mmc
     )
 
 
-def _nearest(match: re.Match[str] | None) -> MmcVersion:
+def _nearest_known_version(match: re.Match[str] | None) -> MmcVersion:
+    """Returns the oldest known release for a version before it; otherwise, and for ``None``, the newest."""
     if match is None:
         return KNOWN_VERSIONS[-1]
     wanted = (int(match[1]), int(match[2]), 0)

@@ -7,7 +7,7 @@ import json
 
 from kvtierd.errors import WorkloadError
 from kvtierd.models.config import TextModel
-from kvtierd.models.layers import head_shape, latent_shape, layers_of, state_part_bytes
+from kvtierd.models.layers import head_shape, latent_shape, layer_kinds, state_part_bytes
 from kvtierd.plan.model_cache import LayerSizes, ModelCache
 
 
@@ -24,8 +24,11 @@ def read_model_cache(config_json: str) -> ModelCache:
 
 
 def describe_cache(model: TextModel, *, tensor_parallel: int = 1, element_bytes: float = 2.0) -> ModelCache:
-    """Returns the kind of the model's cache. Raises ``WorkloadError`` if its layers are not understood."""
-    layers = set(layers_of(model))
+    """Returns the kind of the model's cache. Raises ``WorkloadError`` if its layers are not understood.
+
+    Only a recurrent model gets ``sizes``, which are all that ``tensor_parallel`` and ``element_bytes`` affect.
+    """
+    layers = set(layer_kinds(model))
     if layers.isdisjoint({"state", "both"}):
         return ModelCache(kind="window" if "window" in layers else "full", family=model.name)
     try:
@@ -36,6 +39,7 @@ def describe_cache(model: TextModel, *, tensor_parallel: int = 1, element_bytes:
 
 
 def _measure_layers(model: TextModel, tensor_parallel: int, element_bytes: float) -> LayerSizes:
+    """Returns the size of one recurrent layer's state, and of one attention layer's KV for a token."""
     if model.kind.latent:
         kv_heads = 1
         rank, rope = latent_shape(model)

@@ -19,8 +19,8 @@ _INHERITED: Final = ("dtype", "torch_dtype", "quantization_config", "compression
 
 
 @functools.cache
-def _classes() -> Mapping[str, Mapping[str, Any]]:
-    """As recorded by ``make model-classes``."""
+def _load_model_classes() -> Mapping[str, Mapping[str, Any]]:
+    """Returns the defaults and aliases of transformers' classes by model type, from ``make model-classes``."""
     return dict(json.loads((resources.files("kvtierd") / "data/model_classes.json").read_bytes())["classes"])
 
 
@@ -38,10 +38,10 @@ class TextModel:
         levels = [config]
         while inner := _nested_config(levels[-1]):
             levels.append(inner)
-        self.name = _family(levels)
+        self.name = _detect_family(levels)
         without_mla = self.name == "deepseek_v2" and levels[-1].get("use_mla") is False  # small DeepSeek-VL2
         self.kind = AttentionKind() if without_mla else KINDS[self.name]
-        recorded = _classes().get(self.name, {})
+        recorded = _load_model_classes().get(self.name, {})
         self._defaults = recorded.get("defaults", {})
         self._aliases = {**recorded.get("aliases", {}), **self.kind.aliases}
         # The innermost level that has a value wins.
@@ -54,7 +54,10 @@ class TextModel:
         self.defaults_used: dict[str, Any] = {}
 
     def get(self, *names: str) -> Any:
-        """The first of these fields in the file, else its class default. A written null stays ``None``."""
+        """Returns the first of these fields in the file, else its class default, else ``None``.
+
+        A default is recorded in ``defaults_used``. A written null gets no default.
+        """
         keys = [self._aliases.get(name, name) for name in names]
         for key in keys:
             outer, _, inner = key.partition(".")
@@ -69,25 +72,33 @@ class TextModel:
                 return self._defaults[key]
         return None
 
-    def optional(self, *names: str, minimum: int = 1) -> int | None:
-        """A whole number, if there is one."""
-        return self.checked(" or ".join(names), self.get(*names), minimum)
+    def optional_int(self, *names: str, minimum: int = 1) -> int | None:
+        """Returns the first of these fields that is set, else its class default, else ``None``.
 
-    def required(self, *names: str) -> int:
-        """A whole number of at least 1."""
-        value = self.optional(*names)
+        Raises ``WorkloadError`` if the value is implausible.
+        """
+        return self.check_dimension(" or ".join(names), self.get(*names), minimum)
+
+    def required_int(self, *names: str) -> int:
+        """Returns the first of these fields that is set, else its class default.
+
+        Raises ``WorkloadError`` if there is neither, or the value is no plausible dimension.
+        """
+        value = self.optional_int(*names)
         if value is None:
-            raise self.error(f"{' or '.join(names)} is missing")
+            raise self.field_error(f"{' or '.join(names)} is missing")
         return value
 
-    def checked(self, name: str, value: object, minimum: int = 1) -> int | None:
-        """The value, if it is ``None`` or a plausible dimension."""
+    def check_dimension(self, name: str, value: object, minimum: int = 1) -> int | None:
+        """Returns the value if it is ``None`` or a plausible whole number, and raises ``WorkloadError`` otherwise."""
         if value is None or (type(value) is int and minimum <= value <= _MAX_DIMENSION):
             return value
-        raise self.error(f"{name} is {value!r:.60}, not a whole number from {minimum} to {_MAX_DIMENSION:,}")
+        raise self.field_error(
+            f"{name} is {value!r:.60}, not a whole number from {minimum} to {_MAX_DIMENSION:,}"
+        )
 
-    def error(self, problem: str) -> WorkloadError:
-        """``sizing.model-field``, for a field that is missing or wrong."""
+    def field_error(self, problem: str) -> WorkloadError:
+        """Returns the ``sizing.model-field`` error for a field that is missing or wrong."""
         return WorkloadError(
             f"in the configuration of {self.name}, {problem}",
             hint=f"give the config.json as it came with the model; or {MEASURE_HINT}",
@@ -96,6 +107,7 @@ class TextModel:
 
 
 def _nested_config(config: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Returns the language model's configuration one level down, such as ``text_config``, or ``None``."""
     for key in NESTED_CONFIG_KEYS:
         inner = config.get(key)
         if isinstance(inner, dict) and inner:
@@ -103,8 +115,11 @@ def _nested_config(config: Mapping[str, Any]) -> Mapping[str, Any] | None:
     return None
 
 
-def _family(levels: list[Mapping[str, Any]]) -> str:
-    """The key of ``KINDS`` for a model whose nested configurations are ``levels``, outermost first."""
+def _detect_family(levels: list[Mapping[str, Any]]) -> str:
+    """Returns the key of ``KINDS`` for a model whose nested configurations are ``levels``, outermost first.
+
+    Raises ``WorkloadError`` if the family is not known.
+    """
     # Innermost first: names[0] is the type nearest to the text model, and the others are its wrappers.
     model_types = [level.get("model_type") for level in reversed(levels)]
     names = [name for name in model_types if isinstance(name, str) and name]
@@ -130,7 +145,7 @@ def _family(levels: list[Mapping[str, Any]]) -> str:
         )
     else:
         for name in names:
-            family: str = _classes().get(name, {}).get("text_model", name)
+            family: str = _load_model_classes().get(name, {}).get("text_model", name)
             # A wrapper such as llava takes any text model: its default does not replace an unknown one.
             if family in KINDS and (name == names[0] or family == f"{name}_text"):
                 return family

@@ -18,15 +18,15 @@ _ARCHITECTURE: Final = re.compile(
 
 
 def has_embedding_architecture(config_json: str) -> bool:
-    """Whether all architectures in config.json lack a head for tokens."""
-    config = _parsed(config_json)
+    """Returns whether config.json names architectures, and all of them lack a head for tokens."""
+    config = _parse_json_or_none(config_json)
     names = config.get("architectures") if isinstance(config, dict) else None
     return isinstance(names, list) and bool(names) and all(_ARCHITECTURE.search(str(name)) for name in names)
 
 
 def has_pooling_module(modules_json: str) -> bool:
-    """Whether modules.json, the file of Sentence Transformers, makes embeddings of the model's output."""
-    modules = _parsed(modules_json)
+    """Returns whether modules.json of Sentence Transformers makes embeddings of the model's output."""
+    modules = _parse_json_or_none(modules_json)
     if not isinstance(modules, list):
         return False
     return any(
@@ -34,7 +34,7 @@ def has_pooling_module(modules_json: str) -> bool:
     )
 
 
-def _parsed(text: str) -> Any:
+def _parse_json_or_none(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError):

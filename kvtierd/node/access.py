@@ -18,7 +18,9 @@ from kvtierd.plugins import PluginSet, load_plugins
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HostAccess:
-    """The defaults are the real host. A simulation gives others, beside its backend, clock and ``system_calls``.
+    """The daemon's replaceable means of reaching its host, peers and operator.
+
+    The defaults are the real host. A simulation gives others, beside its backend, clock and ``system_calls``.
 
     Attributes:
         view: Reads the host's memory, cards and disks, and runs the purge.

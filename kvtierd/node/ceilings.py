@@ -10,8 +10,9 @@ from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.mmc_conf.render import WORLD_SIZE
-from kvtierd.mmc_conf.rules import DRAM, MAX_OF
+from kvtierd.mmc_conf.rules import CEILING_OF, DRAM_SIZE
 from kvtierd.mmc_conf.sizes import parse_mmc_size
+from kvtierd.node.compat import is_pool_node_before_0_3
 from kvtierd.node.state import Node
 from kvtierd.plan.model import Ceilings
 from kvtierd.plan.units import META_ID
@@ -29,6 +30,9 @@ class LocalPool:
 def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: Set[str]) -> Ceilings | None:
     """Returns the ceilings that this node must plan with, or ``None`` if it is known that nothing of the pool runs.
 
+    Members here decide first, then peers with members or before 0.3, then a running MetaService. Failing those, the
+    local ceilings hold until all expected peers have been heard.
+
     Args:
         local: This node.
         peers: The last facts of the other nodes, however old: units outlive a daemon that has gone silent.
@@ -41,7 +45,7 @@ def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: 
         key=lambda facts: (facts.role != "master", facts.node),
     )
     with_members = [facts for facts in planned if facts.members_run]
-    of_older_releases = list(filter(_is_older, planned))
+    of_older_releases = list(filter(is_pool_node_before_0_3, planned))
     with_meta = [] if local.meta_runs else [facts for facts in planned if facts.meta_runs]
     # The order is the precedence. Within each list the master comes first, then the nodes by name.
     if binding := [*with_members, *of_older_releases, *with_meta]:
@@ -54,35 +58,33 @@ def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: 
 
 
 def local_pool(node: Node) -> LocalPool:
-    """What this node knows of its own part."""
+    """Returns the ceilings of this node's plan, and whether pool members and the MetaService are running here now.
+
+    Without a plan, any running unit counts as a member, and the ceilings come from ``mmc-local.conf``.
+    """
     running = node.supervisor.running_digests()
     if node.plan is None:
-        return LocalPool(_written_ceilings(node) if running else None, members_run=bool(running))
+        return LocalPool(_read_ceilings_from_conf(node) if running else None, members_run=bool(running))
     ceilings = node.plan.pool.ceilings if node.plan.meta is not None else None
     return LocalPool(ceilings, bool(node.pool_members()), META_ID in running)
 
 
 def running_ceilings(node: Node) -> Ceilings | None:
-    """``agreed_ceilings`` for a node as it is now."""
+    """Returns the running pool's ceilings, from this node and its peers' last facts; ``None`` if none bind."""
     expected = {peer.name for peer in node.settings.cluster.nodes} - {node.name}
     return agreed_ceilings(local_pool(node), node.membership.peer_facts(math.inf), expected)
 
 
-def has_older_peers(node: Node) -> bool:
-    """Whether a node before 0.3 has a part in the pool."""
-    return any(map(_is_older, node.membership.peer_facts(math.inf).values()))
+def _read_ceilings_from_conf(node: Node) -> Ceilings | None:
+    """Returns the ceilings in the engines' ``mmc-local.conf``, or ``None`` if they cannot be read.
 
-
-def _is_older(facts: NodeFacts) -> bool:
-    # A node before 0.3 sends no ``max_rank_bytes``; one without a part in the pool has no ``world_size``.
-    return bool(facts.world_size) and not facts.max_rank_bytes
-
-
-def _written_ceilings(node: Node) -> Ceilings | None:
-    """Reads them from the engines' file, for units that run although the stored plan is lost."""
+    This is for units that run although the stored plan is lost.
+    """
     try:
-        entries = parse_conf((node.state / "conf" / "mmc-local.conf").read_bytes()).entries
+        entries = parse_conf((node.state_dir / "conf" / "mmc-local.conf").read_bytes()).entries
         values = {entry.key: entry.value for entry in entries}
-        return Ceilings(world_size=int(values[WORLD_SIZE]), rank_bytes=parse_mmc_size(values[MAX_OF[DRAM]]))
+        return Ceilings(
+            world_size=int(values[WORLD_SIZE]), rank_bytes=parse_mmc_size(values[CEILING_OF[DRAM_SIZE]])
+        )
     except (OSError, KeyError, ValueError, ConfError):
         return None

@@ -16,11 +16,13 @@ from kvtierd.settings import Settings
 def refuse_gateway_without_engines(node: Node, new: Settings) -> None:
     """Raises ``PlanError`` if the new settings name a model for the gateway that no engine of the cluster would have.
 
+    Passes outside a cluster, if a peer's models are unknown, or if there is no engine at all.
+
     Only a change is refused, so a node always starts, and settings that are in force can be applied again.
     """
     model = _model_without_engine(new)
-    is_change = node.plan_state.accepted and model != _model_without_engine(node.settings)
-    if model is None or not is_change or not node.membership.clustered:
+    is_change = node.plan_state.is_accepted and model != _model_without_engine(node.settings)
+    if model is None or not is_change or not node.membership.is_clustered:
         return
     peer_models = _models_of_peers(node)
     if peer_models is None or model in peer_models:
@@ -53,7 +55,7 @@ def _models_of_peers(node: Node) -> set[str] | None:
     membership = node.membership
     facts = membership.peer_facts(node.settings.policy.stale)
     models_by_unit = {engine_id(engine.name): engine.model for engine in node.settings.engine}
-    own_weights = {keys.unit: _weights(keys) for keys in membership.network.facts().engine_keys}
+    own_weights = {keys.unit: _weights_id(keys) for keys in membership.network.facts().engine_keys}
     models = set()
     for peer in node.settings.cluster.nodes:
         if peer.name == membership.name:
@@ -61,13 +63,13 @@ def _models_of_peers(node: Node) -> set[str] | None:
         if peer.name not in facts:
             return None
         for keys in facts[peer.name].engine_keys:
-            has_other_weights = _weights(keys) not in {"", own_weights.get(keys.unit, _weights(keys))}
+            has_other_weights = _weights_id(keys) not in {"", own_weights.get(keys.unit, _weights_id(keys))}
             if keys.unit not in models_by_unit or has_other_weights:
                 return None
             models.add(models_by_unit[keys.unit])
     return models
 
 
-def _weights(keys: EngineKeys) -> str:
-    """The id of an engine's weights; "" if its node does not know them."""
-    return keys.in_use or keys.stated
+def _weights_id(keys: EngineKeys) -> str:
+    """Returns the id of the engine's weights in use, else the stated id; "" if its node knows neither."""
+    return keys.id_in_use or keys.stated

@@ -13,11 +13,11 @@ from pathlib import Path
 
 from kvtierd.base.accounts import file_owner
 from kvtierd.base.openat import entries_below, make_directory, open_directory, remove_tree
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import HostError
 from kvtierd.plan.docker import container_of
-from kvtierd.plan.homes import HOME_KINDS, homes_directory
 from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.runner.homes import HOME_KINDS, homes_directory
 
 GIB = 1024**3
 MAX_LOG_BYTES = GIB
@@ -35,7 +35,9 @@ CACHES = (
 
 
 def prepare_home(state_dir: str, unit: UnitSpec, max_cache_bytes: int = MAX_CACHE_BYTES) -> None:
-    """Before a start: makes the unit's home if it is missing, and empties its compile caches if they are too large.
+    """Makes the unit's home before a start if it is missing, and empties its compile caches if they are too large.
+
+    Does nothing for a kind of unit outside ``HOME_KINDS``. Errors are ignored.
 
     A cache is removed as a whole and only now, since its files refer to each other.
     """
@@ -43,45 +45,46 @@ def prepare_home(state_dir: str, unit: UnitSpec, max_cache_bytes: int = MAX_CACH
         return
     home = f"{homes_directory(state_dir)}/{unit.id}"
     # After an error here the start fails, and names the user or the directory.
-    with suppressed(f"make the home of {unit.id}", HostError):
+    with suppress_and_log(f"make the home of {unit.id}", HostError):
         account = file_owner(unit.user)
         make_directory(home, account.owner if account else None, 0o700)
         if container_of(unit.argv):
             make_directory(f"{home}.memfabric", account.owner if account else None, 0o700)
-    if sum(status.st_size for name in CACHES for _, status in _files(home, name)) > max_cache_bytes:
+    if sum(status.st_size for name in CACHES for _, status in _walk_files(home, name)) > max_cache_bytes:
         for name in CACHES:
-            with contextlib.suppress(OSError), _parent(home, name) as parent:
+            with contextlib.suppress(OSError), _open_parent_directory(home, name) as parent:
                 remove_tree(Path(name).name, parent)
 
 
 def trim_logs(state_dir: str, max_bytes: int = MAX_LOG_BYTES) -> None:
-    """Deletes the oldest logs of each home that has too many, except those that a process has open."""
+    """Deletes each home's oldest logs until they fit ``max_bytes``, but no log that a process has open."""
     for home in Path(homes_directory(state_dir)).glob("*"):
-        logs = sorted(_logs(home), key=lambda log: log[1].st_mtime)
+        logs = sorted(_walk_logs(home), key=lambda log: log[1].st_mtime)
         excess_bytes = sum(status.st_size for _, status in logs) - max_bytes
-        in_use = _open_files() if excess_bytes > 0 else set()
+        in_use = _inodes_in_use() if excess_bytes > 0 else set()
         for name, status in logs:
             if excess_bytes > 0 and (status.st_dev, status.st_ino) not in in_use:
-                with contextlib.suppress(OSError), _parent(str(home), name) as parent:
+                with contextlib.suppress(OSError), _open_parent_directory(str(home), name) as parent:
                     os.unlink(Path(name).name, dir_fd=parent)
                     excess_bytes -= status.st_size
 
 
 def home_logs(state_dir: str) -> list[Path]:
-    """The log files in all homes."""
+    """Returns the ``.log`` and ``.dat`` files in the log directories of all units' homes."""
     homes = Path(homes_directory(state_dir)).glob("*")
-    return [home / name for home in homes for name, _ in _logs(home) if name.endswith((".log", ".dat"))]
+    return [home / name for home in homes for name, _ in _walk_logs(home) if name.endswith((".log", ".dat"))]
 
 
-def _logs(home: Path) -> Iterator[tuple[str, os.stat_result]]:
+def _walk_logs(home: Path) -> Iterator[tuple[str, os.stat_result]]:
+    """Yields the path from the home and the status of each file in the home's log directories."""
     # A container's /var/log/memfabric_hybrid lies beside its home.
     for name in (".",) if home.suffix == ".memfabric" else LOGS:
-        yield from _files(str(home), name)
+        yield from _walk_files(str(home), name)
 
 
 @contextlib.contextmanager
-def _parent(home: str, name: str) -> Iterator[int]:
-    """A descriptor of the directory that holds ``name``, a path below the home."""
+def _open_parent_directory(home: str, name: str) -> Iterator[int]:
+    """Yields a descriptor of the directory that contains ``name``, a path below the home. No link is followed."""
     with contextlib.ExitStack() as stack:
         directory = stack.enter_context(open_directory(home))
         for part in Path(name).parent.parts:
@@ -90,15 +93,16 @@ def _parent(home: str, name: str) -> Iterator[int]:
         yield directory
 
 
-def _files(home: str, name: str) -> Iterator[tuple[str, os.stat_result]]:
-    """The regular files below this directory of a home, with their paths from the home."""
-    with contextlib.suppress(OSError), _parent(home, name) as parent:
+def _walk_files(home: str, name: str) -> Iterator[tuple[str, os.stat_result]]:
+    """Yields the path from the home and the status of each regular file below the home's directory ``name``."""
+    with contextlib.suppress(OSError), _open_parent_directory(home, name) as parent:
         for below, _, status in entries_below(Path(name).name or ".", parent):
             if stat.S_ISREG(status.st_mode):
                 yield str(Path(name, below)), status
 
 
-def _open_files() -> set[tuple[int, int]]:
+def _inodes_in_use() -> set[tuple[int, int]]:
+    """Returns the device and inode of each file that a process in /proc has open."""
     inodes = set()
     for pid in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 - names are all that is needed
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Keeps the plan fit for the pool that runs, and holds back the members that would not fit it.
+"""Keeps the plan fit for the pool that runs, and blocks the start of members that would not fit that pool.
 
 It plans again when the pool's ceilings turn out to be other than planned or have become free, and when the last
 provider of a larger size has left, so that its hugepages are given back.
@@ -14,17 +14,18 @@ from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import KvtierError
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.ceilings import has_older_peers, local_pool, running_ceilings
+from kvtierd.node.ceilings import local_pool, running_ceilings
+from kvtierd.node.compat import has_older_peers
 from kvtierd.node.state import Node
 from kvtierd.plan.model import Ceilings, PoolPlan, UnitSpec
-from kvtierd.plan.resize import describe_ceilings
+from kvtierd.plan.pool.resize import describe_ceilings
 from kvtierd.units.views import UnitView
 
 RETRY_SECONDS = 30.0
 
 
 class PoolFit:
-    """Follows one node's pool.
+    """Plans again when the running pool's ceilings change, and tells which starts must wait for that.
 
     Attributes:
         job: The planning in the background.
@@ -41,36 +42,46 @@ class PoolFit:
         self._error = ""
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
-        """Returns the heartbeat's facts with what runs of the pool here."""
+        """Returns a copy of the heartbeat's facts that says whether pool members and the MetaService are running here
+        now.
+        """
         local = local_pool(self._node)
         return dataclasses.replace(facts, members_run=local.members_run, meta_runs=local.meta_runs)
 
-    def round(self) -> None:
-        """Tells the peers when this node's part of the pool starts or stops, and plans again if that is due."""
+    def run_round(self) -> None:
+        """Tells the peers when this node's part of the pool starts or stops. Does nothing without a planned pool.
+
+        Makes and applies a plan in the background if the pool's ceilings differ from the accepted plan's, or the last
+        oversized member has left its hugepages.
+        """
         node = self._node
         plan = self._node.plan
         if plan is None or plan.meta is None:
             return
         local = local_pool(node)
         runs = (local.members_run, local.meta_runs)
-        if runs != self._announced and node.membership.clustered and node.membership.send_heartbeats():
+        if runs != self._announced and node.membership.is_clustered and node.membership.send_heartbeats():
             self._announced = runs
         oversized = bool(plan.hugepages.pages and node.oversized_members(plan))
         self._pages_to_release |= oversized
         pages_are_free = self._pages_to_release and not oversized
         due = pages_are_free or not _has_ceilings(plan.pool, running_ceilings(node))
-        if due and node.plan_state.accepted and monotonic_seconds() >= self._retry_at:
+        if due and node.plan_state.is_accepted and monotonic_seconds() >= self._retry_at:
             self.job.start(self._plan_again, plan.pool.ceilings)
 
     def why_wait(self, spec: UnitSpec, view: UnitView | None) -> str | None:
-        """Why the MetaService or a member of the pool may not start with the plan in force."""
+        """Returns why the MetaService or a pool member may not start with the plan in force, or ``None``.
+
+        Both wait for a plan with the pool's ceilings. A member also waits for incompatible members to leave, and a new
+        provider for oversized members to give memory back.
+        """
         node = self._node
         plan = self._node.plan
         if plan is None or not (spec.kind in {"meta", "pool"} or spec.uses_pool):
             return None
         ceilings = running_ceilings(node)
         # After a refusal the old ceilings do as long as no other ones bind.
-        must_follow = node.plan_state.accepted and (ceilings is not None or not self._error)
+        must_follow = node.plan_state.is_accepted and (ceilings is not None or not self._error)
         if must_follow and not _has_ceilings(plan.pool, ceilings):
             return f"waits for a plan with the pool's ceilings{self._error}"
         if spec.kind == "meta":
@@ -82,18 +93,25 @@ class PoolFit:
             return f"waits for {', '.join(members)} to give memory back (kvtierctl apply restarts them)"
         return None
 
-    def why_unknown(self) -> str | None:
-        """Why a member may not join the master's MetaService yet: no node has told with which ceilings it runs."""
+    def why_ceilings_unknown(self) -> str | None:
+        """Returns a reason for a member to wait while no node of the cluster runs a member or the MetaService.
+
+        Returns ``None`` otherwise, and also outside a cluster or with a pool peer before 0.3.
+        """
         node = self._node
         local = local_pool(node)
         peers = node.membership.peer_facts(math.inf).values()
-        if not node.membership.clustered or local.members_run or local.meta_runs:
+        if not node.membership.is_clustered or local.members_run or local.meta_runs:
             return None
         if any(f.members_run or f.meta_runs for f in peers) or has_older_peers(node):
             return None
         return "waits to learn the pool's ceilings from the master"
 
     async def _plan_again(self, before: Ceilings) -> None:
+        """Makes and applies a plan with the present ceilings, with an event if they differ from ``before``.
+
+        An error is recorded and reported once, and defers the next try.
+        """
         node = self._node
         try:
             # An empty adjustment plans again with the present ceilings, without reading the settings file.
@@ -116,7 +134,10 @@ class PoolFit:
 
 
 def _has_ceilings(pool: PoolPlan, ceilings: Ceilings | None) -> bool:
-    """Whether the pool is planned with these ceilings; for ``None``, with those of its settings."""
+    """Returns whether the pool is planned with these ceilings; for ``None``, with the ceilings of its settings.
+
+    A ``rank_bytes`` of 0 stands for the size of one provider.
+    """
     if ceilings is None:
         return pool.next_ceilings is None
     # It is 0 for a node before 0.3, whose limit is the size of one provider.

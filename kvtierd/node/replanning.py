@@ -14,7 +14,7 @@ import structlog
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.events import NO_PLAN_EVENT
 from kvtierd.base.system_calls import system_call
-from kvtierd.base.tasks import sleep_to_tick, surviving
+from kvtierd.base.tasks import sleep_to_tick, survive_errors
 from kvtierd.errors import KvtierError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
@@ -31,7 +31,7 @@ _CARD = re.compile(r"davinci[0-9]")
 
 @system_call
 def card_devices() -> frozenset[str]:
-    """Lists the cards' device files, which is much cheaper than asking npu-smi."""
+    """Returns the names of the cards' device files in /dev, which is much cheaper than asking npu-smi."""
     return frozenset(filter(_CARD.match, os.listdir("/dev")))  # noqa: PTH208 (a Path for each costs more)
 
 
@@ -61,32 +61,38 @@ class Replanner:
         self._due_at = 0.0
         self._wait_until = 0.0
         self._expected_dies = 1
-        self._reported: set[str] = set()
+        self._reported_codes: set[str] = set()
 
-    async def first(self, *, cold: bool) -> None:
-        """Makes the first plan. ``cold``: no pool holder or engine was found running, as after a boot."""
+    async def make_first_plan(self, *, cold: bool) -> None:
+        """Makes and applies the first plan; an error becomes an event.
+
+        ``cold`` means that no pool holder or engine was found running, as after a boot. Starts then wait for the cards.
+        """
         if self._node.plan is not None:
             self._expected_dies = max(1, self._node.plan.dies)
         if cold:
             self._wait_until = self._now() + CARD_WAIT_SECONDS
-        await self._attempt(first=True)
+        await self._try_to_plan(first=True)
 
     async def run(self) -> None:
-        """Polls for new cards and due retries until cancelled."""
+        """Makes and applies a plan whenever ``step`` finds a new card or a due retry, until cancelled."""
         while True:
             await sleep_to_tick(POLL_SECONDS)
-            with surviving("look for new cards"):
+            with survive_errors("look for new cards"):
                 await self.step()
 
     async def step(self) -> None:
-        """Plans again if a card has appeared, or a retry is due."""
+        """Tries to make and apply a plan if a card has appeared, or a retry is due.
+
+        A retry needs an expired delay, and too few dies or a plan that is untried, refused or incomplete.
+        """
         before = self._devices
         self._devices = self._list_devices()
         if self._devices - before:
             self._delay_seconds = FIRST_RETRY_SECONDS
-        elif self._now() < self._due_at or not (self._applier.incomplete or self._lacks_cards()):
+        elif self._now() < self._due_at or not (self._applier.needs_retry or self._has_too_few_dies()):
             return
-        await self._attempt(first=False)
+        await self._try_to_plan(first=False)
 
     def stop_waiting(self) -> None:
         """Stops waiting for more cards, because an operator's reload has succeeded with those that are there."""
@@ -94,18 +100,28 @@ class Replanner:
         self._wait_until = 0.0
 
     def why_wait(self) -> str | None:
-        """Why pool holders and engines do not start yet: without cards they would use up their restarts."""
-        if self._now() >= self._wait_until or not self._lacks_cards():
+        """Returns why pool holders and engines still wait for cards after a boot, or ``None``.
+
+        They wait while npu-smi lists fewer dies than the last plan had, or none, for at most ``CARD_WAIT_SECONDS``.
+
+        Without cards they would use up their restarts.
+        """
+        if self._now() >= self._wait_until or not self._has_too_few_dies():
             return None
         dies = self._applier.seen_dies
         listed = f"{dies} of the {self._expected_dies} of the last plan" if dies else "none"
         return f"waits for the NPUs, at most {CARD_WAIT_SECONDS / 60:.0f} min: npu-smi lists {listed}"
 
-    def _lacks_cards(self) -> bool:
+    def _has_too_few_dies(self) -> bool:
         dies = self._applier.seen_dies
         return dies is not None and dies < self._expected_dies
 
-    async def _attempt(self, *, first: bool) -> None:
+    async def _try_to_plan(self, *, first: bool) -> None:
+        """Makes and applies a plan, turns an error into an event, and schedules the next try with backoff.
+
+        An applied plan is followed by ``on_plan``. A retry restarts changed units only during the wait for cards, which
+        ends once enough dies are seen.
+        """
         node = self._node
         try:
             if first:
@@ -116,21 +132,21 @@ class Replanner:
                 node.events.add("info", "daemon.replanned", "planned again: the new plan is in force")
                 await self._on_plan()
         except KvtierError as error:
-            self._report(error.stable_code, error.message)
+            self._report_error_once(error.stable_code, error.message)
         except Exception as error:
             log.exception("plan.failed")
-            self._applier.failed(f"internal error while planning: {type(error).__name__}: {error}")
-            self._report(type(error).__name__, node.plan_problem)
-        if self._applier.seen_dies is not None and not self._lacks_cards():
-            self._wait_until = 0.0  # an npu-smi that fails later holds nothing back
+            self._applier.record_failure(f"internal error while planning: {type(error).__name__}: {error}")
+            self._report_error_once(type(error).__name__, node.plan_problem)
+        if self._applier.seen_dies is not None and not self._has_too_few_dies():
+            self._wait_until = 0.0  # an npu-smi that fails later blocks no start
         self._due_at = self._now() + self._delay_seconds
-        idle = self._applier.accepted and self.why_wait() is None
+        idle = self._applier.has_accepted_plan and self.why_wait() is None
         self._delay_seconds = min(
             2 * self._delay_seconds, MAX_IDLE_RETRY_SECONDS if idle else MAX_RETRY_SECONDS
         )
 
-    def _report(self, code: str, message: str) -> None:
+    def _report_error_once(self, code: str, message: str) -> None:
         """Adds one event per error code, since messages hold figures that change; the status has the newest."""
-        if code not in self._reported:
-            self._reported.add(code)
+        if code not in self._reported_codes:
+            self._reported_codes.add(code)
             self._node.events.add("error", NO_PLAN_EVENT, message)

@@ -28,8 +28,8 @@ class RestartTarget(enum.StrEnum):
     RUNNING = "running"
 
 
-class Wait(enum.Enum):
-    """What a request waits for."""
+class WaitReason(enum.Enum):
+    """The kind of thing that a restart request waits for."""
 
     READING = enum.auto()  # kvtierd has yet to find out what the restart changes
     TURN = enum.auto()  # another restart or start, which ends by itself
@@ -68,7 +68,7 @@ class Restart:
     heals: bool = False
     successor: str = ""
     state: Literal["waiting", "running", "done", "failed", "dropped"] = "waiting"
-    waits_for: Wait | None = None
+    waits_for: WaitReason | None = None
     detail: str = ""
     before: UnitView | None = None
     began_seconds: float = 0.0
@@ -76,34 +76,36 @@ class Restart:
     flushed: bool = False
 
     @property
-    def automatic(self) -> bool:
+    def is_automatic(self) -> bool:
+        """Whether recovery, the policy or the watchdog asked for the restart."""
         return self.requester in AUTOMATIC
 
     @property
-    def pending(self) -> bool:
+    def is_pending(self) -> bool:
+        """Whether the request is waiting or running."""
         return self.state in {"waiting", "running"}
 
     def is_for(self, unit: UnitView) -> bool:
-        """Whether the unit still runs as the instance that this was asked for."""
+        """Returns whether the unit still runs as the instance whose restart was requested."""
         before = self.before
         return bool(unit.pid and before and (before.id, before.instance) == (unit.id, unit.instance))
 
     def is_fulfilled_by(self, unit: UnitView | None) -> bool:
-        """Whether the unit runs as another instance than the one that this was asked for."""
+        """Returns whether the unit runs as another instance than the one whose restart was requested."""
         return unit is not None and unit.pid is not None and not self.is_for(unit)
 
-    def wait(self, waits_for: Wait, why: str) -> None:
+    def mark_waiting(self, waits_for: WaitReason, why: str) -> None:
         self.state = "waiting"
         self.waits_for = waits_for
         self.detail = why
 
-    def begin(self, now_seconds: float) -> None:
+    def mark_running(self, now_seconds: float) -> None:
         self.state = "running"
         self.waits_for = None
         self.detail = ""
         self.began_seconds = now_seconds
 
-    def end(self, state: Literal["done", "failed", "dropped"], detail: str) -> None:
+    def mark_ended(self, state: Literal["done", "failed", "dropped"], detail: str) -> None:
         self.state = state
         self.waits_for = None
         self.detail = detail
@@ -133,46 +135,58 @@ class RestartQueue:
         self.unproven: list[Restart] = []
         self.on_request: Callable[[], None] = lambda: None
 
-    def ask(self, restart: Restart) -> Restart:
-        """Queues a request. It replaces one of the same requester that still waits."""
+    def enqueue(self, restart: Restart) -> Restart:
+        """Queues a request for the unit's current instance, calls ``on_request``, and returns the request.
+
+        It replaces the unit's finished requests and the same requester's waiting one. Only an engine's keeps ``drain``.
+        """
         restart.before = self._view(restart.unit)
         restart.drain &= restart.before is not None and restart.before.kind == "engine"
         self.withdraw(restart.unit, restart.requester, "it was asked for again")
-        self.requests = [*(r for r in self.requests if r.pending or r.unit != restart.unit), restart]
+        self.requests = [*(r for r in self.requests if r.is_pending or r.unit != restart.unit), restart]
         self.on_request()
         return restart
 
     def withdraw(self, unit: str, requester: Requester, why: str) -> None:
-        """Drops a request that still waits; one that has begun goes on."""
+        """Drops the requester's waiting request for the unit. A rename, and a restart that has begun, go on."""
         for restart in self.find_waiting(unit, requester):
-            restart.end("dropped", why)
+            restart.mark_ended("dropped", why)
 
     def find_waiting(self, unit: str, requester: Requester) -> list[Restart]:
-        """Returns the requests that a new one would replace. A rename lasts as long as the settings have it."""
+        """Returns the requester's waiting requests for the unit, which a new request would replace.
+
+        Renames are left out: a rename lasts as long as the settings have it.
+        """
         waiting = [r for r in self.requests if r.state == "waiting" and not r.successor]
         return [restart for restart in waiting if (restart.unit, restart.requester) == (unit, requester)]
 
     def drop(self, unit: str, why: str) -> None:
-        """Drops all requests for a unit, also those that have begun."""
+        """Marks all pending requests for a unit as dropped, also those that have begun."""
         for restart in self.requests:
-            if restart.unit == unit and restart.pending:
-                restart.end("dropped", why)
+            if restart.unit == unit and restart.is_pending:
+                restart.mark_ended("dropped", why)
 
-    def forget(self, cause: str) -> None:
-        """Clears the unsuccessful restarts for a cause, because the fault is a new one."""
+    def forget_unproven(self, cause: str) -> None:
+        """Removes the restarts with this cause from ``unproven``, because the fault is a new one."""
         self.unproven = [r for r in self.unproven if r.cause != cause]
 
+    def busy_groups(self) -> set[str]:
+        """Returns the groups in which a restart is under way. The policy of any release also waits for these."""
+        running = [restart.before for restart in self.requests if restart.state == "running"]
+        return {unit.group for unit in running if unit is not None and unit.group}
+
     def pending(self) -> list[Restart]:
-        return [r for r in self.requests if r.pending]
+        """Returns the requests that are waiting or running, in order of arrival."""
+        return [r for r in self.requests if r.is_pending]
 
-    def awaits_turn(self) -> bool:
-        """Whether a request waits for another restart or start, on any node."""
-        return any(r.waits_for in {Wait.TURN, Wait.EARLIER_RELEASE} for r in self.requests)
+    def is_awaiting_turn(self) -> bool:
+        """Returns whether a request waits for another restart or start, on any node."""
+        return any(r.waits_for in {WaitReason.TURN, WaitReason.EARLIER_RELEASE} for r in self.requests)
 
-    def halted(self) -> list[Restart]:
-        """The requests that wait because their change has failed."""
-        return [r for r in self.requests if r.waits_for is Wait.HALT]
+    def halted_requests(self) -> list[Restart]:
+        """Returns the requests that wait because their change has failed."""
+        return [r for r in self.requests if r.waits_for is WaitReason.HALT]
 
-    def held_up(self) -> list[Restart]:
-        """The requests that may wait for ever without an operator."""
-        return [*self.halted(), *(r for r in self.requests if r.waits_for is Wait.OBSTACLE)]
+    def blocked_requests(self) -> list[Restart]:
+        """Returns the requests that are halted or face an obstacle, and so may wait for ever without an operator."""
+        return [*self.halted_requests(), *(r for r in self.requests if r.waits_for is WaitReason.OBSTACLE)]

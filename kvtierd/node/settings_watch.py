@@ -6,28 +6,28 @@ import asyncio
 import contextlib
 
 from kvtierd.base.secrets.redact import redact
-from kvtierd.base.tasks import Job, suppressed
+from kvtierd.base.tasks import Job, suppress_and_log
 from kvtierd.errors import KvtierError
 from kvtierd.node.state import Node
 from kvtierd.settings import Settings, load_settings
 from kvtierd.settings.load import InvalidSettingsError
-from kvtierd.settings.runtime_dir import fingerprint_of
+from kvtierd.settings.runtime_dir import settings_fingerprint
 
 READ_SECONDS = 1.0
 
 
 class SettingsWatch:
-    """Reads the files again only when they have changed."""
+    """Compares the settings on disk with those in force. It loads the files again only when they have changed."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._job = Job("read the settings")
         self._fingerprint = ""
-        self._written: Settings | None = node.settings  # None: they are not valid
+        self._settings_on_disk: Settings | None = node.settings  # None: they are not valid
         self._mistake = node.fallback.mistake if node.fallback is not None else ""
 
     def problems(self) -> list[str]:
-        """Says that the node runs its fallback, what is wrong with the file now, and the ways out."""
+        """Returns a status line if the node runs its fallback settings, with the file's state and the ways out."""
         fallback = self._node.fallback
         if fallback is None:
             return []
@@ -37,14 +37,17 @@ class SettingsWatch:
         else:
             state = f"the settings are not valid: {redact(self._mistake)}"
             ways_out = f"{fallback.command} restores the file; or correct it and run kvtierctl apply"
-        return [f"{state}; since its boot this node runs {fallback.which}; {ways_out}"]
+        return [f"{state}; since its boot this node runs {fallback.description}; {ways_out}"]
 
     @property
     def note(self) -> str:
-        """What the operator has yet to do about the file as it was at the last ``refresh``, or ""."""
-        if self._written == self._node.settings or self._node.plan_problem or self._node.fallback:
+        """A status note if the last ``refresh`` found edits that are not in force; else "".
+
+        It is also "" while a plan problem or the fallback is shown.
+        """
+        if self._settings_on_disk == self._node.settings or self._node.plan_problem or self._node.fallback:
             return ""
-        if self._written is None:
+        if self._settings_on_disk is None:
             return (
                 f"the settings were edited and are not valid; kvtierctl conf check {self._node.settings_file}"
             )
@@ -53,16 +56,20 @@ class SettingsWatch:
         )
 
     async def refresh(self) -> None:
-        """Looks at the files, but does not wait for a file system that hangs."""
-        self._job.start(self._read)
+        """Rereads the settings files in the background, and waits at most ``READ_SECONDS``, since a mount may hang.
+
+        Clears the node's plan problem if a refused edit has been taken back.
+        """
+        self._job.start(self._update_from_disk)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(READ_SECONDS):
                 await self._job.wait()
 
     async def _read_if_changed(self) -> Settings | None:
-        fingerprint = await asyncio.to_thread(fingerprint_of, self._node.settings_file)
+        """Returns the settings on disk, loaded anew only if changed; ``None`` if invalid, with the mistake recorded."""
+        fingerprint = await asyncio.to_thread(settings_fingerprint, self._node.settings_file)
         if fingerprint == self._fingerprint:
-            return self._written
+            return self._settings_on_disk
         self._fingerprint = fingerprint
         try:
             written = await asyncio.to_thread(load_settings, self._node.settings_file)
@@ -72,13 +79,14 @@ class SettingsWatch:
         self._mistake = ""
         return written
 
-    async def _read(self) -> None:
+    async def _update_from_disk(self) -> None:
+        """Records the settings on disk, and clears the plan problem if a refused edit has been taken back."""
         node = self._node
-        before = self._written
+        before = self._settings_on_disk
         written = None
-        with suppressed("read the settings", KvtierError, OSError):
+        with suppress_and_log("read the settings", KvtierError, OSError):
             written = await self._read_if_changed()
-        self._written = written
+        self._settings_on_disk = written
         back_to_accepted = written != before and written == node.settings
-        if node.plan_state.accepted and back_to_accepted:
+        if node.plan_state.is_accepted and back_to_accepted:
             node.plan_problem = ""  # the edit that was refused has been taken back

@@ -14,13 +14,13 @@ from kvtierd.base.wording import unit_name
 from kvtierd.cluster.membership import Membership
 from kvtierd.errors import StateError
 from kvtierd.node.access import HostAccess
-from kvtierd.node.applied_settings import AppliedSettings
-from kvtierd.node.carry_out import HugepageState
-from kvtierd.node.detached import WEIGHTS_GUARD, DetachedEngines
+from kvtierd.node.host_setup import HugepageState
 from kvtierd.node.restart_queue import Restart, RestartQueue
+from kvtierd.node.stores.applied_settings import AppliedSettings
+from kvtierd.node.stores.detached_engines import WEIGHTS_GUARD, DetachedEngines
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
+from kvtierd.plan.engines.pool_wait import spanned_nodes
 from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
-from kvtierd.plan.pool_wait import spanned_nodes
 from kvtierd.plan.units import engine_id, resolve_unit
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import EngineSettings, Settings
@@ -43,24 +43,24 @@ class PlanState(enum.Enum):
     COMPLETE = enum.auto()
 
     @property
-    def accepted(self) -> bool:
+    def is_accepted(self) -> bool:
         """Whether this daemon has put a plan in force."""
         return self in {PlanState.INCOMPLETE, PlanState.COMPLETE}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Fallback:
+class FallbackSettings:
     """Earlier settings that a daemon has started with, because its file was invalid after a boot.
 
     Attributes:
         mistake: What was wrong with the file then.
-        which: Describes these settings to an operator.
+        description: Describes these settings to an operator.
         command: Restores their files.
     """
 
     copies: tuple[FileCopy, ...]
     mistake: str
-    which: str
+    description: str
     command: str
 
 
@@ -99,7 +99,7 @@ class Node:
     witness: bool = False
     access: HostAccess = dataclasses.field(default_factory=HostAccess)
     settings_copies: tuple[FileCopy, ...] = ()
-    fallback: Fallback | None = None
+    fallback: FallbackSettings | None = None
     only_reloaded: bool = True
     plan: NodePlan | None = None
     extend_plan: Callable[[NodePlan], NodePlan] = lambda plan: plan
@@ -116,10 +116,10 @@ class Node:
 
     def __post_init__(self) -> None:
         self.membership = Membership(lambda: self.settings, lambda: self.name)
-        self.applied = AppliedSettings(self.state, self.events.damaged)
-        self.detached = DetachedEngines(self.state / L3_DETACHED.name, self.events.damaged)
+        self.applied = AppliedSettings(self.state_dir, self.events.report_damaged_file)
+        self.detached = DetachedEngines(self.state_dir / L3_DETACHED.name, self.events.report_damaged_file)
         try:
-            self.paused = (self.state / PAUSE_FILE).read_text(encoding="utf-8")
+            self.paused = (self.state_dir / PAUSE_FILE).read_text(encoding="utf-8")
         except OSError:
             self.paused = None
 
@@ -129,19 +129,22 @@ class Node:
         return self.plan.node if self.plan is not None else ""
 
     @property
-    def planned(self) -> bool:
+    def has_tried_planning(self) -> bool:
         """Whether the first attempt to plan is over, even if the plan was refused. No unit starts before that.
 
-        It is always true for a witness. ``plan_state.accepted`` says whether an attempt has succeeded.
+        It is always true for a witness. ``plan_state.is_accepted`` says whether an attempt has succeeded.
         """
         return self.witness or self.plan_state is not PlanState.NOT_TRIED
 
-    def put_plan(self, plan: NodePlan | None) -> None:
-        """Puts a plan in force. The host must be ready for it, as for the stored one or the same for another master."""
+    def set_plan(self, plan: NodePlan | None) -> None:
+        """Sets the plan in force, in memory, extended by the old units of engines that await their rename.
+
+        The host must be ready for the plan, as it is for the stored plan or the same plan for another master.
+        """
         self.plan = self.extend_plan(plan) if plan is not None else None
 
-    def put_copies(self, copies: tuple[FileCopy, ...]) -> None:
-        """Records the files of the settings that have been accepted. Any but the fallback's end the fallback."""
+    def set_settings_copies(self, copies: tuple[FileCopy, ...]) -> None:
+        """Records the files of the accepted settings, and ends the fallback unless they are the fallback's files."""
         self.settings_copies = copies
         if self.fallback is not None and copies is not self.fallback.copies:
             self.fallback = None
@@ -164,8 +167,11 @@ class Node:
         return spanned_nodes(spec, self.settings, self.plugins.drivers.get(spec.plugin or ""))
 
     def set_paused(self, reason: str | None) -> None:
-        """Pauses the node, or resumes it with ``None``. It lasts over restarts of the daemon. Raises ``StateError``."""
-        file = self.state / PAUSE_FILE
+        """Pauses the node, or resumes it with ``None``. It lasts over restarts of the daemon.
+
+        On a full disk the pause holds in memory only, with a warning event. Other write errors raise ``StateError``.
+        """
+        file = self.state_dir / PAUSE_FILE
         try:
             if reason is None:
                 file.unlink(missing_ok=True)
@@ -180,19 +186,19 @@ class Node:
         self.paused = reason
 
     def units(self) -> dict[str, UnitView]:
-        """All units as last seen, by id."""
+        """Returns all units as last seen, by id."""
         return {view.id: view for view in self.supervisor.views()}
 
     @property
     def is_stopped(self) -> bool:
-        """Whether an operator has stopped all units. A MetaService on standby is stopped without one."""
+        """Whether there are units and all are stopped. Suspended ones, such as a MetaService on standby, do not count."""
         views = [
             view for view in self.supervisor.views() if view.pid or not self.supervisor.is_suspended(view.id)
         ]
         return bool(views) and all(view.state is UnitState.STOPPED for view in views)
 
     def pool_members(self) -> dict[tuple[str, str | None], PoolPlan]:
-        """By unit and instance id, the pool plan under which each running member has joined.
+        """Returns the pool plan under which each running member has joined, by unit and instance id.
 
         ``SettingsApplier`` stores the result in ``joined`` just before it replaces the plan. A member that is not
         in ``joined`` counts as having joined under the plan in force.
@@ -209,7 +215,10 @@ class Node:
         return members
 
     def incompatible_members(self, plan: NodePlan) -> list[str]:
-        """Units that must leave the pool before one of ``plan`` can join."""
+        """Returns the running members with other ceilings or another protocol than ``plan``.
+
+        They must leave the pool before a member of ``plan`` can join.
+        """
         wanted = (plan.pool.ceilings, plan.pool.protocol)
         return [
             unit
@@ -218,7 +227,7 @@ class Node:
         ]
 
     def oversized_members(self, plan: NodePlan) -> list[str]:
-        """Running providers that have more memory than ``plan`` gives them."""
+        """Returns the running providers that have more memory than ``plan`` gives them, and need a restart for it."""
         oversized = []
         for (unit, _), pool in self.pool_members().items():
             spec = plan.unit(unit)
@@ -233,40 +242,40 @@ class Node:
                 oversized.append(unit)
         return oversized
 
-    def awaits_start(self) -> bool:
-        """Whether a unit of this node is starting, or waits for its turn to restart."""
+    def is_awaiting_start(self) -> bool:
+        """Returns whether a unit of this node is starting, or waits for its turn to restart."""
         is_starting = any(view.state is UnitState.STARTING for view in self.supervisor.views())
-        return is_starting or self.restarts.awaits_turn()
+        return is_starting or self.restarts.is_awaiting_turn()
 
     def queue_restart(self, restart: Restart) -> Restart:
         """Queues a restart request and wakes the loop."""
         # Waking first is safe: it only sets an event, and the loop cannot run before the caller next awaits.
         self.supervisor.wake()
-        return self.restarts.ask(restart)
+        return self.restarts.enqueue(restart)
 
     @property
-    def runtime(self) -> Path:
+    def runtime_dir(self) -> Path:
         """The runtime directory; it does not change while the daemon runs."""
         return Path(self.settings.paths.runtime)
 
     @property
-    def state(self) -> Path:
+    def state_dir(self) -> Path:
         """The state directory; it does not change while the daemon runs."""
         return Path(self.settings.paths.state)
 
     def view(self, unit_id: str) -> UnitView | None:
-        """One unit as last seen."""
+        """Returns the unit as last seen, or ``None`` for an unknown id."""
         return self.supervisor.view(unit_id)
 
-    def remark(self, view: UnitView) -> str:
-        """A status note for an engine whose L3 is detached, else ""."""
-        if view.pid is None or not self.detached.is_off(view.id, view.instance):
+    def detached_l3_note(self, view: UnitView) -> str:
+        """Returns a status note for a running engine whose L3 is detached; else ""."""
+        if view.pid is None or not self.detached.is_detached(view.id, view.instance):
             return ""
-        by = self.detached.by(view.id)
+        by = self.detached.detached_by(view.id)
         if by == WEIGHTS_GUARD:
             return "without L3: its weights were replaced"
         return f"without L3: detached by {by}; kvtierctl l3 attach {unit_name(view.id)}"
 
-    def resolve(self, name: str) -> str:
-        """Returns the id of the unit that an operator's name for it means. Raises ``UsageError``."""
+    def resolve_unit_id(self, name: str) -> str:
+        """Returns the id of the unit that an operator means by ``name``. Raises ``UsageError``."""
         return resolve_unit(name, [v.id for v in self.supervisor.views()])

@@ -22,12 +22,12 @@ TIMEOUT_SECONDS = 20.0
 
 
 def write_as(account: Account, path: str, data: bytes, *, mode: int) -> None:
-    """``write_atomic`` with this user's rights, for root.
+    """Writes the file atomically from a child process that runs as ``account``. Only root can call this.
 
     Raises:
         StateError: The user cannot write there, or the child was killed or took too long.
     """
-    who = (*account.owner, *account.process["extra_groups"])
+    who = (*account.owner, *account.popen_arguments["extra_groups"])
     command = [sys.executable, "-I", "-S", "-c", _BOOT, _IMPORT_ROOT, path, str(mode), *map(str, who)]
     try:
         done = subprocess.run(command, input=data, capture_output=True, timeout=TIMEOUT_SECONDS, check=False)
@@ -44,7 +44,7 @@ def write_as(account: Account, path: str, data: bytes, *, mode: int) -> None:
 
 
 def _describe_failure(done: subprocess.CompletedProcess[bytes]) -> str:
-    """Says why the child has failed. The text is never empty, even if the child wrote nothing."""
+    """Returns why the child has failed. The text is never empty, even if the child wrote nothing."""
     if done.returncode < 0:
         return f"the writing process was killed by signal {-done.returncode}"
     error_output = done.stderr.decode(errors="replace").strip()
@@ -52,7 +52,7 @@ def _describe_failure(done: subprocess.CompletedProcess[bytes]) -> str:
 
 
 def main() -> None:
-    """Entry point of the child. Arguments: path, mode, uid, gid and supplementary groups."""
+    """Drops privileges and writes stdin to the file. Arguments: import root, path, mode, uid, gid and groups."""
     path = sys.argv[2]
     mode, uid, gid, *groups = map(int, sys.argv[3:])
     data = sys.stdin.buffer.read()

@@ -17,7 +17,7 @@ from kvtierd.observe.snapshot import WINDOWS_SECONDS
 MAX_COUNT = 2.0**53
 """Floats lose integer precision above this; no real counter reaches it."""
 MAX_NAMES = 512
-POINTS = 60
+POINTS_PER_WINDOW = 60
 """Samples kept per window."""
 LATE_SECONDS = 10.0
 """A lazy counter starts from zero if it appears at least this long after the source's first sample."""
@@ -34,30 +34,36 @@ class CounterIncrease(NamedTuple):
     increase: Mapping[str, float]
 
     def rate(self, name: str) -> float | None:
-        """The increase per second, if known."""
+        """Returns a counter's increase per second, or ``None`` if unknown."""
         return self.increase[name] / self.seconds if name in self.increase else None
 
-    def whole(self, name: str) -> int | None:
-        """The increase as an integer, if known."""
+    def rounded_increase(self, name: str) -> int | None:
+        """Returns a counter's increase as an integer, or ``None`` if unknown."""
         return round(self.increase[name]) if name in self.increase else None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Reading:
+class _CounterReading:
     raw: float
     total: float
 
 
 @dataclasses.dataclass(slots=True)
 class _RunningTotal:
-    """``raw`` is the highest value of the current instance; ``before`` is the reading before an inferred restart."""
+    """One counter's total across restarts of its source.
+
+    ``raw`` is the highest value of the current instance; ``before`` is the reading before an inferred restart.
+    """
 
     raw: float
     total: float = 0.0
-    before: _Reading | None = None
+    before: _CounterReading | None = None
 
-    def take(self, raw: float, *, restarted: bool) -> str:
-        """Records a value. Returns what is wrong with it, or ""."""
+    def record_value(self, raw: float, *, restarted: bool) -> str:
+        """Adds a raw value's increase to the total, allowing for restarts. Returns what is odd about the value, or "".
+
+        A fall to half or less counts as a restart, unless the next value is back up. A smaller fall is ignored.
+        """
         if restarted:
             self.total += raw
             self.raw = raw
@@ -77,21 +83,21 @@ class _RunningTotal:
         if raw > self.raw / 2:
             # A sum read while its parts changed. Counting resumes above the previous maximum.
             return "fell a little without a restart"
-        self.before = _Reading(self.raw, self.total)
+        self.before = _CounterReading(self.raw, self.total)
         self.total += raw
         self.raw = raw
         return "fell, as after a restart"
 
 
 class Counters:
-    """The counters of one source, by name. ``over`` accepts the lengths in ``windows_seconds``."""
+    """The counters of one source, by name. ``increase_over`` accepts the lengths in ``windows_seconds``."""
 
     def __init__(self, windows_seconds: tuple[int, ...] = WINDOWS_SECONDS) -> None:
         self._counters: dict[str, _RunningTotal] = {}
         self._instance: str | None = None
         self._at_seconds = self._began_seconds = -math.inf
-        self._rings = {window: _Ring(window) for window in windows_seconds}
-        # The points in the rings refer to this mapping. Replace it: a change in place would alter their history.
+        self._rings = {window: _WindowSamples(window) for window in windows_seconds}
+        # The points in the rings refer to this mapping. Replace it: a change in place would alter old samples.
         self._totals: dict[str, float] = {}
         self._valid_values: dict[str, object] | None = None  # the last sample, unless it was flagged
         self._late: set[str] = set()  # lazy counters that count as zero in the samples before their first
@@ -109,11 +115,11 @@ class Counters:
         return None if self._at_seconds == -math.inf else self._at_seconds
 
     def total(self, name: str) -> int | None:
-        """The increase since the counter's first sample; ``None`` if it had none."""
+        """Returns the increase since the counter's first sample; ``None`` if it had none."""
         counter = self._counters.get(name)
         return None if counter is None else round(counter.total)
 
-    def take(
+    def record_sample(
         self,
         at_seconds: float,
         instance: str | None,
@@ -135,7 +141,7 @@ class Counters:
         """
         if not math.isfinite(at_seconds) or at_seconds <= self._at_seconds:
             if at_seconds != self._at_seconds:
-                self._flag("time", f"went back or is invalid ({at_seconds!r})")
+                self._flag_value("time", f"went back or is invalid ({at_seconds!r})")
             return {}
         restarted = instance is not None and self._instance is not None and instance != self._instance
         if instance is not None:
@@ -153,14 +159,14 @@ class Counters:
         for name, value in values.items():
             if value is None:
                 continue
-            raw, wrong = _count(value)
+            raw, wrong = _parse_count(value)
             if wrong:
-                self._flag(name, wrong)
+                self._flag_value(name, wrong)
                 continue
             counter = self._counters.get(name)
             if counter is None:
                 if len(self._counters) >= MAX_NAMES:
-                    self._flag("names", f"more than {MAX_NAMES}: the rest is left out")
+                    self._flag_value("names", f"more than {MAX_NAMES}: the rest is left out")
                     continue
                 counter = self._counters[name] = _RunningTotal(raw)
                 if name in lazy and at_seconds - self._began_seconds >= LATE_SECONDS:
@@ -169,9 +175,9 @@ class Counters:
                     self._late.add(name)
             else:
                 before = counter.total
-                problem = counter.take(raw, restarted=restarted)
+                problem = counter.record_value(raw, restarted=restarted)
                 if problem:
-                    self._flag(name, problem)
+                    self._flag_value(name, problem)
                 increase[name] = counter.total - before
             new_totals[name] = counter.total
         if restarted:  # counters that the new instance has not reported yet start from zero
@@ -186,17 +192,19 @@ class Counters:
         return increase
 
     def _add_point(self) -> None:
+        """Adds the present totals to the samples of every window."""
         point = _Point(self._at_seconds, self._totals)
         for ring in self._rings.values():
             ring.add(point)
 
-    def over(self, window_seconds: int, now_seconds: float) -> CounterIncrease | None:
-        """What happened in the last ``window_seconds``; ``None``: the window is not full yet, or the source went silent.
+    def increase_over(self, window_seconds: int, now_seconds: float) -> CounterIncrease | None:
+        """Returns the counters' increase in the last ``window_seconds``, which must be a length given at construction.
 
-        A counter that was not known at both ends is not in it.
+        Returns ``None`` if the window is not full yet, or the source went silent. A counter that was not known at both
+        ends of the window is left out.
         """
         ring = self._rings[window_seconds]
-        ends = ring.ends(now_seconds)
+        ends = ring.first_and_last(now_seconds)
         if ends is None:
             return None
         first, last = ends
@@ -210,7 +218,8 @@ class Counters:
         }
         return CounterIncrease(last.at_seconds - first.at_seconds, increase)
 
-    def _flag(self, name: str, what: str) -> None:
+    def _flag_value(self, name: str, what: str) -> None:
+        """Counts an implausible value and adds its description to ``flags``, which keeps the newest 64."""
         self.flagged += 1
         text = f"{name[:80]}: {what}"
         self._flags.pop(text, None)
@@ -224,16 +233,19 @@ class _Point(NamedTuple):
     totals: Mapping[str, float]
 
 
-class _Ring:
+class _WindowSamples:
     """The samples of one window, at least 1/60 of it apart, so that memory does not depend on the sampling rate."""
 
     def __init__(self, window_seconds: int) -> None:
         self._window = window_seconds
-        self._spacing = window_seconds / POINTS
-        self._points: collections.deque[_Point] = collections.deque(maxlen=int(POINTS * _MAX_SPAN_RATIO) + 2)
+        self._spacing = window_seconds / POINTS_PER_WINDOW
+        self._points: collections.deque[_Point] = collections.deque(
+            maxlen=int(POINTS_PER_WINDOW * _MAX_SPAN_RATIO) + 2
+        )
         self._last: _Point | None = None
 
     def add(self, point: _Point) -> None:
+        """Records the newest point, stores it if it is far enough from the last, and drops points that are too old."""
         self._last = point
         # Accept a slightly early sample: timers jitter.
         if not self._points or point.at_seconds - self._points[-1].at_seconds >= 0.9 * self._spacing:
@@ -242,7 +254,8 @@ class _Ring:
         while len(self._points) > 1 and self._points[1].at_seconds <= point.at_seconds - self._window:
             self._points.popleft()
 
-    def ends(self, now_seconds: float) -> tuple[_Point, _Point] | None:
+    def first_and_last(self, now_seconds: float) -> tuple[_Point, _Point] | None:
+        """Returns the points at both ends of the window; ``None`` if they are stale, or span too little or too much."""
         last = self._last
         if last is None or not 0 <= now_seconds - last.at_seconds <= self._window / 2:
             return None
@@ -253,8 +266,11 @@ class _Ring:
         return first, last
 
 
-def _count(value: object) -> tuple[float, str]:
-    """A value as a count, or what is wrong with it."""
+def _parse_count(value: object) -> tuple[float, str]:
+    """Returns ``(count, "")`` for an int or float from 0 to ``MAX_COUNT``, else ``(0.0, problem)``.
+
+    A bool or a string is no count.
+    """
     if type(value) is int and 0 <= value <= MAX_COUNT:  # nearly always
         return float(value), ""
     if isinstance(value, bool) or not isinstance(value, int | float):

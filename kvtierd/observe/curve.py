@@ -38,8 +38,8 @@ class PoolCurve:
     sampling_rate: float | None = None
     error: float | None = None
 
-    def at(self, factor: float) -> float | None:
-        """The hit rate at a multiple of the pool's size; ``None`` outside the curve."""
+    def hit_rate_at(self, factor: float) -> float | None:
+        """Returns the interpolated hit rate at a multiple of the pool's size; ``None`` outside the curve."""
         position = factor * POINTS_PER_POOL
         if not 0 <= position <= len(self.hit_rates) - 1:
             return None
@@ -48,10 +48,12 @@ class PoolCurve:
 
     @property
     def by_factor(self) -> dict[float, float]:
-        return {factor: rate for factor in FACTORS if (rate := self.at(factor)) is not None}
+        """The hit rate at each of ``FACTORS`` times the pool's size; empty without a prediction."""
+        return {factor: rate for factor in FACTORS if (rate := self.hit_rate_at(factor)) is not None}
 
     @property
     def summary(self) -> str:
+        """One line with the predicted and measured hit rates, or with the reason why there are none."""
         rates = ", ".join(
             f"{factor:g}x {'at least ' if factor > self.settled_factor else ''}{rate:.0%}"
             for factor, rate in self.by_factor.items()

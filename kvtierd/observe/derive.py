@@ -1,4 +1,4 @@
-"""PURE: derives snapshots from a series of samples, keeping the history that rates need. Reads no clock.
+"""PURE: derives snapshots from a series of samples, keeping the earlier ones that rates need. Reads no clock.
 
 Hit rates come from token counters, not from the rates that engines log. An implausible value, such as more hits than
 lookups, becomes unknown and is listed in ``Snapshot.problems``.
@@ -35,7 +35,7 @@ from kvtierd.observe.snapshot import (
     TierWindow,
     sum_engines,
 )
-from kvtierd.observe.ssd import SsdHistory, bytes_of_keys
+from kvtierd.observe.ssd import SsdSamples, bytes_of_keys
 from kvtierd.plan.engine import EngineObservation
 
 TTFT_WINDOW_SECONDS: Final = 300
@@ -113,12 +113,12 @@ class SnapshotBuilder:
     """Turns successive samples into snapshots."""
 
     def __init__(self) -> None:
-        self._engines: dict[str, _UnitHistory] = {}
-        self._pool = _PoolHistory()
+        self._engines: dict[str, _EngineSamples] = {}
+        self._pool = _PoolSamples()
         self._saved_tokens: int | None = None
 
-    def take(self, sample: NodeSample) -> Snapshot:
-        """Records the sample and returns the resulting snapshot."""
+    def record_sample(self, sample: NodeSample) -> Snapshot:
+        """Records the sample and returns the resulting snapshot. An engine that the sample lacks loses its history."""
         for gone in self._engines.keys() - {engine_sample.engine.unit for engine_sample in sample.engines}:
             del self._engines[gone]
         problems: list[str] = []
@@ -126,13 +126,13 @@ class SnapshotBuilder:
         for engine_sample in sample.engines:
             engine = self._engines.get(engine_sample.engine.unit)
             if engine is None:
-                engine = self._engines[engine_sample.engine.unit] = _UnitHistory()
-            saved = engine.take(engine_sample)
+                engine = self._engines[engine_sample.engine.unit] = _EngineSamples()
+            saved = engine.record_sample(engine_sample)
             if saved is not None:
                 self._saved_tokens = (self._saved_tokens or 0) + saved
-            engines.append(engine.snapshot(engine_sample.engine, sample.now_seconds, problems))
+            engines.append(engine.build_snapshot(engine_sample.engine, sample.now_seconds, problems))
         pool = (
-            self._pool.snapshot(sample.pool, sample.now_seconds, problems)
+            self._pool.record_sample(sample.pool, sample.now_seconds, problems)
             if sample.pool is not None
             else None
         )
@@ -156,15 +156,17 @@ class SnapshotBuilder:
         )
 
 
-class _UnitHistory:
+class _EngineSamples:
+    """One engine's counters and latest observation."""
+
     def __init__(self) -> None:
         self._counters = Counters()
         self._hit_at_seconds: dict[Tier, float] = {}
         self._scraped_instance: str | None = None  # the instance that was scraped last
         self._newest: EngineObservation | None = None
 
-    def take(self, sample: EngineSample) -> int | None:
-        """Records a new observation. Returns the tokens hit since the previous one, if known."""
+    def record_sample(self, sample: EngineSample) -> int | None:
+        """Records a new observation, and returns the tokens hit since the last; ``None`` if unknown or not new."""
         observation = sample.observation
         at_seconds = sample.engine.at_seconds
         if observation is None or at_seconds is None or at_seconds == self._counters.at_seconds:
@@ -178,7 +180,9 @@ class _UnitHistory:
             # Buckets are cumulative, so the highest are kept: they include the counts of those left out.
             for bound, count in sorted((buckets or {}).items())[-MAX_BUCKETS:]:
                 values[_bucket_name(kind, bound)] = count
-        increase = self._counters.take(at_seconds, sample.engine.instance, values, lazy={_FAILED_LOADS})
+        increase = self._counters.record_sample(
+            at_seconds, sample.engine.instance, values, lazy={_FAILED_LOADS}
+        )
         self._scraped_instance = sample.engine.instance
         self._newest = observation
         hits = {tier: increase[f"{tier}_hit"] for tier in TIERS if f"{tier}_hit" in increase}
@@ -187,36 +191,39 @@ class _UnitHistory:
                 self._hit_at_seconds[tier] = at_seconds
         return round(sum(hits.values())) if hits else None
 
-    def snapshot(self, engine: EngineSnapshot, now_seconds: float, problems: list[str]) -> EngineSnapshot:
+    def build_snapshot(
+        self, engine: EngineSnapshot, now_seconds: float, problems: list[str]
+    ) -> EngineSnapshot:
+        """Returns ``engine`` with its derived figures filled in, and appends implausible values to ``problems``."""
         counters = self._counters
         problems += [f"{engine.unit}: {flag}" for flag in counters.flags]
         changes = {}
         tier_windows = {}
         failed_loads_windows = {}
         for seconds in WINDOWS_SECONDS:
-            change = counters.over(seconds, now_seconds)
+            change = counters.increase_over(seconds, now_seconds)
             if change is None:
                 continue
             changes[seconds] = change
-            tiers = _tiers(change, engine.unit, problems)
+            tiers = _tokens_by_tier(change, engine.unit, problems)
             if tiers:
                 tier_windows[seconds] = tiers
-            failed_loads = change.whole(_FAILED_LOADS)
+            failed_loads = change.rounded_increase(_FAILED_LOADS)
             if failed_loads is not None:
                 failed_loads_windows[seconds] = failed_loads
-        ttft = _buckets(changes.get(TTFT_WINDOW_SECONDS), _TTFT)
+        ttft = _bucket_increases(changes.get(TTFT_WINDOW_SECONDS), _TTFT)
         fresh = engine.instance is not None and self._scraped_instance == engine.instance
         newest = (self._newest if fresh else None) or EngineObservation()
         return dataclasses.replace(
             engine,
             at_seconds=counters.at_seconds if fresh else None,
-            since_start=_since_start(newest),
+            since_start=_tokens_since_start(newest),
             windows=tier_windows,
             failed_loads=counters.total(_FAILED_LOADS),
             failed_loads_windows=failed_loads_windows,
             ttft_p50_seconds=quantile(ttft, 0.5),
             ttft_p95_seconds=quantile(ttft, 0.95),
-            l3_load_p95_seconds=quantile(_buckets(changes.get(TTFT_WINDOW_SECONDS), _LOAD), 0.95),
+            l3_load_p95_seconds=quantile(_bucket_increases(changes.get(TTFT_WINDOW_SECONDS), _LOAD), 0.95),
             l3_load_keys=counters.total(_LOAD_KEYS),
             l3_saving_requests=newest.l3_saving_requests,
             l3_saving_blocks=newest.l3_saving_blocks,
@@ -237,19 +244,30 @@ class _UnitHistory:
 
 @functools.lru_cache(maxsize=1024)
 def _bucket_name(kind: str, bound: float) -> str:
-    """Cached, so that all stored samples share one string. ``_buckets`` reads the bound back from the name."""
+    """Returns the counter name of a histogram bucket: ``kind`` followed by the bound.
+
+    Cached, so that all stored samples share one string. ``_bucket_increases`` reads the bound back from the name.
+    """
     return f"{kind}{bound!r}"
 
 
 class _AllocationFailures:
-    """MemCache's counter includes puts of keys that exist. So failures are counted in its log, while that can be read."""
+    """Counts the allocations that failed for lack of space.
+
+    MemCache's counter includes puts of keys that exist. So failures are counted in its log, while that can be read.
+    """
 
     def __init__(self, log: MetaLogCounts | None) -> None:
         self._logged = log.failed_allocations if log else 0
         self._refused = self._failed = 0.0
 
-    def correct(self, counters: Mapping[str, float], log: MetaLogCounts | None) -> Mapping[str, float]:
-        """MemCache's own count becomes ``refused_allocations``."""
+    def correct_counters(
+        self, counters: Mapping[str, float], log: MetaLogCounts | None
+    ) -> Mapping[str, float]:
+        """Updates the count of real failures, and returns a copy of the counters with it as ``failed_allocations``.
+
+        MemCache's own count becomes ``refused_allocations``. Without that count, ``counters`` is returned unchanged.
+        """
         refused = counters.get("failed_allocations", math.nan)
         if not math.isfinite(refused):
             return counters
@@ -263,56 +281,65 @@ class _AllocationFailures:
         return {**counters, "failed_allocations": min(refused, self._failed), "refused_allocations": refused}
 
 
-class _PoolHistory:
+class _PoolSamples:
+    """The MetaService's counters and latest figures."""
+
     def __init__(self) -> None:
         self._counters = Counters()
-        self._log = Counters()
+        self._log_counters = Counters()
         self._instance: str | None = None
         self._answered_seconds = -math.inf  # until the instance answers: when it was first seen
-        self._answered = False
+        self._has_answered = False
         self._flagged = 0
-        self._last: PoolSnapshot | None = None
-        self._ssd = SsdHistory()
+        self._last_snapshot: PoolSnapshot | None = None
+        self._ssd = SsdSamples()
         self._failures = _AllocationFailures(None)
 
-    def snapshot(self, sample: PoolSample, now_seconds: float, problems: list[str]) -> PoolSnapshot | None:
+    def record_sample(
+        self, sample: PoolSample, now_seconds: float, problems: list[str]
+    ) -> PoolSnapshot | None:
+        """Records a sample, and returns the pool's snapshot; ``None`` if no MetaService runs.
+
+        Appends implausible values to ``problems``.
+        """
         if sample.log is not None:
-            self._log.take(now_seconds, "log", {_LOG_EVICTED: sample.log.evicted_keys})
+            self._log_counters.record_sample(now_seconds, "log", {_LOG_EVICTED: sample.log.evicted_keys})
         if sample.instance is None:
             return None
-        # The counters outlive an instance: they add up across its restarts. Its other history does not.
+        # The counters outlive an instance: they add up across its restarts. Its other state does not.
         if sample.instance != self._instance:
             self._instance = sample.instance
-            self._answered = False
-            self._last = None
+            self._has_answered = False
+            self._last_snapshot = None
             self._answered_seconds = now_seconds
-            self._ssd = SsdHistory()
+            self._ssd = SsdSamples()
             self._failures = _AllocationFailures(sample.log)
         metrics = sample.metrics
         if metrics is not None and sample.metrics_at_seconds is not None:
             # Samples repeat the latest scrape, which must be counted only once.
             if sample.metrics_at_seconds != self._counters.at_seconds:
                 self._flagged += len(metrics.problems)
-                self._counters.take(
+                self._counters.record_sample(
                     sample.metrics_at_seconds,
                     sample.instance,
-                    self._failures.correct(metrics.counters, sample.log),
+                    self._failures.correct_counters(metrics.counters, sample.log),
                 )
             problems += [f"MetaService: {problem}" for problem in metrics.problems]
         problems += [f"MetaService: {flag}" for flag in self._counters.flags]
         answers = [a for a in (sample.state_at_seconds, sample.metrics_at_seconds) if a is not None]
         if sample.state is not None or metrics is not None:
-            self._answered = True
+            self._has_answered = True
             self._answered_seconds = max(self._answered_seconds, *answers) if answers else now_seconds
-        pool = self._build(sample, now_seconds)
+        pool = self._build_snapshot(sample, now_seconds)
         if metrics is None or metrics.ssd is None:
             return pool
-        return self._ssd.apply(pool, metrics, self._counters, now_seconds)
+        return self._ssd.add_ssd_figures(pool, metrics, self._counters, now_seconds)
 
-    def _build(self, sample: PoolSample, now_seconds: float) -> PoolSnapshot:
+    def _build_snapshot(self, sample: PoolSample, now_seconds: float) -> PoolSnapshot:
+        """Returns the pool's snapshot without the SSD tier, and keeps it for when the MetaService does not answer."""
         state = sample.state
         metrics = sample.metrics
-        last = self._last
+        last = self._last_snapshot
         dram = metrics.media.get("dram") if metrics is not None else None
         capacity = used = stored = mean = None
         segments: tuple[SegmentSnapshot, ...] = ()
@@ -320,7 +347,7 @@ class _PoolHistory:
         if state is not None:
             capacity = state.capacity.dram.total_bytes
             used = state.capacity.dram.used_bytes
-            segments = tuple(_segments(state, sample.owners))
+            segments = tuple(_segment_snapshots(state, sample.owners))
         elif last is not None:
             capacity = last.capacity_bytes
             used = last.used_bytes
@@ -344,7 +371,7 @@ class _PoolHistory:
             mean_value_bytes=mean,
             evict_high_percent=sample.evict_high_percent,
             evict_low_percent=sample.evict_low_percent,
-            windows=self._windows(now_seconds, capacity, mean),
+            windows=self._activity_by_window(now_seconds, capacity, mean),
             hung_seconds=max(silent_seconds, sample.ignored_handshakes_seconds),
             totals={n: total for n in COUNTERS if (total := self._counters.total(n)) is not None},
             log_errors=dict(sample.log.errors) if sample.log is not None else {},
@@ -354,14 +381,20 @@ class _PoolHistory:
             problem=sample.metrics_problem,
             flagged=self._flagged + self._counters.flagged,
         )
-        self._last = snapshot if self._answered else None
+        self._last_snapshot = snapshot if self._has_answered else None
         return snapshot
 
-    def _windows(self, now_seconds: float, capacity: int | None, mean: float | None) -> dict[int, PoolWindow]:
+    def _activity_by_window(
+        self, now_seconds: float, capacity_bytes: int | None, mean_value_bytes: float | None
+    ) -> dict[int, PoolWindow]:
+        """Returns the pool's evictions, allocations and lookups for each full window, by its length in seconds.
+
+        Until the first scrape of metrics, the windows have only evictions, counted in the log.
+        """
         windows = {}
         for window in WINDOWS_SECONDS:
-            change = self._counters.over(window, now_seconds)
-            logged = self._log.over(window, now_seconds)
+            change = self._counters.increase_over(window, now_seconds)
+            logged = self._log_counters.increase_over(window, now_seconds)
             if change is None:
                 # The log counts planned evictions only, so it is the fallback when there are no metrics.
                 if logged is None or self._counters.at_seconds is not None:
@@ -370,20 +403,23 @@ class _PoolHistory:
                     logged.seconds, {"evicted_keys": logged.increase.get(_LOG_EVICTED, 0.0)}
                 )
             keys = change.rate("evicted_keys")
-            evicted = bytes_of_keys(keys, mean)
+            evicted = bytes_of_keys(keys, mean_value_bytes)
             windows[window] = PoolWindow(
                 evicted_keys_per_second=keys,
                 evicted_bytes_per_second=evicted,
-                turnovers_per_hour=evicted * 3600 / capacity if evicted is not None and capacity else None,
-                failed_allocations=change.whole("failed_allocations"),
-                allocations=change.whole("allocations"),
-                query_keys=change.whole("looked_up_keys"),
-                hit_keys=change.whole("found_keys"),
+                turnovers_per_hour=evicted * 3600 / capacity_bytes
+                if evicted is not None and capacity_bytes
+                else None,
+                failed_allocations=change.rounded_increase("failed_allocations"),
+                allocations=change.rounded_increase("allocations"),
+                query_keys=change.rounded_increase("looked_up_keys"),
+                hit_keys=change.rounded_increase("found_keys"),
             )
         return windows
 
 
 def _token_counters(observation: EngineObservation) -> dict[str, int | None]:
+    """Returns the tokens looked up and hit in each tier, under names such as "L1_query" and "L1_hit"."""
     return {
         "L1_query": observation.l1_query_tokens,
         "L1_hit": observation.l1_hit_tokens,
@@ -394,19 +430,25 @@ def _token_counters(observation: EngineObservation) -> dict[str, int | None]:
     }
 
 
-def _since_start(observation: EngineObservation) -> dict[Tier, TierWindow]:
-    """The engine's own counters, validated like a window. Only the windows report problems, to avoid duplicates."""
+def _tokens_since_start(observation: EngineObservation) -> dict[Tier, TierWindow]:
+    """Returns the engine's own token counters by tier, validated like a window.
+
+    Only the windows report problems, to avoid duplicates.
+    """
     counters = _token_counters(observation)
     valid = {name: count for name, count in counters.items() if count is not None and 0 <= count <= MAX_COUNT}
-    return _tiers(CounterIncrease(math.inf, valid), unit="", problems=[])
+    return _tokens_by_tier(CounterIncrease(math.inf, valid), unit="", problems=[])
 
 
-def _tiers(change: CounterIncrease, unit: str, problems: list[str]) -> dict[Tier, TierWindow]:
-    """Token counts of the tiers that have any; implausible hit counts are dropped and added to ``problems``."""
+def _tokens_by_tier(change: CounterIncrease, unit: str, problems: list[str]) -> dict[Tier, TierWindow]:
+    """Returns the token counts of the tiers that have any; implausible hits are dropped and added to ``problems``.
+
+    Hits that exceed the lookups within ``MAX_HITS_PER_LOOKUP`` are cut to the lookups. ``unit`` only labels problems.
+    """
     by_tier: dict[Tier, TierWindow] = {}
     for tier in TIERS:
-        queries = change.whole(f"{tier}_query")
-        hits = change.whole(f"{tier}_hit")
+        queries = change.rounded_increase(f"{tier}_query")
+        hits = change.rounded_increase(f"{tier}_hit")
         if queries is None and hits is None:
             continue
         if queries is not None and hits is not None and hits > queries:
@@ -420,6 +462,10 @@ def _tiers(change: CounterIncrease, unit: str, problems: list[str]) -> dict[Tier
 
 
 def _sum_windows(engines: Sequence[EngineSnapshot]) -> dict[int, dict[Tier, TierWindow]]:
+    """Returns the sums of the engines' token counts, by window length and tier.
+
+    An engine counts for a tier only if it reports both lookups and hits.
+    """
     sums: dict[int, dict[Tier, TierWindow]] = {}
     for window in WINDOWS_SECONDS:
         for tier in TIERS:
@@ -428,7 +474,8 @@ def _sum_windows(engines: Sequence[EngineSnapshot]) -> dict[int, dict[Tier, Tier
     return sums
 
 
-def _segments(state: PoolState, owners: Mapping[int, tuple[str, str]]) -> Iterable[SegmentSnapshot]:
+def _segment_snapshots(state: PoolState, owners: Mapping[int, tuple[str, str]]) -> Iterable[SegmentSnapshot]:
+    """Yields a snapshot of each segment, with the node and unit that own it if known."""
     for segment in state.segments:
         rank = segment.rank
         node, unit = owners.get(rank, ("", "")) if rank is not None else ("", "")
@@ -437,7 +484,8 @@ def _segments(state: PoolState, owners: Mapping[int, tuple[str, str]]) -> Iterab
         )
 
 
-def _buckets(change: CounterIncrease | None, prefix: str) -> dict[float, float]:
+def _bucket_increases(change: CounterIncrease | None, prefix: str) -> dict[float, float]:
+    """Returns the increase of each bucket of the histogram ``prefix``, by upper bound; empty without ``change``."""
     if change is None:
         return {}
     return {
@@ -448,4 +496,5 @@ def _buckets(change: CounterIncrease | None, prefix: str) -> dict[float, float]:
 
 
 def _valid_ratio(value: float | None) -> float | None:
+    """Returns the value if it is between 0 and 1, else ``None``."""
     return value if value is not None and 0 <= value <= 1 else None

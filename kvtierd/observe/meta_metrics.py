@@ -70,7 +70,7 @@ class MetaMetrics:
     """The result of one scrape.
 
     Attributes:
-        counters: The raw values of ``COUNTERS``; ``Counters.take`` validates them.
+        counters: The raw values of ``COUNTERS``; ``Counters.record_sample`` validates them.
         media: By MemCache's name: ``dram``, ``hbm``.
         problems: Up to 8 invalid values, which are treated as unknown.
         ssd: Without rates; ``None`` if the pool has no SSD.
@@ -83,8 +83,8 @@ class MetaMetrics:
     ssd: SsdSnapshot | None = None
 
 
-def read_meta_metrics(text: str) -> MetaMetrics:
-    """Reads one scrape.
+def parse_meta_metrics(text: str) -> MetaMetrics:
+    """Parses the body of one scrape. MemCache 1.0 gives no counters and no count of stored keys.
 
     Args:
         text: The body, in Prometheus' text format.
@@ -94,23 +94,23 @@ def read_meta_metrics(text: str) -> MetaMetrics:
             page, another service, an empty answer.
     """
     if len(text) > MAX_CHARS:
-        raise _unreadable(f"they have {len(text)} characters; the limit is {MAX_CHARS}")
+        raise _unreadable_metrics_error(f"they have {len(text)} characters; the limit is {MAX_CHARS}")
     lines = only_samples(text, _NAMES)
     if not lines:
         begin = " ".join(text[: 4 * _SHOWN_CHARS].split())[:_SHOWN_CHARS]
         kind = "a web page" if begin.lower().startswith(("<!doctype", "<html")) else "no metric of MemCache's"
-        raise _unreadable(
+        raise _unreadable_metrics_error(
             f"the answer is {kind}: it begins with {begin!r}" if begin else "the answer is empty"
         )
     problems: list[str] = []
     counts: dict[str, float] = {}
     media: dict[str, MemoryUsage] = {}
     stored_keys = None
-    for name, labels, value in _samples(lines, problems):
+    for name, labels, value in _parse_samples(lines, problems):
         if name in _MEDIUM:
             _set_usage(media, labels.get("medium"), name, _MEDIUM[name], value, problems)
         elif name == _STORED:
-            stored_keys = _valid_count(name, value, problems)
+            stored_keys = _validate_count(name, value, problems)
         else:
             counts[name] = counts.get(name, 0.0) + value
     if f"\n{PREFIX}alloc_operations_total " in text:  # only in 1.0, where keys and evictions are always 0
@@ -122,23 +122,27 @@ def read_meta_metrics(text: str) -> MetaMetrics:
         if reported:
             counters[counter] = sum(reported)
     has_ssd = counters.get("flushed_keys") or media.get("ssd", MemoryUsage()).capacity_bytes
-    ssd = _read_disks(text, problems) if has_ssd else None
+    ssd = _parse_ssd_metrics(text, problems) if has_ssd else None
     return MetaMetrics(counters, stored_keys, media, tuple(problems[:_MAX_PROBLEMS]), ssd)
 
 
-def _read_disks(text: str, problems: list[str]) -> SsdSnapshot | None:
+def _parse_ssd_metrics(text: str, problems: list[str]) -> SsdSnapshot | None:
+    """Returns the SSDs' total capacity and use, and the failed disks by rank; ``None`` if no disk is reported.
+
+    Appends invalid values to ``problems``.
+    """
     by_rank: dict[str, dict[int, int]] = {name: {} for name in _DISKS}
-    for name, labels, value in _samples(only_samples(text, _DISKS), problems):
+    for name, labels, value in _parse_samples(only_samples(text, _DISKS), problems):
         rank = labels.get("rank", "")[:9]
         # Zeros are left out too, so that ``failed`` names only the ranks that have a failed disk.
-        if rank.isdecimal() and (count := _valid_count(name, value, problems)):
+        if rank.isdecimal() and (count := _validate_count(name, value, problems)):
             by_rank[name][int(rank)] = count
     capacity, used, failed = by_rank.values()  # in the order of _DISKS
     return SsdSnapshot(sum(capacity.values()), sum(used.values()), failed) if capacity or failed else None
 
 
-def _samples(lines: str, problems: list[str]) -> Iterable[tuple[str, Mapping[str, str], float]]:
-    """A malformed line loses only itself."""
+def _parse_samples(lines: str, problems: list[str]) -> Iterable[tuple[str, Mapping[str, str], float]]:
+    """Yields the name, labels and value of each line. A malformed line is skipped and added to ``problems``."""
     for line in lines.splitlines():
         try:
             yield parse_sample(line)
@@ -147,27 +151,39 @@ def _samples(lines: str, problems: list[str]) -> Iterable[tuple[str, Mapping[str
 
 
 def _set_usage(
-    usages: dict[str, MemoryUsage], key: str | None, name: str, field: str, value: float, problems: list[str]
+    usages: dict[str, MemoryUsage],
+    medium: str | None,
+    name: str,
+    field: str,
+    value: float,
+    problems: list[str],
 ) -> None:
-    if not key:
+    """Sets ``field`` of a medium's entry in ``usages`` to ``value``, or to ``None`` if that is no valid count.
+
+    Nothing is set without a medium or beyond ``MAX_MEDIA`` media. Faults go to ``problems``; ``name`` only labels them.
+    """
+    if not medium:
         problems.append(f"{name} has no medium label")
         return
-    if key not in usages and len(usages) >= MAX_MEDIA:
+    if medium not in usages and len(usages) >= MAX_MEDIA:
         problems.append(f"more than {MAX_MEDIA} media: the rest is left out")
         return
     setattr(
-        usages.setdefault(key, MemoryUsage()), field, _valid_count(f"{name}{{{key[:40]}}}", value, problems)
+        usages.setdefault(medium, MemoryUsage()),
+        field,
+        _validate_count(f"{name}{{{medium[:40]}}}", value, problems),
     )
 
 
-def _valid_count(name: str, value: float, problems: list[str]) -> int | None:
+def _validate_count(name: str, value: float, problems: list[str]) -> int | None:
+    """Returns the value as an integer, or adds a problem and returns ``None`` if it is no valid count."""
     if not math.isfinite(value) or value < 0 or value >= 2**63:
         problems.append(f"{name} is {value:g}")
         return None
     return int(value)
 
 
-def _unreadable(why: str) -> MemcacheError:
+def _unreadable_metrics_error(why: str) -> MemcacheError:
     return MemcacheError(
         "the MetaService's metrics cannot be read",
         why=why,

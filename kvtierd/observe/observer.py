@@ -29,7 +29,7 @@ from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, Snapsho
 from kvtierd.observe.host import NpuWatch, read_host
 from kvtierd.observe.logs.follow import LogFollower, PositionStore
 from kvtierd.observe.logs.meta_log import MetaLogCounts
-from kvtierd.observe.meta_metrics import MetaMetrics, read_meta_metrics
+from kvtierd.observe.meta_metrics import MetaMetrics, parse_meta_metrics
 from kvtierd.observe.snapshot import (
     DiskSnapshot,
     EngineIdentity,
@@ -126,8 +126,8 @@ class Observer:
         self._view = view if view is not None else HostView()
         self._clock = clock
         self._builder = SnapshotBuilder()
-        self._meta = _MetaScraper()
-        self._log = _MetaLogReader(state_dir / POSITIONS_FILE if state_dir is not None else None)
+        self._meta_scraper = _MetaScraper()
+        self._log_reader = _MetaLogReader(state_dir / POSITIONS_FILE if state_dir is not None else None)
         self.npus = NpuWatch(self._view)
         self._host: HostSnapshot | None = None
         self._pool_state: PoolState | None = None
@@ -146,18 +146,20 @@ class Observer:
         node = self._read_source("node", self._sources.node, "")
         pool = self._read_source("pool", self._sources.pool, None)
         started: list[Job] = []
-        self._meta.select(pool)
+        self._meta_scraper.track_instance(pool)
         if pool is not None and pool.instance is not None and (url := pool.metrics_base_url) is not None:
             tls = self._read_source("tls", self._sources.meta_tls, None)
             client = MetaClient(url, timeout_seconds=META_TIMEOUT_SECONDS, tls=tls)
-            started += self._polls["meta"].start_if_due(now, lambda: self._meta.poll(client, self._clock))
+            started += self._polls["meta"].start_if_due(
+                now, lambda: self._meta_scraper.poll(client, self._clock)
+            )
         log_file = Path(pool.log_file) if pool is not None and pool.log_file else None
-        started += self._polls["log"].start_if_due(now, lambda: self._log.poll(log_file, now))
+        started += self._polls["log"].start_if_due(now, lambda: self._log_reader.poll(log_file, now))
         started += self._polls["host"].start_if_due(now, lambda: self._poll_host(node))
         for name, poll in self._sources.polls.items():
             if self._read_source(f"{name} wanted", poll.wanted, False):
                 started += self._polls[name].start_if_due(now, poll.run)
-        self.npus.step(now)
+        self.npus.poll_if_due(now)
         # A timeout ends only the wait. The poll goes on for a later snapshot, until ``close`` cancels it.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
@@ -165,22 +167,25 @@ class Observer:
                     with contextlib.suppress(Exception):  # the job has logged it
                         await job.wait()
         self._collect_faults()
-        self.snapshot = self.current()
+        self.snapshot = self.build_snapshot()
         return self.snapshot
 
-    def current(self) -> Snapshot:
-        """A snapshot of the latest samples, without I/O. It works between steps and before the first."""
+    def build_snapshot(self) -> Snapshot:
+        """Records the sources' latest samples, and returns a new snapshot without I/O.
+
+        Works between steps and before the first, and leaves ``snapshot`` as it is.
+        """
         now = self._clock()
         master, is_master = self._read_source("cluster", self._sources.cluster, ("", False))
-        return self._builder.take(
+        return self._builder.record_sample(
             NodeSample(
                 now_seconds=now,
                 node=self._read_source("node", self._sources.node, ""),
                 master=master,
                 is_master=is_master,
                 engines=tuple(self._read_source("engines", self._sources.engines, ())),
-                pool=self._pool_sample(now),
-                host=self._host_now(),
+                pool=self._collect_pool_sample(now),
+                host=self._build_host_snapshot(),
                 disks=tuple(self._read_source("disks", self._sources.disks, ())),
                 curve=self._read_source("curve", self._sources.curve, None),
                 healing=self._read_source("healing", self._sources.healing, None),
@@ -197,31 +202,37 @@ class Observer:
         for poll in self._polls.values():
             await poll.job.close()
         await self.npus.close()
-        self._log.close()
+        self._log_reader.close()
 
-    def _read_source(self, what: str, source: Callable[[], _T], default: _T) -> _T:
+    def _read_source(self, name: str, source: Callable[[], _T], default: _T) -> _T:
+        """Returns the result of ``source``, or ``default`` if it raises, and sets or clears ``problems[name]``."""
         try:
             answer = source()
         except Exception as error:  # a failing source leaves only its own part unknown
-            if what not in self.problems:
-                log.exception("observe.source-failed", source=what)
-            self.problems[what] = f"{type(error).__name__}: {error}"
+            if name not in self.problems:
+                log.exception("observe.source-failed", source=name)
+            self.problems[name] = f"{type(error).__name__}: {error}"
             return default
-        self.problems.pop(what, None)
+        self.problems.pop(name, None)
         return answer
 
     def _collect_faults(self) -> None:
+        """Updates ``problems`` with the last error of each poll and of the log reader."""
         for name, poll in self._polls.items():
             if poll.fault:
                 self.problems[name] = poll.fault
             else:
                 self.problems.pop(name, None)
-        if self._log.problem:
-            self.problems["log"] = self._log.problem
+        if self._log_reader.problem:
+            self.problems["log"] = self._log_reader.problem
 
-    def _pool_sample(self, now: float) -> PoolSample | None:
+    def _collect_pool_sample(self, now: float) -> PoolSample | None:
+        """Returns the pool's sample with the latest metrics and log counts; ``None`` if another node has the pool.
+
+        Records when a new REST response was first seen, and discards the metrics of a previous instance.
+        """
         pool = self._read_source("pool", self._sources.pool, None)
-        self._meta.select(pool)
+        self._meta_scraper.track_instance(pool)
         if pool is None:
             self._pool_state = None
             self._pool_state_at_seconds = None
@@ -233,13 +244,14 @@ class Observer:
         return dataclasses.replace(
             pool,
             state_at_seconds=self._pool_state_at_seconds,
-            metrics=self._meta.metrics,
-            metrics_at_seconds=self._meta.at_seconds,
-            metrics_problem=self._meta.problem,
-            log=self._log.counts,
+            metrics=self._meta_scraper.metrics,
+            metrics_at_seconds=self._meta_scraper.at_seconds,
+            metrics_problem=self._meta_scraper.problem,
+            log=self._log_reader.counts,
         )
 
     async def _poll_host(self, node: str) -> None:
+        """Reads the host's memory in a thread, and stores the result for later snapshots."""
         at_seconds = self._clock()
         self._host = await asyncio.to_thread(
             read_host,
@@ -250,7 +262,8 @@ class Observer:
             shm_directory=self._read_source("shm", self._sources.shm_directory, SHM),
         )
 
-    def _host_now(self) -> HostSnapshot | None:
+    def _build_host_snapshot(self) -> HostSnapshot | None:
+        """Returns the last reading of the host with the present holders, shares, NPUs and room; ``None`` before any."""
         host = self._host
         if host is None:
             return None
@@ -277,13 +290,14 @@ class _Poller:
         self.job = Job(f"polling {name}")
 
     def start_if_due(self, now_seconds: float, poll: Callable[[], Awaitable[None]]) -> list[Job]:
-        """Starts the poll if it is due; returns its job if it did."""
-        if now_seconds < self._next_seconds or not self.job.start(self._run, poll):
+        """Starts the poll if it is due and not running. Returns a list with the started job, or an empty list."""
+        if now_seconds < self._next_seconds or not self.job.start(self._run_poll, poll):
             return []
         self._next_seconds = next_tick(now_seconds, self._interval_seconds)
         return [self.job]
 
-    async def _run(self, poll: Callable[[], Awaitable[None]]) -> None:
+    async def _run_poll(self, poll: Callable[[], Awaitable[None]]) -> None:
+        """Runs the poll and sets or clears ``fault``. A ``KvtierError`` is logged; other errors are raised again."""
         try:
             await poll()
         except Exception as error:
@@ -306,8 +320,8 @@ class _MetaScraper:
         self._parsed_text = ""
         self._parsed: MetaMetrics | None = None
 
-    def select(self, pool: PoolSample | None) -> None:
-        """Discards the metrics if the instance has changed."""
+    def track_instance(self, pool: PoolSample | None) -> None:
+        """Records the MetaService's instance id, and discards the metrics if the id has changed."""
         instance = pool.instance if pool is not None else None
         if instance != self._instance:
             self._instance = instance
@@ -316,13 +330,14 @@ class _MetaScraper:
             self.problem = ""
 
     async def poll(self, client: MetaClient, clock: Callable[[], float]) -> None:
+        """Scrapes the MetaService, and stores the metrics or the problem unless the instance has changed meanwhile."""
         instance = self._instance
         try:
             text = await client.metrics_text()
             at_seconds = clock()
             if self._parsed is None or self._parsed_text != text:
                 # In a thread: a malformed body can be slow to parse.
-                self._parsed = await asyncio.to_thread(read_meta_metrics, text)
+                self._parsed = await asyncio.to_thread(parse_meta_metrics, text)
                 self._parsed_text = text
         except KvtierError as error:
             if instance == self._instance:
@@ -347,16 +362,22 @@ class _MetaLogReader:
         self._follower: LogFollower | None = None
 
     async def poll(self, path: Path | None, now_seconds: float) -> None:
+        """Reads the log's new lines into ``counts``, in a thread."""
         # ``_Poller`` runs one poll at a time, so two reads never overlap. Cancelling a poll does not stop its thread.
-        await asyncio.to_thread(self._read, path, now_seconds)
+        await asyncio.to_thread(self._read_new_lines, path, now_seconds)
 
     def close(self) -> None:
+        """Saves the position and closes the log."""
         if self._follower is not None:
-            self._save(0.0, at_once=True)
+            self._save_position(0.0, at_once=True)
             self._follower.close()
             self._follower = None
 
-    def _read(self, path: Path | None, now_seconds: float) -> None:
+    def _read_new_lines(self, path: Path | None, now_seconds: float) -> None:
+        """Adds the log's new lines to ``counts`` and saves the position, after switching files if ``path`` has changed.
+
+        A file without a saved position is followed from its end. A ``path`` of ``None`` only closes the log.
+        """
         if path != self._path:
             self.close()
             self._path = path
@@ -372,9 +393,10 @@ class _MetaLogReader:
                 break
             self.counts.add(lines)
         self.counts.readable = not self._follower.problem and self._follower.position is not None
-        self._save(now_seconds)
+        self._save_position(now_seconds)
         self.problem = self._follower.problem or (self._store.problem if self._store else "")
 
-    def _save(self, now_seconds: float, *, at_once: bool = False) -> None:
+    def _save_position(self, now_seconds: float, *, at_once: bool = False) -> None:
+        """Saves the log's position, if there is a store: at most every 30 s, unless ``at_once`` is set."""
         if self._store is not None and self._follower is not None and self._path is not None:
             self._store.save({self._path: self._follower}, now_seconds, at_once=at_once)

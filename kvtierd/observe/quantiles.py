@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 
 def quantile(buckets: Mapping[float, float], share: float) -> float | None:
-    """The value below which ``share`` of the observations are, by linear interpolation within a bucket.
+    """Returns the value below which ``share`` of the observations are, by linear interpolation within a bucket.
 
     Args:
         buckets: Upper bound -> how many were at most that, from whatever was observed in a window. Counts that fall from

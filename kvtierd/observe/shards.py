@@ -17,7 +17,9 @@ _T_95: Final = 2.13  # Student's t for 95 % with 15 degrees of freedom
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DepthDistribution:
-    """``within[i]`` references lie no deeper than ``depths[i]``, evenly spread in between. Both begin with 0.
+    """The cumulative distribution of references over LRU stack depths.
+
+    ``within[i]`` references lie no deeper than ``depths[i]``, evenly spread in between. Both begin with 0.
 
     ``missing``: references that the sample has too few. ``rate``: by which all three are still to be scaled up.
     """
@@ -28,7 +30,7 @@ class DepthDistribution:
     rate: float = 1.0
 
     def hits(self, size: float) -> float:
-        """References of the whole traffic that hit in a cache of this size."""
+        """Returns how many references of the whole traffic hit in a cache of this size."""
         depth = size * self.rate
         index = bisect.bisect_right(self.depths, depth, lo=1) - 1
         hit_count = self.within[index]
@@ -39,7 +41,7 @@ class DepthDistribution:
 
 
 def sampling_error(curves: Iterable[Sequence[float]]) -> float:
-    """The largest 95 % error of a sample's curve, from the curves of its ``GROUPS`` parts at the same sizes."""
+    """Returns the largest 95 % error of a sample's curve, from the curves of its ``GROUPS`` parts at the same sizes."""
     variances = []
     for values in zip(*curves, strict=True):
         mean = sum(values) / GROUPS

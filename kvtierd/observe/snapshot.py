@@ -37,13 +37,16 @@ class TierWindow:
 
 
 def sum_known(values: Iterable[int | None]) -> int | None:
-    """The sum of the values that are known; ``None`` if none is."""
+    """Returns the sum of the values that are not ``None``; ``None`` if there are none."""
     known = [value for value in values if value is not None]
     return sum(known) if known else None
 
 
 def sum_engines(counts: Iterable[TierWindow | None]) -> TierWindow | None:
-    """One tier over several engines. An engine that reports only lookups or only hits would skew the rate and is skipped."""
+    """Returns the sum of several engines' token counts for one tier; ``None`` if no engine has both counts.
+
+    An engine that reports only lookups or only hits would skew the rate and is skipped.
+    """
     both = [c for c in counts if c is not None and c.query_tokens is not None and c.hit_tokens is not None]
     if not both:
         return None
@@ -412,11 +415,14 @@ class Snapshot:
         return TIERS if any("L2" in tiers for tiers in reported) else ("L1", "L3")
 
     def hit_rate(self, tier: Tier, window_seconds: int) -> float | None:
-        """A tier's hit rate over all engines in one of ``WINDOWS_SECONDS``."""
+        """Returns a tier's hit rate over all engines in one of ``WINDOWS_SECONDS``; ``None`` if unknown."""
         return self.tiers.get(window_seconds, {}).get(tier, TierWindow()).hit_rate
 
     def since_start(self, tier: Tier) -> TierWindow:
-        """A tier's counts since the running engines started. If no engine reports both, one count alone and no rate."""
+        """Returns a tier's token counts since the running engines started.
+
+        If no engine reports both lookups and hits, the result has one count alone, and so no rate.
+        """
         counts = [engine.since_start[tier] for engine in self.engines if tier in engine.since_start]
         if (total := sum_engines(counts)) is not None:
             return total

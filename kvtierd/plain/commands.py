@@ -12,11 +12,11 @@ from kvtierd.base.wording import unit_name
 from kvtierd.plain.emulation import redirect_paths
 from kvtierd.plain.identity import make_fixed_identity, may_have_namesake
 from kvtierd.plan.docker import container_of, operator_options
-from kvtierd.plan.environment import WITHOUT_TORCH_NPU, UnitSettings, start_environment
-from kvtierd.plan.homes import IGNORE_WORKING_DIRECTORY, homes_directory
+from kvtierd.plan.environment import WITHOUT_TORCH_NPU, UnitSettings, find_start_environment
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import IDENTITY_MARK, NodePlan, UnitSpec
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.homes import IGNORE_WORKING_DIRECTORY, homes_directory
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.settings import EngineSettings, Settings
 
 _RUN_METASERVICE: Final = "import sys; from memcache_hybrid import MetaService; sys.exit(MetaService.main())"
@@ -43,9 +43,11 @@ class PlainNode:
 
     @property
     def directory(self) -> str:
+        """The directory of the scripts."""
         return self.settings.paths.state
 
-    def settings_of(self, unit: UnitSpec) -> UnitSettings:
+    def unit_settings(self, unit: UnitSpec) -> UnitSettings:
+        """Returns an engine's ``[[engine]]`` table, and ``[meta]`` for any other unit."""
         if unit.kind != "engine":
             return self.settings.meta
         return next(engine for engine in self.settings.engine if engine.name == unit.name)
@@ -79,18 +81,22 @@ class PlainCommand:
 
     @property
     def name(self) -> str:
+        """The script's name without ``.sh``."""
         return "meta" if self.unit.kind == "meta" else unit_name(self.unit.id)
 
-    def mentions(self, path: str) -> bool:
+    def has_in_argv_or_env(self, path: str) -> bool:
+        """Returns whether ``path`` is a substring of any argument, or of any variable's value."""
         return any(path in word for word in (*self.argv, *self.env.values()))
 
     def replace_text(self, old: str, new: str) -> None:
+        """Replaces the text in the arguments and the variables' values, but not in the container's options."""
         self.argv = [word.replace(old, new) for word in self.argv]
         self.env = {name: value.replace(old, new) for name, value in self.env.items()}
 
 
 def make_plain_command(unit: UnitSpec, node: PlainNode) -> PlainCommand:
-    settings = node.settings_of(unit)
+    """Returns the unit's command without kvtierd's wrapper, launcher and home; an engine gets a fixed identity."""
+    settings = node.unit_settings(unit)
     if settings.runner == "docker":
         command = _unwrap_container(unit, node)
     else:
@@ -101,15 +107,15 @@ def make_plain_command(unit: UnitSpec, node: PlainNode) -> PlainCommand:
             command.directories.append(unit.cwd)
     if unit.kind == "meta":
         command.env = {**WITHOUT_TORCH_NPU, **command.env}  # as its launcher does
-    command.argv = _remove_launcher(command.argv, node.toolchain)
+    command.argv = _without_launcher(command.argv, node.toolchain)
     if command.env.get("HOME", "").startswith(homes_directory(node.directory)):
         for name in _HOME_VARIABLES:
             if name not in settings.env:
                 command.env.pop(name, None)
     if isinstance(settings, EngineSettings):
-        _fix_identity(command, settings, node)
+        _fill_in_fixed_identity(command, settings, node)
         work_directory = f"{node.directory}/engines/{unit.name}"
-        if command.mentions(work_directory):
+        if command.has_in_argv_or_env(work_directory):
             command.directories.append(work_directory)
     else:
         command.directories.append(f"{node.settings.paths.logs}/memcache")
@@ -134,13 +140,16 @@ def group_by_option(words: Sequence[str]) -> list[list[str]]:
 
 
 def _unwrap_container(unit: UnitSpec, node: PlainNode) -> PlainCommand:
-    """Splits ``WRAPPER -- run OPTIONS -- IMAGE COMMAND``. The container gets only the planner's own options."""
+    """Returns the inner command and the container of a unit planned as ``WRAPPER -- run OPTIONS -- IMAGE COMMAND``.
+
+    The container gets only the planner's own options.
+    """
     container = container_of(unit.argv)
     assert container is not None
     _, client = container
     options_start = unit.argv.index("--") + 2
     options_end = unit.argv.index("--", options_start)
-    operators_start = options_end - len(operator_options(node.settings_of(unit)))
+    operators_start = options_end - len(operator_options(node.unit_settings(unit)))
     image, *argv = unit.argv[options_end + 1 :]
     options = []
     env: dict[str, str] = {}
@@ -157,7 +166,8 @@ def _unwrap_container(unit: UnitSpec, node: PlainNode) -> PlainCommand:
     return PlainCommand(unit, argv, env, PlainContainer(client, options, image))
 
 
-def _remove_launcher(argv: list[str], toolchain: Toolchain) -> list[str]:
+def _without_launcher(argv: list[str], toolchain: Toolchain) -> list[str]:
+    """Returns the command with MemCache called in place of ``run_meta.py``, or without kvtierd's ``-c`` prelude."""
     if argv[1:] == [toolchain.run_meta_script]:
         return [argv[0], "-c", _RUN_METASERVICE]
     for at, (option, code) in enumerate(itertools.pairwise(argv)):
@@ -166,8 +176,11 @@ def _remove_launcher(argv: list[str], toolchain: Toolchain) -> list[str]:
     return argv
 
 
-def _fix_identity(command: PlainCommand, engine: EngineSettings, node: PlainNode) -> None:
-    """Fills in the identity. A model gets its own path back, unless that could give two engines the same keys."""
+def _fill_in_fixed_identity(command: PlainCommand, engine: EngineSettings, node: PlainNode) -> None:
+    """Puts a fixed identity into ``command``, and the model's own path in place of its link.
+
+    If that path could give two engines the same keys, ``command.link`` is set instead.
+    """
     keys = command.unit.kv_keys
     identity = make_fixed_identity(keys)
     if keys is not None and keys.link is not None:
@@ -184,7 +197,8 @@ def _fix_identity(command: PlainCommand, engine: EngineSettings, node: PlainNode
 
 
 def _choose_docker_options(command: PlainCommand, planned: Sequence[str], node: PlainNode) -> list[str]:
-    settings = node.settings_of(command.unit)
+    """Returns ``--rm``, a name, the planned options less supervision and needless mounts, and the operator's options."""
+    settings = node.unit_settings(command.unit)
     # Not the unit's name: kvtierd would refuse to start beside such a container.
     options = ["--rm", "--name", f"plain-{command.name}"]
     for option, *values in group_by_option(planned):
@@ -193,17 +207,23 @@ def _choose_docker_options(command: PlainCommand, planned: Sequence[str], node: 
             options += [option, *values]
     # "python -m sglang..." would import a checkout named sglang in the image's working directory.
     packages = {word.partition(".")[0] for option, word in itertools.pairwise(command.argv) if option == "-m"}
-    is_shadowed = not packages.isdisjoint(start_environment(node.settings, settings, node.inventory).names)
+    is_shadowed = not packages.isdisjoint(
+        find_start_environment(node.settings, settings, node.inventory).names
+    )
     if is_shadowed and any(option.startswith("--workdir=") for option in planned):
         options.append("--workdir=/")
     return [*options, *operator_options(settings)]
 
 
 def _needs_mount(command: PlainCommand, mount: str, node: PlainNode) -> bool:
+    """Returns False for an unused source in the scripts' directory, or an optional source that the host lacks.
+
+    The operator's and the emulation's mounts are always needed.
+    """
     source, _, _ = mount.partition(":")
     emulation = node.toolchain.emulation
-    if mount in node.settings_of(command.unit).mounts or (emulation and mount in emulation.mounts):
+    if mount in node.unit_settings(command.unit).mounts or (emulation and mount in emulation.mounts):
         return True
     if PurePosixPath(source).is_relative_to(node.directory):
-        return source in command.directories or command.mentions(source)
+        return source in command.directories or command.has_in_argv_or_env(source)
     return source not in (node.absent_paths or ())

@@ -40,7 +40,10 @@ class ScriptDirectory:
 def make_contents(
     node: PlainNode, original: Settings, drivers: Mapping[str, BoundedDriver], holder_program: str
 ) -> ScriptDirectory:
-    """Returns the directory for a node. ``original`` are its settings before they were reduced."""
+    """Returns the contents of a node's directory of scripts, and writes nothing. Only the master gets ``meta.sh``.
+
+    ``original`` are the settings before they were reduced. ``holder_program`` is the source text of ``run_pool.py``.
+    """
     plan = node.plan
     units = [unit for unit in plan.units if unit.kind != "meta" or plan.master == plan.node]
     commands = [make_plain_command(unit, node) for unit in units]
@@ -71,7 +74,7 @@ def make_contents(
 
 
 def _select_planned_files(commands: Sequence[PlainCommand], node: PlainNode) -> Iterator[FileSpec]:
-    """Yields MemCache's two files, and the others that the units read."""
+    """Yields MemCache's two files and the others that the units read, without the warning that edits are overwritten."""
     wanted = {f"{node.directory}/conf/{name}" for name in ("mmc-meta.conf", "mmc-local.conf")}
     wanted.update(path for command in commands for path in command.unit.files)
     for file in node.plan.files:

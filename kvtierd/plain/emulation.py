@@ -10,10 +10,10 @@ from kvtierd.emulator.launch import INSTALL_INFO_NAME, LOG_DIR_NAMES, redirected
 from kvtierd.emulator.memory import SHM
 from kvtierd.plan.environment import merge_env
 from kvtierd.plan.model import FileSpec
-from kvtierd.plan.toolchain import Emulation
+from kvtierd.plan.runner.toolchain import Emulation
 
 
-def move_emulation(emulation: Emulation, directory: str) -> Emulation:
+def emulation_in_directory(emulation: Emulation, directory: str) -> Emulation:
     """Returns the emulation without its launcher, and with its root in the directory."""
     root = f"{directory}/emulation"
     home = _driver_home(emulation)

@@ -15,18 +15,22 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.engines.docker_run import find_shell_preload
 from kvtierd.errors import HostError, PlanError, UsageError
 from kvtierd.host.docker_client import DockerClient
-from kvtierd.node.assembly import cache_directory, inventory_of_this_host, make_toolchain
-from kvtierd.node.carry_out import last_plan
-from kvtierd.node.host_plan import beside_last_plan, owned_pids_and_pages, without_ended_listeners
+from kvtierd.node.host_setup import load_stored_plan
+from kvtierd.node.planning.host_plan import (
+    owned_pids_and_pages,
+    waive_refusals_in_force,
+    without_ended_listeners,
+)
+from kvtierd.node.planning.inputs import emulator_cache_directory, inventory_of_this_host, make_toolchain
 from kvtierd.plain.commands import PlainNode, list_optional_mounts
 from kvtierd.plain.contents import ScriptDirectory, make_contents
-from kvtierd.plain.emulation import move_emulation
+from kvtierd.plain.emulation import emulation_in_directory
 from kvtierd.plain.settings import reduce_settings
 from kvtierd.plan.docker import wrapper_options
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import SECRET_MARK, NodePlan
 from kvtierd.plan.planner import make_plan
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import Settings
 
@@ -36,14 +40,16 @@ _SEPARATORS: Final = ':,#"\\'  # in mounts, search paths, JSON or MemCache's fil
 def export_scripts(
     settings: Settings, plugins: PluginSet, target: Path, recorded: Inventory | None, node_name: str | None
 ) -> ScriptDirectory:
-    """Writes the scripts of this host, or of the recorded one, into a new directory.
+    """Writes the scripts of this host, or of the recorded one, into a new directory, and returns its contents.
+
+    For this host, also runs images to probe them, and builds the emulated driver if that is needed.
 
     Raises:
         KvtierError: ``scripts.*``; nothing is left behind.
     """
-    directory = _check_target(target)
+    directory = _resolve_new_directory(target)
     installed = make_toolchain(settings)
-    toolchain = _move_toolchain(installed, directory)
+    toolchain = _toolchain_in_directory(installed, directory)
     reduced = reduce_settings(settings, directory)
     if recorded is None:
         node = asyncio.run(_plan_this_host(settings, reduced, plugins, toolchain, node_name))
@@ -52,18 +58,21 @@ def export_scripts(
         node = PlainNode(reduced, recorded, toolchain, plan)
     _check_plan(node.plan, directory)
     if recorded is None and node_name is None:
-        absent_paths = frozenset(_find_absent_paths(node.plan))
+        absent_paths = frozenset(_find_absent_optional_mounts(node.plan))
         node = dataclasses.replace(node, absent_paths=absent_paths, preloads=_find_preloads(node))
     if recorded is None and node.plan.emulated:
-        ensure_driver(cache_directory())
+        ensure_driver(emulator_cache_directory())
     holder_program = Path(installed.run_pool_script).read_text(encoding="utf-8")
     contents = make_contents(node, settings, plugins.bounded, holder_program)
     _write_directory(contents)
     return contents
 
 
-def _check_target(target: Path) -> str:
-    """Returns the directory's path without links, which MemCache refuses."""
+def _resolve_new_directory(target: Path) -> str:
+    """Returns the target's path without links, which MemCache refuses. Creates nothing.
+
+    Raises ``HostError`` if the target exists, and ``UsageError`` if its path has unsafe characters.
+    """
     directory = os.path.realpath(target)
     if os.path.lexists(target) or os.path.lexists(directory):
         raise HostError(
@@ -82,12 +91,12 @@ def _check_target(target: Path) -> str:
     return directory
 
 
-def _move_toolchain(toolchain: Toolchain, directory: str) -> Toolchain:
+def _toolchain_in_directory(toolchain: Toolchain, directory: str) -> Toolchain:
     changes = {
         # Never written, since the script calls MemCache itself. The planner mounts this file's directory.
         "run_meta_script": f"{directory}/bin/run_meta.py",
         "run_pool_script": f"{directory}/bin/run_pool.py",
-        "emulation": toolchain.emulation and move_emulation(toolchain.emulation, directory),
+        "emulation": toolchain.emulation and emulation_in_directory(toolchain.emulation, directory),
     }
     return toolchain.model_copy(update=changes)
 
@@ -95,7 +104,7 @@ def _move_toolchain(toolchain: Toolchain, directory: str) -> Toolchain:
 async def _plan_this_host(
     settings: Settings, reduced: Settings, plugins: PluginSet, toolchain: Toolchain, node_name: str | None
 ) -> PlainNode:
-    """Plans the reduced settings. What kvtierd's units hold counts as free, since the scripts replace them."""
+    """Takes the inventory and plans ``reduced``. What kvtierd's units use counts as free: the scripts replace them."""
     inventory = await inventory_of_this_host(settings, plugins)
     pids, pages = await owned_pids_and_pages(settings, inventory)
     inventory = await without_ended_listeners(inventory)
@@ -107,12 +116,13 @@ async def _plan_this_host(
         node=node_name,
         owned_pids=pids,
         owned_pages=pages,
-        earlier=last_plan(settings, lambda _: None),
+        earlier=load_stored_plan(settings, lambda _: None),
     )
-    return PlainNode(reduced, inventory, toolchain, beside_last_plan(plan, settings, inventory))
+    return PlainNode(reduced, inventory, toolchain, waive_refusals_in_force(plan, settings, inventory))
 
 
 def _check_plan(plan: NodePlan, directory: str) -> None:
+    """Raises ``PlanError`` if the plan is refused, has a secret's placeholder, or needs a file outside ``directory``."""
     refusals = plan.shown().refusals
     if any(refusal.code == "direct.insecure" for refusal in refusals):
         raise PlanError(
@@ -145,7 +155,7 @@ def _check_plan(plan: NodePlan, directory: str) -> None:
             )
 
 
-def _find_absent_paths(plan: NodePlan) -> Iterator[str]:
+def _find_absent_optional_mounts(plan: NodePlan) -> Iterator[str]:
     for path in {path for unit in plan.units for path in list_optional_mounts(unit)}:
         try:
             Path(path).stat()
@@ -156,6 +166,7 @@ def _find_absent_paths(plan: NodePlan) -> Iterator[str]:
 
 
 def _find_preloads(node: PlainNode) -> dict[str, str]:
+    """Runs the shell of each present image whose unit needs it, and returns the shell's ``LD_PRELOAD`` by image."""
     docker = DockerClient(node.toolchain.docker or "docker")
     # Only images that have answered the inventory, since docker would pull a missing one.
     present_images = {
@@ -164,14 +175,14 @@ def _find_preloads(node: PlainNode) -> dict[str, str]:
     preloads = {}
     for unit in node.plan.units:
         shell = wrapper_options(unit.argv).get("--preload-of")
-        image = node.settings_of(unit).image or ""
+        image = node.unit_settings(unit).image or ""
         if shell and image in present_images and image not in preloads:
             preloads[image] = find_shell_preload(docker, image, shell)
     return preloads
 
 
 def _write_directory(contents: ScriptDirectory) -> None:
-    """Creates the directory with all its contents, or else nothing."""
+    """Creates the directory with all its contents, or else leaves nothing and raises ``HostError``."""
     umask = os.umask(0o022)  # units of other users must reach their files
     try:
         Path(contents.path).mkdir()
@@ -191,6 +202,7 @@ def _write_directory(contents: ScriptDirectory) -> None:
 
 
 def _fill_directory(contents: ScriptDirectory) -> None:
+    """Creates the files, links and subdirectories. Each secret file gets a new secret in place of its placeholder."""
     for file in contents.files:
         Path(file.path).parent.mkdir(parents=True, exist_ok=True)
         content = file.content.replace(SECRET_MARK, new_secret()) if file.secret else file.content

@@ -108,20 +108,23 @@ def compare_with_guide(
     """Yields the lines of the README's section on the differences."""
     yield _INTRODUCTION
     pages = node.plan.hugepages.pages
-    yield from _format_table("Memory", {"hugepages": str(_HUGEPAGES)}, {"hugepages": str(pages)})
+    yield from _format_differences_table("Memory", {"hugepages": str(_HUGEPAGES)}, {"hugepages": str(pages)})
     contents = {file.path: file.content for file in node.plan.files}
     for name, guide_keys in _CONF_FILES.items():
         entries = parse_conf(contents[f"{node.directory}/conf/{name}"].encode()).entries
         keys = {entry.key: entry.value for entry in entries}
-        yield from _format_table(f"conf/{name}", guide_keys, redactor(keys))
+        yield from _format_differences_table(f"conf/{name}", guide_keys, redactor(keys))
     for command in commands:
         if command.unit.kind == "meta":
-            yield from _format_table("meta.sh", _META_VARIABLES, redactor(command.env))
+            yield from _format_differences_table("meta.sh", _META_VARIABLES, redactor(command.env))
         elif command.unit.plugin == GUIDE_PLUGIN:
-            yield from _compare_engine(command, driver, redactor)
+            yield from _format_engine_differences(command, driver, redactor)
 
 
-def _compare_engine(command: PlainCommand, driver: BoundedDriver, redactor: Redactor) -> Iterator[str]:
+def _format_engine_differences(
+    command: PlainCommand, driver: BoundedDriver, redactor: Redactor
+) -> Iterator[str]:
+    """Yields a table of the engine's differences from the guide; a sentence if ``driver`` cannot parse the command."""
     argv = redactor(command.argv)
     try:
         imported = driver.import_command(EngineCommand(argv=tuple(argv), keep_store=True))
@@ -137,10 +140,11 @@ def _compare_engine(command: PlainCommand, driver: BoundedDriver, redactor: Reda
     if command.container is not None:
         guide |= _CONTAINER
         here |= _describe_container(command.container, redactor)
-    yield from _format_table(f"{command.name}.sh", guide, here)
+    yield from _format_differences_table(f"{command.name}.sh", guide, here)
 
 
 def _describe_container(container: PlainContainer, redactor: Redactor) -> dict[str, str]:
+    """Returns the container's image, devices, mounts and other options, redacted, by the name of their table row."""
     facts = {"image": container.image}
     for group in group_by_option(redactor(container.options)):
         option, _, value = "=".join(group).partition("=")
@@ -155,7 +159,7 @@ def _describe_container(container: PlainContainer, redactor: Redactor) -> dict[s
     return facts
 
 
-def _format_table(title: str, guide: Mapping[str, str], here: Mapping[str, str]) -> Iterator[str]:
+def _format_differences_table(title: str, guide: Mapping[str, str], here: Mapping[str, str]) -> Iterator[str]:
     names = sorted(name for name in {*guide, *here} if guide.get(name) != here.get(name))
     if not names:
         return
@@ -166,6 +170,7 @@ def _format_table(title: str, guide: Mapping[str, str], here: Mapping[str, str])
 
 
 def _format_cell(value: str | None) -> str:
+    """Returns the value in backticks; "-" for ``None``, "yes" for "", and "see the file" if it fits no cell."""
     if value is None:
         return "-"
     fits_cell = len(value) <= _MAX_CELL_CHARS and value.isprintable() and set(value).isdisjoint("|`")

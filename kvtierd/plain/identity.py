@@ -9,7 +9,7 @@ import re
 from pathlib import PurePosixPath
 from typing import Final
 
-from kvtierd.plan.keys import short_hash
+from kvtierd.plan.engines.identity import short_hash
 from kvtierd.plan.model import KeyPlan, NodePlan
 from kvtierd.plan.units import engine_id
 from kvtierd.settings import EngineSettings, Settings
@@ -18,12 +18,16 @@ _IDENTITY: Final = r"fixed-[0-9a-f]{24}"
 
 
 def make_fixed_identity(keys: KeyPlan | None) -> str:
+    """Returns ``fixed-HASH`` from the plan's paths and options, without its link and version 1. Reads no file."""
     inputs = keys.model_dump(exclude={"link", "version_1"}) if keys else None
     return f"fixed-{short_hash(inputs)}"
 
 
 def may_have_namesake(engine: EngineSettings, settings: Settings, plan: NodePlan) -> bool:
-    """Whether the pool may have an engine with other KV whose model's path ends in the same name."""
+    """Returns whether the pool may have an engine with other KV whose model's path ends in the same name.
+
+    Always True in a cluster.
+    """
     if settings.cluster.mode != "standalone":
         return True  # other hosts can have engines that these settings lack
     name = PurePosixPath(engine.model).name

@@ -6,7 +6,7 @@ from typing import Final
 
 from kvtierd.plain.scripts import make_script, quote
 from kvtierd.plan.model import FileSpec, HugepagePlan, NodePlan
-from kvtierd.plan.pool import FABRIC_PROTOCOL
+from kvtierd.plan.pool.memory import FABRIC_PROTOCOL
 from kvtierd.quantities import format_size
 
 _RESERVE_FUNCTION: Final = """\
@@ -42,12 +42,12 @@ def make_memory_script(plan: NodePlan, directory: str) -> FileSpec | None:
         purpose.append(
             f"Adds hugepages of {format_size(pages.page_size_bytes)} until {pages.pages} are free."
         )
-        lines += [_RESERVE_FUNCTION, *_reserve_pages(pages)]
+        lines += [_RESERVE_FUNCTION, *_format_reserve_calls(pages)]
     purpose.append("Run it as root after each boot, while no pool runs.")
     return make_script(directory, "memory", purpose, lines) if lines else None
 
 
-def _reserve_pages(pages: HugepagePlan) -> list[str]:
+def _format_reserve_calls(pages: HugepagePlan) -> list[str]:
     counts = {f"/sys/devices/system/node/node{node}": count for node, count in pages.per_numa_node.items()}
     counts = counts or {"/sys/kernel/mm": pages.pages}
     of_size = f"hugepages/hugepages-{pages.page_size_bytes // 1024}kB"

@@ -9,7 +9,7 @@ from typing import Final
 
 from kvtierd import __version__
 from kvtierd.plain.commands import PlainCommand, PlainNode, list_optional_mounts
-from kvtierd.plan.keys import CLASH
+from kvtierd.plan.engines.identity import KEYS_MAY_CLASH
 from kvtierd.plan.model import HttpProbe, LogProbe, UnitSpec
 
 _LINE_CHARS: Final = 120
@@ -97,8 +97,8 @@ def format_readme(
 
 
 def list_notes(commands: Sequence[PlainCommand], node: PlainNode) -> Iterator[str]:
-    """Yields what is peculiar to these scripts."""
-    yield from (f"{note.message}." for note in node.plan.notes if note.code == CLASH)
+    """Yields the README's notes on what is peculiar to these scripts."""
+    yield from (f"{note.message}." for note in node.plan.notes if note.code == KEYS_MAY_CLASH)
     if node.plan.emulated:
         yield "EMULATED: the scripts load a stand-in for the Ascend driver from kvtierd's cache directory."
     if any(command.container for command in commands):

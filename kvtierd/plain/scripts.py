@@ -33,7 +33,10 @@ def quote(text: str) -> str:
 
 
 def make_script(directory: str, name: str, purpose: Sequence[str], lines: Sequence[str]) -> FileSpec:
-    """Returns a script that only its owner can read, since not every secret can be recognised."""
+    """Returns a script that only its owner can read, since not every secret can be recognised.
+
+    ``purpose`` becomes the leading comment, and ``lines`` run under ``set -e``.
+    """
     comments = [f"# {line}" for line in purpose]
     head = ["#!/bin/bash", *comments, f"{ORIGIN_PREFIX}{directory}", "set -e", ""]
     return FileSpec(path=f"{directory}/{name}.sh", mode="0700", content="\n".join((*head, *lines, "")))
@@ -42,11 +45,11 @@ def make_script(directory: str, name: str, purpose: Sequence[str], lines: Sequen
 def make_start_script(command: PlainCommand, node: PlainNode, redactor: Redactor) -> list[FileSpec]:
     """Returns the unit's script, followed by the file with its secrets if it has any."""
     words = _ShellWords(redactor)
-    lines = list(_hand_over_files(command, node))
+    lines = list(_format_chown_lines(command, node))
     if command.container is None:
-        lines += _run_on_host(command, words)
+        lines += _format_host_start(command, words)
     else:
-        lines += _run_in_container(command, command.container, words)
+        lines += _format_container_start(command, command.container, words)
     secret_files = []
     if words.secret_lines:
         path = f"{node.directory}/secrets/{command.name}.env"
@@ -63,14 +66,14 @@ class _ShellWords:
         self._redactor = redactor
 
     def export_if_secret(self, name: str, value: str) -> bool:
-        """Exports a secret variable among the secrets, and returns whether it did."""
+        """Appends an ``export`` to ``secret_lines`` for an exportable secret, and returns whether it did."""
         if self._redactor({name: value}) == {name: value} or not _EXPORTABLE.fullmatch(name):
             return False
         self.secret_lines.append(f"export {name}={quote(value)}")
         return True
 
     def format_lines(self, argv: Sequence[str]) -> list[str]:
-        """Returns a line for each option with its values."""
+        """Returns a quoted line for each option with its values. Secrets go to ``secret_lines`` as variables."""
         masked_words = iter(self._redactor(list(argv)))
         return [
             " ".join(self._format_word(word, next(masked_words)) for word in group)
@@ -78,6 +81,7 @@ class _ShellWords:
         ]
 
     def _format_word(self, word: str, masked: str) -> str:
+        """Returns the word with its value quoted; a value that ``masked`` hides goes to ``secret_lines`` as a variable."""
         option, equals, value = word.partition("=")
         has_option = _OPTION.fullmatch(option) and masked.startswith(option)
         if has_option and not equals:
@@ -91,7 +95,8 @@ class _ShellWords:
         return f'{prefix}"${variable}"'
 
 
-def _hand_over_files(command: PlainCommand, node: PlainNode) -> Iterator[str]:
+def _format_chown_lines(command: PlainCommand, node: PlainNode) -> Iterator[str]:
+    """Yields the lines that give the unit's user its directories and private files; none without a user."""
     unit = command.unit
     if unit.user is None:
         return
@@ -100,7 +105,8 @@ def _hand_over_files(command: PlainCommand, node: PlainNode) -> Iterator[str]:
         yield f"chown -h -- {quote(unit.user)} {quote(path)}"
 
 
-def _run_on_host(command: PlainCommand, words: _ShellWords) -> Iterator[str]:
+def _format_host_start(command: PlainCommand, words: _ShellWords) -> Iterator[str]:
+    """Yields the script's lines that set variables and limits and exec the program. Secrets go to ``words``."""
     unit = command.unit
     assignments = []
     for name, value in sorted(command.env.items()):
@@ -119,13 +125,16 @@ def _run_on_host(command: PlainCommand, words: _ShellWords) -> Iterator[str]:
         wrappers.append(f"taskset -c {quote(unit.resources.cpus)}")
     if unit.resources.nice:
         wrappers.append(f"nice -n {quote(str(unit.resources.nice))}")
-    wrappers += _switch_user(command)
+    wrappers += _runuser_prefix(command)
     if assignments:
         wrappers += words.format_lines(["env", *assignments])
-    yield _join_exec([*wrappers, *words.format_lines(command.argv)])
+    yield _format_exec_command([*wrappers, *words.format_lines(command.argv)])
 
 
-def _run_in_container(command: PlainCommand, container: PlainContainer, words: _ShellWords) -> Iterator[str]:
+def _format_container_start(
+    command: PlainCommand, container: PlainContainer, words: _ShellWords
+) -> Iterator[str]:
+    """Yields the script's lines that exec ``docker run`` with the program. Secrets go to ``words``."""
     variables = []
     inner_lines = []
     for name, value in sorted(command.env.items()):
@@ -137,19 +146,19 @@ def _run_in_container(command: PlainCommand, container: PlainContainer, words: _
         else:
             variables += ["-e", f"{name}={value}"]
     # The variables come first, so that those among the operator's options win.
-    parts = [*_switch_user(command), f"{quote(container.client)} run"]
+    parts = [*_runuser_prefix(command), f"{quote(container.client)} run"]
     parts += words.format_lines([*variables, *make_mounts_strict(container.options)])
     parts.append(quote(container.image))
     if inner_lines:
         yield "# The shell in the container puts these search paths before the image's own."
         (inner_script,) = words.format_lines(["\n         ".join((*inner_lines, 'exec "$@"'))])
         parts.append(f"sh -c {inner_script} sh")
-    yield _join_exec([*parts, *words.format_lines(command.argv)])
+    yield _format_exec_command([*parts, *words.format_lines(command.argv)])
 
 
-def _switch_user(command: PlainCommand) -> list[str]:
+def _runuser_prefix(command: PlainCommand) -> list[str]:
     return [f"runuser -u {quote(command.unit.user)} --"] if command.unit.user else []
 
 
-def _join_exec(parts: Sequence[str]) -> str:
+def _format_exec_command(parts: Sequence[str]) -> str:
     return "exec " + " \\\n  ".join(parts)

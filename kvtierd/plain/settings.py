@@ -8,7 +8,10 @@ from kvtierd.settings import Settings
 
 
 def reduce_settings(settings: Settings, directory: str) -> Settings:
-    """Returns the settings without the parts that need the daemon, and with all paths in the directory."""
+    """Returns the settings without the parts that need the daemon, and with state and logs in the directory.
+
+    Gateway, endpoint, SSDs, MemCache's TLS, host alias, patches and ``l3_switch`` go. A cluster gets a fixed master.
+    """
     paths = {"state": directory, "logs": f"{directory}/logs"}
     changes: dict[str, object] = {
         "node": settings.node.model_copy(update={"patch_engines": False}),
@@ -49,5 +52,8 @@ def name_dropped_settings(settings: Settings) -> Iterator[str]:
 
 
 def _choose_master(settings: Settings) -> str:
-    """Returns the MetaService's node. Only shared settings decide, so that the scripts of all hosts agree."""
+    """Returns the MetaService's node: ``[cluster] master``, or else the first node by name.
+
+    Only shared settings decide, so that the scripts of all hosts agree.
+    """
     return settings.cluster.master or min(peer.name for peer in settings.cluster.nodes)

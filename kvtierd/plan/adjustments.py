@@ -58,7 +58,10 @@ class Adjustments(Record):
     ssd_in_cluster: bool = Field(default=False, exclude_if=lambda value: not value)
 
     def without_ssds(self, reasons: Mapping[str, str]) -> Adjustments:
-        """Turns these disks off. One that is off already keeps its first reason and is not counted again."""
+        """Returns a copy in which these disks are off and have one more failure counted.
+
+        A disk that is off already keeps its first reason and is not counted again.
+        """
         counts = {name: self.ssd_failures.get(name, 0) + 1 for name in reasons if name not in self.ssd_off}
         return self.model_copy(
             update={"ssd_off": {**reasons, **self.ssd_off}, "ssd_failures": self.ssd_failures | counts}
@@ -66,10 +69,14 @@ class Adjustments(Record):
 
     @property
     def added_bytes(self) -> int:
+        """The total memory of the added pool holders, without that of enlarged engines."""
         return sum(h.dram_bytes for h in self.holders)
 
     def with_holder(self, dram_bytes: int) -> tuple[Adjustments, AddedHolder]:
-        """Adds a holder with the lowest free index. Raises ``PlanError`` if none is free."""
+        """Returns a copy with a new holder at the lowest free index, and that holder.
+
+        Raises ``PlanError`` if no index is free.
+        """
         used = {h.index for h in self.holders}
         index = next((i for i in range(MAX_HOLDERS) if i not in used), None)
         if index is None:
@@ -81,13 +88,13 @@ class Adjustments(Record):
         return self.model_copy(update={"holders": tuple(h for h in self.holders if h.name != name)})
 
     def with_engine_bytes(self, unit: str, dram_bytes: int | None) -> Adjustments:
-        """Sets an engine's share; ``None``: as the settings say."""
+        """Returns a copy with this share of the pool for an engine. ``None`` restores the configured share."""
         others = {name: size for name, size in self.engine_bytes.items() if name != unit}
         return self.model_copy(update={"engine_bytes": others | ({unit: dram_bytes} if dram_bytes else {})})
 
     @property
     def thresholds(self) -> tuple[int, int] | None:
-        """(high, low) if both are set and consistent, else ``None``."""
+        """The eviction thresholds (high, low); ``None`` unless both are set and low is below high."""
         if self.evict_high is None or self.evict_low is None or self.evict_low >= self.evict_high:
             return None
         return self.evict_high, self.evict_low
@@ -97,7 +104,10 @@ NO_ADJUSTMENTS = Adjustments()
 
 
 def eviction_thresholds(pool: PoolSettings, ssd: SsdPlan | None, adjusted: Adjustments) -> tuple[int, int]:
-    """(high, low) in force: the policy's, else the operator's, else the defaults with or without an SSD."""
+    """Returns the (high, low) percentages: the policy's, else the operator's, else the defaults.
+
+    With an SSD and no threshold in the settings, they are at most ``SSD_THRESHOLDS``.
+    """
     has_ssd = adjusted.ssd_in_cluster or (ssd is not None and ssd.active)
     if has_ssd and not pool.model_fields_set & {"evict_high", "evict_low"}:
         # The pairs are compared whole: the one with the lower high mark wins, and the low mark only breaks a tie.
@@ -105,8 +115,8 @@ def eviction_thresholds(pool: PoolSettings, ssd: SsdPlan | None, adjusted: Adjus
     return adjusted.thresholds or (pool.evict_high, pool.evict_low)
 
 
-def added_die(pool: PoolPlan, holder: AddedHolder) -> int:
-    """The die of an added holder: its index counts the dies that the plan's own holders leave free."""
+def die_of_added_holder(pool: PoolPlan, holder: AddedHolder) -> int:
+    """Returns the holder's die: the ``index``-th of the dies that the plan's own holders leave free."""
     die = pool.providers + holder.index
     for extra in pool.extra_holders:  # in ascending order
         if extra.die <= die:
@@ -114,10 +124,10 @@ def added_die(pool: PoolPlan, holder: AddedHolder) -> int:
     return die
 
 
-def check_holders(
+def fit_added_holders(
     holders: Iterable[AddedHolder], pool: PoolPlan, devices: int | None, remarks: Remarks
 ) -> tuple[AddedHolder, ...]:
-    """Returns the added holders that fit this plan, and adds a note for each of the others.
+    """Returns the added holders that fit this plan, capped and aligned, and adds a note for each of the others.
 
     Args:
         holders: The added holders.
@@ -133,7 +143,7 @@ def check_holders(
         )
         if pool.placement != "standalone":
             why = "the engines hold the pool here"
-        elif devices is not None and added_die(pool, holder) >= devices:
+        elif devices is not None and die_of_added_holder(pool, holder) >= devices:
             why = f"it needs a die of its own, and this node has {devices}"
         elif fitting_bytes == 0:
             why = f"{format_size(holder.dram_bytes)} is less than one alignment unit"
@@ -147,7 +157,10 @@ def check_holders(
 def engine_shares(
     pool: PoolPlan, ranks: Mapping[str, int], adjusted: Adjustments, dram_max_bytes: int | None
 ) -> tuple[EngineShare, ...]:
-    """The engines' shares of a pool that they hold. ``ranks`` is by unit; ``dram_max_bytes`` is divided by ranks."""
+    """Returns the share of the pool of each engine that has ranks; empty unless the engines provide memory.
+
+    ``ranks`` is by unit id. ``dram_max_bytes`` is divided evenly among the ranks.
+    """
     if pool.placement != "engine" or not pool.dram_bytes_per_provider:
         return ()
     step_bytes = pool.alignment_bytes
@@ -157,7 +170,8 @@ def engine_shares(
     allowed_bytes = min((dram_max_bytes or 0) // pool.providers, ceiling_bytes)
     most_bytes = max(least_bytes, align_down(allowed_bytes, step_bytes))
 
-    def share(unit: str, count: int) -> EngineShare:
+    def build_share(unit: str, count: int) -> EngineShare:
+        """Returns an engine's share, with the policy's size clamped between the configured size and the maximum."""
         wanted_bytes = align_down(adjusted.engine_bytes.get(unit, 0) // count, step_bytes)
         rank_bytes = min(max(wanted_bytes, least_bytes), most_bytes)
         # The sizes are for the whole engine, in the order of EngineShare's fields.
@@ -171,15 +185,17 @@ def engine_shares(
             step_bytes * count,
         )
 
-    return tuple(share(unit, count) for unit, count in ranks.items() if count)
+    return tuple(build_share(unit, count) for unit, count in ranks.items() if count)
 
 
 def max_growth_bytes(pool: PoolPlan, *, devices: int | None, added: int, spare_bytes: int) -> int:
-    """How much one more pool holder could take now, or the engines together if they hold the pool; aligned.
+    """Returns the aligned size that one more holder could take now, or all engines if they provide the pool.
+
+    A new holder is no larger than a planned one, and gets 0 if no die is free.
 
     Args:
         pool: As planned, added holders included.
-        devices: As in ``check_holders``.
+        devices: As in ``fit_added_holders``.
         added: Holders that were added already.
         spare_bytes: What the host can give.
     """

@@ -13,10 +13,15 @@ from itertools import pairwise
 from pathlib import PurePosixPath
 from typing import Final
 
-from kvtierd.plan.device_files import die_devices, dies_given_by, driver_numbers, shared_devices
 from kvtierd.plan.inventory import AscendInstall, Npu
 from kvtierd.plan.model import NO_RESOURCES, Resources
-from kvtierd.plan.toolchain import UNIT_PATH, Toolchain
+from kvtierd.plan.runner.device_files import (
+    die_device_names,
+    dies_in_docker_args,
+    driver_numbers,
+    shared_devices,
+)
+from kvtierd.plan.runner.toolchain import UNIT_PATH, Toolchain
 from kvtierd.settings import EngineSettings
 from kvtierd.settings.section import RunnerSettings
 
@@ -67,14 +72,14 @@ def docker_argv(
     stop_signal: str = "SIGTERM",
     resources: Resources = NO_RESOURCES,
 ) -> tuple[str, ...]:
-    """The command line that runs ``command`` in a container.
+    """Returns the command line that runs ``command`` in a container, through kvtierd's docker wrapper.
 
     Args:
         toolchain: for the wrapper that removes a leftover container and stops this one gracefully.
         settings: the image, and what the operator wants of the container.
         name: the container's name; the unit's id.
         command: what runs inside.
-        env: its environment. Give the unit ``client_env`` of it: docker takes most values from there.
+        env: its environment. Give the unit ``docker_client_env`` of it: docker takes most values from there.
         devices: logical NPU numbers.
         npus: the host's dies, for the device file of each number.
         series: the hardware, for the devices and files that all dies share.
@@ -90,17 +95,17 @@ def docker_argv(
         stop_signal: what ``docker stop`` sends.
         resources: CPU and memory limits; docker cannot set a priority.
     """
-    cards = () if toolchain.emulation else die_devices(devices, npus)
+    cards = () if toolchain.emulation else die_device_names(devices, npus)
     volumes = [f"{path}:{path}" for path in directories]
     volumes += [f"{path}:{path}:ro" for path in read_only]
     if toolchain.emulation:
         volumes += toolchain.emulation.mounts
-    volumes = _overridden(volumes, settings.mounts)
+    volumes = _merge_mappings(volumes, settings.mounts)
     optional = driver_mounts(ascend, series) if cards else []
     optional += _input_mounts((model, *inputs))
     if workdir:
         optional.append(f"{workdir}.memfabric:{MEMFABRIC_LOGS}")
-    set_by_operator = {option for option, _ in _by_option(operator_options(settings))}
+    set_by_operator = {option for option, _ in _split_by_option(operator_options(settings))}
     # Each option of the wrapper must have exactly one value: wrapper_options reads them back in pairs.
     wrapper_args = ["--name", name, "--stop-seconds", f"{stop_seconds:g}"]
     if cards and isinstance(settings, EngineSettings) and "LD_PRELOAD" not in env:
@@ -122,20 +127,20 @@ def docker_argv(
         options += ["--ulimit", "memlock=-1"]
     device_names = (*cards, *shared_devices(series)) if cards else ()
     files = [f"/dev/{device_name}" for device_name in device_names]
-    for device in _overridden(files, (*settings.extra_devices, *disks)):
+    for device in _merge_mappings(files, (*settings.extra_devices, *disks)):
         options += ["--device", device]
     if resources.cpus:
         options.append(f"--cpuset-cpus={resources.cpus}")
     if resources.memory_max_bytes is not None:
         options.append(f"--memory={resources.memory_max_bytes}b")
-    argv = _wrapped(toolchain, wrapper_args, options, volumes, optional)
+    argv = _wrapper_argv(toolchain, wrapper_args, options, volumes, optional)
     argv += _env_options(env)
     argv += operator_options(settings)
     return (*argv, "--", settings.image or "", *command)
 
 
 def _input_mounts(inputs: Iterable[str]) -> list[str]:
-    """Read-only mounts for the paths that a unit reads. A path below another of them needs none."""
+    """Returns read-only mounts for the absolute paths among ``inputs``. A path below another of them gets none."""
     paths = dict.fromkeys(PurePosixPath(path) for source in inputs for path in _model_paths(source))
     outermost = [path for path in paths if paths.keys().isdisjoint(path.parents)]
     return [f"{path}:{path}:ro" for path in outermost]
@@ -150,34 +155,36 @@ def query_argv(
     ascend: AscendInstall | None,
     deadline_seconds: float,
 ) -> tuple[str, ...]:
-    """The command line that runs a short ``command`` in a unit's image, with its entrypoint and the driver's libraries.
+    """Returns the argv that runs a short ``command`` in a unit's image, with its entrypoint and driver libraries.
 
-    The container has no network and no cards, and is killed after ``deadline_seconds``. Run it with ``client_env``.
+    The container has no network and no cards, and is killed after ``deadline_seconds``. Run it with ``docker_client_env``.
     Without ``ascend`` it has no driver either, like the MetaService's.
     """
     wrapper_args = ["--stop-seconds", "0", "--deadline-seconds", f"{deadline_seconds:g}"]
     options = ["--rm", "--init", "--net=none", *_env_options(env)]
-    for option, words in _by_option(settings.docker_args):
+    for option, words in _split_by_option(settings.docker_args):
         if option in _QUERY_OPTIONS:
             options += words
     options.append("--env=ASCEND_VISIBLE_DEVICES=")  # Ascend's container runtime would hand out these cards
     driver = driver_mounts(ascend) if ascend else []
-    wrapped = _wrapped(toolchain, wrapper_args, options, _overridden((), settings.mounts), driver)
+    wrapped = _wrapper_argv(toolchain, wrapper_args, options, _merge_mappings((), settings.mounts), driver)
     return (*wrapped, "--", settings.image or "", *command)
 
 
-def _wrapped(
+def _wrapper_argv(
     toolchain: Toolchain,
     wrapper_args: Sequence[str],
     options: Sequence[str],
     volumes: Sequence[str],
     optional: Sequence[str],
 ) -> list[str]:
-    """The wrapper with its arguments, then docker's ``run`` with options and mounts.
+    """Returns the wrapper's command with its arguments, followed by docker's ``run`` with options and mounts.
 
     An ``optional`` mount is made only if the host has its source, and not if it is below one of the ``volumes``.
     """
-    uncovered = [m for m in optional if not any(_target(m).is_relative_to(_target(v)) for v in volumes)]
+    uncovered = [
+        m for m in optional if not any(_mount_target(m).is_relative_to(_mount_target(v)) for v in volumes)
+    ]
     argv = [toolchain.python, "-P", "-m", _WRAPPER, *wrapper_args, "--owner", toolchain.runtime_dir]
     if toolchain.docker:
         argv += ["--docker", toolchain.docker]
@@ -191,7 +198,7 @@ def _wrapped(
 
 
 def driver_mounts(ascend: AscendInstall, series: str | None = None) -> list[str]:
-    """What a container needs of the host's driver, as ``source:target:ro``. Hosts differ in which of them they have.
+    """Returns the ``source:target:ro`` mounts of the host's driver. Hosts differ in which sources they have.
 
     A driver in another place than the default appears in both: images look in the default one, and
     /etc/ascend_install.info names the other.
@@ -207,13 +214,19 @@ def driver_mounts(ascend: AscendInstall, series: str | None = None) -> list[str]
     return [*mounts, *(f"{path}:{path}:ro" for path in files)]
 
 
-def client_env(toolchain: Toolchain, env: Mapping[str, str]) -> dict[str, str]:
-    """The environment of the wrapper and of docker's client, which passes the container's variables on by name."""
+def docker_client_env(toolchain: Toolchain, env: Mapping[str, str]) -> dict[str, str]:
+    """Returns the environment of the wrapper and docker's client, which passes variables on by name.
+
+    Variables that would change how those two work, such as PATH and LD_*, are not taken from ``env``.
+    """
     return toolchain.base_env | {name: env[name] for name in env if not _CONTAINER_ONLY.fullmatch(name)}
 
 
 def _env_options(env: Mapping[str, str]) -> list[str]:
-    """The options that give the container these variables, most of them by name only."""
+    """Returns docker's options that give the container these variables, most of them by name only.
+
+    PATH, HOME, LD_* and the like are passed with their values. PATH loses the system's directories.
+    """
     options = []
     for name, value in sorted(env.items()):
         if name == "PATH":
@@ -228,14 +241,14 @@ def _env_options(env: Mapping[str, str]) -> list[str]:
     return options
 
 
-def _by_option(words: Sequence[str]) -> list[tuple[str, Sequence[str]]]:
+def _split_by_option(words: Sequence[str]) -> list[tuple[str, Sequence[str]]]:
     """Splits arguments of ``docker run`` into the name of each option and its one or two words."""
     starts = [at for at, word in enumerate(words) if word.startswith("-")]
     return [(words[at].partition("=")[0], words[at:end]) for at, end in pairwise([*starts, len(words)])]
 
 
 def operator_options(settings: RunnerSettings) -> tuple[str, ...]:
-    """The options of ``docker run`` that the operator asks for. They come last, so that they win."""
+    """Returns the options of ``docker run`` that the settings ask for. They come last, so that they win."""
     values = {"--ipc": settings.ipc, "--runtime": settings.container_runtime}
     return (
         *(["--privileged"] if settings.privileged else []),
@@ -244,8 +257,10 @@ def operator_options(settings: RunnerSettings) -> tuple[str, ...]:
     )
 
 
-def numbers_inside(settings: RunnerSettings, devices: Sequence[int], npus: Sequence[Npu]) -> list[int]:
-    """The numbers by which a unit knows these devices of the host.
+def device_numbers_in_unit(
+    settings: RunnerSettings, devices: Sequence[int], npus: Sequence[Npu]
+) -> list[int]:
+    """Returns a unit's numbers for these devices of the host; unchanged on the host or if privileged.
 
     The driver counts all dies of an unprivileged container from 0, also those that the unit does not use.
     """
@@ -257,24 +272,27 @@ def numbers_inside(settings: RunnerSettings, devices: Sequence[int], npus: Seque
 
 
 def _spare_dies(settings: RunnerSettings, devices: Sequence[int], npus: Sequence[Npu]) -> set[int]:
-    """The driver's numbers of the dies that the container has beside ``devices``."""
-    given = dies_given_by((*settings.extra_devices, *settings.docker_args))
+    """Returns the driver's numbers of the dies that the container has beside ``devices``."""
+    given = dies_in_docker_args((*settings.extra_devices, *settings.docker_args))
     return given.difference(driver_numbers(devices, npus))
 
 
-def _target(mapping: str) -> PurePosixPath:
-    """Where ``source[:target][:mode]`` appears in the container."""
+def _mount_target(mapping: str) -> PurePosixPath:
+    """Returns the path in the container of a ``source[:target][:mode]`` mapping."""
     source, _, rest = mapping.partition(":")
     return PurePosixPath(rest.partition(":")[0] if rest.startswith("/") else source)
 
 
-def _overridden(defaults: Iterable[str], overrides: Iterable[str]) -> list[str]:
-    """One mapping for each target, the last one: docker refuses a mount point that is named twice."""
-    return list({_target(mapping): mapping for mapping in (*defaults, *overrides)}.values())
+def _merge_mappings(defaults: Iterable[str], overrides: Iterable[str]) -> list[str]:
+    """Joins both lists and keeps the last mapping of each target: docker refuses a repeated mount point."""
+    return list({_mount_target(mapping): mapping for mapping in (*defaults, *overrides)}.values())
 
 
 def _model_paths(model: str) -> tuple[str, ...]:
-    """What to mount for a model: nothing for a hub's name, or for a path that ``-v`` cannot express."""
+    """Returns the path to mount for a model; none for a hub's name or a path that ``-v`` cannot express.
+
+    For a snapshot in Hugging Face's cache, the path is the model's whole directory there.
+    """
     path = PurePosixPath(model)
     if not path.is_absolute() or not path.name or ":" in model:
         return ()
@@ -285,13 +303,15 @@ def _model_paths(model: str) -> tuple[str, ...]:
 def container_env(
     env: Mapping[str, str], engine: EngineSettings, npus: Sequence[Npu], series: str
 ) -> dict[str, str]:
-    """An engine's environment, with its devices under the numbers that they have in its container.
+    """Returns ``env`` with ASCEND_RT_VISIBLE_DEVICES translated to the dies' numbers in the engine's container.
 
-    The host's numbers would name other dies there, or none. The variable is left out where the engine has all dies in
-    their order. On a 950 it is enough that they come first, since vllm-ascend takes its values for physical ids there.
+    The host's numbers would name other dies there, or none. Nothing changes if the numbers are the same inside, or if
+    the variable does not list exactly the engine's devices. Otherwise the variable is left out where the engine has all
+    dies in their order. On a 950 it is enough that they come first, since vllm-ascend takes its values for physical ids
+    there.
     """
     result = dict(env)
-    inside = numbers_inside(engine, engine.devices, npus)
+    inside = device_numbers_in_unit(engine, engine.devices, npus)
     numbers_change = inside != list(engine.devices)
     has_host_numbers = env.get(_VISIBLE_DEVICES) == ",".join(map(str, engine.devices))
     if numbers_change and has_host_numbers:
@@ -306,7 +326,7 @@ def container_env(
 def exec_argv(
     toolchain: Toolchain, *, name: str, command: Sequence[str], variables: Iterable[str] = ()
 ) -> tuple[str, ...]:
-    """The ``docker exec`` command line for a running container; ``variables`` are passed through."""
+    """Returns the ``docker exec`` command line for a running container; ``variables`` are passed through."""
     argv = [toolchain.docker or "docker", "exec"]
     for variable in variables:
         argv += ["-e", variable]
@@ -314,7 +334,10 @@ def exec_argv(
 
 
 def wrapper_options(argv: Sequence[str]) -> dict[str, str]:
-    """The options of the wrapper in a unit's command, also in one of an older release; empty if it has none."""
+    """Returns the docker wrapper's options in a unit's command, also an older release's; empty without wrapper.
+
+    The names keep their dashes. Of a repeated option, only the last value is kept.
+    """
     if _WRAPPER not in argv:
         return {}
     words = argv[argv.index(_WRAPPER) + 1 :]
@@ -333,6 +356,6 @@ def with_passed_variable(argv: tuple[str, ...], name: str) -> tuple[str, ...]:
 
 
 def container_of(argv: Sequence[str]) -> tuple[str, str] | None:
-    """The container that a unit's command runs in: its name and the docker program; ``None``: it runs in none."""
+    """Returns (container name, docker program) from a unit's command, or ``None`` if it runs in no container."""
     options = wrapper_options(argv)
     return (options["--name"], options.get("--docker", "docker")) if "--name" in options else None

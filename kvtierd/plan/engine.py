@@ -11,7 +11,6 @@ from typing import Any, Final, Literal, Protocol
 from pydantic import Field
 
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
-from kvtierd.plan.addresses import local_address
 from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.plan.inventory import Inventory, Record
 from kvtierd.plan.model import (
@@ -30,6 +29,7 @@ from kvtierd.plan.model import (
     Tier,
 )
 from kvtierd.plan.model_cache import ModelCache, PoolSupport
+from kvtierd.plan.network.addresses import local_address
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.samples import Sample, only_samples, read_buckets, read_samples
 
@@ -383,11 +383,11 @@ class EngineDriver(Protocol):
     versions: str
 
     def launch(self, context: EngineContext) -> EngineLaunch:
-        """The launch of one engine. Pure: no I/O."""
+        """Returns how to run one engine. Pure: no I/O."""
         ...
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        """Where this host reaches the engine's Prometheus metrics, or ``None`` when it has none."""
+        """Returns where this host reaches the engine's Prometheus metrics, or ``None`` when it has none."""
         ...
 
     def observe(self, metrics_text: str) -> EngineObservation:
@@ -399,19 +399,19 @@ class EngineDriver(Protocol):
         ...
 
     def generation(self, context: EngineContext) -> HttpCall:
-        """A request that makes the engine generate one token: readiness is proved by its answer."""
+        """Returns a request that makes the engine generate one token: readiness is proved by its answer."""
         ...
 
     def generated(self, body: bytes) -> str:
-        """The text in the answer to ``generation``. Pure. Raises ValueError when there is none."""
+        """Returns the text in the answer to ``generation``. Pure. Raises ValueError when there is none."""
         ...
 
     def tokens(self, body: bytes) -> TierTokens:
-        """Which tier served a completed request's prompt, from its unstreamed answer. Raises ValueError if unreadable."""
+        """Returns the prompt tokens that each tier served, from an unstreamed answer. Raises ValueError if unreadable."""
         ...
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """The requests that empty these tiers of this engine; none for a tier that it lacks.
+        """Returns the requests that empty these tiers of this engine; none for a tier that it lacks.
 
         Raises:
             ValueError: it cannot flush one of them without the others; the text says which.
@@ -419,7 +419,7 @@ class EngineDriver(Protocol):
         ...
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        """The requests that attach (``on``) or detach L3 while the engine runs. They must be idempotent.
+        """Returns the requests that attach (``on``) or detach L3 while the engine runs. They must be idempotent.
 
         Raises:
             ValueError: it cannot, with this context (``context.l3_switch`` is off) or ever; the text says why.

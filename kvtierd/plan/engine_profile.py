@@ -80,12 +80,12 @@ class EngineProfile(Record):
     problem: str = ""
 
     def option(self, name: str) -> EngineOption | None:
-        """The option of this name, with or without dashes before it."""
+        """Returns the option of this name, given with or without its leading dashes, or ``None``."""
         wanted = name if name.startswith("-") else f"--{name}"
         return next((o for o in self.options if wanted in o.names), None)
 
     def meanings(self, written: str, names: Sequence[str]) -> list[str]:
-        """Those of ``names`` that an option stands for, as itself, an alias or an abbreviation. All are without dashes."""
+        """Returns the ``names`` that ``written`` is, abbreviates or is an alias of. All are without leading dashes."""
         if written in names:
             return [written]
         option = self.option(written)
@@ -94,16 +94,16 @@ class EngineProfile(Record):
         return [name for name in names if name.startswith(written)]
 
     def has(self, name: str) -> bool | None:
-        """Whether the engine takes this option; ``None`` is unknown."""
+        """Returns whether the engine takes this option; ``None`` is unknown."""
         option = self.option(name)
         return None if not self.options else option is not None and not option.removed
 
     def applies_to(self, version: str | None) -> bool:
-        """Whether the profile applies to this version: reported by the engine, or recorded for the same minor version."""
+        """Returns whether the profile was reported by the engine itself, or recorded for this minor version."""
         return not self.recorded or (version or "").split(".")[:2] == self.version.split(".")[:2]
 
     def has_key(self, table: str, key: str) -> bool | None:
-        """Whether the engine knows this key of an option that holds JSON; ``None`` is unknown."""
+        """Returns whether the engine knows this key of an option that holds JSON; ``None`` is unknown."""
         return None if table not in self.tables else key in self.tables[table].keys
 
 
@@ -136,7 +136,10 @@ class ArgumentProblem(NamedTuple):
 def argument_problems(
     words: Sequence[str], profile: EngineProfile, *, is_known: Callable[[str], bool] = lambda _: True
 ) -> Iterator[ArgumentProblem]:
-    """Validates ``words``, the command line from its first option on. Values that are not known are not judged."""
+    """Yields the problems in ``words``, a command line from its first option on; none with an empty profile.
+
+    An option's values are checked only if ``is_known`` accepts them all.
+    """
     if not profile.options:
         return
     options_by_name = {name: option for option in profile.options for name in option.names}
@@ -155,18 +158,24 @@ def argument_problems(
                 instead = f"write {option.deprecated} instead" if option.deprecated else ""
                 yield ArgumentProblem(f"{name} is deprecated in {engine}", instead, fatal=False)
             if all(map(is_known, values)):
-                yield from _wrong_values(name, option, values, profile)
+                yield from _value_problems(name, option, values, profile)
 
 
 def option_values(words: Sequence[str], profile: EngineProfile) -> Iterator[tuple[str, list[str]]]:
-    """The options of a command line, with their dashes, and the values of each."""
+    """Yields each option of a command line as (name with its dashes, values).
+
+    ``profile`` completes abbreviations. ``--a.key 1`` and the words before the first option are skipped.
+    """
     return _parse_options(words, {name: option for option in profile.options for name in option.names})
 
 
 def _parse_options(
     words: Sequence[str], options_by_name: dict[str, EngineOption]
 ) -> Iterator[tuple[str, list[str]]]:
-    """Options with their values. ``--a_b=1``, ``--a.key 1`` and an unambiguous abbreviation count as the option."""
+    """Yields each option as (name, values).
+
+    ``--a_b=1`` and an unambiguous abbreviation count as the option. ``--a.key 1`` is skipped.
+    """
     name = ""
     # The values of the option in name. While name is "", words are skipped up to the next option.
     values = list[str]()
@@ -192,9 +201,10 @@ def _parse_options(
         yield name, values
 
 
-def _wrong_values(
+def _value_problems(
     name: str, option: EngineOption, values: list[str], profile: EngineProfile
 ) -> Iterator[ArgumentProblem]:
+    """Yields a problem for each missing, unexpected or invalid value of one option."""
     if not option.accepts:
         if values and not option.count:
             yield ArgumentProblem(f"{name} takes no value, and {values[0]!r} is one")
@@ -210,43 +220,47 @@ def _wrong_values(
                 yield ArgumentProblem(
                     f"{name} does not take {value!r}", f"{hint}it takes {', '.join(option.choices)}"
                 )
-        elif "word" not in option.accepts and not set(_forms(value)) & set(option.accepts):
+        elif "word" not in option.accepts and not set(_value_forms(value)) & set(option.accepts):
             yield ArgumentProblem(
                 f"{name} takes {' or '.join(_FORM_NAMES[f] for f in option.accepts)}, not {value!r}"
             )
         else:
-            yield from _wrong_keys(name.lstrip("-"), value, profile)
+            yield from _json_key_problems(name.lstrip("-"), value, profile)
 
 
-def _forms(value: str) -> Iterator[Form]:
+def _value_forms(value: str) -> Iterator[Form]:
+    """Yields the forms, other than "word", as which this text can be read."""
     if re.fullmatch(r"[+-]?\d+", value):
         yield from ("whole", "number")
     elif re.fullmatch(r"\d+(\.\d+)?[kKmMgGtT]i?", value):
         yield "size"
     elif re.fullmatch(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", value):
         yield "number"
-    parsed = _json(value)
+    parsed = _parse_json_or_none(value)
     if isinstance(parsed, dict):
         yield "object"
     elif isinstance(parsed, list):
         yield "list"
 
 
-def _json(text: str) -> Any:
+def _parse_json_or_none(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError):
         return None
 
 
-def _wrong_keys(table: str, value: str, profile: EngineProfile) -> Iterator[ArgumentProblem]:
-    """Keys of an option that holds JSON, and of the objects within it that have a table of their own."""
-    parsed = _json(value)
+def _json_key_problems(table: str, value: str, profile: EngineProfile) -> Iterator[ArgumentProblem]:
+    """Yields a problem for each refused or unknown key in an option's JSON and its known nested objects.
+
+    An unknown key is fatal only in a ``strict`` table. A value that is not JSON yields nothing.
+    """
+    parsed = _parse_json_or_none(value)
     for place, keys in profile.tables.items():
         outer, _, inner = place.partition(".")
         if outer != table:
             continue
-        for given in _objects(parsed, inner):
+        for given in _find_json_objects(parsed, inner):
             for key in given:
                 if key in keys.refused:
                     yield ArgumentProblem(
@@ -262,7 +276,7 @@ def _wrong_keys(table: str, value: str, profile: EngineProfile) -> Iterator[Argu
                     )
 
 
-def _objects(value: Any, inner: str) -> Iterator[dict[str, Any]]:
+def _find_json_objects(value: Any, inner: str) -> Iterator[dict[str, Any]]:
     """Yields the object itself, or with ``inner`` every nested object under that key."""
     if isinstance(value, dict):
         if not inner:
@@ -271,7 +285,7 @@ def _objects(value: Any, inner: str) -> Iterator[dict[str, Any]]:
         if isinstance(value.get(inner), dict):
             yield value[inner]
         for part in value.values():
-            yield from _objects(part, inner)
+            yield from _find_json_objects(part, inner)
     elif isinstance(value, list):
         for part in value:
-            yield from _objects(part, inner)
+            yield from _find_json_objects(part, inner)

@@ -40,5 +40,6 @@ class StartFacts:
     head_cards: int | None = None
 
     def updated(self, later: StartFacts) -> StartFacts:
+        """Returns a copy in which each field that ``later`` knows has the value from ``later``."""
         new_values = {name: value for name in self.__slots__ if (value := getattr(later, name)) is not None}
         return dataclasses.replace(self, **new_values)

@@ -10,7 +10,7 @@ from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_PYTHON
 from kvtierd.plan.hardware import series_env
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
 from kvtierd.plan.model import Series
-from kvtierd.plan.toolchain import UNIT_PATH, Toolchain
+from kvtierd.plan.runner.toolchain import UNIT_PATH, Toolchain
 from kvtierd.settings import EngineSettings, MetaSettings, Settings
 
 UnitSettings = EngineSettings | MetaSettings
@@ -27,7 +27,7 @@ _REFERENCE = re.compile(r"\$(?!\{?(?:ORIGIN|LIB|PLATFORM)\b)(?:([A-Za-z_]\w*)|\{
 
 
 def merge_env(*parts: Mapping[str, str]) -> dict[str, str]:
-    """Later wins; search paths are joined instead, the later part in front, each directory once."""
+    """Merges environments; a later value wins. Search paths are joined instead: later first, each directory once."""
     merged: dict[str, str] = {}
     for part in parts:
         for name, value in part.items():
@@ -40,17 +40,22 @@ def merge_env(*parts: Mapping[str, str]) -> dict[str, str]:
 
 
 def is_hash_seed(text: str) -> bool:
-    """Whether Python takes this as a fixed PYTHONHASHSEED (not ``random``)."""
+    """Returns whether Python takes this as a fixed PYTHONHASHSEED (not ``random``)."""
     return re.fullmatch(r"[0-9]{1,10}", text) is not None and int(text) <= MAX_HASH_SEED
 
 
 def is_same_version(written: str, installed: str) -> bool:
-    """Whether the installed version is the written one, or a more exact form of it such as 1.3.0 of 1.3."""
+    """Returns whether the installed version is the written one, or a more exact form such as 1.3.0 of 1.3."""
     return installed == written or installed.startswith((f"{written}.", f"{written}+"))
 
 
-def find_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | None:
-    """The MemCache this node will run: the settings' interpreter or run package, else the first that works."""
+def find_memcache_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | None:
+    """Returns the host's MemCache that the settings name, else the first that works, else the first broken one.
+
+    For a MetaService in a container, the named runtime and interpreter are ignored, and any wheel counts.
+
+    Returns ``None`` if the inventory lacks the named installation, or has none at all.
+    """
     # For a container the settings name what is in the image. The host's MemCache is then only for engines.
     in_container = meta.runner == "docker"
     runtime = "wheel" if in_container else meta.runtime
@@ -65,10 +70,13 @@ def find_install(meta: MetaSettings, inventory: Inventory) -> MemcacheInstall | 
     return wanted[0] if wanted else None
 
 
-def start_environment(
+def find_start_environment(
     settings: Settings, unit: UnitSettings, inventory: Inventory | None
 ) -> StartEnvironment:
-    """Where this engine or MemCache's processes start; with its key alone if the inventory does not have it."""
+    """Returns the inventory's record of the environment in which this engine or MemCache starts.
+
+    If the inventory has none, the result has only the identifying fields from the settings.
+    """
     wanted = StartEnvironment(user=unit.user)
     if isinstance(unit, EngineSettings) and unit.cann_home:
         wanted = StartEnvironment(user=unit.user, cann_home=normalize_cann_home(unit.cann_home))
@@ -89,7 +97,10 @@ def memcache_env(
     ascend: Mapping[str, str],
     install: MemcacheInstall | None,
 ) -> dict[str, str]:
-    """What MemCache needs in any process: library paths, and ``ascend`` (from ``ascend_env``) or the emulated driver."""
+    """Returns the variables that MemCache needs in any process.
+
+    They are its library paths, those of the series, and ``ascend`` (from ``ascend_env``) or the emulated driver's.
+    """
     libraries = (
         {"LD_LIBRARY_PATH": ":".join(install.library_dirs)} if install and install.library_dirs else {}
     )
@@ -99,7 +110,7 @@ def memcache_env(
 
 
 def ascend_env(start: StartEnvironment, inventory: Inventory) -> dict[str, str]:
-    """The driver's libraries and CANN's variables, as far as a unit does not have them where it starts."""
+    """Returns the driver's library path and CANN's variables, as far as a unit lacks them where it starts."""
     ascend = IMAGE_ASCEND if start.image else inventory.ascend
     base = f"{ascend.driver_home}/driver/lib64"
     driver = {"LD_LIBRARY_PATH": f"{base}:{base}/common:{base}/driver"} if ascend.driver_home else {}
@@ -117,7 +128,7 @@ def normalize_cann_home(directory: str) -> str:
 
 
 def usual_cann_env(cann_home: str, machine: str) -> dict[str, str]:
-    """The paths that CANN's scripts usually export, for where they could not be asked.
+    """Returns the variables that CANN's scripts usually export, for where the scripts could not be run.
 
     ATB is the build for the C++11 ABI, which torch wheels have since 2.6.
     """
@@ -144,13 +155,16 @@ def usual_cann_env(cann_home: str, machine: str) -> dict[str, str]:
 
 
 def ascend_root(cann_home: str) -> str:
-    """The directory that CANN was installed into, which also has ATB: usually ``/usr/local/Ascend``."""
+    """Returns the directory that CANN was installed into, which also has ATB: usually ``/usr/local/Ascend``."""
     parent = PurePosixPath(cann_home).parent
     return str(parent.parent if parent.name == "ascend-toolkit" else parent)
 
 
 def with_npu_env(env: Mapping[str, str], ascend: Mapping[str, str], python: str) -> dict[str, str]:
-    """Adds what ``env`` lacks of ``ascend``, and the interpreter's programs, which engines start by name."""
+    """Returns ``env`` merged over ``ascend``, with the interpreter's directory on PATH.
+
+    Engines start its programs by name.
+    """
     merged = merge_env(ascend, env)
     programs = [str(PurePosixPath(python).parent)] if python.startswith("/") else []
     entries = dict.fromkeys([*programs, *filter(None, merged.get("PATH", "").split(":"))])
@@ -159,12 +173,12 @@ def with_npu_env(env: Mapping[str, str], ascend: Mapping[str, str], python: str)
 
 
 def is_search_path(name: str) -> bool:
-    """Whether ``$NAME`` in this variable of the settings is expanded."""
+    """Returns whether the name ends in PATH or LD_PRELOAD. Only in such a variable is ``$NAME`` expanded."""
     return name.endswith(("PATH", "LD_PRELOAD"))
 
 
 def split_references(env: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    """The operator's variables in two parts: plain ones, and search paths that refer to other variables."""
+    """Splits the operator's variables into (plain ones, search paths that refer to other variables)."""
     referring = {n: v for n, v in env.items() if is_search_path(n) and _REFERENCE.search(v)}
     return {n: v for n, v in env.items() if n not in referring}, referring
 
@@ -172,7 +186,10 @@ def split_references(env: Mapping[str, str]) -> tuple[dict[str, str], dict[str, 
 def expand_references(
     env: Mapping[str, str], referring: Mapping[str, str], start: StartEnvironment
 ) -> tuple[dict[str, str], list[str]]:
-    """``env`` with these search paths, expanded as a shell would. Also returns the entries that had to be left out."""
+    """Returns ``env`` with these search paths expanded as a shell would, and the entries that were left out.
+
+    An entry is left out if it refers to a variable that is unset or empty.
+    """
     result = dict(env)
     unknown = []
     for name, text in referring.items():
@@ -181,7 +198,7 @@ def expand_references(
         # Splits at the colons outside ${...}: "/opt/bin:${PATH:-}" has two entries.
         for entry in re.findall(r"(?:\$\{[^}]*\}|[^:])+", text):
             if all(values.get(reference[1] or reference[2]) for reference in _REFERENCE.finditer(entry)):
-                entries += _expanded(entry, values).split(":")
+                entries += _substitute_variables(entry, values).split(":")
             else:
                 unknown.append(f"{entry} in {name}")
         result = merge_env(result, {name: ":".join(dict.fromkeys(filter(None, entries)))})
@@ -191,11 +208,11 @@ def expand_references(
 def with_operator_env(
     env: Mapping[str, str], written: Mapping[str, str], start: StartEnvironment
 ) -> tuple[dict[str, str], list[str]]:
-    """Adds the variables of an ``env`` table. Also returns the entries that had to be left out."""
+    """Returns ``env`` plus the operator's expanded variables, and the entries left out for an unset reference."""
     plain, referring = split_references(written)
     return expand_references(merge_env(env, plain), referring, start)
 
 
-def _expanded(text: str, values: Mapping[str, str]) -> str:
+def _substitute_variables(text: str, values: Mapping[str, str]) -> str:
     # expand_references has checked that values has every name.
     return _REFERENCE.sub(lambda reference: values[reference[1] or reference[2]], text)

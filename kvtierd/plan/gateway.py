@@ -113,15 +113,15 @@ class GatewayDriver(Protocol):
     api_version: int
 
     def launch(self, context: GatewayContext) -> GatewayLaunch:
-        """How to run the gateway. Exit status 78 means that a restart cannot help."""
+        """Returns how to run the gateway. Exit status 78 means that a restart cannot help."""
         ...
 
     def render_workers(self, workers: Sequence[Worker]) -> str:
-        """The content of the workers file."""
+        """Returns the content of the workers file."""
         ...
 
     def read_workers(self, body: bytes) -> dict[str, WorkerState]:
-        """The answer to ``workers_call``, by ``Worker.id``. Raises ValueError on a body it cannot read."""
+        """Parses the answer to ``workers_call`` into states by ``Worker.id``. Raises ValueError if it is unreadable."""
         ...
 
     def observe(self, metrics_text: str) -> GatewayObservation:

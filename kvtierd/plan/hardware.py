@@ -25,12 +25,14 @@ class SeriesDefaults:
     protocols: tuple[str, ...]  # all supported protocols
 
 
-_HOST = ("host_shm", "host_rdma", "host_urma")
+_HOST_PROTOCOLS = ("host_shm", "host_rdma", "host_urma")
 _DEFAULTS: dict[Series, SeriesDefaults] = {
     "300I-A2": SeriesDefaults("device_rdma", True, "engine", ("device_rdma", "host_rdma", "host_shm")),
     "800I-A2": SeriesDefaults("device_rdma", True, "engine", ("device_rdma", "host_rdma", "host_shm")),
-    "A3": SeriesDefaults("device_sdma", False, "standalone", ("device_sdma", "device_rdma", *_HOST)),
-    "A5": SeriesDefaults("device_urma", False, "engine", ("device_urma", "device_uboe", *_HOST)),
+    "A3": SeriesDefaults(
+        "device_sdma", False, "standalone", ("device_sdma", "device_rdma", *_HOST_PROTOCOLS)
+    ),
+    "A5": SeriesDefaults("device_urma", False, "engine", ("device_urma", "device_uboe", *_HOST_PROTOCOLS)),
     "emulated": SeriesDefaults("host_shm", False, "standalone", ("host_shm", "device_sdma", "device_rdma")),
 }
 
@@ -40,19 +42,22 @@ def series_defaults(series: Series) -> SeriesDefaults:
 
 
 def uses_hcom(protocol: str) -> bool:
-    """Whether ranks listen at ``hcom_url``: host_rdma and host_urma do, one port a rank."""
+    """Returns whether ranks listen at ``hcom_url``: host_rdma and host_urma do, one port a rank."""
     return protocol.startswith("host_") and protocol != "host_shm"
 
 
 def needs_hugepages(series: Series, protocol: str) -> bool:
-    """Whether pooled DRAM must come from hugepages: device_rdma on any series (A3 over RoCE too)."""
+    """Returns whether the pool needs hugepages: with device_rdma (A3 too) or any device protocol on A2.
+
+    An emulated pool never does.
+    """
     if series == "emulated":
         return False
     return protocol == "device_rdma" or (series_defaults(series).hugepages and protocol.startswith("device_"))
 
 
 def series_env(series: Series, protocol: str) -> dict[str, str]:
-    """Environment that MemCache's ranks need on a series (vllm-ascend's KV pool guide, August 2026)."""
+    """Returns the variables that MemCache's ranks need on a series (vllm-ascend's KV pool guide, August 2026)."""
     if series == "emulated":
         # MemFabric offers device_sdma on an A3 only; the emulated chip is an A2 unless it is told otherwise.
         return {"KVTIERD_EMULATOR_SOC": "Ascend910_9391"} if protocol == "device_sdma" else {}

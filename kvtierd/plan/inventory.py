@@ -117,8 +117,8 @@ class MemcacheInstall(Record):
 
     @model_validator(mode="before")
     @classmethod
-    def _from_earlier_release(cls, content: Any) -> Any:
-        """Finds ``interpreter_fault`` in a file from a release that had it only in the words of ``problem``."""
+    def _derive_interpreter_fault(cls, content: Any) -> Any:
+        """Adds ``interpreter_fault`` to data from a release that had it only in the words of ``problem``."""
         if not isinstance(content, dict) or not str(content.get("problem")).startswith("the interpreter "):
             return content
         fault = "timeout" if "no answer within" in content["problem"] else "failed"
@@ -165,18 +165,19 @@ class StartEnvironment(Record):
 
     @property
     def key(self) -> tuple[str, str, str | None, tuple[str, ...]]:
-        """Units with the same key and ``cann_home`` start in the same environment."""
+        """The tuple (image, python, user, mounts). With ``cann_home`` it identifies the environment."""
         return self.image, self.python, self.user, self.mounts
 
     @property
     def full_key(self) -> tuple[object, ...]:
-        """Units with the same full key start in the same environment."""
-        # kvtierd.host.environments stores its answers under this tuple; after a change it finds none of the old ones.
+        """``key``, followed by ``cann_home`` if that is set. Units with the same one share their environment."""
+        # kvtierd.host.software.environments stores its answers under this tuple; after a change it finds none of the
+        # old ones.
         return (*self.key, self.cann_home) if self.cann_home else self.key
 
 
 class Disk(Record):
-    """A disk that the settings name for the SSD tier. ``kvtierd.plan.disks.refusal`` says whether it may be used."""
+    """A disk that the settings name for the SSD tier. ``why_not_usable`` says whether it may be used."""
 
     name: str  # as the settings spell it
     path: str | None = None  # the device node after all links; None if there is no such block device
@@ -244,20 +245,20 @@ class Inventory(Record):
 
     @model_validator(mode="before")
     @classmethod
-    def _from_earlier_release(cls, content: Any) -> Any:
-        """Finds ``npu_problems`` in a file from a release that did not list them separately."""
+    def _derive_npu_problems(cls, content: Any) -> Any:
+        """Adds ``npu_problems`` to data from a release that listed them only among ``problems``."""
         if not isinstance(content, dict) or not isinstance(content.get("problems"), list):
             return content
         return {"npu_problems": [text for text in content["problems"] if "npu-smi" in str(text)], **content}
 
     def install_in(self, python: str) -> MemcacheInstall | None:
-        """The MemCache and engine packages found in this interpreter."""
+        """Returns the MemCache and engine packages found in this interpreter, or ``None``."""
         return next((i for i in self.memcache if i.python == python), None)
 
     def profile_in(self, place: str, package: str | None) -> EngineProfile | None:
-        """The profile that an engine reported in this interpreter or image."""
+        """Returns the profile that an engine reported in this interpreter or image, or ``None``."""
         return next((e for e in self.engines if (e.place, e.package) == (place, package)), None)
 
     def disk(self, name: str) -> Disk:
-        """The disk that the settings call so; one without a path if the inventory has none."""
+        """Returns the disk with this name in the settings; a ``Disk`` without a path if the inventory lacks it."""
         return next((d for d in self.disks if d.name == name), Disk(name=name))

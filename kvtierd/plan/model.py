@@ -56,6 +56,7 @@ class FileSpec(Record):
 
     @model_validator(mode="after")
     def _check_secret(self) -> Self:
+        """Raises ``ValueError`` if ``SECRET_MARK`` is repeated, is not the last word, or others may read the file."""
         if self.secret and (self.content.count(SECRET_MARK) > 1 or self.content.split()[-1] != SECRET_MARK):
             raise ValueError(f"{self.path}: a file has one secret, and it is the last word")
         if self.secret and not self.private:
@@ -321,7 +322,7 @@ class UnitSpec(Record):
 
     @property
     def digest(self) -> str:
-        """Changes exactly when a running process no longer matches the specification."""
+        """A hash of the fields whose change needs a restart of the running process; ``planned_digest`` if set."""
         # Running units carry digests that earlier releases made. Add a field only where it is set, as below; otherwise
         # every digest changes with the upgrade.
         relevant = self.model_dump(
@@ -346,7 +347,10 @@ class UnitSpec(Record):
         return str(call.body.get("model", "")) if call and call.body else ""
 
     def accepts(self, digest: str) -> bool:
-        """Whether a process that was started with this digest needs no restart."""
+        """Returns whether a process with this digest needs no restart: it is ``digest`` or ``earlier_digest``.
+
+        An empty digest is never accepted.
+        """
         return bool(digest) and digest in {self.digest, self.earlier_digest}
 
 
@@ -406,13 +410,13 @@ class PoolPlan(Record):
         )
 
     def rank_bytes(self, unit_id: str) -> int:
-        """The memory of each rank of a planned provider."""
+        """Returns the memory of each rank of a provider: by its share if it has one, else the pool's usual size."""
         share = next((share for share in self.shares if share.unit == unit_id), None)
         # adjustments.engine_shares makes no share for an engine without ranks.
         return share.dram_bytes // share.ranks if share else self.dram_bytes_per_provider
 
     def is_provider(self, unit: UnitSpec) -> bool:
-        """Whether the unit brings memory to the pool."""
+        """Returns whether the unit contributes memory to the pool."""
         return unit.kind == "pool" or (self.placement == "engine" and unit.uses_pool)
 
 
@@ -448,11 +452,11 @@ class SsdPlan(Record):
         return tuple(disk for disk in self.disks if not disk.off)
 
     def owned_by(self, unit_id: str) -> tuple[SsdDisk, ...]:
-        """The active disks of one holder."""
+        """Returns the active disks of one pool holder."""
         return tuple(disk for disk in self.disks if disk.unit == unit_id)
 
     def problems(self) -> list[str]:
-        """A line for each disk that is off."""
+        """Returns a message for each disk that is off."""
         return [
             f"the pool runs without the SSD {disk.name}: {disk.off}; kvtierctl plan checks the disk, and kvtierctl"
             " apply uses it again"
@@ -490,7 +494,7 @@ Means = Literal["conf", "alias", "restart"]
 
 
 class DirectClient(Record):
-    """How one client without an endpoint follows a failover (see ``kvtierd.plan.direct``), and why."""
+    """How one client without an endpoint follows a failover (see ``kvtierd.plan.network.direct``), and why."""
 
     unit: str
     means: Means
@@ -628,13 +632,16 @@ class NodePlan(Record):
     made_by: str = Field(default="", exclude_if=lambda value: not value)
     # With device_sdma: how much of the host's memory can hold the pool, if that is known.
     fabric_memory_bytes: int | None = Field(default=None, exclude_if=lambda value: value is None)
-    # The messages of the refusals of ``known_failures`` that this host has run with, newest first.
+    # The messages of the refusals of ``validation.known_failures`` that this host has run with, newest first.
     tolerated_failures: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
     # With ``direct``: the plan for each possible master. Neither shown nor stored.
     failover_plans: dict[str, NodePlan] = Field(default_factory=dict, exclude=True, repr=False)
 
     def for_master(self, master: str) -> NodePlan:
-        """This plan with its clients connecting to ``master``; unchanged if that node cannot be the master."""
+        """Returns this plan with its direct clients connecting to ``master``.
+
+        The plan is unchanged if its clients use an endpoint, or if that node cannot be the master.
+        """
         if self.direct is None or master == self.direct.master or master not in self.direct.addresses:
             return self
         # The planner makes one for every node in direct.addresses, unless the plan has refusals.
@@ -644,13 +651,14 @@ class NodePlan(Record):
         )
 
     def unit(self, unit_id: str) -> UnitSpec | None:
-        """The specification with this id, if the plan has it."""
+        """Returns the specification with this id, or ``None``."""
         return next((u for u in self.units if u.id == unit_id), None)
 
     def as_json_values(self, *, for_old_clients: bool = False) -> dict[str, Any]:
-        """The plan without the fields that it does not use, since release 0.1.0 refuses unknown ones.
+        """Returns the plan as JSON values, without unused fields, since release 0.1.0 refuses unknown ones.
 
-        ``for_old_clients`` also leaves out what a node with settings of that release has too.
+        Secrets are not masked, and failover plans are left out. ``for_old_clients`` also leaves out ``_NEW_FIELDS``,
+        which even a node with settings of that release has.
         """
         unused = {name for name in ("extra_holders", "pending_bytes") if not getattr(self.pool, name)}
         if not for_old_clients:
@@ -658,5 +666,8 @@ class NodePlan(Record):
         return self.model_dump(mode="json", exclude=_NEW_FIELDS | {"pool": unused | _NEW_FIELDS["pool"]})
 
     def shown(self) -> Self:
-        """This plan as it may be shown or leave the host: without secrets in environments, command lines and messages."""
+        """Returns a copy that may leave the host: secrets in environments, command lines and messages are masked.
+
+        The copy has no failover plans.
+        """
         return self.model_validate(redact(self.model_dump(mode="json")))

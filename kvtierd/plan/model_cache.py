@@ -45,6 +45,7 @@ class LayerSizes(Record):
         return self._fit_block(self.matrix_bytes / self.key_bytes, tensor_parallel, step_tokens)
 
     def _fit_block(self, tokens: float, tensor_parallel: int, step_tokens: int) -> int:
+        """Returns ``tokens`` divided by the copies of each KV head, rounded up to a multiple of ``step_tokens``."""
         copies = max(1, tensor_parallel // self.kv_heads)
         return step_tokens * max(1, math.ceil(tokens / copies / step_tokens))
 

@@ -6,16 +6,21 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
 from kvtierd.plan.adjustments import Adjustments
-from kvtierd.plan.direct import is_direct_cluster
 from kvtierd.plan.engine import EngineDriver
-from kvtierd.plan.environment import UnitSettings, find_install, is_same_version, start_environment
+from kvtierd.plan.environment import (
+    UnitSettings,
+    find_memcache_install,
+    find_start_environment,
+    is_same_version,
+)
 from kvtierd.plan.gateway import GatewayDriver
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
 from kvtierd.plan.model import NodePlan, Series
-from kvtierd.plan.ports import PortPlan
+from kvtierd.plan.network.direct import is_direct_cluster
+from kvtierd.plan.network.ports import PortPlan
 from kvtierd.plan.remarks import Remarks
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plan.series import detect_series
-from kvtierd.plan.toolchain import Toolchain
 from kvtierd.settings import Settings
 
 
@@ -47,8 +52,8 @@ class NodeContext:
         self.owned_pids = owned_pids
         self.remarks = Remarks()
         # The order matters from here on: each method reads attributes that are set above its call.
-        self.name = self._node_name(node)
-        self.series = self._series()
+        self.name = self._resolve_node_name(node)
+        self.series = self._resolve_series()
         self.emulated = self.series == "emulated"
         self.toolchain = toolchain if self.emulated else toolchain.model_copy(update={"emulation": None})
         self.max_holders = None if self.emulated else len(inventory.npus)  # one per die
@@ -56,11 +61,11 @@ class NodeContext:
         self.ports = PortPlan(inventory, self.remarks, owned_pids=owned_pids, earlier=earlier_ports)
         self.standalone = settings.cluster.mode == "standalone"
         self.master = self._master_name(master)
-        self.install = find_install(settings.meta, inventory)
+        self.install = find_memcache_install(settings.meta, inventory)
         self.meta_in_container = settings.meta.runner == "docker"
         self.python = self._host_python()
-        self._named_problems: set[str] = set()
-        self.version = self._memcache_version() if settings.has_pool else ""
+        self._noted_problems: set[str] = set()
+        self.version = self._resolve_memcache_version() if settings.has_pool else ""
         self.conf_dir = f"{settings.paths.state}/conf"
         self.engines = [e for e in settings.engine if not e.nodes or self.name in e.nodes]
 
@@ -78,11 +83,11 @@ class NodeContext:
         install = self._meta_install()
         return (install.memcache_version if install else None) or self.version
 
-    def start_of(self, unit: UnitSettings) -> StartEnvironment:
-        """The environment in which an engine or MemCache starts. If asking for it failed, that is noted once."""
-        start = start_environment(self.settings, unit, self.inventory)
-        if start.problem and start.problem not in self._named_problems:
-            self._named_problems.add(start.problem)
+    def resolve_start_environment(self, unit: UnitSettings) -> StartEnvironment:
+        """Returns the environment in which an engine or MemCache starts. A failure to query it is noted once."""
+        start = find_start_environment(self.settings, unit, self.inventory)
+        if start.problem and start.problem not in self._noted_problems:
+            self._noted_problems.add(start.problem)
             basis = (
                 "its last answer"
                 if start.install or start.cann_env
@@ -95,22 +100,29 @@ class NodeContext:
         return start
 
     def _master_name(self, current_master: str | None) -> str:
-        """The node that runs the MetaService; "" while none is known."""
+        """Returns this node if standalone, else ``current_master``, else [cluster] master, else ""."""
         if self.standalone:
             return self.name
         return current_master or self.settings.cluster.master or ""
 
     def _host_python(self) -> str:
-        """MemCache's interpreter on the host. For a container, [meta] python names one in the image instead."""
+        """Returns MemCache's interpreter on the host: [meta] python, else the one found, else kvtierd's own.
+
+        For a container, [meta] python names an interpreter in the image, and so does not count.
+        """
         if self.settings.meta.python and not self.meta_in_container:
             return self.settings.meta.python
         if self.install and self.install.python:
             return self.install.python
         return self.toolchain.python
 
-    def _node_name(self, wanted: str | None) -> str:
+    def _resolve_node_name(self, wanted: str | None) -> str:
+        """Returns ``wanted``, else [node] name, else the peer with a local address, else the host name.
+
+        Adds a refusal if the cluster has no peer of that name.
+        """
         peers = self.settings.cluster.peers
-        name = wanted or self.settings.node.name or self._by_address() or self.inventory.hostname
+        name = wanted or self.settings.node.name or self._peer_name_by_address() or self.inventory.hostname
         if peers and name not in {p.name for p in peers}:
             self.remarks.refuse(
                 "cluster.not-a-peer",
@@ -119,14 +131,15 @@ class NodeContext:
             )
         return name
 
-    def _by_address(self) -> str | None:
-        """The name of the first peer that has an address of this host."""
+    def _peer_name_by_address(self) -> str | None:
+        """Returns the name of the first peer that has an address of this host, or ``None``."""
         local_addresses = {address for nic in self.inventory.nics for address in nic.addresses}
         if self.settings.node.address:
             local_addresses.add(self.settings.node.address)
         return next((p.name for p in self.settings.cluster.peers if p.address in local_addresses), None)
 
-    def _series(self) -> Series:
+    def _resolve_series(self) -> Series:
+        """Returns the configured or detected series. A guess adds a note; an unknown one a refusal, and gives 800I-A2."""
         if self.settings.node.series != "auto":
             return self.settings.node.series
         guess = detect_series(self.inventory.npus)
@@ -142,15 +155,19 @@ class NodeContext:
         return guess.series
 
     def _meta_install(self) -> MemcacheInstall | None:
+        """Returns the MetaService's MemCache installation, on the host or in its image; ``None`` if unknown."""
         meta = self.settings.meta
         if not self.meta_in_container:
             return self.install
-        return self.start_of(meta).install if meta.runtime == "wheel" else None
+        return self.resolve_start_environment(meta).install if meta.runtime == "wheel" else None
 
-    def _memcache_version(self) -> str:
-        """The version in the settings, else the installed one. Without either it refuses the plan and returns ""."""
+    def _resolve_memcache_version(self) -> str:
+        """Returns the version in the settings, else the installed one, else "" with a refusal.
+
+        Adds a note if the two differ, or if the installation has a problem.
+        """
         meta = self.settings.meta
-        start = self.start_of(self.settings.meta)
+        start = self.resolve_start_environment(self.settings.meta)
         install = self._meta_install()
         installed_version = install.memcache_version if install else None
         if meta.version:
@@ -172,6 +189,7 @@ class NodeContext:
         return ""
 
     def _refuse_unknown_version(self, why: str, install: MemcacheInstall | None) -> None:
+        """Adds the refusal for a MemCache that was not found, with a hint that fits the cause."""
         meta = self.settings.meta
         if self.meta_in_container:
             self.remarks.refuse(

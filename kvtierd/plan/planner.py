@@ -6,41 +6,28 @@ import functools
 from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet
 
-from kvtierd.plan.addresses import plan_addresses, plan_links
-from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, check_holders, engine_shares
-from kvtierd.plan.cluster_check import check_cluster
-from kvtierd.plan.crash_cost import why_crash_purges
-from kvtierd.plan.devices import check_devices, with_card_remarks
-from kvtierd.plan.digest import with_files_digest
-from kvtierd.plan.direct import (
-    alias_name,
-    check_direct,
-    is_direct_cluster,
-    plan_direct,
-    uses_alias,
-)
+from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, engine_shares, fit_added_holders
+from kvtierd.plan.changes.digest import with_files_digest
 from kvtierd.plan.docker import IMAGE_CANN_HOME
 from kvtierd.plan.engine import EngineDriver
-from kvtierd.plan.engine_context import engine_context
-from kvtierd.plan.engine_environment import in_its_environment
-from kvtierd.plan.engine_setup import engine_setup
-from kvtierd.plan.engines import PlannedEngine, engine_unit, find_driver, plan_engine
-from kvtierd.plan.fabric_memory import note_fabric_memory
+from kvtierd.plan.engines.context import build_engine_context
+from kvtierd.plan.engines.environment import with_environment_and_home
+from kvtierd.plan.engines.launch import PlannedEngine, engine_unit, find_driver, plan_engine
+from kvtierd.plan.engines.replica_setup import engine_setup
+from kvtierd.plan.engines.resources import engine_resources
 from kvtierd.plan.gateway import GatewayDriver
-from kvtierd.plan.gateway_models import served_names
-from kvtierd.plan.gateway_unit import plan_gateway
-from kvtierd.plan.homes import homes_directory
+from kvtierd.plan.gateways.launch import plan_gateway
+from kvtierd.plan.gateways.models import served_names
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.known_failures import with_known_failures
-from kvtierd.plan.launcher import memcache_launcher
-from kvtierd.plan.memcache_files import MemcacheConf
-from kvtierd.plan.memcache_limits import (
+from kvtierd.plan.memcache.crash_purge import why_crash_purges
+from kvtierd.plan.memcache.launcher import build_memcache_launcher
+from kvtierd.plan.memcache.limits import (
     check_running_world_size,
+    fit_settings_to_release,
+    fit_to_address_space,
     needs_tight_ceilings,
-    pool_settings_for,
-    within_address_space,
 )
-from kvtierd.plan.minimums import note_minimums
+from kvtierd.plan.memcache.minimums import note_minimums
 from kvtierd.plan.model import (
     Ceilings,
     HugepagePlan,
@@ -51,20 +38,30 @@ from kvtierd.plan.model import (
     SsdPlan,
     UnitSpec,
 )
+from kvtierd.plan.network.addresses import claim_link_ports, plan_addresses
+from kvtierd.plan.network.direct import (
+    alias_name,
+    check_direct,
+    is_direct_cluster,
+    plan_direct,
+    uses_alias,
+)
+from kvtierd.plan.network.tls import plan_tls
 from kvtierd.plan.node_context import NodeContext
-from kvtierd.plan.pool import (
+from kvtierd.plan.pool.conf_files import MemcacheConf
+from kvtierd.plan.pool.fabric_memory import note_fabric_memory
+from kvtierd.plan.pool.memory import (
     FABRIC_PROTOCOL,
-    check_available_memory,
     check_memory,
+    note_low_available_memory,
     plan_hugepages,
     plan_pool,
     pool_holders,
-    total_bytes,
+    total_pool_bytes,
 )
-from kvtierd.plan.resize import fit_to_running
-from kvtierd.plan.resources import engine_resources
-from kvtierd.plan.tls import plan_tls
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.pool.resize import fit_to_running
+from kvtierd.plan.runner.homes import homes_directory
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plan.units import (
     ENDPOINT_ID,
     LEASE_FILE,
@@ -75,6 +72,9 @@ from kvtierd.plan.units import (
     pool_id,
     pool_unit,
 )
+from kvtierd.plan.validation.cards import check_devices, with_card_remarks
+from kvtierd.plan.validation.cluster import check_cluster
+from kvtierd.plan.validation.known_failures import with_known_failures
 from kvtierd.settings import EngineSettings, Settings
 
 
@@ -131,9 +131,9 @@ def make_plan(
     # A driver reports its engine's MemCache ranks only with the launch, and the launch depends on the pool. So the
     # first pass estimates them, and a second follows if the estimate was wrong.
     estimate = {e.name: _default_ranks(e) for e in settings.engine}
-    plan, ranks = _plan(context(master), estimate)
+    plan, ranks = _run_planning_pass(context(master), estimate)
     if ranks != estimate:
-        plan, _ = _plan(context(master), ranks)
+        plan, _ = _run_planning_pass(context(master), ranks)
     pool = fit_to_running(
         plan.pool,
         running,
@@ -144,41 +144,44 @@ def make_plan(
     # A size that does not fit the host is refused at reload, not only at apply.
     new_size_refused = plan.refusals and running is not None and pool.budget_bytes != running.budget_bytes
     if settings.has_pool and pool != plan.pool and not new_size_refused:
-        plan, _ = _plan(context(master), ranks, pool)
+        plan, _ = _run_planning_pass(context(master), ranks, pool)
     if running is not None and settings.has_pool and plan.pool.ceilings != running.ceilings:
         note = Note(code="pool.rebuilt", message="the pool is rebuilt: its ceiling is the size of one member")
         plan = plan.model_copy(update={"notes": (*plan.notes, note)})
     plan = _with_failover_plans(
-        plan, lambda other: _plan(context(other), ranks, pool, plan.left_out.keys())[0]
+        plan, lambda other: _run_planning_pass(context(other), ranks, pool, plan.left_out.keys())[0]
     )
     # After the failover plans, which a plan with refusals does not get: the caller may withdraw these.
     plan = with_known_failures(plan, context(master))
     return with_card_remarks(plan, settings, inventory, owned_pids)
 
 
-def _plan(
+def _run_planning_pass(
     node: NodeContext,
     ranks: Mapping[str, int],
     fixed_pool: PoolPlan | None = None,
     skipped_engines: AbstractSet[str] = frozenset(),
 ) -> tuple[NodePlan, dict[str, int]]:
-    """One pass that assumes ``ranks`` for each engine. Returns the plan and the ranks that the drivers reported."""
+    """Plans the node with ``ranks`` assumed for each engine. Returns the plan and the drivers' corrected ranks.
+
+    ``fixed_pool`` replaces the configured pool. Remarks and ports collect in ``node``, so each pass needs a new one.
+    """
     check_devices(node.engines, node.inventory, node.remarks, emulated=node.emulated)
     if node.settings.has_pool:
-        pool, adjustments = _pool(node, ranks, fixed_pool)
-        ssd = _ssd(node, pool, adjustments)
-        hugepages = _hugepages(node, pool, ssd)
+        pool, adjustments = _plan_node_pool(node, ranks, fixed_pool)
+        ssd = _plan_ssd_if_configured(node, pool, adjustments)
+        hugepages = _plan_memory(node, pool, ssd)
         if _uses_fabric_memory(node, pool):
             note_fabric_memory(
-                total_bytes(pool), node.inventory.fabric_memory_bytes, node.version, node.remarks
+                total_pool_bytes(pool), node.inventory.fabric_memory_bytes, node.version, node.remarks
             )
         if not node.emulated:
             note_minimums(node.inventory, pool.protocol, node.version, node.remarks)
         check_cluster(node.settings, node.name, node.remarks)
         check_direct(node.settings, node.version, node.remarks)
-        memcache = _memcache_conf(node, pool, adjustments, ssd)
-        files = memcache.files(node.remarks, a3=node.series == "A3")
-        units = _memcache_units(node, memcache, hugepages=hugepages.pages > 0)
+        memcache = _plan_memcache_conf(node, pool, adjustments, ssd)
+        files = memcache.render_files(node.remarks, a3=node.series == "A3")
+        units = _plan_memcache_units(node, memcache, hugepages=hugepages.pages > 0)
         if node.version and (why := why_crash_purges(node.settings, node.version)):
             node.remarks.note("pool.crash-purges", f"a crash of the MetaService empties the pool: {why}")
     else:
@@ -189,13 +192,13 @@ def _plan(
         units = []
         node.remarks.note("pool.none", "the settings have no [pool]: the engines run without MemCache")
     # MemCache has claimed its ports by now. Its defaults avoided the engines' HTTP ports, but not their extra_ports.
-    engines, left_out = _engines(node, memcache, skipped_engines)
+    engines, left_out = _plan_engines(node, memcache, skipped_engines)
     files += [file for engine in engines for file in engine.launch.files]
-    units += [_engine_unit(node, engine, pool) for engine in engines]
+    units += [_plan_engine_unit(node, engine, pool) for engine in engines]
     gateway, gateway_units, gateway_files = plan_gateway(node, engines)
     units += gateway_units
     files += gateway_files
-    plan_links(node.settings, node.name, pool, node.ports, node.remarks)
+    claim_link_ports(node.settings, node.name, pool, node.ports, node.remarks)
     follows_conf = {
         engine_id(e.settings.name): e.launch.follows_conf for e in engines if e.launch.clients != 0
     }
@@ -233,7 +236,11 @@ def _plan(
 
 
 def _with_failover_plans(plan: NodePlan, plan_for_master: Callable[[str], NodePlan]) -> NodePlan:
-    """Plans ahead for every possible master, so that a failover depends neither on plugins nor on an inventory."""
+    """Returns the plan with a variant for every possible master, or with a refusal if a variant is invalid.
+
+    A failover then depends neither on plugins nor on an inventory. A plan with refusals or without ``direct`` is
+    unchanged.
+    """
     if plan.direct is None or plan.refusals:
         return plan
     plans = {}
@@ -254,21 +261,28 @@ def _with_failover_plans(plan: NodePlan, plan_for_master: Callable[[str], NodePl
 
 
 def _uses_fabric_memory(node: NodeContext, pool: PoolPlan) -> bool:
+    """Returns whether the pool uses device_sdma on real hardware."""
     return pool.protocol == FABRIC_PROTOCOL and not node.emulated
 
 
 def _default_ranks(engine: EngineSettings) -> int:
+    """Returns the number of the engine's devices, and at least 1."""
     return len(engine.devices) or 1
 
 
-def _pool(
+def _plan_node_pool(
     node: NodeContext, ranks: Mapping[str, int], fixed: PoolPlan | None
 ) -> tuple[PoolPlan, Adjustments]:
-    """The pool, and the adjustments that fit it. A node without engines is planned with one rank per die."""
+    """Returns the node's pool (from ``fixed`` if given) and the adjustments that fit it.
+
+    Adds the configured pool's notes and refusals in either case, and a refusal if the running world size does not fit.
+
+    A node without engines is planned with one rank per die.
+    """
     engine_ranks = sum(ranks[e.name] for e in node.engines) if node.engines else len(node.inventory.npus)
     nodes = max(1, len(node.settings.cluster.nodes))
     configured = plan_pool(
-        pool_settings_for(node.version, node.settings.pool, node.series, node.remarks),
+        fit_settings_to_release(node.version, node.settings.pool, node.series, node.remarks),
         node.series,
         engine_ranks=engine_ranks,
         nodes=nodes,
@@ -277,7 +291,7 @@ def _pool(
         growth=node.settings.policy.grow_holders,
         tight=needs_tight_ceilings(node.version, node.settings.meta),
     )
-    configured = within_address_space(node.version, node.settings.pool, configured, nodes, node.remarks)
+    configured = fit_to_address_space(node.version, node.settings.pool, configured, nodes, node.remarks)
     # fixed is the result of fit_to_running. The configured pool is planned even then, for its notes and refusals.
     pool = fixed or configured
     keeps_running_world_size = pool.world_size != configured.world_size
@@ -288,7 +302,7 @@ def _pool(
             "kvtierctl stop --all on every node, then kvtierctl apply and kvtierctl start --all",
         )
     check_running_world_size(node.version, pool, node.remarks)
-    added = check_holders(node.adjustments.holders, pool, node.max_holders, node.remarks)
+    added = fit_added_holders(node.adjustments.holders, pool, node.max_holders, node.remarks)
     adjustments = node.adjustments.model_copy(update={"holders": added})
     by_unit = {engine_id(e.name): ranks[e.name] for e in node.engines}
     shares = engine_shares(pool, by_unit, adjustments, node.settings.pool.dram_max)
@@ -296,15 +310,19 @@ def _pool(
     return pool.model_copy(update={"added_bytes": added_bytes, "shares": shares}), adjustments
 
 
-def _ssd(node: NodeContext, pool: PoolPlan, adjustments: Adjustments) -> SsdPlan | None:
+def _plan_ssd_if_configured(node: NodeContext, pool: PoolPlan, adjustments: Adjustments) -> SsdPlan | None:
     if not node.settings.pool.ssd:
         return None
-    from kvtierd.plan.ssd import plan_ssd
+    from kvtierd.plan.pool.ssd import plan_ssd
 
     return plan_ssd(node, pool, [pool_id(holder.name) for holder in pool_holders(pool, adjustments)])
 
 
-def _hugepages(node: NodeContext, pool: PoolPlan, ssd: SsdPlan | None) -> HugepagePlan:
+def _plan_memory(node: NodeContext, pool: PoolPlan, ssd: SsdPlan | None) -> HugepagePlan:
+    """Returns the hugepages to reserve, and adds refusals if the pages or the pool do not fit the host.
+
+    Without hugepages, too little free memory right now adds only a note, and none while units run.
+    """
     pages = plan_hugepages(
         node.settings.pool,
         node.series,
@@ -325,13 +343,14 @@ def _hugepages(node: NodeContext, pool: PoolPlan, ssd: SsdPlan | None) -> Hugepa
         ssd_bytes=ssd_bytes,
     )
     if not pages.pages and not node.owned_pids:  # what runs is part of the memory in use
-        check_available_memory(node.settings.pool, pool, node.inventory, node.remarks, ssd_bytes=ssd_bytes)
+        note_low_available_memory(node.settings.pool, pool, node.inventory, node.remarks, ssd_bytes=ssd_bytes)
     return pages
 
 
-def _memcache_conf(
+def _plan_memcache_conf(
     node: NodeContext, pool: PoolPlan, adjustments: Adjustments, ssd: SsdPlan | None
 ) -> MemcacheConf:
+    """Claims the ports of the MetaService and the endpoint, and returns MemCache's configuration."""
     settings = node.settings
     tls = plan_tls(settings, node.version, node.name)
     address = plan_addresses(
@@ -342,7 +361,7 @@ def _memcache_conf(
         node=node.name,
         master=node.client_target,
         alias=alias_name(settings.cluster.name) if uses_alias(settings, node.version) else "",
-        engine_ports=_engine_ports(node) | _gateway_ports(node),
+        engine_ports=_engine_ports(node) | _configured_gateway_ports(node),
     )
     return MemcacheConf(
         settings,
@@ -359,7 +378,7 @@ def _memcache_conf(
 
 
 def _engine_ports(node: NodeContext) -> set[int]:
-    """Each engine's configured port, or its driver's default."""
+    """Returns the local engines' HTTP ports: the configured one of each, or its driver's default."""
     ports = set()
     for engine in node.engines:
         port = engine.port
@@ -371,13 +390,18 @@ def _engine_ports(node: NodeContext) -> set[int]:
     return ports
 
 
-def _gateway_ports(node: NodeContext) -> set[int]:
+def _configured_gateway_ports(node: NodeContext) -> set[int]:
+    """Returns the ports in [gateway], also if the gateway runs on another node; empty without that section."""
     gateway = node.settings.gateway
     return set(filter(None, (gateway.port, gateway.metrics_port))) if gateway else set()
 
 
 def _client_dependencies(node: NodeContext) -> tuple[str, ...]:
-    """The local units that must be ready before a client of the pool starts."""
+    """Returns the ids of the local units that must be ready before a client of the pool starts.
+
+    That is the MetaService on a standalone node, and the endpoint in a cluster. There are none without a pool, or in a
+    cluster without endpoints.
+    """
     if not node.settings.has_pool:
         return ()
     if is_direct_cluster(node.settings):
@@ -385,13 +409,13 @@ def _client_dependencies(node: NodeContext) -> tuple[str, ...]:
     return (META_ID,) if node.standalone else (ENDPOINT_ID,)  # in a cluster the endpoint tracks the master
 
 
-def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: bool) -> list[UnitSpec]:
-    """The endpoint, the MetaService and the pool holders."""
+def _plan_memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: bool) -> list[UnitSpec]:
+    """Returns the units of the MetaService and, where the node has them, of the endpoint and pool holders."""
     address = memcache.address
     pool = memcache.pool
     tls = memcache.tls
     units: list[UnitSpec] = []
-    launcher = memcache_launcher(
+    launcher = build_memcache_launcher(
         node.settings.meta,
         node.inventory,
         node.toolchain,
@@ -399,7 +423,7 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
         protocol=pool.protocol,
         install=node.install,
         python=node.python,
-        start=node.start_of(node.settings.meta),
+        start=node.resolve_start_environment(node.settings.meta),
         homes=homes_directory(node.settings.paths.state),
         directories=(node.conf_dir, f"{node.settings.paths.logs}/memcache"),
     )
@@ -446,10 +470,14 @@ def _memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: boo
     return units
 
 
-def _engines(
+def _plan_engines(
     node: NodeContext, memcache: MemcacheConf | None, skipped: AbstractSet[str]
 ) -> tuple[list[PlannedEngine], dict[str, str]]:
-    """Calls the drivers and claims the engines' ports. Also returns the engines that are left out, with the reason."""
+    """Calls the drivers and claims the engines' ports. Adds a refusal for an engine that uses a missing [pool].
+
+    Returns the planned engines, and the reason for each engine that is left out, by name. Engines in ``skipped`` are in
+    neither result.
+    """
     engines = []
     left_out = {}
     for engine in node.engines:
@@ -458,10 +486,10 @@ def _engines(
         planned = None
         if (driver := find_driver(engine, node.drivers, node.remarks)) is not None:
             own_conf = memcache and memcache.for_engine(engine_id(engine.name))
-            if (context := engine_context(node, engine, driver, own_conf)) is not None:
+            if (context := build_engine_context(node, engine, driver, own_conf)) is not None:
                 planned = plan_engine(driver, engine, context, node.remarks)
         if planned is None:
-            # find_driver, engine_context and plan_engine note the reason just before they return None.
+            # find_driver, build_engine_context and plan_engine note the reason just before they return None.
             left_out[engine.name] = node.remarks.notes[-1].message
             continue
         if memcache is None and planned.launch.clients != 0:
@@ -476,11 +504,12 @@ def _engines(
             node.ports.claim(planned.context.port, unit, "HTTP API", address=engine.host, setting=setting)
         for purpose, port in planned.launch.extra_ports.items():
             node.ports.claim(port, unit, purpose)
-        engines.append(in_its_environment(node, planned))
+        engines.append(with_environment_and_home(node, planned))
     return engines, left_out
 
 
-def _engine_unit(node: NodeContext, engine: PlannedEngine, pool: PoolPlan) -> UnitSpec:
+def _plan_engine_unit(node: NodeContext, engine: PlannedEngine, pool: PoolPlan) -> UnitSpec:
+    """Returns the engine's unit, with its dependencies, resources and the setup by which replicas are compared."""
     # An engine waits for the configured holders only, not for added ones. They wait for _client_dependencies.
     holders = tuple(pool_id(i) for i in range(pool.providers)) if pool.placement == "standalone" else ()
     unit = engine_unit(

@@ -12,7 +12,7 @@ from kvtierd.plan.model import Series
 # 300I A2 and 800I A2 carry the same chips; an 800I A2 always has eight cards.
 _CARDS_OF_800I = 8
 
-_BY_CHIP: tuple[tuple[str, str], ...] = (
+_FAMILY_BY_CHIP: tuple[tuple[str, str], ...] = (
     (r"910B", "A2"),
     (r"910_?93|910C", "A3"),
     (r"950", "A5"),
@@ -29,7 +29,7 @@ class SeriesGuess(Record):
 
 
 def detect_series(npus: Sequence[Npu]) -> SeriesGuess:
-    """The series of a host with these dies.
+    """Returns the series of a host with these dies, with a note if it is assumed or unknown.
 
     A2 has two products with the same chips: eight cards or more count as 800I-A2, fewer as 300I-A2, and the note
     says so. "emulated" is never guessed: it must be written out.
@@ -62,6 +62,8 @@ def detect_series(npus: Sequence[Npu]) -> SeriesGuess:
 
 
 def chip_family(name: str) -> str | None:
-    """A2, A3 or A5 for a chip's name as npu-smi prints it; ``None`` for any other chip."""
+    """Returns A2, A3 or A5 for a chip's name as npu-smi prints it; ``None`` for any other chip."""
     chip = re.sub(r"^ascend", "", name.replace(" ", ""), flags=re.IGNORECASE)
-    return next((family for pattern, family in _BY_CHIP if re.match(pattern, chip, re.IGNORECASE)), None)
+    return next(
+        (family for pattern, family in _FAMILY_BY_CHIP if re.match(pattern, chip, re.IGNORECASE)), None
+    )

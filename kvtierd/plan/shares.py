@@ -1,4 +1,4 @@
-"""The share of the pool that each engine holds, where the engines hold it."""
+"""The share of the pool that each engine contributes, where the engines provide the pool."""
 
 from __future__ import annotations
 
@@ -31,5 +31,5 @@ class EngineShare:
 
     @property
     def added_bytes(self) -> int:
-        """What the policy has added."""
+        """The memory that the policy has added to the configured share."""
         return self.dram_bytes - self.min_bytes

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from kvtierd.base.wording import unit_name
 from kvtierd.errors import UsageError
-from kvtierd.plan.launcher import MemcacheLauncher
+from kvtierd.plan.memcache.launcher import MemcacheLauncher
 from kvtierd.plan.model import (
     HttpProbe,
     HttpTls,
@@ -24,7 +24,7 @@ from kvtierd.plan.model import (
     TcpProbe,
     UnitSpec,
 )
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.quantities import GIB
 
 ENDPOINT_ID = "kvtier-endpoint-main"
@@ -52,27 +52,27 @@ SHARED_MEMORY = "/dev/shm"  # noqa: S108 - where MemCache keeps a pool's memory
 
 
 def pool_id(name: int | str) -> str:
-    """The unit id of a pool holder of this node: the n-th, or one that was added, by its name."""
+    """Returns the unit id of a pool holder, from its number or the name of an added holder."""
     return f"kvtier-pool-{name}"
 
 
 def engine_id(name: str) -> str:
-    """The unit id of an engine."""
+    """Returns the unit id of an engine."""
     return f"kvtier-engine-{name}"
 
 
 def gateway_id(name: str) -> str:
-    """The unit id of a gateway."""
+    """Returns the unit id of a gateway."""
     return f"kvtier-gateway-{name}"
 
 
-def _port(url: str) -> int:
+def _port_of_url(url: str) -> int:
     return int(url.rsplit(":", 1)[1])
 
 
 def endpoint_unit(toolchain: Toolchain, address: MetaAddress, config_path: str) -> UnitSpec:
-    """The local endpoint, which engines connect to. It has no dependencies."""
-    ports = (_port(address.client_meta_url), _port(address.client_config_store_url))
+    """Builds the unit of the local endpoint, which engines connect to. It has no dependencies."""
+    ports = (_port_of_url(address.client_meta_url), _port_of_url(address.client_config_store_url))
     return UnitSpec(
         id=ENDPOINT_ID,
         kind="endpoint",
@@ -99,8 +99,11 @@ def meta_unit(
     tls: HttpTls | None = None,
     kill_silent_after_seconds: float | None = None,
 ) -> UnitSpec:
-    """The MetaService, by wheel or by run package, on the host or in a container."""
-    argv, env = launcher.command(
+    """Builds the unit of the MetaService, by wheel or by run package, on the host or in a container.
+
+    ``tls`` is only for the health probe.
+    """
+    argv, env = launcher.build_command(
         toolchain,
         name=META_ID,
         command=(launcher.program,) if launcher.program else (launcher.python, toolchain.run_meta_script),
@@ -117,9 +120,9 @@ def meta_unit(
         cwd=launcher.cwd(META_ID),
         files=(conf_path,),
         ports=(
-            _port(address.server_meta_url),
-            _port(address.server_config_store_url),
-            _port(address.metrics_url),
+            _port_of_url(address.server_meta_url),
+            _port_of_url(address.server_config_store_url),
+            _port_of_url(address.metrics_url),
         ),
         namespace=toolchain.namespace,
         readiness=Readiness(
@@ -146,13 +149,13 @@ def meta_unit(
 
 
 def allocation_seconds(dram_bytes: int) -> int:
-    """The time allowed for taking a holder's memory: a second for each GiB, since one thread zeroes it page by page."""
+    """Returns the time allowed for taking a holder's memory: a second a GiB, as one thread zeroes every page."""
     return dram_bytes // GIB
 
 
 def pool_unit(
     toolchain: Toolchain,
-    index: int,
+    die: int,
     *,
     launcher: MemcacheLauncher,
     conf_path: str,
@@ -166,10 +169,15 @@ def pool_unit(
     ssd: SsdPlan | None = None,
     ssd_failures: Mapping[str, int] | None = None,
 ) -> UnitSpec:
-    """A pool holder: a LocalService in a process of its own that contributes DRAM and disks. ``index``: its die."""
-    name = name or str(index)
-    devices = () if emulated else (index,)
-    device = index if emulated else launcher.number_of(index)
+    """Builds the unit of a pool holder: a LocalService in a process of its own that contributes DRAM and disks.
+
+    ``dram_bytes`` and ``tls`` only lengthen the deadline to join, and ``hugepages`` only adds a container's mount.
+    ``ssd_failures`` enters the digest, so that a holder that outlived a disk becomes stale. ``name`` defaults to the
+    die.
+    """
+    name = name or str(die)
+    devices = () if emulated else (die,)
+    device = die if emulated else launcher.device_number_in_holder(die)
     disks = ssd.owned_by(pool_id(name)) if ssd else ()
     paths = tuple(disk.path for disk in disks)
     ssd_seconds = ssd.start_seconds if ssd and disks else 0
@@ -182,7 +190,7 @@ def pool_unit(
     # UBS IO never takes a failed disk back. This changes the digest, so that apply restarts a holder that outlived one.
     failures = sum((ssd_failures or {}).get(disk.name, 0) for disk in disks)
     marker = {"KVTIER_SSD_FAILURES": str(failures)} if failures else {}
-    argv, env = launcher.command(
+    argv, env = launcher.build_command(
         toolchain,
         name=pool_id(name),
         command=(launcher.python, toolchain.run_pool_script, "--device", str(device), *deadline_args),
@@ -222,10 +230,10 @@ def pool_unit(
 
 
 def resolve_unit(name: str, known: Sequence[str]) -> str:
-    """A full unit id from what an operator types: the id, ``pool-0``, ``meta``, or an engine's name.
+    """Returns the unit id for what an operator types: the id, ``pool-0``, ``meta``, or an engine's name.
 
     Raises:
-        UsageError: it names no unit, or more than one.
+        UsageError: it names no unit.
     """
     wanted = name.removesuffix(".service")
     candidates = [wanted, f"kvtier-{wanted}", f"kvtier-{wanted}-main", f"kvtier-engine-{wanted}"]

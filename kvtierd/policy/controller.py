@@ -21,7 +21,7 @@ from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.base.events import Severity
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import DECIDER
-from kvtierd.base.tasks import Job, next_tick, spawn, suppressed, surviving, write_in_thread
+from kvtierd.base.tasks import Job, next_tick, spawn, suppress_and_log, survive_errors, write_in_thread
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
@@ -30,16 +30,15 @@ from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.units import pool_id
-from kvtierd.policy.actions import NodeActions, restart_of
+from kvtierd.policy.actions import NodeActions, build_restart_request
 from kvtierd.policy.decider import Decider
-from kvtierd.policy.executor import ActionOutcome, Executor, action_limit
-from kvtierd.policy.holders import HolderRequests, PoolSizer
+from kvtierd.policy.executor import ActionOutcome, Executor, action_time_limit
 from kvtierd.policy.journal import ActionJournal
 from kvtierd.policy.limits import DecisionContext
-from kvtierd.policy.proposals import FROZEN, ActionState, Proposal, RestartUnit
-from kvtierd.policy.recorded import snapshot_line
+from kvtierd.policy.pool_sizer import HolderRequests, PoolSizer
+from kvtierd.policy.proposals import UNIT_FROZEN, ActionState, Proposal, RestartUnit
+from kvtierd.policy.recording import format_snapshot_line
 from kvtierd.quantities import format_size
-from kvtierd.rollout.earlier_releases import busy_groups
 from kvtierd.units.procfs import boot_id
 
 log = structlog.get_logger(__name__)
@@ -47,12 +46,12 @@ log = structlog.get_logger(__name__)
 STEP_SECONDS = 2.0  # rules work in minutes; a snapshot of 8 engines and 256 segments takes about 15 ms
 SAVE_SECONDS = 10.0  # between saves of the decider's state when nothing was decided
 SNAPSHOT_SECONDS = 15.0
-FRESH_SECONDS = 30.0  # a peer's busy groups expire after this
+PEER_FACTS_MAX_AGE_SECONDS = 30.0  # a peer's busy groups expire after this
 MAX_SNAPSHOTS = 240  # an hour
 
 
 class PolicyController:
-    """Runs the policy of one node. A failing source, rule or action never makes ``step`` raise.
+    """Runs the policy of one node. A failing source, rule or action never makes ``run_round`` raise.
 
     Args:
         observe: Takes a new snapshot.
@@ -77,28 +76,30 @@ class PolicyController:
         self._observe = observe
         self._actions = actions
         self._file = StateFile(
-            node.state / DECIDER.name, DECIDER, lambda text: self._event("warning", "policy.memory", text)
+            node.state_dir / DECIDER.name,
+            DECIDER,
+            lambda text: self._add_event("warning", "policy.memory", text),
         )
         self._boot = boot_id()
         self._loop = asyncio.get_running_loop()
         self.decider = Decider(node.settings.effective_policy)
         # The executor only writes to it; ``close`` below closes it.
-        self.journal = ActionJournal(node.state, actions.node, told=self._journal_problem)
-        self._holders = PoolSizer(actions)
-        self._requests = HolderRequests(self._holders)
-        self._executor = Executor(actions, self._holders, self.journal, action_limit(self.decider.policy))
-        self._acting: dict[int, asyncio.Task[None]] = {}  # by the proposal's number
+        self.journal = ActionJournal(node.state_dir, actions.node, on_problem=self._report_journal_problem)
+        self._sizer = PoolSizer(actions)
+        self._requests = HolderRequests(self._sizer)
+        self._executor = Executor(actions, self._sizer, self.journal, action_time_limit(self.decider.policy))
+        self._action_tasks: dict[int, asyncio.Task[None]] = {}  # by the proposal's number
         self.counts: collections.Counter[tuple[str, str]] = collections.Counter()
         self._save_lock = asyncio.Lock()
         # The encoded state that was last written, so that an unchanged one is not written again.
         self._written = b""
         self._fault = ""
-        self._stepping = Job("policy")
-        self._next_seconds = 0.0
+        self._step_job = Job("policy")
+        self._next_step_seconds = 0.0
         self._next_save_seconds = 0.0
         self.snapshots: collections.deque[bytes] = collections.deque(maxlen=MAX_SNAPSHOTS)
         self._recorded_seconds = float("-inf")
-        self._restore()
+        self._restore_state()
         for entry in self.journal.interrupted:
             node.events.add(
                 "warning",
@@ -107,15 +108,15 @@ class PolicyController:
             )
 
     @property
-    def acting(self) -> bool:
+    def is_acting(self) -> bool:
         """Whether an action is in progress."""
-        return bool(self._acting)
+        return bool(self._action_tasks)
 
     # -- disruptive actions, shared between nodes
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
         """Returns the heartbeat's facts with the groups added in which this node disturbs an engine."""
-        busy = busy_groups(self._node)
+        busy = self._node.restarts.busy_groups()
         for pending in self.decider.limits.pending.values():
             proposal = pending.proposal
             # A rolling restart counts only once the queue has begun it. If it counted while it waits, two nodes
@@ -126,43 +127,46 @@ class PolicyController:
         return dataclasses.replace(facts, busy_groups=tuple(sorted(busy)))
 
     def _busy_peer_groups(self) -> frozenset[str]:
-        peers = self._node.membership.peer_facts(FRESH_SECONDS)
+        """Returns the groups in which other nodes disturb an engine, by their recent heartbeats."""
+        peers = self._node.membership.peer_facts(PEER_FACTS_MAX_AGE_SECONDS)
         return frozenset(group for facts in peers.values() for group in facts.busy_groups)
 
     # -- for the queue of restarts
 
     def why_over_budget(self, restart: Restart) -> str:
         """Returns why the budgets, which are the same as for rules, allow no such restart now; else ""."""
-        blocked = self.decider.limits.over_budget(_as_action(restart), boottime_seconds())
+        blocked = self.decider.limits.why_over_budget(_restart_as_proposal(restart), boottime_seconds())
         if blocked is None:
             return ""
         return f"{blocked.why}; kvtierctl restart {restart.unit} restarts it outside the budget"
 
-    def restart_began(self, restart: Restart) -> None:
-        """Charges a restart to the budgets and announces it to the peers."""
+    def record_restart_start(self, restart: Restart) -> None:
+        """Charges a budgeted restart to the budgets, and sends heartbeats if this node now has a busy group."""
         if restart.budgeted:
-            self.decider.limits.charge(_as_action(restart), boottime_seconds())
+            self.decider.limits.charge(_restart_as_proposal(restart), boottime_seconds())
             self._next_save_seconds = 0.0
-        if busy_groups(self._node):
+        if self._node.restarts.busy_groups():
             self._node.membership.send_heartbeats()
 
     # -- steps
 
-    def round(self) -> None:
-        """Starts a step in the background if one is due and none is under way."""
+    def run_round(self) -> None:
+        """Starts a policy ``step`` in the background if a step is due and none is under way."""
         now = monotonic_seconds()
-        if now < self._next_seconds or self._stepping.busy:
+        if now < self._next_step_seconds or self._step_job.busy:
             return
-        self._next_seconds = next_tick(now, max(STEP_SECONDS, self._node.settings.observe.interval))
-        self._stepping.start(self._guarded_step)
+        self._next_step_seconds = next_tick(now, max(STEP_SECONDS, self._node.settings.observe.interval))
+        self._step_job.start(self._step_with_backoff)
 
-    async def _guarded_step(self) -> None:
-        with surviving("evaluating the policy"):
+    async def _step_with_backoff(self) -> None:
+        """Runs one step, logs an exception instead of raising it, and sleeps after a failure."""
+        with survive_errors("evaluating the policy"):
             await self._step_and_report_fault()
         if self._fault:
             await asyncio.sleep(SAVE_SECONDS)  # keeps the job busy, which delays the next attempt
 
     async def _step_and_report_fault(self) -> None:
+        """Runs one step. An exception is added to the events, unless it repeats the last, and raised again."""
         try:
             await self.step()
         except Exception as error:
@@ -174,7 +178,10 @@ class PolicyController:
         self._fault = ""
 
     async def step(self) -> None:
-        """Takes one snapshot and handles the decider's proposals."""
+        """Takes a snapshot, dispatches the decider's proposals, and saves the decider's state when due.
+
+        Also applies changed policy settings, and adds a sample to ``snapshots`` every ``SNAPSHOT_SECONDS``.
+        """
         node = self._node
         policy = node.settings.effective_policy
         if policy != self.decider.policy:
@@ -182,21 +189,22 @@ class PolicyController:
         snapshot = await self._observe()
         if snapshot.now_seconds - self._recorded_seconds >= SNAPSHOT_SECONDS:
             self._recorded_seconds = snapshot.now_seconds
-            self.snapshots.append(zlib.compress(snapshot_line(snapshot).encode(), 1))
+            self.snapshots.append(zlib.compress(format_snapshot_line(snapshot).encode(), 1))
         circumstances = DecisionContext(
             paused=node.paused is not None,
             no_master=not node.membership.master,
             busy_groups=self._busy_peer_groups(),
-            under_way=frozenset(self._acting),
-            restart_waits=lambda proposal: self._why_restart_waits(restart_of(proposal)),
+            under_way=frozenset(self._action_tasks),
+            restart_waits=lambda proposal: self._why_restart_waits(build_restart_request(proposal)),
         )
         proposals = self.decider.step(snapshot, circumstances)
         for proposal in proposals:
-            await self._handle(proposal)
+            await self._dispatch_proposal(proposal)
         if proposals or monotonic_seconds() >= self._next_save_seconds:
-            await self._save()
+            await self._save_state()
 
-    async def _handle(self, proposal: Proposal) -> None:
+    async def _dispatch_proposal(self, proposal: Proposal) -> None:
+        """Adds an event for the proposal, then journals advice or a dry run, or starts the action as a task."""
         node = self._node
         unit = proposal.target if self._node.view(proposal.target) is not None else ""
         reason = f"{proposal.rule}: {proposal.reason}"
@@ -205,26 +213,32 @@ class PolicyController:
                 proposal.severity, "policy.advice", f"{reason}; {proposal.action.text}", unit=unit
             )
             self.counts[proposal.rule, ActionState.SAID] += 1
-            await asyncio.to_thread(self.journal.note, proposal, ActionState.SAID, proposal.action.text)
+            await asyncio.to_thread(
+                self.journal.record_instant, proposal, ActionState.SAID, proposal.action.text
+            )
             return
         if proposal.dry_run:
             node.events.add(
                 proposal.severity, "policy.dry-run", f"{reason}; would {proposal.action.text}", unit=unit
             )
             self.counts[proposal.rule, ActionState.DRY_RUN] += 1
-            await asyncio.to_thread(self.journal.note, proposal, ActionState.DRY_RUN)
+            await asyncio.to_thread(self.journal.record_instant, proposal, ActionState.DRY_RUN)
             return
         node.events.add(proposal.severity, "policy.acts", f"{reason}; {proposal.action.text}", unit=unit)
         if proposal.disruptive:
             self._node.membership.send_heartbeats()  # announces the busy group
-        task = spawn(f"the policy's action on {proposal.target}", self._act(proposal, unit))
+        task = spawn(f"the policy's action on {proposal.target}", self._run_action(proposal, unit))
         # The task outlives this step. It stays here until it ends, so that ``close`` can cancel and await it.
-        self._acting[proposal.id] = task
-        task.add_done_callback(lambda _: self._acting.pop(proposal.id, None))
+        self._action_tasks[proposal.id] = task
+        task.add_done_callback(lambda _: self._action_tasks.pop(proposal.id, None))
 
-    async def _act(self, proposal: Proposal, unit: str) -> None:
+    async def _run_action(self, proposal: Proposal, unit: str) -> None:
+        """Executes the proposal, reports the outcome to counters, events and decider, and saves the state.
+
+        ``unit`` only labels the event. An exception counts as a failed action.
+        """
         try:
-            outcome = await self._executor.carry_out(proposal)
+            outcome = await self._executor.execute(proposal)
         except Exception as error:
             log.exception("act.failed")
             outcome = ActionOutcome(ActionState.FAILED, f"internal error: {type(error).__name__}: {error}")
@@ -237,22 +251,26 @@ class PolicyController:
         )
         now = boottime_seconds()
         # ``_apply_policy`` may have replaced the decider during the action. The new one has the same pending ids.
-        self.decider.outcome(proposal.id, ok=outcome.ok, text=outcome.text, now_seconds=now)
-        await self._save()
+        self.decider.record_outcome(proposal.id, ok=outcome.ok, text=outcome.text, now_seconds=now)
+        await self._save_state()
         self._node.supervisor.wake()
 
-    async def undo_all(self) -> list[str]:
-        """Reverts all adjustments and returns a line for each. Raises ``KvtierError``."""
+    async def revert_adjustments(self) -> list[str]:
+        """Reverts added holders, engines' shares and thresholds, and returns a line for each change.
+
+        Queues a restart of each engine whose share changes. Raises ``KvtierError`` if a step fails.
+        """
         saved = self._actions.adjustments()
         undone: list[str] = []
 
-        def did(text: str) -> None:  # reported at once, since a later step may fail
+        def report_reverted(text: str) -> None:  # reported at once, since a later step may fail
+            """Adds the line to the result and to the node's events."""
             undone.append(text)
             self._node.events.add("warning", "policy.reset", f"by an operator: {text}")
 
         for holder in saved.holders:
-            unit, memory_bytes = await self._holders.remove(pool_id(holder.name))
-            did(f"{unit} ({format_size(memory_bytes)}) was removed")
+            unit, memory_bytes = await self._sizer.remove_holder(pool_id(holder.name))
+            report_reverted(f"{unit} ({format_size(memory_bytes)}) was removed")
         for unit in saved.engine_bytes:
             before_bytes = self._actions.planned_bytes(unit)
             await self._actions.adjust(
@@ -261,19 +279,27 @@ class PolicyController:
             after_bytes = self._actions.planned_bytes(unit)
             if after_bytes and after_bytes != before_bytes:
                 self._node.queue_restart(Restart(unit, "settings", "kvtierctl policy reset", "policy reset"))
-                did(f"{unit} restarts with {format_size(after_bytes)} of the pool, as the settings say")
+                report_reverted(
+                    f"{unit} restarts with {format_size(after_bytes)} of the pool, as the settings say"
+                )
         if saved.evict_high is not None or saved.evict_low is not None:
             await self._actions.adjust(lambda a: a.model_copy(update={"evict_high": None, "evict_low": None}))
             thresholds = f"{saved.evict_high}/{saved.evict_low}"
-            did(f"in the MetaService's file, the thresholds {thresholds} are set back to the settings")
+            report_reverted(
+                f"in the MetaService's file, the thresholds {thresholds} are set back to the settings"
+            )
         return undone
 
     # -- requests from the master
 
     async def change_holders(self, change: HolderChange) -> tuple[str, int]:
-        """Handles the master's request to add or remove a pool holder. Raises ``KvtierError`` if refused or failed."""
+        """Carries out the master's request to add or remove a pool holder, or to resize an engine.
+
+        Returns the unit's id and its memory in bytes. Raises ``KvtierError`` if the sender is not the known master,
+        this node is paused or in a dry run, the size to add is not positive, or the change fails.
+        """
         node = self._node
-        if not node.membership.knows_as_master(change.sender, change.epoch):
+        if not node.membership.is_known_master(change.sender, change.epoch):
             raise ActionError(
                 f"{self._actions.node} does not know {change.sender} as the master (epoch {change.epoch})",
                 hint="try again in a moment",
@@ -289,31 +315,36 @@ class PolicyController:
         if change.resize_unit:
             what = f"restart {change.resize_unit} with {format_size(change.add_bytes)} of the pool"
         node.events.add("info", "policy.asked", f"{change.sender} asks to {what}: {change.reason}")
-        return await self._requests.take(
-            change, lambda text: self._event("info", "policy.asked", f"{change.sender} asked: {text}")
+        return await self._requests.execute_once(
+            change, lambda text: self._add_event("info", "policy.asked", f"{change.sender} asked: {text}")
         )
 
-    def _journal_problem(self, text: str) -> None:
-        """Reports a problem of the journal; may be called from any thread."""
+    def _report_journal_problem(self, text: str) -> None:
+        """Adds an error event for a problem of the journal; may be called from any thread."""
         with contextlib.suppress(RuntimeError):  # the loop has ended
-            self._loop.call_soon_threadsafe(self._event, "error", "policy.journal", text)
+            self._loop.call_soon_threadsafe(self._add_event, "error", "policy.journal", text)
 
-    def _event(self, severity: Severity, kind: str, text: str) -> None:
+    def _add_event(self, severity: Severity, kind: str, text: str) -> None:
         self._node.events.add(severity, kind, text)
 
     # -- saved state
 
     def _apply_policy(self) -> None:
         """Switches to changed policy settings, keeping the decider's budgets and timers."""
-        saved = self.decider.save(self._boot)
+        saved = self.decider.dump_state(self._boot)
         self.decider = Decider(self._node.settings.effective_policy)
         self.decider.restore(saved, self._boot, boottime_seconds())
-        self._executor.limit = action_limit(self.decider.policy)
+        self._executor.limit = action_time_limit(self.decider.policy)
 
-    def _restore(self) -> None:
+    def _restore_state(self) -> None:
+        """Loads the decider's saved state, and records the actions that were pending as failed.
+
+        A damaged file suspends all actions for one cool-down.
+        """
         now = boottime_seconds()
 
         def restore(saved: dict[str, Any]) -> bool:
+            """Loads the state into the decider and returns ``True``. Raises ``ValueError`` if it is unreadable."""
             if problem := self.decider.restore(saved, self._boot, now):
                 raise ValueError(problem)
             return True
@@ -323,46 +354,53 @@ class PolicyController:
             self.decider.restore({}, self._boot, now)  # nothing is done for one cool-down
         for number in list(self.decider.limits.pending):
             text = "kvtierd ended while it was under way"
-            self.decider.outcome(number, ok=False, text=text, now_seconds=now)
+            self.decider.record_outcome(number, ok=False, text=text, now_seconds=now)
 
-    async def _save(self) -> None:
+    async def _save_state(self) -> None:
+        """Writes the decider's state in a thread, if the state has changed since the last write."""
         async with self._save_lock:  # keeps the writes in order
-            saved = self._state_to_save()
+            saved = self._capture_state()
             if DECIDER.encode(saved) != self._written:
-                await write_in_thread(self._write, saved)
+                await write_in_thread(self._write_state, saved)
 
-    def _state_to_save(self) -> dict[str, Any]:
+    def _capture_state(self) -> dict[str, Any]:
+        """Returns the decider's state as JSON values, and schedules the next periodic save."""
         self._next_save_seconds = monotonic_seconds() + SAVE_SECONDS
-        return self.decider.save(self._boot)
+        return self.decider.dump_state(self._boot)
 
-    def _write(self, saved: dict[str, Any]) -> None:
-        with suppressed("saving the policy's decisions", KvtierError):
+    def _write_state(self, saved: dict[str, Any]) -> None:
+        """Writes the state file. After a failure, which is not raised, the next save tries again."""
+        with suppress_and_log("saving the policy's decisions", KvtierError):
             encoded = DECIDER.encode(saved)
             self._written = b""  # if the write fails, as on a full disk, the next save tries again
             self._file.write(saved)
             self._written = encoded
 
     async def close(self) -> None:
-        """Cancels the actions in progress, which the journal records, and saves the decider's state."""
+        """Cancels the step and the actions in progress, saves the decider's state, and closes the journal.
+
+        The journal records the cancelled actions.
+        """
         # Before the cancellations, which would otherwise roll back a holder that is being added.
-        self._holders.closing = True
-        tasks = list(self._acting.values())
-        self._stepping.cancel()
+        self._sizer.closing = True
+        tasks = list(self._action_tasks.values())
+        self._step_job.cancel()
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, self._stepping.close(), return_exceptions=True)
+        await asyncio.gather(*tasks, self._step_job.close(), return_exceptions=True)
         # Only after the tasks have ended: they save the state too, and a cancelled action still writes to the journal.
-        self._write(self._state_to_save())
+        self._write_state(self._capture_state())
         self.journal.close()
 
 
 def _severity_of(outcome: ActionOutcome) -> Severity:
+    """Returns "info" for a successful action, "error" for a half-done action, and otherwise "warning"."""
     if outcome.ok:
         return "info"
     return "error" if outcome.state == ActionState.HALF_DONE else "warning"
 
 
-def _as_action(restart: Restart) -> Proposal:
-    """Returns a restart that no rule has proposed, as the budgets count it."""
-    rule = FROZEN if restart.requester == "watchdog" else DISCONNECTED
+def _restart_as_proposal(restart: Restart) -> Proposal:
+    """Returns the proposal that the budgets count for a restart which no rule has proposed."""
+    rule = UNIT_FROZEN if restart.requester == "watchdog" else DISCONNECTED
     return Proposal(rule, restart.unit, RestartUnit(restart.unit, drained=True, rolling=True), "")

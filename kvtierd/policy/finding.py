@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from kvtierd.observe.snapshot import (
     Snapshot,
 )
-from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.proposals import Proposal
 from kvtierd.settings.policy import PolicySettings
 
@@ -30,8 +30,8 @@ class Finding:
 
     Attributes:
         rule: The rule's name.
-        target: What it would change.
-        state: Whether its condition holds.
+        target: What the rule would change.
+        state: Whether the rule's condition holds.
         text: Why, with the numbers.
         proposal: What should be done, when it holds; ``None`` when there is nothing to do.
         key: Separates the hold times of findings with the same target (a host, a direction).
@@ -50,7 +50,7 @@ class Finding:
 
     @property
     def name(self) -> tuple[str, str]:
-        """Identifies the finding across steps."""
+        """The rule's name and the ``key``, or else the target. The pair identifies the finding across steps."""
         return (self.rule, self.key or self.target)
 
 

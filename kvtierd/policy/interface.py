@@ -25,7 +25,7 @@ class UndoneError(ActionError):
 
 
 def describe_error(error: BaseException) -> str:
-    """An error in one line: what happened, and why."""
+    """Returns the error in one line: what happened, and why."""
     if isinstance(error, KvtierError):
         return error.message_with_reason()
     return str(error) or ("it took too long" if isinstance(error, TimeoutError) else type(error).__name__)
@@ -44,36 +44,40 @@ class ActionInterface(Protocol):
     """Operations on one node. Each has its own deadline and raises ``KvtierError`` on failure."""
 
     @property
-    def node(self) -> str: ...
+    def node(self) -> str:
+        """The node's name."""
+        ...
 
-    def snapshot(self) -> Snapshot | None: ...
+    def snapshot(self) -> Snapshot | None:
+        """Returns the newest snapshot, or ``None`` if there is none yet."""
+        ...
 
     def adjustments(self) -> Adjustments:
-        """The stored changes on top of the settings."""
+        """Returns the stored changes on top of the settings."""
         ...
 
     async def adjust(self, change: Callable[[Adjustments], Adjustments]) -> None:
         """Replans with the change and applies the plan: reserves hugepages, writes files, updates units."""
         ...
 
-    def shortage(self) -> str:
+    def hugepage_shortage(self) -> str:
         """Describes the planned hugepages that could not be reserved; "" if all were."""
         ...
 
     def planned_bytes(self, unit: str) -> int | None:
-        """The planned size of an added holder or of an engine's share; ``None`` if the plan has no such unit."""
+        """Returns the planned size of an added holder or an engine's share; ``None`` if the plan has no such unit."""
         ...
 
     def unit(self, unit: str) -> UnitCondition | None:
-        """The unit's current state; ``None`` if there is no such unit."""
+        """Returns the unit's current state; ``None`` if there is no such unit."""
         ...
 
-    def awaits_start(self) -> bool:
-        """Whether a unit is starting or waits for its turn, here or for an action on another node."""
+    def is_awaiting_start(self) -> bool:
+        """Returns whether a unit is starting or waits for its turn, here or for an action on another node."""
         ...
 
     async def stop_unit(self, unit: str) -> None:
-        """Stops it and waits until it has ended."""
+        """Stops the unit and waits until its process has ended."""
         ...
 
     async def restart_unit(self, proposal: Proposal) -> str:
@@ -98,5 +102,9 @@ class ActionInterface(Protocol):
         remove_unit: str = "",
         resize_unit: str = "",
     ) -> tuple[str, int]:
-        """Asks another node to add or remove a holder, or to resize an engine (master only). Returns the unit and size."""
+        """Asks another node to add or remove a holder, or to resize an engine (master only).
+
+        Returns the unit and size. With ``resize_unit``, ``add_bytes`` is the whole new share. A repeated ``token`` only
+        gets the first answer again.
+        """
         ...

@@ -23,7 +23,7 @@ from typing import Any
 import structlog
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
-from kvtierd.base.files import aside_name
+from kvtierd.base.files import unused_backup_path
 from kvtierd.policy.proposals import ActionState, Proposal, proposal_to_json
 
 log = structlog.get_logger(__name__)
@@ -102,14 +102,14 @@ _COLUMNS = ", ".join(field.name for field in dataclasses.fields(JournaledAction)
 
 
 class ActionJournal:
-    """The node's actions. Open it once; one process at a time (the state directory's lock sees to that).
+    """The journal of a node's actions. Open it once; one process at a time (the state directory's lock sees to that).
 
     Args:
         directory: Where the file lives; made when needed.
         node: This node's name.
         kept_rows: How many rows to retain.
         now: Wall clock, unix seconds.
-        told: Receives messages about problems of the journal itself.
+        on_problem: Receives messages about problems of the journal itself.
     """
 
     def __init__(
@@ -119,11 +119,11 @@ class ActionJournal:
         *,
         kept_rows: int = KEPT_ROWS,
         now: Callable[[], float] = unix_seconds,
-        told: Callable[[str], None] | None = None,
+        on_problem: Callable[[str], None] | None = None,
     ) -> None:
         self.path = directory / FILE_NAME
         self.problem = ""
-        """Why it cannot be written now; "" when it can."""
+        """Why the journal cannot be written now; "" when it can."""
         self.unwritten = 0
         """Entries and changes of entries that were lost."""
         self.set_aside: Path | None = None
@@ -133,9 +133,9 @@ class ActionJournal:
         self._node = node
         self._kept_rows = kept_rows
         self._now = now
-        self._report = told or (lambda text: log.error(text, kind="act.journal"))
+        self._report = on_problem or (lambda text: log.error(text, kind="act.journal"))
         # Several threads share the connection. ``__init__``, ``close``, ``_write`` and ``_read`` take this
-        # lock, and the other methods that use ``_db`` expect it held. ``told`` runs under it, so it must not
+        # lock, and the other methods that use ``_db`` expect it held. ``on_problem`` runs under it, so it must not
         # call the journal.
         self._lock = threading.Lock()
         self._db: sqlite3.Connection | None = None
@@ -151,21 +151,23 @@ class ActionJournal:
         """Records the start of an action. Returns the entry's id, or 0 if it could not be written."""
         return self._insert(proposal, ActionState.UNDER_WAY, precondition=precondition)
 
-    def note(self, proposal: Proposal, state: ActionState, outcome: str = "") -> int:
-        """Records an entry without a duration: a dry run, advice or a refused action."""
+    def record_instant(self, proposal: Proposal, state: ActionState, outcome: str = "") -> int:
+        """Records an entry without a duration: a dry run, advice or a refused action. Returns its id, or 0."""
         return self._insert(proposal, state, outcome=outcome, ended=True)
 
     def end(self, entry_id: int, state: ActionState, outcome: str) -> None:
+        """Records the final state, outcome and end time of an action. The id 0 is ignored."""
         self._update(entry_id, state=state, outcome=outcome, ended_unix_seconds=self._now())
 
     def close(self) -> None:
+        """Closes the database. A later write may open it again."""
         with self._lock:
             self._disconnect()
 
     # -- reading
 
-    def last(self, count: int = 100, *, target: str = "") -> list[JournaledAction]:
-        """The newest entries, oldest first; of one target when given. Empty when the file cannot be read."""
+    def newest_entries(self, count: int = 100, *, target: str = "") -> list[JournaledAction]:
+        """Returns the newest entries, oldest first; only of ``target`` if given. Empty if the file is unreadable."""
         if target:
             newest_first = self._read("WHERE target = ? ORDER BY id DESC LIMIT ?", (target, count))
         else:
@@ -186,6 +188,7 @@ class ActionJournal:
         outcome: str = "",
         ended: bool = False,
     ) -> int:
+        """Inserts a row for the proposal. Returns the row's id, or 0 if it could not be written."""
         now = self._now()
         values = {
             "at_unix_seconds": now,
@@ -203,24 +206,29 @@ class ActionJournal:
         marks = ", ".join("?" * len(values))
         cursor = self._write(
             f"INSERT INTO actions ({', '.join(values)}) VALUES ({marks})",  # noqa: S608 - our own column names
-            tuple(_truncated(name, v) for name, v in values.items()),
+            tuple(_truncate_column_value(name, v) for name, v in values.items()),
         )
         return 0 if cursor is None or cursor.lastrowid is None else cursor.lastrowid
 
     def _update(self, entry_id: int, **values: Any) -> None:
+        """Sets the given columns of an entry. The id 0 is ignored."""
         # 0 means that ``begin`` could not write the entry.
         if entry_id:
             assignments = ", ".join(f"{name} = ?" for name in values)
             self._write(
                 f"UPDATE actions SET {assignments} WHERE id = ?",  # noqa: S608 - our own column names
-                (*(_truncated(name, v) for name, v in values.items()), entry_id),
+                (*(_truncate_column_value(name, v) for name, v in values.items()), entry_id),
             )
 
     def _write(self, statement: str, values: tuple[Any, ...]) -> sqlite3.Cursor | None:
+        """Executes the statement in a transaction and returns the cursor; ``None`` if the write was lost.
+
+        Reopens the database if needed, prunes it now and then, and reports a failure and the recovery from it.
+        """
         with self._lock:
             try:
                 if self._db is None:
-                    self._reopen()
+                    self._reopen_if_due()
                 if self._db is None:
                     self.unwritten += 1
                     return None
@@ -231,7 +239,7 @@ class ActionJournal:
                     self._prune()
             except (sqlite3.Error, OSError) as error:
                 self.unwritten += 1
-                self._failed(error)
+                self._record_failure(error)
                 return None
             if self.problem:
                 self._report(
@@ -241,6 +249,7 @@ class ActionJournal:
             return cursor
 
     def _read(self, clauses: str, values: tuple[Any, ...]) -> list[JournaledAction]:
+        """Returns the entries that the SQL clauses select; none if the database cannot be read."""
         with self._lock:
             if self._db is None:
                 return []
@@ -250,28 +259,33 @@ class ActionJournal:
                     values,
                 ).fetchall()
             except (sqlite3.Error, OSError) as error:
-                self._failed(error)
+                self._record_failure(error)
                 return []
-        return [_entry(row) for row in rows]
+        return [_entry_from_row(row) for row in rows]
 
     def _open(self) -> None:
+        """Opens the database, replacing a damaged file with a new one. A failure is reported, not raised."""
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
             self._db = self._connect()
         except sqlite3.DatabaseError as error:
             # A lock, a full disk or missing rights are no fault of the file, so it stays in place.
-            if isinstance(error, sqlite3.OperationalError) and not _damaged(error):
-                self._failed(error)
+            if isinstance(error, sqlite3.OperationalError) and not _is_corruption(error):
+                self._record_failure(error)
                 return
             self._set_aside(error)
             try:
                 self._db = self._connect()
             except (sqlite3.Error, OSError) as again:
-                self._failed(again)
+                self._record_failure(again)
         except OSError as error:
-            self._failed(error)
+            self._record_failure(error)
 
     def _connect(self) -> sqlite3.Connection:
+        """Returns a new connection, and creates a missing schema.
+
+        Raises ``sqlite3.DatabaseError`` if the file is damaged or is no journal of actions.
+        """
         db = sqlite3.connect(self.path, timeout=_BUSY_SECONDS, check_same_thread=False)
         try:
             # With WAL a commit is one append; "NORMAL" loses nothing when the process is killed, and at a power cut at
@@ -297,6 +311,7 @@ class ActionJournal:
 
     @staticmethod
     def _check_columns(db: sqlite3.Connection) -> None:
+        """Raises ``sqlite3.DatabaseError`` if the table of actions lacks a column."""
         try:
             db.execute(f"SELECT {_COLUMNS} FROM actions LIMIT 1")  # noqa: S608 - our own column names
         except sqlite3.OperationalError as error:
@@ -304,7 +319,8 @@ class ActionJournal:
             raise sqlite3.DatabaseError(f"it is not a journal of actions: {error}") from error
 
     def _set_aside(self, error: Exception) -> None:
-        target = aside_name(self.path, "set-aside", self._now())
+        """Renames the unusable database together with its WAL files, and reports that."""
+        target = unused_backup_path(self.path, "set-aside", self._now())
         try:
             self.path.replace(target)
         except OSError as moving:
@@ -319,19 +335,20 @@ class ActionJournal:
             f"{self.path} cannot be used ({error}); it was set aside as {target}, and a new one begun"
         )
 
-    def _reopen(self) -> None:
+    def _reopen_if_due(self) -> None:
+        """Tries to open the database, at most once every ``_REOPEN_SECONDS``."""
         now = monotonic_seconds()
         if now >= self._next_try:
             self._next_try = now + _REOPEN_SECONDS
             self._open()
 
-    def _failed(self, error: Exception) -> None:
-        """Reports each error once. A damaged file is reopened at the next write."""
+    def _record_failure(self, error: Exception) -> None:
+        """Sets ``problem`` and reports the error if it is new. Closes a damaged file, so the next write reopens it."""
         text = f"{self.path} cannot be used: {error}"
         if text != self.problem:
             self.problem = text
             self._report(f"{text}; actions go on without being written down")
-        if _damaged(error):
+        if _is_corruption(error):
             self._disconnect()
             self._next_try = 0.0
 
@@ -342,13 +359,14 @@ class ActionJournal:
             self._db = None
 
     def _mark_interrupted(self) -> None:
+        """Marks the entries still under way as half done, lists them in ``interrupted``, and prunes old rows."""
         if self._db is None:
             return
         try:
             rows = self._db.execute(
                 f"SELECT {_COLUMNS} FROM actions WHERE state = 'under way' ORDER BY id"  # noqa: S608 - our own names
             ).fetchall()
-            self.interrupted = tuple(_entry(row) for row in rows)
+            self.interrupted = tuple(_entry_from_row(row) for row in rows)
             with self._db:
                 self._db.execute(
                     "UPDATE actions SET state = 'half done', outcome = 'kvtierd ended while this was under way'"
@@ -356,9 +374,10 @@ class ActionJournal:
                 )
             self._prune()
         except (sqlite3.Error, OSError) as error:
-            self._failed(error)
+            self._record_failure(error)
 
     def _prune(self) -> None:
+        """Deletes the rows beyond ``kept_rows``. Half-done actions stay twice as long, and running actions always."""
         assert self._db is not None
         self._since_prune = 0
         with self._db:
@@ -374,20 +393,22 @@ class ActionJournal:
             )
 
 
-def _damaged(error: Exception) -> bool:
-    """Whether the file itself is at fault, and not the disk, a lock or our rights."""
+def _is_corruption(error: Exception) -> bool:
+    """Returns whether the file itself is at fault, and not the disk, a lock or missing rights."""
     code = getattr(error, "sqlite_errorcode", None)
     # The low byte of an extended result code is SQLite's primary code.
     return code is not None and (code & 0xFF) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}
 
 
-def _truncated(name: str, value: Any) -> Any:
+def _truncate_column_value(name: str, value: Any) -> Any:
+    """Returns the value, cut to ``_MAX_TEXT`` characters if it is a text of any column but ``proposal``."""
     # The proposal is JSON, which a cut would make unreadable.
     long = isinstance(value, str) and name != "proposal" and len(value) > _MAX_TEXT
     return f"{value[:_MAX_TEXT]}..." if long else value
 
 
-def _entry(row: tuple[Any, ...]) -> JournaledAction:
+def _entry_from_row(row: tuple[Any, ...]) -> JournaledAction:
+    """Converts a row to an entry with a read-only proposal, which is empty if its JSON is unreadable."""
     values = dict(zip((field.name for field in dataclasses.fields(JournaledAction)), row, strict=True))
     try:
         proposal = json.loads(values["proposal"])

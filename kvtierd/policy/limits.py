@@ -16,7 +16,7 @@ from kvtierd.policy.finding import Rule
 from kvtierd.policy.proposals import (
     EVERYTHING,
     POOL,
-    REPAIRS,
+    REPAIR_RULES,
     AttachL3,
     DetachL3,
     Proposal,
@@ -72,7 +72,7 @@ class PendingAction:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Advised:
+class GivenAdvice:
     """When advice was given. ``over``: its condition has cleared since."""
 
     at_seconds: float
@@ -80,23 +80,23 @@ class Advised:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Blocked:
+class BlockReason:
     """Why a proposal must wait, and until when (``None`` if unknown)."""
 
     why: str
     until_seconds: float | None = None
 
 
-class Limits:
-    """``why_not`` checks a proposal against the actions recorded with ``begun`` and ``ended``."""
+class ActionLimits:
+    """Records started actions and given advice, and says which limit blocks a new proposal."""
 
     def __init__(self, policy: PolicySettings) -> None:
         self._policy = policy
-        # ``done`` has every action from its start, also failed ones and dry runs; ``pending`` only those not yet ended.
-        self.done: list[ChargedAction] = []
+        # ``charged`` has every started action, also failed ones and dry runs; ``pending`` only those not yet ended.
+        self.charged: list[ChargedAction] = []
         self.pending: dict[int, PendingAction] = {}
         self.failures: dict[tuple[str, str], int] = {}  # (rule, target) -> failed in a row
-        self.advice: dict[tuple[str, str], Advised] = {}  # a finding's name -> when
+        self.advice: dict[tuple[str, str], GivenAdvice] = {}  # a finding's name -> when
         self.next_id = 1
         self.quiet_until_seconds = 0.0  # no actions until then: the saved state was lost
 
@@ -104,7 +104,7 @@ class Limits:
 
     def charge(self, proposal: Proposal, now: float) -> None:
         """Counts an action against the budgets and starts its cool-down."""
-        self.done.append(
+        self.charged.append(
             ChargedAction(
                 now,
                 proposal.rule,
@@ -115,14 +115,14 @@ class Limits:
             )
         )
 
-    def begun(self, proposal: Proposal, now: float) -> None:
+    def record_start(self, proposal: Proposal, now: float) -> None:
         """Charges the action and, unless it is a dry run, marks it as pending."""
         self.charge(proposal, now)
         if not proposal.dry_run:
             self.pending[proposal.id] = PendingAction(now, proposal)
 
-    def ended(self, proposal_id: int, *, ok: bool) -> Proposal | None:
-        """Records the end of a pending action and returns it; ``None`` if it was not pending."""
+    def record_end(self, proposal_id: int, *, ok: bool) -> Proposal | None:
+        """Ends a pending action and updates its failures in a row. Returns its proposal; ``None`` if not pending."""
         pending = self.pending.pop(proposal_id, None)
         if pending is None:
             return None
@@ -133,8 +133,8 @@ class Limits:
             self.failures[name] = self.failures.get(name, 0) + 1
         return pending.proposal
 
-    def overdue(self, now: float) -> list[Proposal]:
-        """Pending actions that are past their deadline."""
+    def overdue_proposals(self, now: float) -> list[Proposal]:
+        """Returns the proposals of the pending actions that are past the policy's deadline."""
         late = self._policy.deadline
         return [f.proposal for f in self.pending.values() if now - f.at_seconds >= late]
 
@@ -145,19 +145,19 @@ class Limits:
             HOUR_SECONDS,
             policy.reversal,
             policy.settle,
-            # Covers the longest cool-down of ``_too_soon``, as long as no rule's ``cooldown_factor`` exceeds 2.
+            # Covers the longest cool-down of ``_why_too_soon``, as long as no rule's ``cooldown_factor`` exceeds 2.
             policy.cooldown * 2 ** (MAX_DOUBLINGS + 1),
         )
-        self.done = [d for d in self.done if now - d.at_seconds < longest]
-        live = {(d.rule, d.target) for d in self.done}
+        self.charged = [d for d in self.charged if now - d.at_seconds < longest]
+        live = {(d.rule, d.target) for d in self.charged}
         self.failures = {name: n for name, n in self.failures.items() if name in live}
         keep = max(policy.advise_every, policy.cooldown)
         self.advice = {name: a for name, a in self.advice.items() if now - a.at_seconds < keep}
 
     # -- checks
 
-    def why_no_advice(self, name: tuple[str, str], now: float) -> Blocked | None:
-        """Returns why advice is not repeated yet.
+    def why_no_advice(self, name: tuple[str, str], now: float) -> BlockReason | None:
+        """Returns why a finding's advice is not repeated yet; ``None`` if it may be given.
 
         It repeats after ``advise_every``, or after ``cooldown`` if its condition cleared in between.
         """
@@ -168,31 +168,39 @@ class Limits:
         until = given.at_seconds + wait
         if now >= until:
             return None
-        return Blocked(f"said {format_duration(now - given.at_seconds)} ago", until)
+        return BlockReason(f"said {format_duration(now - given.at_seconds)} ago", until)
 
-    def why_not(
+    def why_not_act(
         self, proposal: Proposal, rule: Rule, now: float, context: DecisionContext, master: str
-    ) -> Blocked | None:
-        """The limit that blocks the proposal now, if any."""
+    ) -> BlockReason | None:
+        """Returns the first limit that blocks the proposal now; ``None`` if it may be executed.
+
+        Besides conflicts, cool-downs and budgets, these block: a pause, lost state, a missing master, and the restart
+        queue.
+        """
         if context.paused:
-            return Blocked("paused by the operator")
+            return BlockReason("paused by the operator")
         if now < self.quiet_until_seconds:
-            return Blocked("what was done before is not known", self.quiet_until_seconds)
+            return BlockReason("what was done before is not known", self.quiet_until_seconds)
         # Detaching L3 is local to the engine, whichever rule asks for it.
         needs_master = rule.needs_master and not isinstance(proposal.action, DetachL3)
         if needs_master and (context.no_master or not master):
-            return Blocked("the cluster has no master")
+            return BlockReason("the cluster has no master")
         if isinstance(proposal.action, RestartUnit):
             why = context.restart_waits(proposal)
             if why:
-                return Blocked(why)
+                return BlockReason(why)
         return (
-            self._conflict(proposal, rule, context)
-            or self._too_soon(proposal, rule, now)
-            or self.over_budget(proposal, now)
+            self._find_conflict(proposal, rule, context)
+            or self._why_too_soon(proposal, rule, now)
+            or self.why_over_budget(proposal, now)
         )
 
-    def _conflict(self, proposal: Proposal, rule: Rule, context: DecisionContext) -> Blocked | None:
+    def _find_conflict(self, proposal: Proposal, rule: Rule, context: DecisionContext) -> BlockReason | None:
+        """Returns a block if an action is pending on the same target, or two disruptions would overlap in a group.
+
+        Other nodes' disruptions count too. A rule with ``target_is_down`` waits only for actions on its own target.
+        """
         # A target is the one thing that an action changes; a group is the engines that take each other's load.
         disturbs = proposal.disruptive and not rule.target_is_down
         # The turn decides how many engines of a group are healed at once, so only the whole pool's actions count.
@@ -202,25 +210,29 @@ class Limits:
             other = pending.proposal
             until = pending.at_seconds + self._policy.deadline
             if other.target == proposal.target:
-                return Blocked(f"{other.action.text} is not done yet", until)
+                return BlockReason(f"{other.action.text} is not done yet", until)
             if other.disruptive and disturbs and _groups_overlap(other.group, own_group):
-                return Blocked(f"{other.action.text} is not done yet, and both are disruptive", until)
+                return BlockReason(f"{other.action.text} is not done yet, and both are disruptive", until)
         if disturbs:
             for group in sorted(context.busy_groups):
                 if _groups_overlap(group, own_group):
-                    return Blocked(f"another node does something disruptive in {group}")
+                    return BlockReason(f"another node does something disruptive in {group}")
         return None
 
-    def _too_soon(self, proposal: Proposal, rule: Rule, now: float) -> Blocked | None:
+    def _why_too_soon(self, proposal: Proposal, rule: Rule, now: float) -> BlockReason | None:
+        """Returns the longest remaining cool-down, settling or reversal wait on the proposal's target, or ``None``.
+
+        An urgent proposal waits only for the cool-down, which doubles with each failure or repeated restart.
+        """
         policy = self._policy
         failures = self.failures.get((proposal.rule, proposal.target), 0)
         if isinstance(proposal.action, RestartUnit):
             # A restart that has to be repeated did not help; unlike a second holder, it counts as a failure.
-            before = [d for d in self.done if (d.rule, d.target) == (proposal.rule, proposal.target)]
+            before = [d for d in self.charged if (d.rule, d.target) == (proposal.rule, proposal.target)]
             failures = max(failures, len(before))
         cooldown = policy.cooldown * rule.cooldown_factor * 2 ** min(failures, MAX_DOUBLINGS)
         waits: list[tuple[float, str]] = []
-        for done in self.done:
+        for done in self.charged:
             if done.target != proposal.target:
                 continue
             if done.rule == proposal.rule:
@@ -231,14 +243,17 @@ class Limits:
                 if done.direction and done.direction == opposite_of(proposal.direction):
                     waits.append((done.at_seconds + policy.reversal, f"it would reverse {done.rule}"))
         until, why = max(waits, default=(now, ""))
-        return Blocked(f"{why}: {format_duration(until - now)} more", until) if until > now else None
+        return BlockReason(f"{why}: {format_duration(until - now)} more", until) if until > now else None
 
-    def over_budget(self, proposal: Proposal, now: float) -> Blocked | None:
-        """The hourly budget that the proposal would exceed, if any."""
-        hour = [d for d in self.done if now - d.at_seconds < HOUR_SECONDS]
+    def why_over_budget(self, proposal: Proposal, now: float) -> BlockReason | None:
+        """Returns the hourly budget that the proposal would exceed, and when there is room again; else ``None``.
+
+        The steps that heal one incident count once. Attaching L3 needs room for two actions.
+        """
+        hour = [d for d in self.charged if now - d.at_seconds < HOUR_SECONDS]
         # L3 comes back only when the budget allows to take it away again.
         spare = 1 if isinstance(proposal.action, AttachL3) else 0
-        for setting, charged, what in self._budgets(proposal, hour):
+        for setting, charged, what in self._applicable_budgets(proposal, hour):
             budget = getattr(self._policy, setting)
             spent = _once_per_incident(charged)
             if proposal.incident and any(action.incident == proposal.incident for action in spent):
@@ -248,42 +263,46 @@ class Limits:
                 continue
             why = f"budget: {len(spent)} of {budget} {what} within the hour"
             if not allowed:
-                return Blocked(why)
+                return BlockReason(why)
             # There is room again when the oldest of the last ``allowed`` actions is an hour old.
             start_times = sorted(action.at_seconds for action in spent)
-            return Blocked(why, start_times[-allowed] + HOUR_SECONDS)
+            return BlockReason(why, start_times[-allowed] + HOUR_SECONDS)
         return None
 
-    def _budgets(
+    def _applicable_budgets(
         self, proposal: Proposal, hour: list[ChargedAction]
     ) -> Iterator[tuple[str, list[ChargedAction], str]]:
         """Yields the budgets that apply: the setting, the actions that count, and their name.
 
         Repairs and other actions do not use up each other's default budgets. One that the operator wrote limits both.
         """
-        is_repair = proposal.rule in REPAIRS
-        of_same_sort = [action for action in hour if (action.rule in REPAIRS) == is_repair]
+        is_repair = proposal.rule in REPAIR_RULES
+        of_same_sort = [action for action in hour if (action.rule in REPAIR_RULES) == is_repair]
         written = self._policy.model_fields_set
 
-        def counted_by(setting: str) -> list[ChargedAction]:
+        def actions_counted_by(setting: str) -> list[ChargedAction]:
+            """Returns all of the hour's actions if the operator wrote the setting, else those of the proposal's sort."""
             return hour if setting in written else of_same_sort
 
         if is_repair:
             yield "repairs_per_hour", of_same_sort, "repairs"
         if not is_repair or "actions_per_hour" in written:
-            yield "actions_per_hour", counted_by("actions_per_hour"), "actions"
+            yield "actions_per_hour", actions_counted_by("actions_per_hour"), "actions"
         if proposal.disruptive and (not is_repair or "disruptive_per_hour" in written):
-            disruptive = [action for action in counted_by("disruptive_per_hour") if action.disruptive]
+            disruptive = [action for action in actions_counted_by("disruptive_per_hour") if action.disruptive]
             yield "disruptive_per_hour", disruptive, "disruptive actions"
         if proposal.target != POOL:
-            on_target = [a for a in counted_by("engine_actions_per_hour") if a.target == proposal.target]
+            on_target = [
+                a for a in actions_counted_by("engine_actions_per_hour") if a.target == proposal.target
+            ]
             yield "engine_actions_per_hour", on_target, f"actions on {proposal.target}"
 
     # -- persistence
 
-    def save(self) -> dict[str, Any]:
+    def dump_state(self) -> dict[str, Any]:
+        """Returns the state as JSON values."""
         return {
-            "done": [dataclasses.asdict(d) for d in self.done],
+            "done": [dataclasses.asdict(d) for d in self.charged],
             # "flights" is the stored name of ``pending``. The keys, and the order within each entry, are the
             # stored format.
             "flights": [[f.at_seconds, proposal_to_json(f.proposal)] for f in self.pending.values()],
@@ -294,18 +313,18 @@ class Limits:
         }
 
     def restore(self, stored: Mapping[str, Any]) -> None:
-        """Loads the result of ``save``.
+        """Loads the result of ``dump_state``.
 
         Raises:
             StateError: ``state.decisions-damaged``.
         """
         try:
-            self.done = [from_stored(ChargedAction, d) for d in stored["done"]]
+            self.charged = [from_stored(ChargedAction, d) for d in stored["done"]]
             pending = [PendingAction(float(at), proposal_from_json(saved)) for at, saved in stored["flights"]]
             self.pending = {action.proposal.id: action for action in pending}
             self.failures = {(rule, target): int(n) for rule, target, n in stored["failures"]}
             self.advice = {
-                (rule, key): Advised(float(at), bool(over)) for rule, key, at, over in stored["advice"]
+                (rule, key): GivenAdvice(float(at), bool(over)) for rule, key, at, over in stored["advice"]
             }
             self.next_id = int(stored["next_id"])
             self.quiet_until_seconds = float(stored["quiet_until_seconds"])
@@ -318,19 +337,22 @@ class Limits:
             ) from error
 
     def clamp_times(self, now: float, *, rebooted: bool = False) -> None:
-        """Sets future timestamps to ``now``; after a reboot all of them, since the clock has restarted."""
+        """Sets future timestamps to ``now``; after a reboot all of them, since the clock has restarted.
 
-        def clamped(at: float) -> float:
+        A reboot also ends the suspension of actions that follows a lost state.
+        """
+
+        def clamp_time(at: float) -> float:
             return now if rebooted or at > now else at
 
         if rebooted or self.quiet_until_seconds > now + self._policy.cooldown:
             self.quiet_until_seconds = 0.0
-        self.done = [dataclasses.replace(d, at_seconds=clamped(d.at_seconds)) for d in self.done]
+        self.charged = [dataclasses.replace(d, at_seconds=clamp_time(d.at_seconds)) for d in self.charged]
         self.pending = {
-            i: dataclasses.replace(f, at_seconds=clamped(f.at_seconds)) for i, f in self.pending.items()
+            i: dataclasses.replace(f, at_seconds=clamp_time(f.at_seconds)) for i, f in self.pending.items()
         }
         self.advice = {
-            n: dataclasses.replace(a, at_seconds=clamped(a.at_seconds)) for n, a in self.advice.items()
+            n: dataclasses.replace(a, at_seconds=clamp_time(a.at_seconds)) for n, a in self.advice.items()
         }
 
 
@@ -343,4 +365,5 @@ def _once_per_incident(actions: list[ChargedAction]) -> list[ChargedAction]:
 
 
 def _groups_overlap(one: str, other: str) -> bool:
+    """Returns whether the groups are equal or either is ``EVERYTHING``."""
     return one == other or EVERYTHING in {one, other}

@@ -22,17 +22,17 @@ POOL = "pool"
 WRONG_BLOCKS = "wrong-blocks"
 """The name of the rule that empties the caches after an ignored failed load."""
 
-FROZEN = "unit-frozen"
+UNIT_FROZEN = "unit-frozen"
 """Stands for a rule when the restart of a frozen unit is charged."""
 
 HANDOVER_FAILING = "handover-failing"
 """The name of the rule that restarts a decode engine to which no handover succeeds."""
 
-REPAIRS = frozenset({"meta-hung", "engine-hung", HANDOVER_FAILING, FROZEN})
+REPAIR_RULES = frozenset({"meta-hung", "engine-hung", HANDOVER_FAILING, UNIT_FROZEN})
 """The rules that restart a unit which serves nobody."""
 
 EVERYTHING = "*"
-"""The group of an action that touches every engine's tier: it excludes all other disruptive actions."""
+"""The group of an action that touches every engine's use of the pool: it excludes all other disruptive actions."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class SetThresholds:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class AddHolder:
-    """One more pool holder of this size on this node."""
+    """Add a pool holder of ``bytes`` on ``node``."""
 
     node: str
     bytes: int
@@ -245,6 +245,7 @@ class Proposal:
 
     @property
     def disruptive(self) -> bool:
+        """Whether the action interrupts an engine or the MetaService, or discards keys."""
         return isinstance(self.action, DISRUPTIVE)
 
     @property
@@ -253,6 +254,10 @@ class Proposal:
 
 
 def direction_of(action: Action, *, high_now_percent: int | None = None) -> Direction:
+    """Returns whether the action grows or shrinks the pool, lowers or raises the thresholds, or does neither.
+
+    Without ``high_now_percent``, new thresholds count as lower.
+    """
     if isinstance(action, SetThresholds):
         lowers = high_now_percent is None or action.high_percent < high_now_percent
         return Direction.LOWER if lowers else Direction.RAISE
@@ -262,7 +267,7 @@ def direction_of(action: Action, *, high_now_percent: int | None = None) -> Dire
 
 
 def opposite_of(direction: str) -> Direction:
-    """The direction that reverses this one."""
+    """Returns the reverse of a direction; ``Direction.NONE`` if there is none."""
     return _OPPOSITES.get(direction, Direction.NONE)
 
 
@@ -270,7 +275,7 @@ def opposite_of(direction: str) -> Direction:
 
 # The names of these classes and of their fields are stored, so renaming one makes saved state unreadable. A
 # new action must be listed here. ``Rebalance`` is handled apart, because it contains two actions.
-_BY_NAME: dict[str, type[Any]] = {
+_ACTION_CLASSES: dict[str, type[Any]] = {
     c.__name__: c
     for c in (
         SetThresholds, AddHolder, RemoveHolder, ResizeEngine, RestartUnit, DetachL3, AttachL3, Purge, Advise,
@@ -290,7 +295,7 @@ def action_to_json(action: Action) -> dict[str, Any]:
 
 
 def action_from_json(stored: Mapping[str, Any]) -> Action:
-    """The inverse of ``action_to_json``.
+    """Rebuilds an action from the result of ``action_to_json``.
 
     Raises:
         StateError: ``state.action-unknown``: it was written by another version.
@@ -302,7 +307,7 @@ def action_from_json(stored: Mapping[str, Any]) -> Action:
             if isinstance(add, AddHolder) and isinstance(remove, RemoveHolder):
                 return Rebalance(add, remove)
             raise TypeError("not a holder to add and one to remove")
-        action: Action = from_stored(_BY_NAME[stored["kind"]], stored)
+        action: Action = from_stored(_ACTION_CLASSES[stored["kind"]], stored)
     except (KeyError, TypeError, AttributeError) as error:
         raise StateError(
             f"an action cannot be read: {dict(stored)!r}", why=str(error), code="state.action-unknown"
@@ -316,7 +321,7 @@ def proposal_to_json(proposal: Proposal) -> dict[str, Any]:
 
 
 def proposal_from_json(stored: Mapping[str, Any]) -> Proposal:
-    """The inverse of ``proposal_to_json``.
+    """Rebuilds a proposal from the result of ``proposal_to_json``.
 
     Raises:
         StateError: ``state.action-unknown``.

@@ -15,18 +15,19 @@ from kvtierd.policy.decider import Decider
 from kvtierd.policy.finding import FindingState
 from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import Proposal, action_to_json
-from kvtierd.policy.recorded import read_line
+from kvtierd.policy.recording import parse_snapshot_line
 from kvtierd.settings.policy import PolicySettings
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Simulated:
+class SimulatedDecision:
     """A proposal that would have fired, at a time of the recording's clock."""
 
     at_seconds: float
     proposal: Proposal
 
     def as_dict(self) -> dict[str, Any]:
+        """Returns the time and the proposal's main fields as JSON values, for a report; they cannot be read back."""
         proposal = self.proposal
         return {
             "at_seconds": self.at_seconds,
@@ -42,7 +43,7 @@ class Simulated:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Replay:
+class SimulationResult:
     """The result of replaying a recording.
 
     Attributes:
@@ -56,16 +57,16 @@ class Replay:
     snapshots: int
     first_seconds: float | None
     last_seconds: float | None
-    decided: tuple[Simulated, ...]
+    decided: tuple[SimulatedDecision, ...]
     kept_back: dict[str, dict[str, int]]
 
 
-def replay(
+def simulate_policy(
     snapshots: Iterable[Snapshot], policy: PolicySettings, context: DecisionContext | None = None
-) -> Replay:
-    """Feeds the snapshots to a new decider, assuming that every action succeeds at once."""
+) -> SimulationResult:
+    """Returns what a new decider would decide on the snapshots, assuming that every action succeeds at once."""
     decider = Decider(policy)
-    decided: list[Simulated] = []
+    decided: list[SimulatedDecision] = []
     kept_back: dict[str, dict[str, int]] = {}
     count = 0
     first = None
@@ -75,24 +76,26 @@ def replay(
         first = snapshot.now_seconds if first is None else first
         last = snapshot.now_seconds
         for proposal in decider.step(snapshot, context):
-            decided.append(Simulated(snapshot.now_seconds, proposal))
-            decider.outcome(proposal.id, ok=True, text="taken to succeed", now_seconds=snapshot.now_seconds)
+            decided.append(SimulatedDecision(snapshot.now_seconds, proposal))
+            decider.record_outcome(
+                proposal.id, ok=True, text="taken to succeed", now_seconds=snapshot.now_seconds
+            )
         for explanation in decider.explain():
             if explanation.state == FindingState.HOLDS and not explanation.fires:
                 # Cuts off the changing figures, as in "budget: ..." and "holds for ...", so that like
-                # verdicts count together. The wording comes from ``Decider`` and ``Limits``.
+                # verdicts count together. The wording comes from ``Decider`` and ``ActionLimits``.
                 why = explanation.verdict.partition(":")[0].partition(" for ")[0]
                 counts = kept_back.setdefault(explanation.rule, {})
                 counts[why] = counts.get(why, 0) + 1
-    return Replay(count, first, last, tuple(decided), kept_back)
+    return SimulationResult(count, first, last, tuple(decided), kept_back)
 
 
-def snapshots_of(lines: Iterable[str]) -> Iterator[Snapshot]:
-    """The snapshots of a recording; empty lines are skipped.
+def parse_recording(lines: Iterable[str]) -> Iterator[Snapshot]:
+    """Yields the snapshots of a recording; empty lines are skipped.
 
     Raises:
         StateError: ``state.picture-unreadable``, with the line's number.
     """
     for number, line in enumerate(lines, 1):
         if line.strip():
-            yield read_line(line, number)
+            yield parse_snapshot_line(line, number)

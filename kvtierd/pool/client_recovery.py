@@ -12,13 +12,16 @@ import dataclasses
 from collections.abc import Mapping
 
 from kvtierd.cluster.leadership import PoolRank
-from kvtierd.memcache.answers import PROVIDER, UNKNOWN_ROLE
+from kvtierd.memcache.rest_replies import PROVIDER, UNKNOWN_ROLE
 
 # From when the MetaService answers. Clients take 2 s through an endpoint, 7.2 to 11 s without one.
-DEADLINE_SECONDS = 30.0
+RECONNECT_DEADLINE_SECONDS = 30.0
 HOLDER_DEADLINE_SECONDS = 10.0
 DIRECT_HOLDER_DEADLINE_SECONDS = 20.0
-FENCED = "the other nodes released its memory when this node's link to the master broke, and accept only a new process"
+FENCED_REASON = (
+    "the other nodes released its memory when this node's link to the master broke,"
+    " and accept only a new process"
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -26,7 +29,7 @@ class PoolClient:
     """A unit that has finished starting and uses the pool, with one process or several.
 
     Attributes:
-        instance: Its run.
+        instance: The id of the unit's present run.
         holder: It is a pool holder, not an engine.
         follows: It can be redirected to another master; if not, it is not waited for.
         linked: It has its links with the MetaService; ``None``: that cannot be seen.
@@ -66,9 +69,12 @@ class MetaServiceState:
 
 
 def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -> str:
-    """Returns what a client's registration lacks, or "" if the client is connected as far as can be seen."""
+    """Returns what a client's registration lacks, or "" if the client is connected as far as can be seen.
+
+    ``ranks`` are all members of the pool; with ``None``, only fencing and the link are checked.
+    """
     if client.fenced:
-        return FENCED
+        return FENCED_REASON
     if client.linked is False:
         prefix = "" if client.follows else "it cannot be redirected to another master: "
         return f"{prefix}it has no link with the MetaService"
@@ -93,7 +99,7 @@ def why_disconnected(client: PoolClient, ranks: Mapping[int, PoolRank] | None) -
 
 @dataclasses.dataclass(slots=True)
 class ClientRecovery:
-    """The clients as of the last ``step``.
+    """Which of this node's clients are connected, awaited or overdue, as of the last ``step``.
 
     Attributes:
         settled_epoch: The last epoch in which all were back; kept over restarts of the daemon.
@@ -112,8 +118,11 @@ class ClientRecovery:
     # Engine runs that had no link before the MetaService changed: they are not expected after it.
     _already_unlinked: frozenset[tuple[str, str | None]] = frozenset()
 
-    def connected(self, unit: str, instance: str | None) -> bool | None:
-        """Whether this run is registered; ``None`` when that cannot be seen, or the pool cannot be joined."""
+    def is_connected(self, unit: str, instance: str | None) -> bool | None:
+        """Returns whether this run of a unit is registered with the MetaService.
+
+        Returns ``None`` if that cannot be seen, or the pool cannot be joined.
+        """
         client = self.clients.get(unit)
         if client is None or client.instance != instance or not self.meta.open:
             return None
@@ -130,7 +139,10 @@ class ClientRecovery:
         *,
         expects_fenced: bool = True,
     ) -> None:
-        """Updates the clients' records with a new sample. ``expects_fenced``: a fenced engine may be restarted."""
+        """Stores a new sample, and updates ``awaited``, ``overdue``, ``generation`` and ``settled_epoch``.
+
+        With ``expects_fenced``, a fenced engine is expected back too, so that it becomes overdue and may be restarted.
+        """
         before = self.meta
         self.meta = meta
         self.clients = clients
@@ -163,7 +175,7 @@ class ClientRecovery:
             missing[run] = (
                 now_seconds if changed or meta.is_busy else self._missing_since.get(run, now_seconds)
             )
-            deadline_seconds = holder_seconds if client.holder else DEADLINE_SECONDS
+            deadline_seconds = holder_seconds if client.holder else RECONNECT_DEADLINE_SECONDS
             late = not client.follows or now_seconds - missing[run] >= deadline_seconds
             if (meta.up and late) or (client.fenced and client.holder):
                 overdue[unit] = why

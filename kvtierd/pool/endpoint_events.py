@@ -6,7 +6,7 @@ import math
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.events import EventLog
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.endpoint.control import DRAIN_SECONDS
 from kvtierd.endpoint.relay.actions import LOAD_WAIT_SECONDS
 from kvtierd.pool.endpoint_status import EndpointStatus, GateStatus
@@ -23,7 +23,7 @@ class EndpointEvents:
     def __init__(self, events: EventLog) -> None:
         self._events = events
         self._since_unix_seconds = unix_seconds()
-        self._last: EndpointStatus | None = None
+        self._last_status: EndpointStatus | None = None
         self._discarded_keys = 0  # not reported yet
         self._refused_saves = 0  # likewise
         self._next_refusal_event_seconds = -math.inf
@@ -33,21 +33,22 @@ class EndpointEvents:
 
     @property
     def unlinked_pids(self) -> list[int]:
-        """The members of the pool that have had no link to the MetaService for a while, although they could."""
+        """The pids of the pool's members that could reach the MetaService, but have had no link for a while."""
         before = monotonic_seconds() - UNLINKED_SECONDS
         return sorted(pid for pid, since in self._unlinked_since_seconds.items() if since <= before)
 
     @property
-    def refuses_saves(self) -> bool:
+    def is_refusing_saves(self) -> bool:
         """Whether the gate has been refusing saves for a while, and still does."""
         is_recent = monotonic_seconds() <= self._last_refusal_seconds + REFUSAL_GAP_SECONDS
         return (
             is_recent and self._last_refusal_seconds >= self._first_refusal_seconds + LASTING_REFUSAL_SECONDS
         )
 
-    def report(self, status: EndpointStatus) -> None:
-        before = self._last
-        self._last = status
+    def report_changes(self, status: EndpointStatus) -> None:
+        """Records a new status, and adds events for the failures that the endpoint has counted since the last."""
+        before = self._last_status
+        self._last_status = status
         self._time_unlinked_clients(status)
         if before is None and status.started_unix_seconds < self._since_unix_seconds:
             return
@@ -57,7 +58,7 @@ class EndpointEvents:
             self._events.add(
                 "error",
                 "tier.load-overdue",
-                f"{counted(status.overdue_loads - before.overdue_loads, 'load')} from the pool failed:"
+                f"{pluralize(status.overdue_loads - before.overdue_loads, 'load')} from the pool failed:"
                 f" no MetaService answered within {LOAD_WAIT_SECONDS:g} s",
             )
         if status.overdue_drains > before.overdue_drains:
@@ -85,13 +86,14 @@ class EndpointEvents:
         self._unlinked_since_seconds = {pid: self._unlinked_since_seconds.get(pid, now) for pid in pids}
 
     def _report_gate(self, before: GateStatus, gate: GateStatus) -> None:
+        """Adds events for dropped blocks, refused saves, and a reuse gate that has turned itself off or filled up."""
         self._discarded_keys += gate.discarded_keys - before.discarded_keys
         if self._discarded_keys and not gate.replaying:
             remedy = "" if gate.on else "; until it is restarted, it loses its blocks whenever it reconnects"
             self._events.add(
                 "warning",
                 "tier.blocks-dropped",
-                f"dropped {counted(self._discarded_keys, 'block')}:"
+                f"dropped {pluralize(self._discarded_keys, 'block')}:"
                 f" a provider has reconnected with a list of keys that may be outdated{remedy}",
             )
             self._discarded_keys = 0
@@ -109,6 +111,7 @@ class EndpointEvents:
             )
 
     def _report_refusals(self, new_refusals: int) -> None:
+        """Records newly refused saves, and adds a warning event with their count at most once a minute."""
         now = monotonic_seconds()
         if new_refusals > 0:
             if now > self._last_refusal_seconds + REFUSAL_GAP_SECONDS:
@@ -119,7 +122,7 @@ class EndpointEvents:
             self._events.add(
                 "warning",
                 "tier.saves-refused",
-                f"the reuse gate refused {counted(self._refused_saves, 'save')}: a provider did not answer in time",
+                f"the reuse gate refused {pluralize(self._refused_saves, 'save')}: a provider did not answer in time",
             )
             self._refused_saves = 0
             self._next_refusal_event_seconds = now + REFUSAL_EVENT_SECONDS

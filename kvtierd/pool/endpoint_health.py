@@ -1,4 +1,4 @@
-"""Words what keeps the endpoint from storing or finding blocks, although the pool is up.
+"""Describes what keeps the endpoint from storing or finding blocks, although the pool is up.
 
 The master publishes its problems to the other nodes, so their texts have no figure that changes with each sample.
 """
@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtierd.base.wording import counted, listed
+from kvtierd.base.wording import join_names, pluralize
 from kvtierd.pool.endpoint_status import EndpointStatus
 
 LONG_DRAIN_SECONDS = 25.0  # beyond a usual action, and the expiry of a drain whose daemon has died
-SAVES_PAUSED = (
+SAVES_PAUSED_NOTE = (
     "the pool takes no saves for some seconds, since a copy from before a broken link may still be open;"
     " lookups and loads go on"
 )
@@ -20,7 +20,7 @@ SAVES_PAUSED = (
 def endpoint_problems(
     status: EndpointStatus, drain_actions: Sequence[str], *, refuses_saves: bool
 ) -> list[str]:
-    """Returns the problems for ``kvtierctl status``.
+    """Returns the problems for ``kvtierctl status``: a long drain, and a gate that is off or refuses saves.
 
     Args:
         status: The endpoint's last answer.
@@ -49,18 +49,19 @@ def endpoint_problems(
 
 
 def endpoint_notes(status: EndpointStatus, drain_actions: Sequence[str]) -> list[str]:
-    """Returns what ends by itself, and is no problem yet."""
+    """Returns notes on states that end by themselves and are no problem yet: a short drain, outdated key lists."""
     notes = []
     if status.drains and status.draining_seconds < LONG_DRAIN_SECONDS:
         notes.append(f"lookups miss for now: {_describe_drain(drain_actions)}")
     if status.gate is not None and status.gate.outdated_lists:
         notes.append(
-            f"a crash of the MetaService now would drop the blocks of {counted(status.gate.outdated_lists, 'provider')}"
+            f"a crash of the MetaService now would drop the blocks of {pluralize(status.gate.outdated_lists, 'provider')}"
             " that the reuse gate found too slow"
         )
     return notes
 
 
 def _describe_drain(actions: Sequence[str]) -> str:
-    purpose = listed(actions) if actions else "an action of another node or an earlier kvtierd"
+    """Returns a clause on what the pool is drained for; without ``actions``, another node or an earlier daemon."""
+    purpose = join_names(actions) if actions else "an action of another node or an earlier kvtierd"
     return f"the pool is drained for {purpose}"

@@ -1,4 +1,4 @@
-"""What the daemon reads of the endpoint's status. ``kvtierd.endpoint.status`` describes the whole answer.
+"""What the daemon reads of the endpoint's status. ``kvtierd.endpoint.commands.status`` describes the whole answer.
 
 An endpoint of an earlier release may still run after an upgrade, so fields that came later have defaults.
 """
@@ -34,7 +34,10 @@ class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
 
     @property
     def is_joining(self) -> bool:
-        """Whether it has a connection, but has never reached the MetaService, which a rank does when it has its memory."""
+        """Whether the client is connected but has never reached the MetaService.
+
+        A rank reaches the MetaService once it has allocated its memory.
+        """
         return self.connected and not self.joined
 
 
@@ -70,7 +73,7 @@ class GateStatus(BaseModel, frozen=True):
 
     @property
     def doubt(self) -> str:
-        """Why the pool must be purged, or "". An endpoint that names no reason knows only one."""
+        """Why the pool must be purged, or "". An endpoint that names no reason detects only overlapping replays."""
         return (
             (self.doubt_reason or "a provider has replayed two keys for the same memory")
             if self.in_doubt

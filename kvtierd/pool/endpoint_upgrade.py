@@ -1,6 +1,7 @@
 """Reports an endpoint that still runs the code of another release, and what its restart costs. Pure.
 
-The endpoint's specification is the same in every release, so ``kvtierd.plan.upgrade`` does not notice such a process.
+The endpoint's specification is the same in every release, so ``kvtierd.plan.changes.upgrade`` does not notice such a
+process.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ def describe_outdated_endpoint(
 
 
 def _describe_restart_cost(status: EndpointStatus, plan: NodePlan, *, keeps_keys: bool) -> str:
+    """Returns a clause that says what a restart of the endpoint would do to this node's blocks and units."""
     if status.target is None:
         return "wait until the cluster has a master, since the cost depends on this node's role"
     is_follower = "peer" in status.target

@@ -1,4 +1,4 @@
-"""The daemon's connection to the pool: the tier keeper, the endpoint and the state of this node's clients."""
+"""The daemon's connection to the pool: the pool controller, the endpoint and the state of this node's clients."""
 
 from __future__ import annotations
 
@@ -6,25 +6,25 @@ import sys
 from collections.abc import Sequence
 
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import KvtierError, MemcacheError, UnitError
 from kvtierd.memcache.health import ExpectedPool
-from kvtierd.node.assembly import make_toolchain, purge_script
+from kvtierd.node.planning.inputs import make_toolchain, purge_script
 from kvtierd.node.state import Node
-from kvtierd.plan.crash_cost import why_crash_purges, why_no_gate
 from kvtierd.plan.docker import IMAGE_PYTHON, container_of, exec_argv
+from kvtierd.plan.memcache.crash_purge import why_crash_purges, why_no_gate
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.pool.client_recovery import ClientRecovery
+from kvtierd.pool.controller import PoolController
 from kvtierd.pool.drain import PoolDrains
 from kvtierd.pool.endpoint_events import EndpointEvents
-from kvtierd.pool.endpoint_health import SAVES_PAUSED, endpoint_notes, endpoint_problems
+from kvtierd.pool.endpoint_health import SAVES_PAUSED_NOTE, endpoint_notes, endpoint_problems
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.endpoint_upgrade import describe_outdated_endpoint
-from kvtierd.pool.keeper import TierKeeper
-from kvtierd.pool.machine import NO_POOL, TierMachine, TierView
+from kvtierd.pool.state_machine import NO_POOL, PoolStateMachine, PoolView
 from kvtierd.pool.stuck_segments import StuckSegments
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import PeerSettings
@@ -35,10 +35,10 @@ UNREACHED_SECONDS = 10.0  # a shorter gap comes with every restart of the MetaSe
 
 
 class PoolLink:
-    """Other components read its attributes; only its own methods change them.
+    """The daemon's access to the pool. Other components read the attributes; only the methods change them.
 
     Attributes:
-        keeper: Runs the pool's state machine; ``None`` while the plan has no MetaService.
+        controller: Runs the pool's state machine; ``None`` while the plan has no MetaService.
         endpoint: Sends commands to the local endpoint; ``None`` if clients connect directly.
         status: The endpoint's answer at the last ``refresh``; ``None`` if it gave none.
         recovery: Which of this node's clients are connected.
@@ -48,23 +48,27 @@ class PoolLink:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._keeper_config: object = None  # what ``keeper`` and ``endpoint`` were built from
+        self._controller_config: object = None  # what ``controller`` and ``endpoint`` were built from
         self._endpoint_peers: tuple[PeerSettings, ...] = ()  # at the last reload that needs no retry
-        self.keeper: TierKeeper | None = None
+        self.controller: PoolController | None = None
         self.endpoint: EndpointControl | None = None
         self.status: EndpointStatus | None = None
-        self._last_answer: EndpointStatus | None = None  # kept while the endpoint gives none
-        self._reachability: object = None  # see ``_time_reachability``
+        self._last_known_status: EndpointStatus | None = None  # kept while the endpoint gives none
+        self._reachability: object = None  # see ``_update_reachability_timer``
         self._reachability_since_seconds = 0.0
         self._same_reachability_seconds = 0.0
         self.recovery = ClientRecovery()
-        self.drains = PoolDrains(node, lambda: self.endpoint, lambda: self.keeper, self.refresh)
+        self.drains = PoolDrains(node, lambda: self.endpoint, lambda: self.controller, self.refresh)
         self._endpoint_events = EndpointEvents(node.events)
         self.stuck_segments = StuckSegments(node)
         self.clean_stop_instance: str | None = None
 
     async def follow_plan(self) -> None:
-        """Makes keeper and endpoint client for the plan in force. They are kept if the plan changes nothing for them."""
+        """Creates the controller and the endpoint's client for the plan in force, unless the present ones still fit.
+
+        A controller that stays gets the new pool size. A replaced controller is closed, and the new one restores the
+        saved state. A plan without a MetaService leaves both ``None``.
+        """
         node = self._node
         plan = self._node.plan
         settings = self._node.settings
@@ -83,25 +87,25 @@ class PoolLink:
             (meta.argv, meta.user) if meta else None,
             settings.meta.env,
         )
-        if self.keeper is not None and config == self._keeper_config:
-            # A new keeper would take holders that are stopped on purpose for lost ones, and wait for them.
-            self.keeper.expect(expected)
+        if self.controller is not None and config == self._controller_config:
+            # A new controller would take holders that are stopped on purpose for lost ones, and wait for them.
+            self.controller.set_expected_pool(expected)
             return
         await self.close()
-        # No await from here on: other tasks must not see the keeper missing, or not yet restored.
-        self.keeper = self.endpoint = self.status = None
-        self._keeper_config = config
+        # No await from here on: other tasks must not see the controller missing, or not yet restored.
+        self.controller = self.endpoint = self.status = None
+        self._controller_config = config
         if plan.meta is None or meta is None:
             return
-        # ``plan.memcache_files`` chooses this name and that of the admin file below; they must match.
-        socket = node.runtime / "endpoint.sock"
+        # ``plan.pool.conf_files`` chooses this name and that of the admin file below; they must match.
+        socket = node.runtime_dir / "endpoint.sock"
         # Two connections, since commands of one wait for each other and a quiesce takes seconds.
         self.endpoint = EndpointControl(socket) if relay else None
         admin_conf = next(f.path for f in plan.files if f.path.endswith("mmc-local-admin.conf"))
-        self.keeper = TierKeeper(
+        self.controller = PoolController(
             plan,
-            TierMachine(expected, purge_on_unclean=purge),
-            state_file=node.state / "tier.json",
+            PoolStateMachine(expected, purge_on_unclean=purge),
+            state_file=node.state_dir / "tier.json",
             endpoint=EndpointControl(socket) if relay else None,
             purge_argv=_purge_command(settings, meta),
             purge_user=meta.user,
@@ -110,35 +114,42 @@ class PoolLink:
             purge_ended=node.supervisor.wake,
             host=node.access.view,
         )
-        self.keeper.restore()
+        self.controller.restore()
 
     async def close(self) -> None:
-        if self.keeper is not None:
-            await self.keeper.close()
+        """Cancels the controller's background work."""
+        if self.controller is not None:
+            await self.controller.close()
 
-    async def ask_status(self) -> EndpointStatus | None:
-        """Asks the endpoint now; ``None`` if there is none. Raises ``EndpointError`` if it does not answer."""
+    async def fetch_status(self) -> EndpointStatus | None:
+        """Asks the endpoint and returns its answer, without storing it in ``status``; ``None`` without an endpoint.
+
+        Raises ``EndpointError`` if the endpoint does not answer.
+        """
         return None if self.endpoint is None else EndpointStatus.model_validate(await self.endpoint.status())
 
     async def refresh(self) -> None:
-        """Asks the endpoint for its status and stores the answer in ``status``."""
+        """Asks the endpoint for its status and stores the answer, or ``None``, in ``status``.
+
+        Also adds events for newly counted failures, and has the endpoint reload its peers if they have changed.
+        """
         status = None
-        with suppressed("ask the endpoint for its status", KvtierError):
-            status = await self.ask_status()
+        with suppress_and_log("ask the endpoint for its status", KvtierError):
+            status = await self.fetch_status()
         self.status = status
-        self._time_reachability()
+        self._update_reachability_timer()
         if status is not None:
-            self._last_answer = status
-            self._endpoint_events.report(status)
+            self._last_known_status = status
+            self._endpoint_events.report_changes(status)
             await self._reload_peers()
 
-    def _time_reachability(self) -> None:
+    def _update_reachability_timer(self) -> None:
         """Measures for how long the endpoint has said the same about reaching one MetaService."""
         status = self.status
         now = monotonic_seconds()
         reachability = None
         # During a replay or a purge the MetaService may be slow to answer, and its progress is watched instead.
-        is_busy = self.keeper is not None and self.keeper.is_busy
+        is_busy = self.controller is not None and self.controller.is_busy
         if status is not None and not is_busy:
             instance = self._node.supervisor.instance(META_ID)
             reachability = (status.epoch, instance, status.reachable, status.meta_ignores_handshakes)
@@ -159,9 +170,9 @@ class PoolLink:
     async def _reload_peers(self) -> None:
         """Has the endpoint read its file again, once for each plan with other peers."""
         peers = self._node.membership.cluster.nodes
-        if self.endpoint is None or peers == self._endpoint_peers or not self._node.planned:
+        if self.endpoint is None or peers == self._endpoint_peers or not self._node.has_tried_planning:
             return
-        with suppressed("reload the endpoint's peers", KvtierError):  # tried again at the next refresh
+        with suppress_and_log("reload the endpoint's peers", KvtierError):  # tried again at the next refresh
             try:
                 await self.endpoint.reload()
             except KvtierError as error:
@@ -171,38 +182,41 @@ class PoolLink:
             self._endpoint_peers = peers
 
     async def quiesce(self, unit_id: str) -> None:
-        """Lets the pool's clients finish if this unit is the MetaService, so that its stop is a clean one."""
+        """Quiesces the pool if this unit is the running MetaService, and on success records its stop as clean."""
         view = self._node.view(unit_id)
-        if view is None or not view.pid or view.kind != "meta" or self.keeper is None:
+        if view is None or not view.pid or view.kind != "meta" or self.controller is None:
             return
-        is_quiet = await self.keeper.quiesce()
+        is_quiet = await self.controller.quiesce()
         if is_quiet:
             self.clean_stop_instance = view.instance
 
     async def purge(self, by: str) -> float:
-        """Removes every block, and returns the seconds that it took. ``by`` names who asked, for the event.
+        """Drains the pool, removes every block, and returns the removal's seconds. A warning event names ``by``.
 
         Raises:
-            KvtierError: no MetaService runs on this node, or the purge failed.
+            KvtierError: this node's plan has no MetaService, another node is the master, or the purge failed.
         """
-        if self.keeper is None:
+        if self.controller is None:
             raise UnitError("no MetaService runs on this node", code="unit.missing")
         membership = self._node.membership
         # The target of a switchover runs a MetaService too, but an empty one, whose purge would succeed.
-        if membership.clustered and membership.master not in {"", membership.name}:
+        if membership.is_clustered and membership.master not in {"", membership.name}:
             raise MemcacheError(
                 "the pool was not purged: this node is not the master",
                 hint=f"run kvtierctl purge --yes on {membership.master}",
                 code="memcache.purge",
             )
-        keeper = self.keeper
-        async with self.drains.at_master("a purge"):
-            seconds = await keeper.purge(keys_can_return=self._keys_outlive_endpoint())
+        controller = self.controller
+        async with self.drains.drain_at_master("a purge"):
+            seconds = await controller.purge(keys_can_return=self._keys_outlive_endpoint())
         self._node.events.add("warning", "tier.purged", f"the pool was emptied by {by} ({seconds:.1f} s)")
         return seconds
 
     def _keys_outlive_endpoint(self) -> bool:
-        """Whether a new endpoint accepts the providers' lists of keys. Without the reuse gate it normally discards them."""
+        """Returns whether a new endpoint accepts the providers' lists of keys.
+
+        That is so with the reuse gate or without ``purge_on_unclean``, and is assumed without a plan.
+        """
         plan = self._node.plan
         settings = self._node.settings
         if plan is None or not settings.pool.purge_on_unclean:
@@ -210,9 +224,9 @@ class PoolLink:
         return why_no_gate(settings, plan.memcache_version) is None
 
     def notes(self) -> list[str]:
-        """Reports a pause of saves, a drain, and an endpoint whose last answer came from another release."""
+        """Returns status notes on a pause of saves, a drain, outdated key lists and an endpoint of another release."""
         plan = self._node.plan
-        notes = [SAVES_PAUSED] if self.saves_paused else []
+        notes = [SAVES_PAUSED_NOTE] if self.saves_paused else []
         if self.status is None or plan is None:
             return notes
         notes += endpoint_notes(self.status, self.drains.actions)
@@ -222,13 +236,13 @@ class PoolLink:
         return [*notes, note] if note else notes
 
     def why_crash_purges(self) -> str | None:
-        """Why this node keeps the pool from outliving a crash of the MetaService, as the master or as a follower."""
+        """Returns why this node, master or follower, makes a crash of the MetaService empty the pool, or ``None``."""
         plan = self._node.plan
         if plan is None:
             return "no plan is in force"
-        if self.keeper is not None and self.keeper.doubt:
-            return self.keeper.doubt
-        if (answer := self._last_answer) is not None:
+        if self.controller is not None and self.controller.doubt:
+            return self.controller.doubt
+        if (answer := self._last_known_status) is not None:
             if answer.gate is None:
                 return "the endpoint is from before 0.4.0 and has not been restarted"
             if answer.gate.off_reason:
@@ -236,41 +250,41 @@ class PoolLink:
         return why_crash_purges(self._node.settings, plan.memcache_version)
 
     @property
-    def tier(self) -> TierView:
-        """The pool's last known state: the keeper's on the master, and what the master reports on other nodes."""
+    def pool_view(self) -> PoolView:
+        """The pool's last known state: the controller's on the master, and what the master reports on other nodes."""
         node = self._node
-        if node.membership.clustered and not node.membership.is_master:
-            return self._masters_tier()
-        if self.keeper is not None:
-            return self.keeper.view
+        if node.membership.is_clustered and not node.membership.is_master:
+            return self._pool_view_from_master()
+        if self.controller is not None:
+            return self.controller.view
         if node.plan is not None and node.plan.master not in {"", node.plan.node}:
-            return TierView(reasons=(f"managed by {node.plan.master}",))
-        return TierView() if node.settings.has_pool else NO_POOL
+            return PoolView(reasons=(f"managed by {node.plan.master}",))
+        return PoolView() if node.settings.has_pool else NO_POOL
 
     @property
     def may_block_calls(self) -> bool:
-        """Whether an engine may be waiting for the pool now, which is no hang of its own."""
+        """Whether loads wait at the endpoint, or the pool is down or closed. An engine's stall is no hang then."""
         loads_wait = self.status is not None and self.status.waiting_loads > 0
-        return loads_wait or self.tier.state == "down" or not self.recovery.meta.open
+        return loads_wait or self.pool_view.state == "down" or not self.recovery.meta.open
 
     @property
     def is_unready(self) -> bool:
         """Whether there is a pool, here or on the master, and it does not accept clients."""
         membership = self._node.membership
-        exists = self.keeper is not None or (membership.clustered and not membership.is_master)
-        return exists and self.tier.state != "joinable"
+        exists = self.controller is not None or (membership.is_clustered and not membership.is_master)
+        return exists and self.pool_view.state != "joinable"
 
     def has_stopped_dialling(self, unit: str) -> bool:
-        """Whether a process of the unit could reconnect to the MetaService, and has not done so for a while."""
+        """Returns whether a process of the unit could reconnect to the MetaService, but has not for a while."""
         client = self.recovery.clients.get(unit)
         if client is None or self.status is None:
             return False
         return not client.pids.isdisjoint(self._endpoint_events.unlinked_pids)
 
     def problems(self, views: Sequence[UnitView]) -> list[str]:
-        """Says why the pool does not work in full, and what only an operator can do about it."""
+        """Returns why the pool does not work in full, with the remedies that only an operator can apply."""
         problems = self._readiness_problems(views) + self.endpoint_problems()
-        if self.keeper is not None:
+        if self.controller is not None:
             problems += self.stuck_segments.problems()
         units = {pid: client.unit for client in self.recovery.clients.values() for pid in client.pids}
         for pid in self._endpoint_events.unlinked_pids if self.status is not None else ():
@@ -278,54 +292,65 @@ class PoolLink:
             problems.append(
                 f"process {pid} has lost its link to the MetaService, and gets nothing from the pool; {remedy}"
             )
-        if (view := self._other_masters_view) is not None:
+        if (view := self._remote_master_view) is not None:
             problems += [f"on the master {view.master}, {problem}" for problem in view.endpoint_problems]
         return problems
 
     def endpoint_problems(self) -> list[str]:
-        """Says what keeps this node's endpoint from storing or finding blocks. On the master that affects all nodes."""
+        """Returns what keeps this node's endpoint from storing or finding blocks.
+
+        On the master that affects all nodes.
+        """
         if self.status is None:
             return []
-        refuses_saves = self._endpoint_events.refuses_saves
+        refuses_saves = self._endpoint_events.is_refusing_saves
         return endpoint_problems(self.status, self.drains.actions, refuses_saves=refuses_saves)
 
     @property
     def saves_paused(self) -> bool:
         """Whether the master's endpoint answers saves with a miss for some seconds after a broken link."""
-        if (view := self._other_masters_view) is not None:
+        if (view := self._remote_master_view) is not None:
             return view.saves_paused
         return self.status is not None and self.status.saves_paused_seconds > 0
 
     @property
-    def _other_masters_view(self) -> ClusterView | None:
+    def _remote_master_view(self) -> ClusterView | None:
+        """The view that another node has published as the master; ``None`` unless this node is a follower."""
         membership = self._node.membership
-        is_follower = membership.clustered and not membership.is_master
+        is_follower = membership.is_clustered and not membership.is_master
         view = membership.view if is_follower else None
         return view if view is not None and view.master != membership.name else None
 
     def _has_operator_stopped_meta(self, views: Sequence[UnitView]) -> bool:
-        """Whether the MetaService is stopped while other units run, and not because another node is the master."""
+        """Returns whether the MetaService is stopped while other units run, and not because of another master."""
         is_stopped = any(view.kind == "meta" and view.state is UnitState.STOPPED for view in views)
         others_run = any(view.started for view in views if view.kind != "gateway")
         return is_stopped and others_run and not self._node.supervisor.is_suspended(META_ID)
 
     def _readiness_problems(self, views: Sequence[UnitView]) -> list[str]:
+        """Returns why the pool accepts no clients or is not reached; empty if an operator stopped the MetaService.
+
+        A pool that accepts clients counts as not reached only after ``UNREACHED_SECONDS``.
+        """
         if self._has_operator_stopped_meta(views):
-            return []  # ``report.partly_stopped`` names that cause and its command
+            return []  # ``report.partial_stop_problems`` names that cause and its command
         if not self.is_unready:
-            return self._reach_problems() if self._same_reachability_seconds >= UNREACHED_SECONDS else []
+            return (
+                self._reachability_problems() if self._same_reachability_seconds >= UNREACHED_SECONDS else []
+            )
         plan = self._node.plan
-        problems = [self.tier.describe()]
-        if self.tier.state != "meta_up" or plan is None:
+        problems = [self.pool_view.describe()]
+        if self.pool_view.state != "meta_up" or plan is None:
             return problems
         problems += [
             f"{v.id} is stopped and brings no memory to the pool; kvtierctl start {v.id}"
             for v in views
             if plan.pool.placement == "engine" and v.kind == "engine" and v.state is UnitState.STOPPED
         ]
-        return problems + self._reach_problems()
+        return problems + self._reachability_problems()
 
-    def _reach_problems(self) -> list[str]:
+    def _reachability_problems(self) -> list[str]:
+        """Returns one problem if the endpoint reports that it does not reach the MetaService, else an empty list."""
         if self.status is None or self.status.reachable:
             return []
         problem = (
@@ -334,17 +359,18 @@ class PoolLink:
         )
         return [problem]
 
-    def _masters_tier(self) -> TierView:
+    def _pool_view_from_master(self) -> PoolView:
+        """Returns the pool's state as the master has published it; "down" if no master is known."""
         membership = self._node.membership
         view = membership.view
         if view is None or not membership.master:
-            return TierView(reasons=(membership.leadership.why or "no master is known",))
-        reasons = () if view.tier_state == "joinable" else (_masters_reason(view),)
-        return TierView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
+            return PoolView(reasons=(membership.leadership.why or "no master is known",))
+        reasons = () if view.tier_state == "joinable" else (_why_master_not_joinable(view),)
+        return PoolView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
 
 
-def _masters_reason(view: ClusterView) -> str:
-    """Why the master's pool accepts no clients."""
+def _why_master_not_joinable(view: ClusterView) -> str:
+    """Returns why the master's pool accepts no clients, or a hint if the master has sent no reason."""
     if view.tier_progress:
         return view.tier_progress
     if view.tier_reason:
@@ -353,7 +379,7 @@ def _masters_reason(view: ClusterView) -> str:
 
 
 def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:
-    """The command that purges the pool, with the MetaService's interpreter and in its emulation or container.
+    """Returns the command that purges the pool, with the MetaService's interpreter, emulation or container.
 
     A MetaService from the run package has no interpreter: then ``[meta] python`` is used, or the daemon's own.
     """

@@ -1,6 +1,6 @@
 """The MetaService's readiness check: it must report itself healthy and listen at the configured addresses.
 
-MemCache ignores misspelt keys and binds defaults, and an answer on the metrics port may come from somebody else.
+MemCache ignores misspelt conf keys and binds defaults, and an answer on the metrics port may come from somebody else.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Collection
 from kvtierd.base.http import TlsFiles
 from kvtierd.errors import MemcacheError
 from kvtierd.host.containers import container_pid
-from kvtierd.memcache.health import Address, MetaObservation, meta_conditions
+from kvtierd.memcache.health import Address, MetaObservation, check_meta_up
 from kvtierd.memcache.listening import listening_addresses
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import MemcacheTls
@@ -27,7 +27,7 @@ async def check_meta(
     container: tuple[str, str] | None = None,
     tls: MemcacheTls | None = None,
 ) -> str | None:
-    """``None`` when the process is a ready MetaService, else the reason why not.
+    """Returns ``None`` if the process is a healthy MetaService at the expected addresses, else the reason why not.
 
     Args:
         metrics_url: Where its HTTP service should be.
@@ -49,10 +49,10 @@ async def check_meta(
         health = await MetaClient(metrics_url, timeout_seconds=HEALTH_SECONDS, tls=tls_files(tls)).health()
     except MemcacheError:
         health = None
-    verdict = meta_conditions(MetaObservation(str(pid), health, listening), expected)
+    verdict = check_meta_up(MetaObservation(str(pid), health, listening), expected)
     return None if verdict.ok else "; ".join(verdict.reasons)
 
 
 def tls_files(tls: MemcacheTls | None) -> TlsFiles | None:
-    """The client certificate files for the MetaService's HTTP service; ``None`` without TLS."""
+    """Returns the client certificate files for the MetaService's HTTP service; ``None`` without TLS."""
     return TlsFiles(**tls.http.model_dump()) if tls is not None and tls.http is not None else None

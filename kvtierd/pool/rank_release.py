@@ -7,31 +7,31 @@ import urllib.parse
 from collections.abc import Collection, Mapping
 
 from kvtierd.base.http import TlsFiles, tls_context
-from kvtierd.base.tasks import Background, Job
+from kvtierd.base.tasks import BackgroundTasks, Job
 from kvtierd.errors import KvtierError, UnitError
-from kvtierd.memcache.answers import ACTIVE, PROXY
-from kvtierd.memcache.health import PoolState, unknown_roles
+from kvtierd.memcache.health import PoolState, ranks_with_unknown_role
 from kvtierd.memcache.release_ranks import release_free_ranks
+from kvtierd.memcache.rest_replies import ACTIVE, PROXY
 from kvtierd.mmc_conf.keyspec import V1_3
 from kvtierd.mmc_conf.versions import resolve_version
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.pool.controller import PoolController
 from kvtierd.pool.failover.mastership import Mastership
-from kvtierd.pool.keeper import TierKeeper
 from kvtierd.pool.link import PoolLink
 from kvtierd.units.views import UnitView
 
 RETRY_SECONDS = 1.0
 # Must be at least ``STEADY_SECONDS`` of ``pool.monitor``.
 VACANT_SECONDS = 2.0  # between two samples of the master
-STALE = (
+STALE_RANK_MESSAGE = (
     "the client with rank {} was cut off while a process that brings memory joined the pool, and may read and write wrong"
     " bytes: restart that process (a pool holder, usually) or the engines that were cut off, then run kvtierctl purge"
 )
 
 
 class RankRelease:
-    """Holds back the start of a provider until the pool's clients have released the unused ranks.
+    """Defers the start of a provider until the pool's clients have released the unused ranks.
 
     All units that are down when a release begins may start after it. Another release is needed once the pool's providers
     have changed.
@@ -46,12 +46,15 @@ class RankRelease:
         self._runs: set[tuple[str, str | None]] = set()
         self._error = ""
 
-    def why_wait(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-        """Returns why the unit may not start yet, and starts to release unused ranks if that is due."""
+    def release_before_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+        """Starts to release unused ranks if that is due, and returns why the unit may not start yet, or ``None``.
+
+        Only a provider without an endpoint waits, and only if the pool has known ranks.
+        """
         plan = self._node.plan
         if plan is None or not _needs_release(self._pool, plan, spec):
             return None
-        if not (ranks := self._mastership.meta_service().ranks):
+        if not (ranks := self._mastership.meta_service_state().ranks):
             return None
         if not self._job.busy:
             pool = self._pool.recovery.generation, {rank.rank for rank in ranks.values() if rank.memory_bytes}
@@ -60,10 +63,11 @@ class RankRelease:
                 return None
             self._released_for = pool
             self._runs = {run, *((v.id, v.instance) for v in views.values() if not v.pid)}
-            self._job.start(self._release, plan)
+            self._job.start(self._release_unused_ranks, plan)
         return f"waits until the pool's clients have released unused ranks{self._error}"
 
-    async def _release(self, plan: NodePlan) -> None:
+    async def _release_unused_ranks(self, plan: NodePlan) -> None:
+        """Has the clients unmap all unused ranks, and records any error. Takes at least ``VACANT_SECONDS``."""
         # The master's RankWatch must see a rank vacant, or it would not notice that its provider is a new one.
         error, _ = await asyncio.gather(_try_release(plan), asyncio.sleep(VACANT_SECONDS))
         self._error = f" ({error})" if error else ""
@@ -72,7 +76,7 @@ class RankRelease:
 
 
 class RankWatch:
-    """Follows the ranks on the master, for what the start condition cannot reach: foreign providers and absent clients."""
+    """Follows the ranks on the master, for what ``RankRelease`` cannot reach: foreign providers and absent clients."""
 
     def __init__(self, node: Node, pool: PoolLink) -> None:
         self._node = node
@@ -85,21 +89,21 @@ class RankWatch:
         self._unconnected_links = 0
         self._released_for: set[int] | None = None  # the ranks that were present
         self._job = Job("release vacant ranks")
-        self._purges = Background()
+        self._purges = BackgroundTasks()
 
-    def sample(self, plan: NodePlan, pool: PoolState, *, recovering: bool) -> None:
-        """Records the state of the pool.
+    def update(self, plan: NodePlan, pool: PoolState, *, recovering: bool) -> None:
+        """Records the ranks of a pool without an endpoint, releases vacant ranks, and purges if a stale client is back.
 
         ``recovering`` means that a MetaService's survivors are reconnecting, during which no new client is started.
         """
-        if not _is_direct(self._pool, plan):
+        if not _uses_direct_release(self._pool, plan):
             return
         cluster = pool.cluster
         providers = {s.rank for s in pool.segments if s.rank is not None and s.total_bytes}
         active = [rank for rank in cluster.ranks if rank.state == ACTIVE]
         present = {rank.rank for rank in active if rank.role == PROXY or rank.rank in providers}
         # Only a rank that comes back can lose its role report; one that is being released lacks it for a moment.
-        unknown = set(unknown_roles(cluster))
+        unknown = set(ranks_with_unknown_role(cluster))
         lost_role = unknown & self._unknown  # in two samples in a row
         self._unknown = unknown
         present |= lost_role
@@ -117,29 +121,36 @@ class RankWatch:
         self._unconnected_links = cluster.unconnected_links
         self._ever_present |= present
         self._providers |= providers
-        if stale and (keeper := self._pool.keeper) is not None:
-            self._node.events.add("error", "tier.stale-ranks", STALE.format(", ".join(map(str, stale))))
-            self._purges.start("purge after stale ranks", self._purge(keeper))
+        if stale and (controller := self._pool.controller) is not None:
+            self._node.events.add(
+                "error", "tier.stale-ranks", STALE_RANK_MESSAGE.format(", ".join(map(str, stale)))
+            )
+            self._purges.start("purge after stale ranks", self._purge_and_report(controller))
         vacant = self._providers - {rank.rank for rank in cluster.ranks}
         if recovering:
             self._released_for = None
         elif vacant and present != self._released_for:
             # Does nothing while a release runs; a later sample then asks again.
-            self._job.start(self._release, plan, vacant, present)
+            self._job.start(self._release_vacant_ranks, plan, vacant, present)
 
-    async def _release(self, plan: NodePlan, vacant: set[int], present: set[int]) -> None:
+    async def _release_vacant_ranks(self, plan: NodePlan, vacant: set[int], present: set[int]) -> None:
+        """Has the clients unmap the ``vacant`` ranks, and on success records which ranks were ``present``."""
         self._released_for = None if await _try_release(plan, vacant) else present
 
-    async def _purge(self, keeper: TierKeeper) -> None:
+    async def _purge_and_report(self, controller: PoolController) -> None:
+        """Purges the pool, and adds an event for the success or the failure."""
         try:
-            await keeper.purge()
+            await controller.purge()
             self._node.events.add("warning", "tier.purged", "the pool was emptied of possibly wrong bytes")
         except KvtierError as error:
             self._node.events.add("error", "tier.purge-failed", str(error))
 
 
 async def release_before_attach(pool: PoolLink, plan: NodePlan, spec: UnitSpec) -> None:
-    """Releases unused ranks before a running engine joins the pool again. Raises ``UnitError``."""
+    """Releases unused ranks before a running engine joins the pool again. Raises ``UnitError``.
+
+    Does nothing unless the engine provides memory and connects to MemCache 1.3 or later without an endpoint.
+    """
     if _needs_release(pool, plan, spec) and (error := await _try_release(plan)):
         raise UnitError(
             f"the pool's clients could not be told to release the former memory of {spec.id}",
@@ -150,18 +161,23 @@ async def release_before_attach(pool: PoolLink, plan: NodePlan, spec: UnitSpec) 
 
 
 def _needs_release(pool: PoolLink, plan: NodePlan, spec: UnitSpec) -> bool:
-    return plan.pool.is_provider(spec) and _is_direct(pool, plan)
+    """Returns whether unused ranks must be released before this unit joins, as for a provider without an endpoint."""
+    return plan.pool.is_provider(spec) and _uses_direct_release(pool, plan)
 
 
-def _is_direct(pool: PoolLink, plan: NodePlan) -> bool:
+def _uses_direct_release(pool: PoolLink, plan: NodePlan) -> bool:
+    """Returns whether clients connect without an endpoint, to a MemCache that can release ranks (1.3 or later)."""
     # Before 1.3 the config store has another protocol, and no message that releases a rank.
     known_store = resolve_version(plan.memcache_version, assume=str(V1_3)) >= V1_3
     return known_store and pool.endpoint is None and plan.meta is not None
 
 
 async def _try_release(plan: NodePlan, only: Collection[int] = ()) -> str:
-    """Has the pool's clients unmap all unused ranks. Returns why that failed, or an empty string."""
-    # Every path to this function has passed ``_is_direct``, which checks it.
+    """Has the pool's clients unmap the unused ranks among ``only``, or all if that is empty.
+
+    Returns why that failed, or "".
+    """
+    # Every path to this function has passed ``_uses_direct_release``, which checks it.
     assert plan.meta is not None
     url = plan.meta.client_config_store_url
     address = urllib.parse.urlsplit(url)

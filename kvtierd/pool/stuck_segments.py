@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvtierd.base.wording import listed
+from kvtierd.base.wording import join_names
 from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
@@ -17,7 +17,7 @@ STUCK_SECONDS = 25.0  # a segment that is only waiting for leases of 10 s to end
 
 
 class StuckSegments:
-    """Call ``update`` with each sample of the MetaService."""
+    """Restarts the MetaService if a segment stays without a provider. Call ``update`` with each sample."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -26,7 +26,10 @@ class StuckSegments:
         self._reason = ""
 
     def update(self, ranks: Iterable[int], now_seconds: float) -> None:
-        """Takes the ranks whose segments have no provider, and queues or withdraws the restart."""
+        """Records the ranks whose segments have no provider, and queues or withdraws the MetaService's restart.
+
+        The restart is due once a rank has been listed for ``STUCK_SECONDS``.
+        """
         self._since_seconds = {rank: self._since_seconds.get(rank, now_seconds) for rank in ranks}
         stuck = [
             str(rank) for rank, since in self._since_seconds.items() if now_seconds - since >= STUCK_SECONDS
@@ -35,14 +38,15 @@ class StuckSegments:
         if not stuck:
             self._reason = ""
             if request is not None and request.state == "waiting":
-                request.end("dropped", "the memory has been dropped")
+                request.mark_ended("dropped", "the memory has been dropped")
             return
-        self._reason = f"the MetaService still counts the memory of the lost rank {listed(stuck)}"
-        if request is None or not request.pending:
+        self._reason = f"the MetaService still counts the memory of the lost rank {join_names(stuck)}"
+        if request is None or not request.is_pending:
             restart = Restart(META_ID, "recovery", self._reason, target=RestartTarget.RUNNING, budgeted=True)
             self._request = self._node.queue_restart(restart)
 
     def problems(self) -> list[str]:
+        """Returns one problem with its remedy while a segment is stuck, else an empty list."""
         if not self._reason:
             return []
         return [f"{self._reason}, so the pool may stop evicting and saves may fail; kvtierctl restart meta"]

@@ -8,13 +8,16 @@ from kvtierd.base.clock import kernel_boot_id
 from kvtierd.base.files import LOCK_NAME
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import BOOT
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import StateError
 from kvtierd.plan.record import Record
 
 
-class _Stored(Record):
-    """Written by each daemon. ``has_fallen_back``: one has, and no settings from the file were accepted since."""
+class _StoredBoot(Record):
+    """The content of ``boot.json``, which each daemon writes.
+
+    ``has_fallen_back``: a daemon has fallen back, and no settings from the file were accepted since.
+    """
 
     boot_id: str
     has_fallen_back: bool
@@ -28,7 +31,7 @@ class BootRecord:
         self._file = StateFile(runtime / BOOT.name, BOOT)
 
     def allows_fallback(self) -> bool:
-        """Whether no daemon has started since the boot, or a fallback is still in force."""
+        """Returns whether no daemon has started since the boot, or a fallback is still in force."""
         stored = self._load()
         if stored is None:
             return not (self._runtime / LOCK_NAME).exists()  # all that a daemon before 0.5.0 leaves
@@ -45,13 +48,17 @@ class BootRecord:
             self._save(has_fallen_back=False)
 
     def _has_fallen_back(self) -> bool:
+        """Returns whether the file records a fallback of the current boot that is still in force."""
         stored = self._load()
         return stored is not None and stored.has_fallen_back and stored.boot_id == kernel_boot_id()
 
-    def _load(self) -> _Stored | None:
-        return self._file.load(_Stored.from_stored, None)
+    def _load(self) -> _StoredBoot | None:
+        return self._file.load(_StoredBoot.from_stored, None)
 
     def _save(self, *, has_fallen_back: bool) -> None:
-        stored = _Stored(boot_id=kernel_boot_id(), has_fallen_back=has_fallen_back)
-        with suppressed("save the record of this boot", StateError):  # the status reports a full directory
+        """Writes the flag and the current boot id to the file. A failed write is ignored."""
+        stored = _StoredBoot(boot_id=kernel_boot_id(), has_fallen_back=has_fallen_back)
+        with suppress_and_log(
+            "save the record of this boot", StateError
+        ):  # the status reports a full directory
             self._file.write(stored.model_dump(mode="json"))

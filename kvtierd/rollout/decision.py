@@ -1,7 +1,7 @@
 """Decides what happens next with a restart, and which revision a start gets. Pure: no I/O, no clock, no state.
 
 ``next_step`` has the reasons for which a restart waits, in their order. Three come in as callbacks of ``NodeConditions``:
-the budgets (``policy.limits``), the engine's other parts and the like (``daemon.wiring``), and ``earlier_releases``.
+the budgets (``policy.limits``), the engine's other parts and the like (``daemon.wiring``), and ``compat``.
 The daemon asks anew in each round and after a drain; the policy asks before it proposes a restart; ``apply`` asks
 ``why_halted``.
 """
@@ -15,16 +15,16 @@ from typing import NamedTuple, Protocol
 
 from kvtierd.base.wording import state_sentence, unit_name
 from kvtierd.cluster.peers.facts import Attempt
-from kvtierd.node.restart_queue import DISCONNECTED, Restart, RestartTarget, Units, Wait
+from kvtierd.node.restart_queue import DISCONNECTED, Restart, RestartTarget, Units, WaitReason
 from kvtierd.rollout import halts, turn
-from kvtierd.rollout.history import UnitHistory
+from kvtierd.rollout.records import UnitRolloutRecord
 from kvtierd.rollout.revision import Change
 from kvtierd.rollout.turn import ReplicaCount, Stage
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
-READING = "kvtierd checks what the restart changes"
-ASKING = "the other nodes are being asked whether one of them restarts"
+READING_REASON = "kvtierd checks what the restart changes"
+ASKING_REASON = "the other nodes are being asked whether one of them restarts"
 
 
 class Routing(Protocol):
@@ -33,14 +33,14 @@ class Routing(Protocol):
     def is_worker(self, unit: str) -> bool:
         """Whether the engine belongs behind the gateway, listed or not."""
 
-    def are_alike(self, unit: str, other: str) -> bool:
+    def have_same_model_and_role(self, unit: str, other: str) -> bool:
         """Whether two workers have the same model and role."""
 
     def is_listed(self, unit: str) -> bool:
-        """Whether it may be serving requests of a gateway."""
+        """Returns whether the engine may be serving requests of a gateway."""
 
     def is_joining(self, unit: str) -> bool:
-        """Whether a gateway is still expected to begin routing to it."""
+        """Returns whether a gateway is still expected to begin routing to the engine."""
 
 
 class OtherParts(enum.Enum):
@@ -59,8 +59,8 @@ class OtherParts(enum.Enum):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Rollout:
-    """What one unit would get, what it ran with, and what the others of its model and role do.
+class RolloutInputs:
+    """The inputs of a decision about one unit: its change, its record, and the attempts of its replicas.
 
     Attributes:
         change: From its last good revision to the planned one.
@@ -69,13 +69,13 @@ class Rollout:
         partner_failures: The failed attempts of the engine's other parts.
         follower_halt: For a head with new values, why the change of one of its followers is halted.
         old_head_node: For a renamed follower, the node on which its head still needs it.
-        rivals: The attempts that concern it, without its own open one and without disproved failures.
-        silent_nodes: Those of the rivals' nodes that cannot be reached.
+        replica_attempts: The attempts that concern the unit, without its own open one and disproved failures.
+        silent_nodes: The nodes with attempts that cannot be reached.
     """
 
     node: str
     unit: str
-    history: UnitHistory
+    record: UnitRolloutRecord
     change: Change | None = None
     can_keep_revision: bool = False
     other_parts: OtherParts = OtherParts.FOLLOW
@@ -83,24 +83,25 @@ class Rollout:
     partner_failures: Sequence[Attempt] = ()
     follower_halt: str = ""
     old_head_node: str = ""
-    rivals: Sequence[Attempt] = ()
+    replica_attempts: Sequence[Attempt] = ()
     silent_nodes: frozenset[str] = frozenset()
     replicas: ReplicaCount = dataclasses.field(default_factory=ReplicaCount)
 
     @property
     def failures(self) -> list[Attempt]:
-        return [rival for rival in self.rivals if rival.stage in turn.HAS_FAILED]
+        """The replica attempts that have failed, including those that were taken back."""
+        return [rival for rival in self.replica_attempts if rival.stage in turn.FAILED_STAGES]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeConditions:
-    """What holds restarts back on this node.
+    """The conditions on this node that can defer a restart.
 
     Attributes:
         requests, unproven: See ``RestartQueue``.
         over_budget: Returns why the budgets allow no such restart, or "".
-        other_reason: Returns why other parts of the engine, a joining rank or a failed safeguard hold it back.
-        earlier_releases: Returns what it must wait for among nodes before 0.5.0, if it has the turn.
+        other_reason: Returns why other parts of the engine, a joining rank or a failed safeguard defer a restart.
+        earlier_releases: Returns what a restart must wait for among nodes before 0.5.0, if it has the turn.
     """
 
     units: Units
@@ -113,7 +114,7 @@ class NodeConditions:
     earlier_releases: Callable[[Restart], str | None] = lambda _: None
 
 
-class Begin(NamedTuple):
+class BeginRestart(NamedTuple):
     """The restart begins. ``stage`` tells the peers and the start what it is for; ``None``: the start decides."""
 
     stage: Stage | None
@@ -127,52 +128,52 @@ class AskForTurn(NamedTuple):
 
 
 class KeepWaiting(NamedTuple):
-    """``why`` is shown to the operator."""
+    """The restart cannot begin yet. ``why`` is shown to the operator."""
 
-    waits_for: Wait
+    waits_for: WaitReason
     why: str
 
 
-Step = Begin | AskForTurn | KeepWaiting
+Step = BeginRestart | AskForTurn | KeepWaiting
 
 
-def next_step(restart: Restart, rollout: Rollout | None, node: NodeConditions) -> Step:
+def next_step(restart: Restart, rollout: RolloutInputs | None, node: NodeConditions) -> Step:
     """Returns the next step of a request. ``rollout`` is ``None`` until the planned revision has been read."""
     unit = node.units[restart.unit]
     if restart.urgent and restart.ignores_halt:
-        return Begin(Stage.TRYING)
-    if restart.urgent and restart.automatic:
-        return Begin(None)
-    if not restart.urgent and (waiting := _wait_for_own_restart(restart, unit, node)):
+        return BeginRestart(Stage.TRYING)
+    if restart.urgent and restart.is_automatic:
+        return BeginRestart(None)
+    if not restart.urgent and (waiting := _wait_step_for_busy_unit(restart, unit, node)):
         return waiting
 
     stage: Stage | None
     if unit.pid is None:
         stage = Stage.TRYING if restart.ignores_halt else None
-    elif restart.automatic and not _is_in_service(unit):
+    elif restart.is_automatic and not _is_in_service(unit):
         stage = Stage.RESTARTING if restart.target is RestartTarget.RUNNING else None
     elif rollout is None:
-        return KeepWaiting(Wait.READING, READING)
+        return KeepWaiting(WaitReason.READING, READING_REASON)
     elif rollout.old_head_node:
-        return KeepWaiting(Wait.TURN, f"its head on {rollout.old_head_node} must be renamed first")
+        return KeepWaiting(WaitReason.TURN, f"its head on {rollout.old_head_node} must be renamed first")
     else:
         stage = _stage_for(restart, unit, rollout)
         if stage is Stage.TRYING and not restart.ignores_halt and (why := why_halted(rollout)):
-            return KeepWaiting(Wait.HALT, why)
+            return KeepWaiting(WaitReason.HALT, why)
     if restart.urgent:
-        return Begin(stage)
+        return BeginRestart(stage)
 
     if why := _why_not_allowed(restart, node) or _why_unit_is_needed(restart, node):
-        return KeepWaiting(Wait.TURN if _is_anything_under_way(node) else Wait.OBSTACLE, why)
+        return KeepWaiting(WaitReason.TURN if _is_anything_under_way(node) else WaitReason.OBSTACLE, why)
     if rollout is not None and stage is not None and _needs_turn(unit, rollout, stage):
         return _step_to_turn(rollout, stage)
     if why_not_yet := node.earlier_releases(restart):
-        return KeepWaiting(Wait.EARLIER_RELEASE, why_not_yet)
-    return Begin(stage)
+        return KeepWaiting(WaitReason.EARLIER_RELEASE, why_not_yet)
+    return BeginRestart(stage)
 
 
 def why_start_keeps_revision(
-    rollout: Rollout, *, is_forced: bool, is_asked_for: bool, has_crashed: bool
+    rollout: RolloutInputs, *, is_forced: bool, is_asked_for: bool, has_crashed: bool
 ) -> str:
     """Returns why a unit that is down starts with its last good revision; "" if it gets the planned one.
 
@@ -182,39 +183,39 @@ def why_start_keeps_revision(
         has_crashed: It is down neither by a reboot nor by an operator's stop.
     """
     change = rollout.change
-    stage = _held_stage(rollout)
+    stage = _own_attempt_stage(rollout)
     if change is None or is_forced or rollout.partner_changes:
         return ""
     if why := why_halted(rollout):
         return why
-    if stage in turn.KEEPS_REVISION and change.values:
+    if stage in turn.SAME_REVISION_STAGES and change.values:
         return "its restart was not for a change"
-    if stage == Stage.TRYING or rollout.history.tried_change is not None:
+    if stage == Stage.TRYING or rollout.record.tried_change is not None:
         return ""
     if rollout.other_parts is OtherParts.HEAD_RUNS_OLD:
         return "its head has left the change out"
     # Parts that choose one by one must not differ by the timing of a rival.
     can_wait = is_asked_for or (has_crashed and not rollout.other_parts.may_take_change)
-    rival = _rival_with_change(rollout)
-    return _why_not_yet(rival) if rival is not None and can_wait else ""
+    rival = _find_attempt_with_change(rollout)
+    return _describe_blocking_attempt(rival) if rival is not None and can_wait else ""
 
 
-def awaits_head(rollout: Rollout) -> bool:
-    """Whether a follower's start depends on the revision that its head has yet to choose."""
-    is_decided = rollout.partner_changes or rollout.history.tried_change is not None
-    has_turn = _held_stage(rollout) in turn.HAS_TURN
+def awaits_head(rollout: RolloutInputs) -> bool:
+    """Returns whether a follower's start depends on the revision that its head has yet to choose."""
+    is_decided = rollout.partner_changes or rollout.record.tried_change is not None
+    has_turn = _own_attempt_stage(rollout) in turn.TURN_STAGES
     return rollout.other_parts is OtherParts.HEAD_UNDECIDED and not is_decided and not has_turn
 
 
-def why_edit_is_left_out(history: UnitHistory, planned_settings_id: str) -> str:
+def why_edit_is_left_out(record: UnitRolloutRecord, planned_settings_id: str) -> str:
     """Returns why a start gets the last good revision in place of an edit that nobody has applied, or "".
 
     Unlike ``why_start_keeps_revision``, this also holds for an engine that has no others to spare.
     """
-    edit = history.edit
+    edit = record.edit
     if edit is None or not edit.failure or edit.settings_id != planned_settings_id:
         return ""
-    if history.applied == planned_settings_id or edit.secrets:
+    if record.applied == planned_settings_id or edit.secrets:
         return ""
     return f"it has failed on an edit that nobody applied ({edit.failure})"
 
@@ -222,8 +223,12 @@ def why_edit_is_left_out(history: UnitHistory, planned_settings_id: str) -> str:
 # -- which revision
 
 
-def _stage_for(restart: Restart, unit: UnitView, rollout: Rollout) -> Stage | None:
-    """Returns what the restart of a running unit is for."""
+def _stage_for(restart: Restart, unit: UnitView, rollout: RolloutInputs) -> Stage | None:
+    """Returns the stage for a running unit's restart: ``TRYING`` if it brings the change.
+
+    A restart that keeps the revision is ``HEALING`` or ``RESTARTING``. An unchanged unit that is no engine gets
+    ``None``.
+    """
     if rollout.change is None:
         if unit.kind != "engine":
             return None
@@ -235,7 +240,7 @@ def _stage_for(restart: Restart, unit: UnitView, rollout: Rollout) -> Stage | No
         # Parts that choose alone start as after a crash, and take a change that is not halted.
         keeps_revision = is_halted or not rollout.other_parts.may_take_change
     elif restart.requester == "operator" and (restart.urgent or not _is_in_service(unit)):
-        keeps_revision = is_halted or _rival_with_change(rollout) is not None
+        keeps_revision = is_halted or _find_attempt_with_change(rollout) is not None
     else:
         keeps_revision = False
     if not keeps_revision:
@@ -244,78 +249,98 @@ def _stage_for(restart: Restart, unit: UnitView, rollout: Rollout) -> Stage | No
 
 
 def _is_in_service(unit: UnitView) -> bool:
-    """Whether the unit serves or loads. One that was just adopted counts as loading; a hung one does neither."""
+    """Returns whether the unit serves or loads. A newly adopted unit counts as loading; a hung unit does neither."""
     return unit.serving or (unit.pid is not None and unit.state is UnitState.STARTING)
 
 
-def _rival_with_change(rollout: Rollout) -> Attempt | None:
-    """Returns an attempt that tries a change, or may be about to."""
-    return next((rival for rival in rollout.rivals if rival.stage in {Stage.ASKS, Stage.TRYING}), None)
+def _find_attempt_with_change(rollout: RolloutInputs) -> Attempt | None:
+    """Returns the first replica attempt that tries a change or asks for the turn, or ``None``."""
+    return next(
+        (rival for rival in rollout.replica_attempts if rival.stage in {Stage.ASKS, Stage.TRYING}), None
+    )
 
 
 # -- failed changes
 
 
-def why_halted(rollout: Rollout) -> str:
+def why_halted(rollout: RolloutInputs) -> str:
     """Names the failure that halts the unit's change; "" if there is none."""
     halting = halting_failures(rollout)
     if not halting:
         return _why_follower_halts(rollout)
     failure = halting[-1]
     taken_back = ", which was taken back there" if failure.stage == Stage.TAKEN_BACK else ""
-    return f"{_unit_and_node(failure)} did not come back from a change{taken_back} ({failure.cause})"
+    return f"{_format_unit_and_node(failure)} did not come back from a change{taken_back} ({failure.cause})"
 
 
-def _why_follower_halts(rollout: Rollout) -> str:
-    """Halts a head's change for a follower, which would take its own halted change along with the head."""
-    tried = rollout.history.tried_change
+def _why_follower_halts(rollout: RolloutInputs) -> str:
+    """Returns why a follower halts its head's change; "" if none does, or the head is down by new values.
+
+    The follower would take its own halted change along with the head.
+    """
+    tried = rollout.record.tried_change
     is_down_by_change = tried is not None and bool(tried.values)
     return "" if is_down_by_change else rollout.follower_halt
 
 
-def halting_failures(rollout: Rollout) -> list[Attempt]:
+def halting_failures(rollout: RolloutInputs) -> list[Attempt]:
+    """Returns the failed attempts that halt the unit's change."""
     return [failure for failure in rollout.failures if _is_halted_by(failure, rollout)]
 
 
-def _is_halted_by(failure: Attempt, rollout: Rollout) -> bool:
+def _is_halted_by(failure: Attempt, rollout: RolloutInputs) -> bool:
+    """Returns whether the failure halts the unit's change, which repeats or resembles the failed change.
+
+    A unit that is down by the failed values may repeat them. Mere resemblance does not halt a correction, a revision
+    that has served before or a unit that is down by a change, and does not count if the failed node is silent.
+    """
     change = rollout.change
     if change is None:
         return False
-    if halts.repeats(change, failure):
+    if halts.repeats_attempt(change, failure):
         # A unit that is down by these values has nothing left to lose, and may try them again.
-        return not rollout.history.is_down_by(failure)
+        return not rollout.record.is_down_by(failure)
     is_own = (failure.node, failure.unit) == (rollout.node, rollout.unit)
-    has_served_before = change.revision in rollout.history.served
-    is_down = rollout.history.tried_change is not None
-    engine_failures = [*rollout.history.failed, *rollout.partner_failures]
+    has_served_before = change.revision in rollout.record.served
+    is_down = rollout.record.tried_change is not None
+    engine_failures = [*rollout.record.failed, *rollout.partner_failures]
     is_correction = is_own or halts.has_failed_alike(engine_failures, failure)
     if is_correction or has_served_before or is_down or failure.node in rollout.silent_nodes:
         return False
-    return halts.resembles(change, failure, rollout.history.first_values_for(change, failure))
+    return halts.resembles_failure(change, failure, rollout.record.first_values_for(change, failure))
 
 
 # -- this node
 
 
-def _wait_for_own_restart(restart: Restart, unit: UnitView, node: NodeConditions) -> KeepWaiting | None:
-    """Makes a request wait for a stop or start under way, which may fulfil it."""
+def _wait_step_for_busy_unit(restart: Restart, unit: UnitView, node: NodeConditions) -> KeepWaiting | None:
+    """Returns a waiting step if a stop or start of the unit is under way that may fulfil the request.
+
+    An operator's request waits only for another running restart of the unit.
+    """
     others = [r for r in node.requests if r is not restart and r.state == "running"]
     if any(other.is_for(unit) for other in others):
-        return KeepWaiting(Wait.TURN, "it is being restarted already")
+        return KeepWaiting(WaitReason.TURN, "it is being restarted already")
     if restart.requester == "operator":
         return None
     if unit.state is UnitState.STOPPING:
-        return KeepWaiting(Wait.TURN, "it is stopping")  # and must not be started if an operator stops it
+        return KeepWaiting(
+            WaitReason.TURN, "it is stopping"
+        )  # and must not be started if an operator stops it
     is_started_anyway = unit.state is UnitState.STARTING or (
         restart.requester == "settings" and unit.state is not UnitState.FAILED
     )
     if unit.pid is None and is_started_anyway:
-        return KeepWaiting(Wait.TURN, "its next start may make it needless")
+        return KeepWaiting(WaitReason.TURN, "its next start may make it needless")
     return None
 
 
 def _why_not_allowed(restart: Restart, node: NodeConditions) -> str:
-    if node.paused and restart.automatic:
+    """Returns why a pause, ``other_reason`` or the budget defers the restart, or "".
+
+    A pause defers only automatic restarts.
+    """
+    if node.paused and restart.is_automatic:
         return "the node is paused; kvtierctl resume"
     if why := node.other_reason(restart):
         return why
@@ -323,7 +348,10 @@ def _why_not_allowed(restart: Restart, node: NodeConditions) -> str:
 
 
 def _why_unit_is_needed(restart: Restart, node: NodeConditions) -> str:
-    """Returns why the unit must go on serving for now, or ""."""
+    """Returns why the unit must go on serving for an earlier restart, its group or the gateway, or "".
+
+    Only an earlier restart can hold back a healing.
+    """
     unit = node.units[restart.unit]
     if unit.serving and (why := _why_earlier_restart_blocks(restart, node)):
         return why
@@ -331,13 +359,14 @@ def _why_unit_is_needed(restart: Restart, node: NodeConditions) -> str:
         return ""  # its answers may be wrong, and the turn leaves half of the engines
     if unit.serving and (why := _why_last_of_group(restart, node.units)):
         return why
-    return _why_gateway_needs(unit, node)
+    return _why_gateway_needs_unit(unit, node)
 
 
 def _why_earlier_restart_blocks(restart: Restart, node: NodeConditions) -> str:
-    """Holds a restart back while an earlier one for the same cause has not helped.
+    """Returns why an earlier restart for the same cause, which has not helped yet, blocks this one, or "".
 
-    For one cause, engines restart one at a time. So do pool holders, unless they have dropped out of the pool.
+    For one cause, engines restart one at a time. So do pool holders, unless they have dropped out of the pool. A
+    healing does not wait for a pending restart, and an engine's restart for new settings is never blocked.
     """
     kind = node.units[restart.unit].kind
     if kind == "engine" and restart.requester == "settings":
@@ -349,7 +378,7 @@ def _why_earlier_restart_blocks(restart: Restart, node: NodeConditions) -> str:
         is_same_kind = earlier.unit in node.units and node.units[earlier.unit].kind == kind
         if earlier.unit != restart.unit and not (goes_in_turn and is_same_kind):
             continue
-        if not earlier.pending:
+        if not earlier.is_pending:
             return f"restarting {earlier.unit} has not helped; kvtierctl logs {earlier.unit} may say why"
         if not restart.heals:
             return f"{earlier.unit} is being restarted"
@@ -357,14 +386,18 @@ def _why_earlier_restart_blocks(restart: Restart, node: NodeConditions) -> str:
 
 
 def others_in_group(unit: str, units: Units) -> dict[str, UnitView]:
-    """Returns the engines of this node that can take a unit's requests."""
+    """Returns the other engines of the unit's group on this node by id. They can take the unit's requests."""
     group = units[unit].group
     return {name: other for name, other in units.items() if group and other.group == group and name != unit}
 
 
 def _why_last_of_group(restart: Restart, units: Units) -> str:
+    """Returns a reason to wait if no other engine of the group serves and one is awaited, else "".
+
+    Only an automatic restart awaits a stopped engine, and an operator's restart does not await a failed engine.
+    """
     not_awaited: set[UnitState] = set()  # recovery and the policy leave no group without an engine
-    if not restart.automatic:
+    if not restart.is_automatic:
         not_awaited.add(UnitState.STOPPED)
     if restart.requester == "operator":
         not_awaited.add(UnitState.FAILED)
@@ -375,13 +408,16 @@ def _why_last_of_group(restart: Restart, units: Units) -> str:
     return f"it is the last ready engine of group {units[restart.unit].group} ({', '.join(awaited)})"
 
 
-def _why_gateway_needs(unit: UnitView, node: NodeConditions) -> str:
-    """Keeps this node's last routed engine of a model and role while another one is starting."""
+def _why_gateway_needs_unit(unit: UnitView, node: NodeConditions) -> str:
+    """Returns a reason to wait if this is the node's last routed engine of a model and role and another starts.
+
+    Returns "" otherwise.
+    """
     routing = node.routing
     if not routing.is_listed(unit.id):
         return ""
     workers = [other for other in node.units.values() if other.id != unit.id and routing.is_worker(other.id)]
-    alike = [other for other in workers if routing.are_alike(unit.id, other.id)]
+    alike = [other for other in workers if routing.have_same_model_and_role(unit.id, other.id)]
     if any(routing.is_listed(other.id) and not routing.is_joining(other.id) for other in alike):
         return ""
     for other in alike:
@@ -391,7 +427,7 @@ def _why_gateway_needs(unit: UnitView, node: NodeConditions) -> str:
 
 
 def _is_anything_under_way(node: NodeConditions) -> bool:
-    """Whether a restart or start goes on, whose end may remove an obstacle."""
+    """Returns whether a restart or start goes on, whose end may remove an obstacle."""
     if any(restart.state == "running" for restart in node.requests):
         return True
     return any(u.state is UnitState.STARTING or node.routing.is_joining(u.id) for u in node.units.values())
@@ -400,49 +436,54 @@ def _is_anything_under_way(node: NodeConditions) -> bool:
 # -- the turn
 
 
-def _held_stage(rollout: Rollout) -> str | None:
+def _own_attempt_stage(rollout: RolloutInputs) -> str | None:
     """Returns the stage of the unit's own attempt. For new values, the try of an upgrade counts as a mere restart."""
-    history = rollout.history
-    if history.attempt is None:
+    record = rollout.record
+    if record.attempt is None:
         return None
     brings_values = rollout.change is not None and bool(rollout.change.values)
-    return Stage.RESTARTING if brings_values and history.tries_only_upgrade else history.attempt.stage
+    return Stage.RESTARTING if brings_values and record.tries_only_upgrade else record.attempt.stage
 
 
-def _needs_turn(unit: UnitView, rollout: Rollout, stage: Stage) -> bool:
-    history = rollout.history
-    held = _held_stage(rollout)
+def _needs_turn(unit: UnitView, rollout: RolloutInputs, stage: Stage) -> bool:
+    """Returns whether the unit has yet to get the turn for a restart at this stage.
+
+    A unit that has never served, or is down by a change, needs no turn. A hung unit needs the turn only for a change.
+    """
+    record = rollout.record
+    held = _own_attempt_stage(rollout)
     # A shared turn does not allow a restart that must be the only one.
     has_turn = held in {Stage.RESTARTING, Stage.TRYING} or held == stage
     # A hung engine, or one restarted with --now, has not asked for the turn that it holds. And a rival that was down
     # waits for nobody before it tries a correction, so it may have begun during this unit's drain.
-    can_give_way = held == Stage.RESTARTING or (held == Stage.TRYING and not history.begun)
+    can_give_way = held == Stage.RESTARTING or (held == Stage.TRYING and not record.begun)
     if can_give_way and stage is Stage.TRYING:
-        has_turn = not any(rival.stage == Stage.TRYING for rival in rollout.rivals)
-    is_down_by_change = history.tried_change is not None and not history.tries_only_upgrade
-    if has_turn or history.has_never_served or is_down_by_change:
+        has_turn = not any(rival.stage == Stage.TRYING for rival in rollout.replica_attempts)
+    is_down_by_change = record.tried_change is not None and not record.tries_only_upgrade
+    if has_turn or record.has_never_served or is_down_by_change:
         return False
     # A hung engine is down already, but must not get an untried change beside another.
     return _is_in_service(unit) or stage is Stage.TRYING
 
 
-def _step_to_turn(rollout: Rollout, stage: Stage) -> AskForTurn | KeepWaiting:
-    own_attempt = rollout.history.attempt
+def _step_to_turn(rollout: RolloutInputs, stage: Stage) -> AskForTurn | KeepWaiting:
+    """Returns ``AskForTurn`` if the turn has a free place, else ``KeepWaiting`` with the reason."""
+    own_attempt = rollout.record.attempt
     if own_attempt is not None and own_attempt.stage == Stage.HEALING:
-        return KeepWaiting(Wait.TURN, "it is being healed")
-    places = turn.healing_places(rollout.rivals, rollout.replicas) if stage is Stage.HEALING else 1
-    holders = turn.holders(rollout.rivals)
+        return KeepWaiting(WaitReason.TURN, "it is being healed")
+    places = turn.healing_places(rollout.replica_attempts, rollout.replicas) if stage is Stage.HEALING else 1
+    holders = turn.attempts_with_turn(rollout.replica_attempts)
     if len(holders) < places:
         return AskForTurn(stage, places)
     if not holders:  # only in a healing, while half of the engines load
-        return KeepWaiting(Wait.TURN, "another engine of its model is starting, and must serve first")
-    return KeepWaiting(Wait.TURN, _why_not_yet(holders[0]))
+        return KeepWaiting(WaitReason.TURN, "another engine of its model is starting, and must serve first")
+    return KeepWaiting(WaitReason.TURN, _describe_blocking_attempt(holders[0]))
 
 
-def _why_not_yet(attempt: Attempt) -> str:
+def _describe_blocking_attempt(attempt: Attempt) -> str:
     with_change = " with a change" if attempt.stage == Stage.TRYING else ""
-    return f"{_unit_and_node(attempt)} restarts{with_change}, and must serve again first"
+    return f"{_format_unit_and_node(attempt)} restarts{with_change}, and must serve again first"
 
 
-def _unit_and_node(attempt: Attempt) -> str:
+def _format_unit_and_node(attempt: Attempt) -> str:
     return f"{unit_name(attempt.unit)} on {attempt.node}"

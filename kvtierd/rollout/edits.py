@@ -9,13 +9,13 @@ from collections.abc import Mapping
 
 from kvtierd.base.secrets.files import MASK
 from kvtierd.base.secrets.redact import secrets_in
-from kvtierd.base.secrets.rules import means_secret
-from kvtierd.plan.keys import short_hash
+from kvtierd.base.secrets.rules import is_secret_name
+from kvtierd.plan.engines.identity import short_hash
 from kvtierd.plan.record import Record
 from kvtierd.rollout.revision import Change, Revision, differing_values
-from kvtierd.settings.difference import SettingValue, value_differences
+from kvtierd.settings.difference import SettingValue, diff_setting_values
 
-_KEY_FILES = ("key_file", "tls.key")  # how the settings end that name a file with a key
+_SECRET_FILE_SUFFIXES = ("key_file", "tls.key")  # of the settings that name a file with a secret
 _OPTION_PREFIX = ".config."
 
 
@@ -26,7 +26,7 @@ class UnappliedEdit(Record):
         change: ``Change.fingerprint``.
         settings_id: See ``settings_id``.
         settings, options: The names of what was edited, in the settings and in the ``config`` file.
-        secrets: The names of those among them that have or name a key.
+        secrets: The names of those among them that have or name a secret.
         failure: Why the engine has failed with it; "" while it has not.
     """
 
@@ -39,7 +39,10 @@ class UnappliedEdit(Record):
 
 
 def settings_id(revision: Revision) -> str:
-    """Identifies a revision's settings. Unlike its id, this needs no read and outlasts an upgrade of a plugin."""
+    """Returns a hash of a revision's settings.
+
+    Unlike ``Revision.id``, it needs no read and outlasts an upgrade of a plugin.
+    """
     return short_hash(revision.values)
 
 
@@ -51,14 +54,18 @@ def find_edit(old: Revision, new: Revision, change: Change) -> UnappliedEdit | N
     return UnappliedEdit(
         change=change.fingerprint,
         settings_id=settings_id(new),
-        settings=tuple(_shown(key) for key in keys if not key.startswith(_OPTION_PREFIX)),
-        options=tuple(_shown(key) for key in keys if key.startswith(_OPTION_PREFIX)),
+        settings=tuple(_display_name(key) for key in keys if not key.startswith(_OPTION_PREFIX)),
+        options=tuple(_display_name(key) for key in keys if key.startswith(_OPTION_PREFIX)),
         secrets=tuple(_changed_secrets(old, new, keys)),
     )
 
 
 def is_edit_to_blame(good: Revision, tried: Revision, *, has_given_up: bool) -> bool:
-    """Whether a start has failed on its edit, and not because a mount or docker was late."""
+    """Returns whether a start has failed on its edit, and not because a mount or docker was late.
+
+    ``has_given_up`` means that the retries have run out. A new path or image that is missing then counts as the edit's
+    fault.
+    """
     before = good.contents
     now = tried.contents
     has_same_names = (tried.weights, tried.image, tried.option_file) == (
@@ -79,33 +86,38 @@ def is_edit_to_blame(good: Revision, tried: Revision, *, has_given_up: bool) -> 
 
 
 def _changed_secrets(old: Revision, new: Revision, changed_keys: list[str]) -> list[str]:
-    # ``changed_keys`` has no options if the file has been removed, and that removes its key too.
+    """Returns the display names of the changed settings and options that have or name a secret.
+
+    If only a secret in the command differs, the list has a phrase that says so.
+    """
+    # ``changed_keys`` has no options if the file has been removed, and that removes its API key too.
     options = set((old.contents.options or {}).items()) ^ set((new.contents.options or {}).items())
     keys = {*changed_keys, *(key for key, _ in options)}
-    names = sorted(_shown(key) for key in keys if _is_about_secret(key))
+    names = sorted(_display_name(key) for key in keys if _is_secret_setting(key))
     if not names and secrets_in(old.spec.argv) != secrets_in(new.spec.argv):
         return ["a secret in its command"]  # as in ``docker_args``
     return names
 
 
-def _is_about_secret(key: str) -> bool:
+def _is_secret_setting(key: str) -> bool:
     # More names mean a secret when they are options: --openai-key.
     is_option = key.startswith((_OPTION_PREFIX, ".engine.args."))
     names = [f"--{name}" if is_option else name for name in key.split(".")]
-    return key.endswith(_KEY_FILES) or any(map(means_secret, names))
+    return key.endswith(_SECRET_FILE_SUFFIXES) or any(map(is_secret_name, names))
 
 
-def _shown(key: str) -> str:
+def _display_name(key: str) -> str:
+    """Returns a setting's or option's name without the leading ``.config.``, ``.engine.`` or dot."""
     return key.removeprefix(_OPTION_PREFIX).removeprefix(".engine").removeprefix(".")
 
 
 def guarded_settings(earlier: Mapping[str, SettingValue], in_force: Mapping[str, SettingValue]) -> list[str]:
     """Names the differing settings that only an operator may take back. The arguments come from ``setting_values``."""
     guarded = []
-    for difference in value_differences(earlier, in_force):
+    for difference in diff_setting_values(earlier, in_force):
         key = difference.key
-        is_secret = MASK in difference.old + difference.new or key.endswith(_KEY_FILES)
-        # The engine's own copy of its key may be in that file.
+        is_secret = MASK in difference.old + difference.new or key.endswith(_SECRET_FILE_SUFFIXES)
+        # The engine's own copy of its API key may be in that file.
         key_setting = f"{key.removesuffix('.args.config')}.api_key_file"
         may_hold_key = key_setting in earlier or key_setting in in_force
         # The link may lead to other weights by now, which would get the blocks of the earlier ones.

@@ -12,7 +12,7 @@ from pydantic import field_validator
 
 from kvtierd.plan.record import Record
 from kvtierd.settings import Settings
-from kvtierd.settings.copies import FileCopy, contents_of
+from kvtierd.settings.copies import FileCopy, contents_by_path
 
 MAX_ENTRIES: Final = 10
 MAX_RECENT: Final = 5
@@ -20,7 +20,7 @@ MAX_BAD: Final = 50
 MAX_CONTENT_BYTES: Final = 8 * 1024 * 1024  # in base64, it must stay below ``state_file.MAX_BYTES``
 
 
-class Loaded(Record):
+class LoadedContents(Record):
     """What the names in an engine's settings stood for at its start.
 
     Attributes:
@@ -39,7 +39,7 @@ class GoodSettings(Record):
 
     Attributes:
         id: Unique on this node. ``SettingsHistory`` sets it.
-        digest: See ``digest_of``.
+        digest: See ``settings_digest``.
         units: The digest of each unit's specification.
         engines: By unit.
     """
@@ -49,11 +49,11 @@ class GoodSettings(Record):
     digest: str
     files: tuple[FileCopy, ...]
     units: dict[str, str] = {}  # noqa: RUF012
-    engines: dict[str, Loaded] = {}  # noqa: RUF012
+    engines: dict[str, LoadedContents] = {}  # noqa: RUF012
 
     @field_validator("files")
     @classmethod
-    def _begin_with_the_main_file(cls, files: tuple[FileCopy, ...]) -> tuple[FileCopy, ...]:
+    def _require_main_file_first(cls, files: tuple[FileCopy, ...]) -> tuple[FileCopy, ...]:
         if not files or files[0].drop_in:
             raise ValueError("the main file is missing")
         return files
@@ -80,7 +80,7 @@ class SettingsHistory(Record):
         bad: The digests of the settings whose last verdict was "bad".
         returned_to: The entry that the last change was taken back to, until the next change; else 0.
         voters: Those that the daemon goes by.
-        weights_ids: By unit, ``Loaded.weights_id`` of its last start, even if that has failed.
+        weights_ids: By unit, ``LoadedContents.weights_id`` of its last start, even if that has failed.
         recent: The last settings that were applied, the newest last. Settings that were only reloaded are not
             among them while a unit waits for its restart. Empty from a daemon before 0.5.
         already_down: The units that went down under good settings, and have not been ready since.
@@ -99,7 +99,7 @@ class SettingsHistory(Record):
     already_down: tuple[str, ...] = ()
 
     def entry(self, entry_id: int) -> GoodSettings | None:
-        """Returns the settings with this id, which are ``RecentSettings`` if they have not proved good."""
+        """Returns the settings with this id, or ``None``. Those that have not proved good are ``RecentSettings``."""
         return next((entry for entry in (*self.entries, *self.recent) if entry.id == entry_id), None)
 
     @property
@@ -109,7 +109,7 @@ class SettingsHistory(Record):
         return candidates[-1] if candidates else None
 
     @property
-    def milestones(self) -> list[GoodSettings]:
+    def rollback_targets(self) -> list[GoodSettings]:
         """The settings that a plain rollback may return to, the newest last: all whose own change has worked."""
         recent_digests = {settings.digest for settings in self.recent}
         milestones = [entry for entry in self.entries if entry.digest not in recent_digests]
@@ -122,28 +122,34 @@ class SettingsHistory(Record):
 
     @property
     def entry_in_force(self) -> GoodSettings | None:
-        """``None`` if the settings in force have not proved good."""
+        """The newest entry of the settings in force; ``None`` if they have not proved good."""
         return next((entry for entry in reversed(self.entries) if entry.digest == self.in_force), None)
 
     def with_in_force(self, digest: str) -> Self:
-        """After the daemon has accepted these settings."""
+        """Returns the history after the daemon has accepted the settings with this digest.
+
+        A new digest counts as a change, and updates ``returned_to``.
+        """
         if digest == self.in_force:
             return self
         history = self.model_copy(update={"in_force": digest, "change": self.change + 1})
-        known = next((each for each in reversed(self.milestones) if each.digest == digest), None)
+        known = next((each for each in reversed(self.rollback_targets) if each.digest == digest), None)
         target = self.entry(self.returned_to)
         if target is not None and target.digest == digest:
             return history
         if self.entry_in_force is None and known is not None:
-            return history.returning_to(known.id)  # a failed change was taken back by hand
-        return history.returning_to(0)
+            return history.with_returned_to(known.id)  # a failed change was taken back by hand
+        return history.with_returned_to(0)
 
-    def returning_to(self, entry_id: int) -> Self:
-        """After a rollback has begun."""
+    def with_returned_to(self, entry_id: int) -> Self:
+        """Returns a copy that notes a rollback to this entry; 0 means no rollback."""
         return self.model_copy(update={"returned_to": entry_id})
 
     def with_applied(self, new: RecentSettings) -> Self:
-        """After the settings in force have been applied, or their units have changed state. Known ones keep their id."""
+        """Returns a copy with ``new`` as the newest recent settings. Known settings keep their id.
+
+        Call it after the settings in force have been applied, or their units have changed state.
+        """
         last = self.recent[-1] if self.recent else None
         if last is not None and last.digest == new.digest:
             new = new.model_copy(update={"at_unix_seconds": last.at_unix_seconds})
@@ -157,7 +163,10 @@ class SettingsHistory(Record):
         return history.within_size_limit()
 
     def within_size_limit(self) -> Self:
-        """Drops the oldest settings until the files' contents fit. The newest entry is the last to go."""
+        """Returns a copy without the oldest settings, so that the files' contents fit the size limit.
+
+        The newest entry is the last to go.
+        """
         entries = list(self.entries)
         recent = list(self.recent)
         while (
@@ -178,7 +187,10 @@ class SettingsHistory(Record):
         return self.last_id + 1
 
     def with_good(self, new: GoodSettings) -> Self:
-        """After every unit was ready with these settings. Those that are already known keep their id."""
+        """Returns the history with ``new`` as the newest good entry, unless these settings were judged bad.
+
+        Call it after every unit was ready with them. Known settings keep their id.
+        """
         if new.digest in self.bad:
             return self
         known = next((e for e in self.entries if (e.digest, e.engines) == (new.digest, new.engines)), None)
@@ -195,7 +207,11 @@ class SettingsHistory(Record):
         return history.within_size_limit()
 
     def without_proof_since(self, unix_seconds: float) -> Self:
-        """After clients were turned away from that time on. The settings in force were only ready, and not good."""
+        """Returns the history without the entry in force, if that entry proved good at or after this time.
+
+        Clients were turned away from then on, so the settings were only ready, and not good. The oldest entry and the
+        target of a rollback stay.
+        """
         entry = self.entry_in_force
         is_known_good = entry is None or entry.id == self.returned_to or entry is self.entries[0]
         if entry is None or is_known_good or entry.at_unix_seconds < unix_seconds:
@@ -203,7 +219,10 @@ class SettingsHistory(Record):
         return self.model_copy(update={"entries": tuple(e for e in self.entries if e is not entry)})
 
     def with_verdict(self, change: int, *, is_bad: bool) -> Self:
-        """After ``apply --wait`` has judged a change."""
+        """Returns the history with the settings in force marked as bad or not, as ``apply --wait`` judges.
+
+        Bad settings lose their good entries. A verdict on any change but the latest is ignored.
+        """
         if change != self.change:
             return self  # somebody has applied other settings meanwhile, and the verdict is not about those
         bad = tuple(digest for digest in self.bad if digest != self.in_force)
@@ -214,18 +233,21 @@ class SettingsHistory(Record):
         # These settings may have counted as good when a unit went down by them.
         return self.model_copy(update={"bad": bad, "entries": entries, "already_down": ()})
 
-    def before_last_change(
+    def entry_before_last_change(
         self, main_file: Path, present: Mapping[Path, bytes | None]
     ) -> GoodSettings | None:
-        """The entry that takes the last change back, given the content that the settings files have now."""
-        milestones = self.milestones
+        """Returns the entry that takes the last change back, or ``None``. ``present`` is the files' content now.
+
+        An edit that was never applied counts as the last change, so the result may be the entry in force.
+        """
+        milestones = self.rollback_targets
         if not milestones:
             return None
         newest = milestones[-1]
         if newest.digest != self.in_force:
             return newest
         previous = milestones[-2] if len(milestones) > 1 else None
-        versions = [contents_of(main_file, entry.files) for entry in milestones[-2:]]
+        versions = [contents_by_path(main_file, entry.files) for entry in milestones[-2:]]
         # A file that is back at its previous version is no new edit: a node that shares it has restored it.
         for path in {*present, *versions[-1]}:
             if all(present.get(path, "absent") != version.get(path, "absent") for version in versions):
@@ -233,12 +255,12 @@ class SettingsHistory(Record):
         return previous
 
 
-def digest_of(settings: Settings) -> str:
-    """The same for settings that differ only in comments or layout. Keep it as private as the settings."""
+def settings_digest(settings: Settings) -> str:
+    """Returns a SHA-256 of the set values, which ignores comments and layout. Keep it as private as the settings."""
     values = json.dumps(settings.model_dump(exclude_unset=True), sort_keys=True, default=str)
     return hashlib.sha256(values.encode()).hexdigest()
 
 
 def voters_of(settings: Settings) -> tuple[str, ...]:
-    """Sorted; none in a mode without elections."""
+    """Returns the voters' names, sorted; empty in a mode without elections."""
     return tuple(sorted(settings.cluster.voters)) if settings.cluster.mode == "lease" else ()

@@ -32,41 +32,51 @@ class OldStart(NamedTuple):
     has_served_names: bool = True
 
     def redirect(self, spec: UnitSpec) -> UnitSpec:
-        """Rewrites the revision's specification, or its variant with L3 off. The digest stays."""
+        """Returns the specification pointed to the old weights, image and files. The digest stays.
+
+        ``spec`` is the revision's specification, or its variant with L3 off.
+        """
         paths = self._moved_paths() | {path: file.path for path, file in self.files.items()}
-        argv = _redirected_argv(spec.argv, paths)
+        argv = _replace_paths_in_argv(spec.argv, paths)
         served_name = self.revision.served_name or self.revision.model
         name_was_the_path = served_name in paths and not any(word.startswith(_SERVED_NAME) for word in argv)
         if name_was_the_path and self.has_served_names:
             argv += [_SERVED_NAME, served_name]
         if self.revision.image:
-            argv = self._in_old_image(argv)
+            argv = self._with_old_image(argv)
         return spec.model_copy(
             update={
                 "argv": tuple(argv),
-                "env": {name: _redirected(value, paths) for name, value in spec.env.items()},
-                "kv_keys": spec.kv_keys and redirected_keys(spec.kv_keys, paths | self.revision.copied_paths),
+                "env": {name: _replace_paths(value, paths) for name, value in spec.env.items()},
+                "kv_keys": spec.kv_keys
+                and redirect_key_plan(spec.kv_keys, paths | self.revision.copied_paths),
                 "planned_digest": spec.digest,
             }
         )
 
-    def unnamed_paths(self) -> list[str]:
-        """The moved paths that are not in the command. The engine would load new weights under the old ones' keys."""
+    def unredirectable_paths(self) -> list[str]:
+        """Returns the moved paths that the command, the environment and the weights' link do not name.
+
+        The engine would load new weights under the old weights' keys.
+        """
         spec = self.revision.spec
         link = spec.kv_keys.link if spec.kv_keys else None
         words = [*spec.env.values(), *(link or ()), *spec.argv]
         unnamed = []
         for path, real_path in self.moved.items():
-            names = dict.fromkeys(self._names_of(path), real_path)
-            if _redirected_argv(tuple(words), names) == words:
+            names = dict.fromkeys(self._path_aliases(path), real_path)
+            if _replace_paths_in_argv(tuple(words), names) == words:
                 unnamed.append(path)
         return unnamed
 
     def _moved_paths(self) -> dict[str, str]:
-        return {name: real_path for path, real_path in self.moved.items() for name in self._names_of(path)}
+        """Returns ``moved`` with further entries for the paths as the container sees them."""
+        return {
+            name: real_path for path, real_path in self.moved.items() for name in self._path_aliases(path)
+        }
 
-    def _names_of(self, path: str) -> list[str]:
-        """A path of the host, and where the operator's mounts show it in the container."""
+    def _path_aliases(self, path: str) -> list[str]:
+        """Returns a path of the host, followed by where the operator's mounts show it in the container."""
         names = [path]
         for mount in self.revision.mounts:
             source, target, *_ = mount.split(":")
@@ -74,7 +84,8 @@ class OldStart(NamedTuple):
                 names.append(str(target / PurePosixPath(path).relative_to(source)))
         return names
 
-    def _in_old_image(self, argv: list[str]) -> list[str]:
+    def _with_old_image(self, argv: list[str]) -> list[str]:
+        """Returns the docker command with the old image's id, and read-only mounts added for the moved paths."""
         # ``plan.docker`` writes: WRAPPER -- run OPTION... -- IMAGE COMMAND...
         image_at = argv.index(self.revision.image, argv.index("run"))
         options = argv[: image_at - 1]
@@ -86,7 +97,11 @@ class OldStart(NamedTuple):
 
 
 def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
-    """The files of a revision that the plan lacks or has with another content. See ``OldStart.files``."""
+    """Returns the files of a revision that the plan lacks or has with another content, by original path.
+
+    A file with another content gets a new path beside the original. See ``OldStart.files``. A changed ``mmc-local``
+    file is left out if the engine's pool has changed or the plan has no endpoint.
+    """
     planned = {file.path: file for file in plan.files}
     # An engine's file for MemCache must fit the pool that runs. Without an endpoint, a failover also rewrites it.
     has_other_pool = revision.spec.kind == "engine" and revision.pool != pool_id(plan)
@@ -103,34 +118,35 @@ def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
     return files
 
 
-def redirected_keys(keys: KeyPlan, paths: Mapping[str, str]) -> KeyPlan:
-    """The plan of keys that reads the weights at other paths."""
+def redirect_key_plan(keys: KeyPlan, paths: Mapping[str, str]) -> KeyPlan:
+    """Returns a copy of the key plan with the paths of weights and option file replaced by ``paths``."""
 
-    def redirected(weights: tuple[str, ...]) -> tuple[str, ...]:
+    def replace_weight_paths(weights: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(paths.get(path, path) for path in weights)
 
     return keys.model_copy(
         update={
-            "weights": redirected(keys.weights),
-            "option_file": _redirected(keys.option_file, paths),
-            "link": keys.link and (keys.link[0], _redirected(keys.link[1], paths)),
-            "version_1": keys.version_1 and (redirected(keys.version_1[0]), keys.version_1[1]),
+            "weights": replace_weight_paths(keys.weights),
+            "option_file": _replace_paths(keys.option_file, paths),
+            "link": keys.link and (keys.link[0], _replace_paths(keys.link[1], paths)),
+            "version_1": keys.version_1 and (replace_weight_paths(keys.version_1[0]), keys.version_1[1]),
         }
     )
 
 
-def _redirected_argv(argv: tuple[str, ...], paths: Mapping[str, str]) -> list[str]:
+def _replace_paths_in_argv(argv: tuple[str, ...], paths: Mapping[str, str]) -> list[str]:
+    """Returns the command with the paths replaced, except in the values of ``--served-model-name``."""
     words = []
     option = ""
     for word in argv:
         if word.startswith("--"):
             option, _, _ = word.partition("=")
         # Clients know the model by that name, even if it looks like a path.
-        words.append(word if option == _SERVED_NAME else _redirected(word, paths))
+        words.append(word if option == _SERVED_NAME else _replace_paths(word, paths))
     return words
 
 
-def _redirected(text: str, paths: Mapping[str, str]) -> str:
+def _replace_paths(text: str, paths: Mapping[str, str]) -> str:
     """Replaces each path, also at the start of a longer one, in JSON, after NAME= and in a mount."""
     if not paths:
         return text

@@ -1,11 +1,11 @@
-"""Ends the requests whose unit has come back, failed or gone. Pure."""
+"""Ends the restart requests whose unit has come back, failed or gone. Pure."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from kvtierd.base.wording import state_sentence
-from kvtierd.node.restart_queue import DISCONNECTED, RESTART_SECONDS, Restart, RestartTarget, Wait
+from kvtierd.node.restart_queue import DISCONNECTED, RESTART_SECONDS, Restart, RestartTarget, WaitReason
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -29,11 +29,14 @@ class UnitProgress(NamedTuple):
     awaits_clients: bool = False
 
 
-def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) -> None:
-    """Ends a pending request if it is over, or makes it wait again if the new run lacks its change."""
+def update_request(restart: Restart, progress: UnitProgress | None, now_seconds: float) -> None:
+    """Ends a pending request if it is over, or makes it wait again if the new run lacks its change.
+
+    Without ``progress`` the unit is gone, and the request is dropped.
+    """
     before = restart.before
     if progress is None or before is None:
-        restart.end("dropped", "there is no such unit")
+        restart.mark_ended("dropped", "there is no such unit")
         return
     unit = progress.view
     state_changed = unit.since_unix_seconds != before.since_unix_seconds
@@ -41,31 +44,31 @@ def follow(restart: Restart, progress: UnitProgress | None, now_seconds: float) 
     is_new_run = restart.is_fulfilled_by(unit)
     is_overdue = _is_overdue(restart, unit, now_seconds)
     if unit.state is UnitState.STOPPED and (state_changed or restart.requester != "operator"):
-        restart.end("dropped", "it is stopped")
+        restart.mark_ended("dropped", "it is stopped")
     elif is_new_run and _lacks_change(restart, progress):
         restart.before = unit
         restart.urgent &= restart.ignores_halt  # the unit has been restarted at once; its change must wait
-        restart.wait(Wait.TURN, "it was started without its change")
+        restart.mark_waiting(WaitReason.TURN, "it was started without its change")
     elif restart.state == "waiting":
         if is_new_run:
-            restart.end("done", "it was restarted meanwhile")
+            restart.mark_ended("done", "it was restarted meanwhile")
         elif restart.cause == DISCONNECTED and progress.is_connected:
-            restart.end("dropped", "it has reconnected")
+            restart.mark_ended("dropped", "it has reconnected")
         elif has_failed_since and restart.requester == "settings":
-            restart.end("failed", state_sentence("it", unit.state, unit.reason))
+            restart.mark_ended("failed", state_sentence("it", unit.state, unit.reason))
     elif is_new_run and unit.kind == "gateway" and unit.state is UnitState.DEGRADED:
-        restart.end("failed", unit.reason)  # a restart in place: the old server still runs
+        restart.mark_ended("failed", unit.reason)  # a restart in place: the old server still runs
     elif is_new_run and unit.serving:
         if not progress.is_joining and (is_overdue or not progress.awaits_clients):
-            restart.end("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
+            restart.mark_ended("done", f"ready again after {now_seconds - restart.began_seconds:.0f} s")
     elif unit.state is UnitState.STARTING:
         restart.starting_seconds = now_seconds  # the life cycle ends a start that makes no progress
     elif has_failed_since or is_overdue:
-        restart.end("failed", state_sentence("it", unit.state, unit.reason))
+        restart.mark_ended("failed", state_sentence("it", unit.state, unit.reason))
 
 
 def _is_overdue(restart: Restart, unit: UnitView, now_seconds: float) -> bool:
-    """Whether a restart has used up its time. The time of a start counts only if that start has failed."""
+    """Returns whether a restart has used up its time. The time of a start counts only if that start has failed."""
     since_seconds = restart.began_seconds
     if unit.state is not UnitState.BACKOFF:
         since_seconds = max(since_seconds, restart.starting_seconds)
@@ -73,7 +76,8 @@ def _is_overdue(restart: Restart, unit: UnitView, now_seconds: float) -> bool:
 
 
 def _lacks_change(restart: Restart, progress: UnitProgress) -> bool:
-    if restart.automatic or restart.target is RestartTarget.RUNNING:
+    """Returns whether the request asked for the planned revision, and the new run started without it."""
+    if restart.is_automatic or restart.target is RestartTarget.RUNNING:
         return False
     # A start that was under way at the time of an apply has the settings from before it.
     had_no_process = restart.before is not None and restart.before.pid is None
@@ -82,7 +86,10 @@ def _lacks_change(restart: Restart, progress: UnitProgress) -> bool:
 
 
 def is_unproven(restart: Restart, progress: UnitProgress | None) -> bool:
-    """Whether a restart that has begun has yet to help."""
+    """Returns whether a restart that has begun has yet to help: no new run serves with the cause gone.
+
+    False if the unit is stopped or gone, or if the request waits again or is ``flushed``.
+    """
     if progress is None or progress.view.state is UnitState.STOPPED:
         return False
     if restart.state == "waiting" or restart.flushed:

@@ -7,21 +7,21 @@ import dataclasses
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
-from kvtierd.node.identities import Identities
-from kvtierd.node.restart_queue import Restart, RestartTarget, Wait
+from kvtierd.node.restart_queue import Restart, RestartTarget, WaitReason
 from kvtierd.node.state import Node
+from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.plan.model import NodePlan
-from kvtierd.rollout.attempts import Attempts
-from kvtierd.rollout.decision import Rollout, why_halted
+from kvtierd.rollout.attempts import AttemptTracker
+from kvtierd.rollout.decision import RolloutInputs, why_halted
 from kvtierd.rollout.follower_halts import FollowerHalts
-from kvtierd.rollout.reader import READ_AGAIN_SECONDS, can_start_again, read_options, with_contents
 from kvtierd.rollout.revision import POOL_KINDS, Change, Revision, planned_revision
+from kvtierd.rollout.revision_reader import READ_AGAIN_SECONDS, can_start_again, read_options, with_contents
 from kvtierd.settings import Settings
 from kvtierd.units.views import UnitView
 
 
 @dataclasses.dataclass(slots=True)
-class _Reading:
+class _ChangeReading:
     """What was last read for a request: ``change`` leads from ``good`` to ``planned``, as seen during ``run``."""
 
     planned: Revision | None = None
@@ -34,69 +34,73 @@ class _Reading:
 
 
 class PendingChanges:
-    """Call ``round`` before the scheduler's step."""
+    """Caches the change that each waiting restart would bring. Call ``run_round`` before the scheduler's step."""
 
-    def __init__(self, node: Node, attempts: Attempts, identities: Identities) -> None:
+    def __init__(self, node: Node, attempts: AttemptTracker, identities: IdentityStore) -> None:
         self._node = node
         self._attempts = attempts
         self._identities = identities
-        self._readings: dict[Restart, _Reading] = {}
+        self._readings: dict[Restart, _ChangeReading] = {}
         self.follower_halts = FollowerHalts(node, attempts, identities)
 
-    def round(self, plan: NodePlan) -> None:
-        for restart in [restart for restart in self._readings if not restart.pending]:
+    def run_round(self, plan: NodePlan) -> None:
+        """Starts a read for each waiting restart whose reading is outdated, and forgets ended requests.
+
+        Also runs the round of ``FollowerHalts``.
+        """
+        for restart in [restart for restart in self._readings if not restart.is_pending]:
             self._readings.pop(restart).job.cancel()
         for restart in self._node.restarts.pending():
             planned = self._revision_to_read(restart)
             if planned is None or restart.state != "waiting":
                 continue
-            reading = self._readings.setdefault(restart, _Reading())
+            reading = self._readings.setdefault(restart, _ChangeReading())
             if not self._is_current(restart, reading) or monotonic_seconds() >= reading.due_seconds:
-                reading.job.start(self._read, restart, reading, planned, plan)
-        self.follower_halts.round()
+                reading.job.start(self._refresh_reading, restart, reading, planned, plan)
+        self.follower_halts.run_round()
 
     def cancel(self) -> None:
         self.follower_halts.cancel()
         for reading in self._readings.values():
             reading.job.cancel()
 
-    def rollout(self, restart: Restart) -> Rollout | None:
+    def collect_inputs(self, restart: Restart) -> RolloutInputs | None:
         """Returns what a decision on the request needs, or ``None`` if that has not been read yet."""
         if self._revision_to_read(restart) is None:
-            return self._attempts.rollout(restart.unit, None)
+            return self._attempts.collect_inputs(restart.unit, None)
         reading = self._readings.get(restart)
         if reading is None or not self._is_current(restart, reading):
             return None
-        return self._attempts.rollout(
+        return self._attempts.collect_inputs(
             restart.unit,
             reading.change,
             can_keep_revision=reading.can_keep_revision,
             successor=restart.successor,
         )
 
-    async def preview(self, settings: Settings, plan: NodePlan, units: list[str]) -> dict[str, str]:
-        """Returns, by unit, why a restart into this plan would be halted."""
-        history = self._attempts.history
-        specs = [spec for spec in plan.units if spec.id in units and history.find(spec.id).good]
+    async def preview_halts(self, settings: Settings, plan: NodePlan, units: list[str]) -> dict[str, str]:
+        """Asks the peers, and returns by unit why a restart into this plan would be halted."""
+        record = self._attempts.record
+        specs = [spec for spec in plan.units if spec.id in units and record.get_or_empty(spec.id).good]
         if not specs:
             return {}
-        await self._attempts.ask_peers()
-        if not history.own and not history.peers:
+        await self._attempts.exchange_with_peers()
+        if not record.own_attempts and not record.peers:
             return {}
         reasons = {}
         for spec in specs:
             revision = await with_contents(planned_revision(spec, plan, settings), self._identities)
-            change = history.find(spec.id).change_to(revision)
-            if why := why_halted(self._attempts.rollout(spec.id, change)):
+            change = record.get_or_empty(spec.id).change_to(revision)
+            if why := why_halted(self._attempts.collect_inputs(spec.id, change)):
                 reasons[spec.id] = why
         return reasons
 
-    async def with_edited_options(self, plan: NodePlan) -> set[str]:
+    async def find_engines_with_edited_options(self, plan: NodePlan) -> set[str]:
         """Returns the engines whose ``config`` file has been edited since their last start."""
         edited = set()
         for spec in plan.units:
-            history = self._attempts.history.find(spec.id)
-            started = history.starting or history.good
+            record = self._attempts.record.get_or_empty(spec.id)
+            started = record.starting or record.good
             if started is None or started.contents.options is None:
                 continue
             options = await read_options(started)
@@ -105,37 +109,47 @@ class PendingChanges:
         return edited
 
     def _revision_to_read(self, restart: Restart) -> Revision | None:
-        """Returns the planned revision, if the restart may bring a change that other units must be spared."""
-        planned = self._attempts.planned(restart.successor or restart.unit)
-        good = self._attempts.history.find(restart.unit).good
+        """Returns the planned revision, if the restart may bring a change that other units must be spared.
+
+        Returns ``None`` for a unit that has never served, an unchanged unit of the pool, and the only engine.
+        """
+        planned = self._attempts.planned_revision(restart.successor or restart.unit)
+        good = self._attempts.record.get_or_empty(restart.unit).good
         if planned is None or good is None:
             return None
         if planned.spec.kind in POOL_KINDS:
             return None if planned.id == good.id else planned
-        return None if self._attempts.is_unrivalled(restart.unit) else planned
+        return None if self._attempts.is_only_engine(restart.unit) else planned
 
-    def _is_current(self, restart: Restart, reading: _Reading) -> bool:
+    def _is_current(self, restart: Restart, reading: _ChangeReading) -> bool:
+        """Returns whether the reading was made for the request's present run, planned and good revisions."""
         # A start has left out a change that this reading lacked. Deciding by it again would restart without end.
         if reading.run is not restart.before:
             return False
-        good = self._attempts.history.find(restart.unit).good
+        good = self._attempts.record.get_or_empty(restart.unit).good
         # Not by identity: an apply that changes nothing must not make a drained engine wait again.
         return reading.planned == self._revision_to_read(restart) and reading.good is good
 
-    async def _read(self, restart: Restart, reading: _Reading, planned: Revision, plan: NodePlan) -> None:
+    async def _refresh_reading(
+        self, restart: Restart, reading: _ChangeReading, planned: Revision, plan: NodePlan
+    ) -> None:
+        """Reads what the restart would change into ``reading``, and wakes the supervisor.
+
+        If the change is new, also asks the peers, and drops a halted request that is halted no more.
+        """
         run = restart.before
         revision = await with_contents(planned, self._identities)
-        history = self._attempts.history.find(restart.unit)
-        good = history.good
-        change = history.change_to(revision)
+        record = self._attempts.record.get_or_empty(restart.unit)
+        good = record.good
+        change = record.change_to(revision)
         may_keep_revision = restart.target is RestartTarget.RUNNING or restart.requester == "operator"
         can_keep_revision = False
-        fallback = history.fallback_for(restart.unit)
+        fallback = record.fallback_for(restart.unit)
         if fallback is not None and change is not None and change.values and may_keep_revision:
             can_keep_revision = await can_start_again(fallback, plan, self._identities)
         if change is not None and change != reading.change:
-            await self._attempts.ask_peers()
-        if restart.waits_for is Wait.HALT and change != reading.change:
+            await self._attempts.exchange_with_peers()
+        if restart.waits_for is WaitReason.HALT and change != reading.change:
             self._drop_if_released(restart, change)
         reading.planned = planned
         reading.run = run
@@ -146,13 +160,16 @@ class PendingChanges:
         self._node.supervisor.wake()
 
     def _drop_if_released(self, restart: Restart, change: Change | None) -> None:
-        """Drops a halted request whose change was replaced. It must not go ahead, since a copy may be half done."""
-        if restart.automatic or why_halted(self._attempts.rollout(restart.unit, change)):
+        """Drops a halted request, with an event, if its change was taken back or replaced by an unhalted one.
+
+        The request must not go ahead, since a copy may be half done. Automatic requests stay.
+        """
+        if restart.is_automatic or why_halted(self._attempts.collect_inputs(restart.unit, change)):
             return
         why = "its change was taken back"
         if change is not None:
             why = f"its change was replaced; kvtierctl restart {unit_name(restart.unit)} starts the new one"
-        restart.end("dropped", why)
+        restart.mark_ended("dropped", why)
         self._node.events.add(
             "info", "engine.restart-dropped", f"it is not restarted: {why}", unit=restart.unit
         )

@@ -8,8 +8,8 @@ from typing import Literal
 
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import RESTARTS
-from kvtierd.base.tasks import suppressed
-from kvtierd.base.wording import listed
+from kvtierd.base.tasks import suppress_and_log
+from kvtierd.base.wording import join_names
 from kvtierd.errors import StateError
 from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
@@ -19,8 +19,8 @@ from kvtierd.rollout.attempts import DOWN_STATES
 from kvtierd.units.unit_state import UnitState
 
 
-class _Request(Record):
-    """See ``Restart``. ``instance`` is the run that the request is for."""
+class _StoredRequest(Record):
+    """The stored form of a ``Restart``. ``instance`` is the run that the request is for."""
 
     unit: str
     requester: Literal["operator", "settings"]
@@ -33,7 +33,7 @@ class _Request(Record):
     ignores_halt: bool = False
 
 
-class _Stored(Record):
+class _StoredRestarts(Record):
     """The content of the file.
 
     Attributes:
@@ -46,27 +46,32 @@ class _Stored(Record):
     automatic: dict[str, int]
     applying: tuple[str, ...]
     units: tuple[str, ...] = ()
-    requests: tuple[_Request, ...] | None = None
+    requests: tuple[_StoredRequest, ...] | None = None
 
 
 class RestartRecord:
-    """Lasts until a reboot.
+    """Saves the restart requests and counts, and resumes the last daemon's requests. Lasts until a reboot.
 
     Args:
         restart_changed: Queues the restarts that ``apply`` makes for a plan.
-        gone_back: Returns the engines that have gone back from an edit, which an apply would bring again.
+        reverted_engines: Returns the engines that have gone back from an edit, which an apply would bring again.
     """
 
     def __init__(
-        self, node: Node, restart_changed: Callable[[NodePlan], None], gone_back: Callable[[], set[str]] = set
+        self,
+        node: Node,
+        restart_changed: Callable[[NodePlan], None],
+        reverted_engines: Callable[[], set[str]] = set,
     ) -> None:
-        self._gone_back = gone_back
+        self._reverted_engines = reverted_engines
         self._node = node
         self._restart_changed = restart_changed
-        self._file = StateFile(node.runtime / RESTARTS.name, RESTARTS, node.events.damaged)
-        self._saved = self._file.load(_Stored.from_stored, _Stored(automatic={}, applying=(), requests=()))
+        self._file = StateFile(node.runtime_dir / RESTARTS.name, RESTARTS, node.events.report_damaged_file)
+        self._saved = self._file.load(
+            _StoredRestarts.from_stored, _StoredRestarts(automatic={}, applying=(), requests=())
+        )
         self._earlier_counts = self._saved.automatic
-        self._interrupted: _Stored | None = self._saved  # until its requests have been queued again
+        self._interrupted: _StoredRestarts | None = self._saved  # until its requests have been queued again
         # At once, since the verb that has asked may answer before the next round.
         node.restarts.on_request = self._save
 
@@ -76,40 +81,47 @@ class RestartRecord:
         counts = {v.id: self._earlier_counts.get(v.id, 0) + v.automatic_restarts for v in views}
         return {unit: count for unit, count in counts.items() if count}
 
-    def round(self, plan: NodePlan) -> None:
+    def run_round(self, plan: NodePlan) -> None:
         """Queues the last daemon's requests once this one has a plan, and saves what has changed."""
         interrupted = self._interrupted
-        if interrupted is not None and self._node.plan_state.accepted and plan is self._node.plan:
-            self._resume(interrupted, plan)
+        if interrupted is not None and self._node.plan_state.is_accepted and plan is self._node.plan:
+            self._resume_requests(interrupted, plan)
             self._interrupted = None
         self._save()
 
     def _save(self) -> None:
+        """Writes the restart counts and the pending requests of operators and applies, if they have changed.
+
+        Renames are left out. The last daemon's requests are kept until they are resumed. A failed write is ignored.
+        """
         node = self._node
-        lasting = [r for r in node.restarts.pending() if not r.automatic and not r.successor]
+        lasting = [r for r in node.restarts.pending() if not r.is_automatic and not r.successor]
         requests = [_stored_request(restart) for restart in lasting]
         units = sorted({restart.unit for restart in lasting if restart.requester == "settings"})
-        digests = self._digests(node.plan) if units and node.plan is not None else ()
+        digests = self._unit_digests(node.plan) if units and node.plan is not None else ()
         if (interrupted := self._interrupted) is not None:
             if not requests:
                 return
             requests += interrupted.requests or ()
             digests = digests or interrupted.applying
-        stored = _Stored(
+        stored = _StoredRestarts(
             automatic=self.automatic_restarts(),
             applying=digests,
             units=tuple(units),
             requests=tuple(requests),
         )
         if stored != self._saved:
-            with suppressed("save the record of restarts", StateError):  # the status reports a full directory
+            with suppress_and_log(
+                "save the record of restarts", StateError
+            ):  # the status reports a full directory
                 self._file.write(stored.model_dump(mode="json"))
                 self._saved = stored
 
-    def _resume(self, interrupted: _Stored, plan: NodePlan) -> None:
+    def _resume_requests(self, interrupted: _StoredRestarts, plan: NodePlan) -> None:
+        """Queues the last daemon's requests again, except for stopped units and settings edited since the apply."""
         node = self._node
         # Settings that were edited meanwhile have not been applied by anybody. The other units' restarts go on.
-        is_same_plan = interrupted.applying == self._digests(plan)
+        is_same_plan = interrupted.applying == self._unit_digests(plan)
         unedited_units = {unit.id for unit in plan.units if unit.digest in interrupted.applying}
         has_restarts_left = interrupted.requests is not None and not unedited_units.isdisjoint(
             interrupted.units
@@ -129,7 +141,8 @@ class RestartRecord:
                 if view.instance != request.instance:
                     restart.before = dataclasses.replace(view, instance=request.instance, pid=None)
 
-    def _digests(self, plan: NodePlan) -> tuple[str, ...]:
+    def _unit_digests(self, plan: NodePlan) -> tuple[str, ...]:
+        """Returns the digests of the plan's units, without the engines that await their rename."""
         return tuple(unit.digest for unit in plan.units if unit.id not in self._node.successors)
 
     def notes(self) -> list[str]:
@@ -137,7 +150,7 @@ class RestartRecord:
         node = self._node
         views = node.supervisor.views()
         down = {view.id for view in views if view.state in DOWN_STATES}
-        halted = {restart.unit for restart in node.restarts.halted()}
+        halted = {restart.unit for restart in node.restarts.halted_requests()}
         under_way = {restart.unit for restart in node.restarts.pending()}
         if self._interrupted is not None and self._interrupted.applying:
             under_way |= {view.id for view in views if view.stale}
@@ -145,15 +158,15 @@ class RestartRecord:
         under_way -= down | halted
         notes = []
         if under_way:
-            notes.append(f"restarts are under way: {listed(sorted(under_way))}")
-        explained = under_way | halted | self._gone_back()
+            notes.append(f"restarts are under way: {join_names(sorted(under_way))}")
+        explained = under_way | halted | self._reverted_engines()
         if stale := [view.id for view in views if view.stale and view.id not in explained]:
             notes.append(
-                f"changed settings are not in force for {listed(stale)}; kvtierctl apply restarts what changed"
+                f"changed settings are not in force for {join_names(stale)}; kvtierctl apply restarts what changed"
             )
         return notes
 
 
-def _stored_request(restart: Restart) -> _Request:
-    fields = {name: getattr(restart, name) for name in _Request.model_fields if name != "instance"}
-    return _Request(**fields, instance=restart.before.instance if restart.before else None)
+def _stored_request(restart: Restart) -> _StoredRequest:
+    fields = {name: getattr(restart, name) for name in _StoredRequest.model_fields if name != "instance"}
+    return _StoredRequest(**fields, instance=restart.before.instance if restart.before else None)

@@ -9,7 +9,7 @@ from typing import Final
 
 from pydantic import Field
 
-from kvtierd.plan.keys import path_on_host, short_hash
+from kvtierd.plan.engines.identity import path_on_host, short_hash
 from kvtierd.plan.model import FileSpec, KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.record import Record
 from kvtierd.settings import EngineSettings, Settings
@@ -20,14 +20,14 @@ POOL_SERVICE: Final = "pool"
 KINDS_WITH_REVISIONS: Final = POOL_KINDS | {"engine"}
 _NAME_KEY: Final = ".engine.name"
 # These differ between the engines of a model, and would keep two equal changes from being recognised.
-_OWN_KEYS: Final = frozenset({_NAME_KEY, ".engine.port", ".engine.devices"})
+_PER_ENGINE_SETTINGS: Final = frozenset({_NAME_KEY, ".engine.port", ".engine.devices"})
 OPTION_COPY_STEM: Final = "old-config"
 OPTION_FILE_KEY: Final = ".engine.args.config"
-_OPTIONS: Final = ".config"
+_OPTIONS_PREFIX: Final = ".config"
 _HASH_CHARS: Final = 10
 
 Values = Mapping[str, str]
-"""A hash of each value by a hash of its key, as peers get them. A key without a value has ""."""
+"""A hash of each value by a hash of its setting's name, as peers get them. A setting without a value has ""."""
 
 
 class Contents(Record):
@@ -48,11 +48,12 @@ class Contents(Record):
 
     @property
     def readable(self) -> bool:
+        """Whether neither the weights nor the image are ``UNREADABLE``."""
         return UNREADABLE not in {self.weights, self.image}
 
 
 class Revision(Record):
-    """Has enough to start a unit again after its settings, a link or a tag have changed.
+    """All that is needed to start a unit again after its settings, a link or a tag have changed.
 
     Attributes:
         files: The generated files that it reads; ``None`` if they are not known.
@@ -79,7 +80,10 @@ class Revision(Record):
 
     @property
     def id(self) -> str:
-        """Can be compared only on one node. It lacks the options, so that 0.4.0 computes the same."""
+        """A hash of the specification's digest and the contents, which can be compared only on one node.
+
+        The hash lacks the options, so that 0.4.0 computes the same.
+        """
         return short_hash(self.spec.digest, self.contents.model_dump(exclude={"options", "option_text"}))
 
     @property
@@ -88,7 +92,10 @@ class Revision(Record):
 
     @property
     def services(self) -> frozenset[str]:
-        """Units that have one of these in common are of one model and role, or make up the pool."""
+        """Hashes of the role with the model, served name and group; ``POOL_SERVICE`` for the pool's units.
+
+        Units that have a service in common are of one model and role, or make up the pool.
+        """
         if self.spec.kind in POOL_KINDS:
             return frozenset({POOL_SERVICE})
         names = {self.model or self.served_name or f"plugin {self.spec.plugin}", self.served_name}
@@ -98,12 +105,13 @@ class Revision(Record):
 
     @property
     def copied_paths(self) -> dict[str, str]:
-        """The path of its ``config`` file and that of the copy, if the file's text is known."""
+        """A map from the ``config`` file's path to the copy's; empty if the file's text is not known."""
         return {self.option_file: self.option_copy} if self.contents.options is not None else {}
 
     @property
     def all_values(self) -> Values:
-        return _shortened(_named_values(self))
+        """The settings, options, weights and image as short hashes by hashed name, as peers get them."""
+        return _to_peer_values(_named_values(self))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -112,11 +120,11 @@ class Change:
 
     Attributes:
         revision: The id of the new revision.
-        fingerprint: Is equal wherever the same keys get the same values; "" if no key explains the change.
+        fingerprint: Is equal wherever the same settings get the same values; "" if no setting explains the change.
         services: Those of both revisions.
-        values: The changed ones; none if no key explains the change, as after an upgrade.
+        values: The changed ones; none if no setting explains the change, as after an upgrade.
         target: All values of the new revision.
-        earlier: The values that the changed keys had before.
+        earlier: The values that the changed settings had before.
         readable: Whether the new weights and image could be read.
     """
 
@@ -130,45 +138,54 @@ class Change:
 
 
 def change_between(old: Revision, new: Revision) -> Change | None:
-    """Returns what differs, or ``None`` if nothing does that could be tried on one unit alone."""
+    """Returns what differs, or ``None`` if nothing does that could be tried on one unit alone.
+
+    A unit of the pool gets ``None`` also if no setting differs, or if the pool's units must all change together.
+    """
     if new.spec.kind in POOL_KINDS and old.pool != new.pool:
         return None  # the first of the pool's units could not work with the others
     differing = differing_values(old, new)
-    has_other_options = any(key.startswith(_OPTIONS) for key in differing)
+    has_other_options = any(key.startswith(_OPTIONS_PREFIX) for key in differing)
     if old.id == new.id and not has_other_options:
         return None
     if new.spec.kind in POOL_KINDS and not differing:
         return None
-    shared = {key: value for key, value in differing.items() if key not in _OWN_KEYS}
+    shared = {key: value for key, value in differing.items() if key not in _PER_ENGINE_SETTINGS}
     before = _named_values(old)
     return Change(
         revision=new.id,
         fingerprint=short_hash(differing) if differing else "",
         services=old.services | new.services,
-        values=_shortened(shared or differing),
+        values=_to_peer_values(shared or differing),
         target=new.all_values,
         readable=new.contents.readable,
-        earlier=_shortened({key: before.get(key) for key in shared or differing}),
+        earlier=_to_peer_values({key: before.get(key) for key in shared or differing}),
     )
 
 
 def differing_values(old: Revision, new: Revision) -> dict[str, str | None]:
-    """Returns the hashes of the new revision's values that differ, by name; ``None`` for one that was removed."""
+    """Returns the hashes of the new revision's values that differ, by name; ``None`` for one that was removed.
+
+    A setting that only one release has is left out. So are the options, unless both ``config`` files were read.
+    """
     before = _named_values(old)
     after = _named_values(new)
     changed_keys = [key for key in before | after if before.get(key) != after.get(key)]
-    return {key: after.get(key) for key in changed_keys if _is_known(key, old, new)}
+    return {key: after.get(key) for key in changed_keys if _is_known_to_both(key, old, new)}
 
 
 def is_mere_rename(old: Revision, new: Revision) -> bool:
     """Whether the revisions differ in the engine's name, and otherwise at most in its port and cards."""
     changed_keys = differing_values(old, new).keys()
-    return _NAME_KEY in changed_keys and changed_keys <= _OWN_KEYS
+    return _NAME_KEY in changed_keys and changed_keys <= _PER_ENGINE_SETTINGS
 
 
-def _is_known(key: str, old: Revision, new: Revision) -> bool:
-    """Whether both revisions say what this key's value is. What one lacks counts as equal."""
-    if key.startswith(_OPTIONS):
+def _is_known_to_both(key: str, old: Revision, new: Revision) -> bool:
+    """Returns whether both revisions say what this setting's value is, so that the values can be compared.
+
+    A key of a table such as ``env`` is always known, and an option is known if both ``config`` files were read.
+    """
+    if key.startswith(_OPTIONS_PREFIX):
         return old.contents.options is not None and new.contents.options is not None
     # Each release records all settings that it has. Only the keys of tables such as ``env`` come and go.
     is_setting = key.count(".") == 2
@@ -176,27 +193,32 @@ def _is_known(key: str, old: Revision, new: Revision) -> bool:
 
 
 def _named_values(revision: Revision) -> dict[str, str]:
+    """Returns the hashes of the revision's settings and options, and its weights' and image's ids, by name."""
     contents = revision.contents
     return revision.values | (contents.options or {}) | {"weights": contents.weights, "image": contents.image}
 
 
-def _shortened(values: Mapping[str, str | None]) -> dict[str, str]:
+def _to_peer_values(values: Mapping[str, str | None]) -> dict[str, str]:
+    """Returns the values by hashed name, both cut to ``_HASH_CHARS``. ``None`` becomes ""."""
     # ``UNREADABLE`` is short enough to stay whole.
     return {short_hash(key)[:_HASH_CHARS]: (value or "")[:_HASH_CHARS] for key, value in values.items()}
 
 
 def may_be_in_contents(values: Values, revision: Revision) -> bool:
-    """Whether the revision's contents must be read to compare it with these values. Unknown values may be any."""
+    """Returns whether the revision's contents must be read to compare it with these values.
+
+    Empty values are unknown, and may be any.
+    """
     # A key's hash does not show whether the key is an option of the ``config`` file.
     if not values or revision.option_file:
         return True
-    content_keys = _shortened({"weights": None, "image": None}).keys()
+    content_keys = _to_peer_values({"weights": None, "image": None}).keys()
     return not content_keys.isdisjoint(values)
 
 
 def hashed_options(options: dict[str, object]) -> dict[str, str]:
-    """Returns ``Contents.options`` for the options of a ``config`` file."""
-    return _hashed_values(_OPTIONS, options)
+    """Returns a hash of each option of a ``config`` file by dotted name, for ``Contents.options``."""
+    return _hashed_values(_OPTIONS_PREFIX, options)
 
 
 def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revision:
@@ -228,7 +250,7 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
         role=engine.role,
         image=(engine.image or "") if engine.runner == "docker" else "",
         mounts=engine.mounts,
-        weights=_weights_of(spec, engine),
+        weights=_weights_key_plan(spec, engine),
         option_file=option_file,
         option_copy=str(option_copy) if option_file else "",
         worker=plan.gateway.workers.get(spec.id) if plan.gateway else None,
@@ -236,16 +258,18 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
 
 
 def pool_id(plan: NodePlan) -> str:
+    """Returns a hash of the plan's pool, MetaService and TLS sections."""
     return short_hash(plan.model_dump(include={"pool", "meta", "tls"}, mode="json"))
 
 
 def _connection_id(plan: NodePlan) -> str:
-    """Identifies what the pool's units must agree on to work together."""
+    """Returns a hash of what the pool's units must agree on to work together."""
     addresses = plan.model_dump(include={"meta", "tls", "memcache_version"}, mode="json")
     return short_hash(addresses, plan.pool.ceilings, plan.pool.protocol)
 
 
-def _weights_of(spec: UnitSpec, engine: EngineSettings) -> KeyPlan:
+def _weights_key_plan(spec: UnitSpec, engine: EngineSettings) -> KeyPlan:
+    """Returns a key plan with only the engine's ``weights_id`` and weights. Relative paths are dropped."""
     paths = spec.kv_keys.weights if spec.kv_keys else ()
     paths = paths or (path_on_host(engine.model, engine.mounts),)
     return KeyPlan(
@@ -254,6 +278,7 @@ def _weights_of(spec: UnitSpec, engine: EngineSettings) -> KeyPlan:
 
 
 def _hashed_values(name: str, value: object) -> dict[str, str]:
+    """Flattens nested dicts into a hash of each leaf by dotted name, with ``name`` as the prefix."""
     if not isinstance(value, dict):
         return {name: short_hash(value)}
     hashed: dict[str, str] = {}

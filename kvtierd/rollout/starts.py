@@ -7,34 +7,39 @@ import asyncio
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.wording import unit_name
 from kvtierd.errors import KvtierError
-from kvtierd.node.identities import Identities, paths_of
 from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
+from kvtierd.node.stores.identities import IdentityStore, format_identity_paths
+from kvtierd.plan.engines.pool_wait import without_pool
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec, Worker
-from kvtierd.plan.pool_wait import without_pool
-from kvtierd.rollout.attempts import Attempts
+from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.decision import (
-    Rollout,
+    RolloutInputs,
     awaits_head,
     halting_failures,
     why_edit_is_left_out,
     why_start_keeps_revision,
 )
 from kvtierd.rollout.edits import settings_id
-from kvtierd.rollout.old_start import OldStart, redirected_keys
-from kvtierd.rollout.reader import prepare_old_start, with_contents
+from kvtierd.rollout.old_start import OldStart, redirect_key_plan
 from kvtierd.rollout.revision import Change, Revision
+from kvtierd.rollout.revision_reader import prepare_old_start, with_contents
 from kvtierd.rollout.turn import Stage
-from kvtierd.rollout.unapplied_edits import LEFT_OUT, UnappliedEdits
+from kvtierd.rollout.unapplied_edits import LEFT_OUT_REASON, UnappliedEdits
 
 HEAD_WAIT_SECONDS = 120.0  # then a follower takes its change, and its head follows that
 HEAD_POLL_SECONDS = 0.5
 
 
-class UnitStarts:
-    """Before each start, the supervisor calls ``choose`` and then ``redirect`` with its result."""
+class RevisionSelector:
+    """Chooses between the planned and the last good revision for each start of a unit.
 
-    def __init__(self, node: Node, attempts: Attempts, identities: Identities, edits: UnappliedEdits) -> None:
+    Before each start, the supervisor calls ``choose_spec`` and then ``redirect`` with the result.
+    """
+
+    def __init__(
+        self, node: Node, attempts: AttemptTracker, identities: IdentityStore, edits: UnappliedEdits
+    ) -> None:
         self._node = node
         self._attempts = attempts
         self._identities = identities
@@ -43,113 +48,125 @@ class UnitStarts:
         # By unit, why its last start could not have the old revision.
         self._fallback_errors: dict[str, str] = {}
 
-    def expected(self, spec: UnitSpec) -> UnitSpec:
-        """Returns what ``choose`` is likely to. The ports and cards of a change that is left out must not block a start."""
-        history = self._attempts.history.find(spec.id)
-        fallback = history.fallback_for(spec.id)
-        planned = self._attempts.planned(spec.id)
+    def predict_spec(self, spec: UnitSpec) -> UnitSpec:
+        """Returns the specification that ``choose_spec`` is likely to return, without reads or records.
+
+        The ports and cards of a change that is left out must not block a start.
+        """
+        record = self._attempts.record.get_or_empty(spec.id)
+        fallback = record.fallback_for(spec.id)
+        planned = self._attempts.planned_revision(spec.id)
         if spec.kind != "engine" or fallback is None or planned is None:
             return spec
         if fallback.spec.id != spec.id or planned.spec.accepts(fallback.spec.digest):
             return spec
-        if why_edit_is_left_out(history, settings_id(planned)):
+        if why_edit_is_left_out(record, settings_id(planned)):
             return self._old_spec(spec, fallback)
-        if self._attempts.is_unrivalled(spec.id):
+        if self._attempts.is_only_engine(spec.id):
             return spec
         # Weights and image are not read here. They change neither ports nor cards.
-        change = history.change_to(planned.model_copy(update={"contents": fallback.contents}))
-        keeps_revision = self._decide(self._attempts.rollout(spec.id, change))
+        change = record.change_to(planned.model_copy(update={"contents": fallback.contents}))
+        keeps_revision = self._why_keep_revision(self._attempts.collect_inputs(spec.id, change))
         return self._old_spec(spec, fallback) if keeps_revision else spec
 
-    async def choose(self, spec: UnitSpec) -> UnitSpec:
-        """Returns what to start, and records that. ``spec`` is the plan's, or its variant with L3 off."""
+    async def choose_spec(self, spec: UnitSpec) -> UnitSpec:
+        """Returns the specification to start, planned or last good, and records and publishes the start.
+
+        ``spec`` is the plan's, or its variant with L3 off. May read the weights, ask the peers, write an old revision's
+        files, and queue a restart for a change that is left out.
+        """
         node = self._node
         plan = node.plan
-        planned = self._attempts.planned(spec.id)
+        planned = self._attempts.planned_revision(spec.id)
         if plan is None or planned is None:
             return spec
         self._old_starts.pop(spec.id, None)
         self._fallback_errors.pop(spec.id, None)
-        history = self._attempts.history.of(spec.id)
-        is_only_engine = spec.kind == "engine" and self._attempts.is_unrivalled(spec.id)
+        record = self._attempts.record.get_or_add(spec.id)
+        is_only_engine = spec.kind == "engine" and self._attempts.is_only_engine(spec.id)
         if is_only_engine:
-            history.release_turn()
-        if is_only_engine and not self._may_bring_edit(planned):  # so its start need not wait for a read
-            history.record_unread_start()
+            record.release_turn()
+        if is_only_engine and not self._refresh_edit_state(planned):  # so its start need not wait for a read
+            record.record_unread_start()
             self._attempts.record_start(spec.id)
             return spec
 
-        revision = await self._read(planned)
-        change = history.change_to(revision)
+        revision = await self._read_contents(planned)
+        change = record.change_to(revision)
         shared_change = None if is_only_engine else change  # the turn and the halts are for this
-        why_held = await self._why_old_revision(spec, shared_change) if shared_change else ""
+        why_deferred = await self._negotiate_change(spec, shared_change) if shared_change else ""
         why_left_out = ""
         if spec.kind == "engine":
             self._edits.record_start(revision, change)
-            why_left_out = why_edit_is_left_out(history, settings_id(revision))
-        why_old = why_left_out or why_held
+            why_left_out = why_edit_is_left_out(record, settings_id(revision))
+        why_old = why_left_out or why_deferred
         last_instance = node.supervisor.instance(spec.id)
-        fallback = history.fallback_for(spec.id)
-        if why_old and fallback and await self._prepare_old(fallback, plan, spec.id, why_old):
-            history.record_old_start(fallback, last_instance)
+        fallback = record.fallback_for(spec.id)
+        if why_old and fallback and await self._prepare_old_revision(fallback, plan, spec.id, why_old):
+            record.record_old_start(fallback, last_instance)
             if not why_left_out:
                 self._ask_for_change(spec.id)
             spec = self._old_spec(spec, fallback)
         else:
-            tried = self._attempts.new(spec.id, Stage.TRYING, change) if shared_change else None
-            history.record_start(revision, tried, last_instance)
+            tried = self._attempts.make_attempt(spec.id, Stage.TRYING, change) if shared_change else None
+            record.record_start(revision, tried, last_instance)
         self._attempts.record_start(spec.id)
         self._attempts.publish()  # before the process exists, so that the next daemon knows what it runs with
         return spec
 
     def redirect(self, spec: UnitSpec) -> UnitSpec:
-        """Points an old revision's command to its old weights, image and files."""
+        """Returns ``spec`` pointed to the old weights, image and files if the old revision was chosen, else as is."""
         start = self._old_starts.get(spec.id)
         return start.redirect(spec) if start else spec
 
     def old_worker(self, unit: str) -> Worker | None:
-        """The address and names of an engine that runs its old revision."""
+        """Returns the gateway entry of an engine that runs its old revision; ``None`` for any other unit."""
         old = self._old_revision(unit)
         return old.worker if old else None
 
-    def old_keys(self, unit: str) -> KeyPlan | None:
-        """Where the weights of an engine that runs its old revision are."""
+    def old_key_plan(self, unit: str) -> KeyPlan | None:
+        """Returns the key plan, with the old weights' real paths, of an engine that runs its old revision."""
         old = self._old_revision(unit)
         if old is None or old.spec.kv_keys is None:
             return None
-        return redirected_keys(old.spec.kv_keys, old.contents.real_paths | old.copied_paths)
+        return redirect_key_plan(old.spec.kv_keys, old.contents.real_paths | old.copied_paths)
 
     def notes(self) -> list[str]:
-        """Names the units that could not start with what they ran with."""
+        """Returns a line for each unit that could not start with its old revision, with the reason."""
         return [
             f"{unit_name(unit)}: {text}"
             for unit, text in self._fallback_errors.items()
             if self._node.view(unit)
         ]
 
-    def _may_bring_edit(self, planned: Revision) -> bool:
-        """Whether the start may bring an edit that nobody has applied. If not, any earlier one is forgotten."""
-        history = self._attempts.history.of(planned.spec.id)
-        good = history.good
+    def _refresh_edit_state(self, planned: Revision) -> bool:
+        """Returns whether the start may bring an edit that nobody has applied; if not, clears the recorded edit.
+
+        An operator's request for the revision is recorded on the way.
+        """
+        record = self._attempts.record.get_or_add(planned.spec.id)
+        good = record.good
         may_be_edited = good is not None and (good.values != planned.values or bool(planned.option_file))
-        if may_be_edited and not self._edits.is_applied(planned):
+        if may_be_edited and not self._edits.update_applied(planned):
             return True
-        history.record_edit(None)
+        record.record_edit(None)
         return False
 
     def _old_revision(self, unit: str) -> Revision | None:
-        engine = self._attempts.history.engines.get(unit)
+        """Returns the unit's fallback revision if the last start used it, else ``None``."""
+        engine = self._attempts.record.engines.get(unit)
         return engine.fallback_for(unit) if engine and engine.runs_old else None
 
     def _old_spec(self, spec: UnitSpec, old: Revision) -> UnitSpec:
-        """The old specification, with L3 off if ``spec`` has it off."""
+        """Returns the old revision's specification, with L3 off if ``spec`` has L3 off."""
         if not spec.awaits_pool:
             return old.spec
         return without_pool(old.spec, self._node.plugins.drivers.get(old.spec.plugin or ""), old.files or ())
 
-    async def _read(self, revision: Revision) -> Revision:
+    async def _read_contents(self, revision: Revision) -> Revision:
+        """Returns the revision with its contents, and shows the read as the unit's problem meanwhile."""
         supervisor = self._node.supervisor
-        if paths := paths_of(revision.weights):
+        if paths := format_identity_paths(revision.weights):
             reason = f"reads {paths} before its start; if that does not end, check the mount"
             supervisor.set_problem(revision.spec.id, "prepare", reason)
         try:
@@ -157,63 +174,79 @@ class UnitStarts:
         finally:
             supervisor.set_problem(revision.spec.id, "prepare", None)
 
-    async def _why_old_revision(self, spec: UnitSpec, change: Change) -> str:
-        """Returns why this start must leave its change out, or ""."""
+    async def _negotiate_change(self, spec: UnitSpec, change: Change) -> str:
+        """Announces the change to the peers, and returns why this start must leave it out, or "".
+
+        A follower first waits for its head. A halt is recorded.
+        """
         attempts = self._attempts
-        history = attempts.history.of(spec.id)
+        record = attempts.record.get_or_add(spec.id)
         await self._wait_for_head(spec.id, change)
-        if history.attempt is None:
+        if record.attempt is None:
             # Of two units that crash at once, at least one sees the other.
-            history.record_attempt(attempts.new(spec.id, Stage.ASKS, change))
+            record.record_attempt(attempts.make_attempt(spec.id, Stage.ASKS, change))
         if spec.kind != "meta":  # after a failover, the whole pool would wait for the lost master's answer
-            await attempts.ask_peers()
-        rollout = attempts.rollout(spec.id, change)
-        why = self._decide(rollout)
+            await attempts.exchange_with_peers()
+        rollout = attempts.collect_inputs(spec.id, change)
+        why = self._why_keep_revision(rollout)
         if why:
-            history.record_halt(change, rollout.failures, halting_failures(rollout))
+            record.record_halt(change, rollout.failures, halting_failures(rollout))
         return why
 
     async def _wait_for_head(self, unit: str, change: Change) -> None:
-        """Lets the head of a multi-host engine choose its revision before this part does."""
+        """Polls the peers until the engine's head has chosen its revision, for ``HEAD_WAIT_SECONDS`` at most."""
         supervisor = self._node.supervisor
         deadline_seconds = monotonic_seconds() + HEAD_WAIT_SECONDS
         try:
             while (
-                awaits_head(self._attempts.rollout(unit, change)) and monotonic_seconds() < deadline_seconds
+                awaits_head(self._attempts.collect_inputs(unit, change))
+                and monotonic_seconds() < deadline_seconds
             ):
                 supervisor.set_problem(
                     unit, "prepare", "waits until its head has chosen the settings to start with"
                 )
                 await asyncio.sleep(HEAD_POLL_SECONDS)
-                await self._attempts.ask_peers()
+                await self._attempts.exchange_with_peers()
         finally:
             supervisor.set_problem(unit, "prepare", None)
 
-    def _decide(self, rollout: Rollout) -> str:
+    def _why_keep_revision(self, rollout: RolloutInputs) -> str:
+        """Returns why the unit starts with its last good revision; "" if it gets the planned revision."""
         unit = rollout.unit
         return why_start_keeps_revision(
             rollout,
-            is_forced=any(restart.ignores_halt for restart in self._requests_for(unit)),
+            is_forced=any(restart.ignores_halt for restart in self._pending_restarts_of(unit)),
             is_asked_for=self._is_change_asked_for(unit),
             has_crashed=self._has_crashed(unit),
         )
 
     def _ask_for_change(self, unit: str) -> None:
-        """Queues a restart for the change that a boot or an operator's start should have brought."""
-        if not self._has_crashed(unit) and not self._is_change_asked_for(unit):
-            self._node.queue_restart(Restart(unit, "settings", LEFT_OUT))
+        """Queues a restart for the change that a boot or an operator's start should have brought.
 
-    def _requests_for(self, unit: str) -> list[Restart]:
+        Does nothing after a crash, or if a pending restart already asks for the change.
+        """
+        if not self._has_crashed(unit) and not self._is_change_asked_for(unit):
+            self._node.queue_restart(Restart(unit, "settings", LEFT_OUT_REASON))
+
+    def _pending_restarts_of(self, unit: str) -> list[Restart]:
         return [restart for restart in self._node.restarts.pending() if restart.unit == unit]
 
     def _is_change_asked_for(self, unit: str) -> bool:
-        return any(not r.automatic and r.target is RestartTarget.PLANNED for r in self._requests_for(unit))
+        """Returns whether a pending restart of an operator or an apply asks for the planned revision."""
+        return any(
+            not r.is_automatic and r.target is RestartTarget.PLANNED for r in self._pending_restarts_of(unit)
+        )
 
     def _has_crashed(self, unit: str) -> bool:
-        return self._node.supervisor.instance(unit) is not None and unit not in self._attempts.stopped
+        """Returns whether the unit, which is down, had an earlier run that no operator has stopped."""
+        return self._node.supervisor.instance(unit) is not None and unit not in self._attempts.stopped_units
 
-    async def _prepare_old(self, old: Revision, plan: NodePlan, unit: str, why: str) -> bool:
-        """Returns whether the old revision can start. If not, the unit is down anyway and may try the change."""
+    async def _prepare_old_revision(self, old: Revision, plan: NodePlan, unit: str, why: str) -> bool:
+        """Writes the old revision's files for the coming start, and returns whether that revision can start.
+
+        Either outcome adds an event, which gives ``why`` as the reason to leave the change out. After False, the unit
+        is down anyway and may try the change.
+        """
         node = self._node
         try:
             start = await prepare_old_start(old, plan, self._identities)

@@ -25,9 +25,9 @@ class Stage(enum.StrEnum):
     TAKEN_BACK = "taken-back"  # it failed, and the unit serves with something else or is gone
 
 
-KEEPS_REVISION = frozenset({Stage.RESTARTING, Stage.HEALING})
-HAS_TURN = KEEPS_REVISION | {Stage.TRYING}
-HAS_FAILED = frozenset({Stage.FAILED, Stage.TAKEN_BACK})
+SAME_REVISION_STAGES = frozenset({Stage.RESTARTING, Stage.HEALING})
+TURN_STAGES = SAME_REVISION_STAGES | {Stage.TRYING}
+FAILED_STAGES = frozenset({Stage.FAILED, Stage.TAKEN_BACK})
 
 
 class ReplicaCount(NamedTuple):
@@ -50,25 +50,35 @@ def tries_only_upgrade(attempt: Attempt) -> bool:
     return attempt.stage == Stage.TRYING and bool(attempt.revision) and not attempt.change
 
 
-def holders(rivals: Sequence[Attempt]) -> list[Attempt]:
-    return [rival for rival in rivals if rival.stage in HAS_TURN]
+def attempts_with_turn(replica_attempts: Sequence[Attempt]) -> list[Attempt]:
+    return [rival for rival in replica_attempts if rival.stage in TURN_STAGES]
 
 
-def healing_places(rivals: Sequence[Attempt], others: ReplicaCount) -> int:
-    """Returns how many engines may hold the turn to be healed: half of them, and the rest once that half serves."""
-    engines = 1 + sum(others) + len(holders(rivals))
+def healing_places(replica_attempts: Sequence[Attempt], others: ReplicaCount) -> int:
+    """Returns how many engines may hold the turn to be healed: half of them, less those that load.
+
+    Once half of the engines serve without suspect blocks, all may.
+    """
+    engines = 1 + sum(others) + len(attempts_with_turn(replica_attempts))
     half = max(1, engines // 2)
     return engines if others.clean >= half else half - others.loading
 
 
-def may_ask(node: str, unit: str, rivals: Sequence[Attempt], places: int) -> bool:
-    """Whether a unit may go on asking. Of those that ask at once, the first by name do, and the others give way."""
-    askers = [(rival.node, rival.unit) for rival in rivals if rival.stage == Stage.ASKS]
+def may_ask(node: str, unit: str, replica_attempts: Sequence[Attempt], places: int) -> bool:
+    """Returns whether a unit may go on asking for the turn.
+
+    Of the units that ask at once, the first by name go on, and the others give way.
+    """
+    askers = [(rival.node, rival.unit) for rival in replica_attempts if rival.stage == Stage.ASKS]
     earlier = [asker for asker in askers if asker < (node, unit)]
-    return len(holders(rivals)) + len(earlier) < places
+    return len(attempts_with_turn(replica_attempts)) + len(earlier) < places
 
 
-def may_take(rivals: Sequence[Attempt], places: int) -> bool:
-    """Whether the answers to an announcement leave room. Each rival that still asks counts: it may not have seen it."""
-    askers = [rival for rival in rivals if rival.stage == Stage.ASKS]
-    return len(holders(rivals)) + len(askers) < places
+def may_take(replica_attempts: Sequence[Attempt], places: int) -> bool:
+    """Returns whether fewer than ``places`` other attempts hold the turn or ask for it.
+
+    The attempts come from the answers to this unit's announcement. Each replica that still asks counts, since it may
+    not have seen the announcement.
+    """
+    askers = [rival for rival in replica_attempts if rival.stage == Stage.ASKS]
+    return len(attempts_with_turn(replica_attempts)) + len(askers) < places

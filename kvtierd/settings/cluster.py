@@ -18,7 +18,8 @@ class PeerSettings(Section):
     witness: bool = Field(False, description="only votes: a machine without NPUs and MemCache")
 
     @model_validator(mode="after")
-    def _address(self) -> Self:
+    def _check_address_and_witness(self) -> Self:
+        """Raises ``ValueError`` for an address that is empty or has blanks, and for a witness that is no voter."""
         if not self.address or any(c.isspace() for c in self.address):
             raise ValueError(f"{self.address!r} is not an address")
         if self.witness and not self.voter:
@@ -65,7 +66,8 @@ class EtcdSettings(Section):
     tls: EtcdTlsSettings | None = Field(None, description="certificates for etcd; default: no TLS")
 
     @model_validator(mode="after")
-    def _well_formed(self) -> Self:
+    def _check_endpoints_and_prefix(self) -> Self:
+        """Raises ``ValueError`` unless the endpoints are distinct HOST:PORT pairs and the prefix begins with /."""
         for endpoint in self.endpoints:
             host, _, port = endpoint.rpartition(":")
             if not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 65536:
@@ -125,7 +127,7 @@ class ClusterSettings(Section):
 
     @property
     def nodes(self) -> tuple[PeerSettings, ...]:
-        """The peers that may run engines and hold a part of the pool."""
+        """The peers that are no witnesses, and so may run engines and provide a part of the pool."""
         return tuple(p for p in self.peers if not p.witness)
 
     @property
@@ -134,7 +136,8 @@ class ClusterSettings(Section):
         return tuple(p.name for p in self.peers if p.voter)
 
     @model_validator(mode="after")
-    def _consistent(self) -> Self:
+    def _check_mode_and_peers(self) -> Self:
+        """Raises ``ValueError`` if two peers have one name, or if peers, master, voters or etcd do not fit the mode."""
         names = [p.name for p in self.peers]
         if len(set(names)) != len(names):
             raise ValueError("two peers have the same name")

@@ -37,41 +37,51 @@ class FileCopy(BaseModel):
     acl: Base64Bytes = b""
 
     def path(self, main_file: Path) -> Path:
-        """Where it belongs."""
+        """Returns where the copy belongs: ``main_file`` itself, or its drop-in in conf.d."""
         return main_file.parent / DROP_IN_DIRECTORY / self.drop_in if self.drop_in else main_file
 
 
 def load_and_copy(main_file: Path) -> tuple[Settings, tuple[FileCopy, ...]]:
-    """The settings, and the very bytes that they were made from. Raises ``InvalidSettingsError``."""
+    """Returns the settings, and copies of the very bytes that they were made from.
+
+    There are no copies if a file cannot be copied, such as a pipe. Raises ``InvalidSettingsError``.
+    """
     try:
-        copies = (_copy(main_file, ""), *(_copy(path, path.name) for path in drop_ins(main_file)))
+        copies = (
+            _read_file_copy(main_file, ""),
+            *(_read_file_copy(path, path.name) for path in drop_ins(main_file)),
+        )
     except OSError:
         return load_settings(main_file), ()  # it explains what is wrong with the file
     return load_copies(main_file, copies), copies
 
 
 def load_copies(main_file: Path, copies: Iterable[FileCopy]) -> Settings:
-    """The settings that these files would give. Raises ``InvalidSettingsError``."""
-    return load_contents(main_file, contents_of(main_file, copies))
+    """Returns the settings that these files would give. Raises ``InvalidSettingsError``."""
+    return load_contents(main_file, contents_by_path(main_file, copies))
 
 
-def contents_of(main_file: Path, copies: Iterable[FileCopy]) -> dict[Path, bytes]:
-    """The content of each copy, by its path."""
+def contents_by_path(main_file: Path, copies: Iterable[FileCopy]) -> dict[Path, bytes]:
+    """Returns the content of each copy, by the path where it belongs."""
     return {copy.path(main_file): copy.content for copy in copies}
 
 
-def present_contents(main_file: Path) -> dict[Path, bytes | None]:
-    """The content of each settings file that exists now; ``None`` where it cannot be read."""
+def read_settings_files(main_file: Path) -> dict[Path, bytes | None]:
+    """Returns the content of each settings file that exists now, by path; ``None`` where it cannot be read."""
     contents: dict[Path, bytes | None] = {}
     for path in filter(os.path.lexists, (main_file, *drop_ins(main_file))):
         try:
-            contents[path] = _copy(path, "").content
+            contents[path] = _read_file_copy(path, "").content
         except OSError:
             contents[path] = None
     return contents
 
 
-def _copy(path: Path, drop_in: str) -> FileCopy:
+def _read_file_copy(path: Path, drop_in: str) -> FileCopy:
+    """Reads a file with its owner, mode and ACL. Raises ``OSError``, also for a pipe or too large a file.
+
+    The copy's mode is owner-only if the file is not regular or is protected by its directory.
+    """
     if path.is_fifo():
         raise OSError(errno.EINVAL, "a pipe can be read only once")
     acl = b""
@@ -83,7 +93,7 @@ def _copy(path: Path, drop_in: str) -> FileCopy:
     if len(content) > MAX_FILE_BYTES:
         raise OSError(errno.EFBIG, "it is too large")
     mode = status.st_mode & 0o777
-    if _needs_its_directory(path, drop_in) or not stat.S_ISREG(status.st_mode):
+    if _is_protected_by_directory(path, drop_in) or not stat.S_ISREG(status.st_mode):
         mode &= 0o700
     # Validation is for stored copies, whose bytes are in base64.
     return FileCopy.model_construct(
@@ -91,8 +101,8 @@ def _copy(path: Path, drop_in: str) -> FileCopy:
     )
 
 
-def _needs_its_directory(path: Path, drop_in: str) -> bool:
-    """Whether the file is kept from other users by a directory that a restored file may not be in."""
+def _is_protected_by_directory(path: Path, drop_in: str) -> bool:
+    """Returns whether the file is kept from other users by a directory that a restored file may not be in."""
     settings_directory = (path.parent.parent if drop_in else path.parent).resolve()
     others = set(path.resolve().parents) - {settings_directory, *settings_directory.parents}
     return any(not directory.stat().st_mode & stat.S_IXOTH for directory in others)

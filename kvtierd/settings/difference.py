@@ -66,15 +66,18 @@ _NOT_SET = SettingValue("", "", is_default=True)
 _TABLE_IS_SET = SettingValue("(set)", "table")
 
 
-def differences(old: Settings, new: Settings) -> list[SettingDifference]:
-    """The settings whose values differ, sorted by key. Comments, layout and the spelling of a value do not count."""
-    return value_differences(setting_values(old), setting_values(new))
+def diff_settings(old: Settings, new: Settings) -> list[SettingDifference]:
+    """Returns the settings whose values differ, sorted by key. Comments, layout and spelling do not count."""
+    return diff_setting_values(setting_values(old), setting_values(new))
 
 
-def value_differences(
+def diff_setting_values(
     old: Mapping[str, SettingValue], new: Mapping[str, SettingValue]
 ) -> list[SettingDifference]:
-    """``differences`` for two results of ``setting_values``, which may come from different versions of kvtierd."""
+    """Returns the differences between two results of ``setting_values``, sorted by key.
+
+    They may come from different versions of kvtierd. A setting that has its default in both does not count.
+    """
     found = []
     for key in sorted(old.keys() | new.keys()):
         before = old.get(key, _NOT_SET)
@@ -87,7 +90,7 @@ def value_differences(
 
 
 def difference_lines(found: Iterable[SettingDifference]) -> list[str]:
-    """A line for each difference, such as ``pool.dram: "64GiB" -> "128GiB"``."""
+    """Returns a line for each difference, such as ``pool.dram: "64GiB" -> "128GiB"``."""
     lines = []
     for difference in found:
         line = f"{difference.key}: {difference.old or '(not set)'} -> {difference.new or '(not set)'}"
@@ -97,8 +100,11 @@ def difference_lines(found: Iterable[SettingDifference]) -> list[str]:
     return lines
 
 
-def may_restore_key(found: Iterable[_Difference], status: str) -> bool:
-    """Whether taking a change back could restore an API key. ``status`` is what its clients get.
+def could_restore_api_key(found: Iterable[_Difference], status: str) -> bool:
+    """Returns whether taking a change back could restore an API key. ``status`` is the clients' HTTP status.
+
+    True if a key or other secret was removed or replaced, unless it went with its engine or gateway and no new key
+    came. Also true for "401" when no key's setting differs.
 
     Whoever removes or replaces a key may be locking somebody out, so only an operator undoes that.
     """
@@ -116,12 +122,13 @@ def may_restore_key(found: Iterable[_Difference], status: str) -> bool:
 
 
 def _is_table_removed(difference: _Difference) -> bool:
+    """Returns whether the difference shows that the gateway or an engine was removed."""
     is_table = difference.key == "gateway" or difference.key.endswith(".plugin")
     return is_table and not difference.new
 
 
 def setting_values(settings: Settings) -> dict[str, SettingValue]:
-    """Every setting that has a value, by its dotted key."""
+    """Returns every setting that has a value, by its dotted key and with secrets masked."""
     redact = Redactor(secrets_in(settings.model_dump()))
     values = dict(_section_values(settings, "", redact))
     if not settings.has_pool:
@@ -130,6 +137,7 @@ def setting_values(settings: Settings) -> dict[str, SettingValue]:
 
 
 def _section_values(section: Section, prefix: str, redact: Redactor) -> Iterator[tuple[str, SettingValue]]:
+    """Yields (dotted key, masked value) for each setting with a value in a section and its nested tables."""
     for name, field in type(section).model_fields.items():
         key = prefix + name
         value = getattr(section, name)
@@ -138,7 +146,7 @@ def _section_values(section: Section, prefix: str, redact: Redactor) -> Iterator
                 yield key, _TABLE_IS_SET
             yield from _section_values(value, f"{key}.", redact)
         elif isinstance(value, tuple) and any(map(_is_section, value)):
-            yield key, _masked(name, [entry.name for entry in value], redact)
+            yield key, _to_setting_value(name, [entry.name for entry in value], redact)
             for entry in value:
                 entry_values = dict(_section_values(entry, f"{key}.{entry.name}.", redact))
                 del entry_values[f"{key}.{entry.name}.name"]
@@ -147,9 +155,9 @@ def _section_values(section: Section, prefix: str, redact: Redactor) -> Iterator
             for inner_name, inner in value.items():
                 # More names mean a secret when they are options: --openai-key.
                 known_as = f"--{inner_name}" if name == "args" else inner_name
-                yield f"{key}.{inner_name}", _masked(known_as, inner, redact)
+                yield f"{key}.{inner_name}", _to_setting_value(known_as, inner, redact)
         elif value is not None:
-            masked = _masked(name, _with_unit(value, field), redact)
+            masked = _to_setting_value(name, _with_unit(value, field), redact)
             yield key, dataclasses.replace(masked, is_default=value == field.default)
 
 
@@ -158,7 +166,11 @@ def _is_section(value: object) -> bool:
     return hasattr(type(value), "model_fields")
 
 
-def _masked(name: str, value: Any, redact: Redactor) -> SettingValue:
+def _to_setting_value(name: str, value: Any, redact: Redactor) -> SettingValue:
+    """Returns the value as JSON with secrets masked, together with a digest of the unmasked value.
+
+    ``name`` only tells whether the value is a secret.
+    """
     # ``default`` is for TOML's dates, which an engine's args may hold.
     exact = json.dumps(value, sort_keys=True, default=str)
     shown = json.dumps(redact({name: value})[name], ensure_ascii=False, default=str)
@@ -166,7 +178,7 @@ def _masked(name: str, value: Any, redact: Redactor) -> SettingValue:
 
 
 def _with_unit(value: Any, field: FieldInfo) -> Any:
-    """A size or a duration as exact text with its unit; any other value as it is."""
+    """Returns a duration, or a size of whole MiB, as text with its unit; any other value as it is."""
     if isinstance(value, str):  # a word in place of a quantity, such as "never"
         return value
     annotations = list(field.metadata)

@@ -23,8 +23,11 @@ class SyntaxFault:
     message: str
 
 
-class Draft:
-    """``rewrites`` holds the suggestions by line number. Corrections never move a line."""
+class SettingsDraft:
+    """The text of a settings file, which is corrected line by line in memory.
+
+    ``rewrites`` has the suggestions by line number. Corrections never move a line.
+    """
 
     def __init__(self, text: str) -> None:
         self._lines = text.split("\n")
@@ -36,6 +39,7 @@ class Draft:
         return "\n".join(self._lines)
 
     def parse(self) -> dict[str, Any] | SyntaxFault:
+        """Returns the values of the current text, or its first syntax error."""
         try:
             return tomllib.loads(self.text + "\n")
         except (ValueError, RecursionError) as error:
@@ -44,7 +48,7 @@ class Draft:
             return SyntaxFault(line, re.sub(r"\s*\(at .*\)$", "", str(error)))
 
     def correct_syntax(self) -> list[SyntaxFault]:
-        """Corrects line after line. Returns their faults, up to the first that cannot be corrected."""
+        """Corrects syntax errors in turn. Returns them, up to and including the first that cannot be corrected."""
         faults: list[SyntaxFault] = []
         while isinstance(fault := self.parse(), SyntaxFault):
             headers = self.correct_headers()  # a second [engine] is a syntax error, the first is not
@@ -52,7 +56,7 @@ class Draft:
                 faults += [SyntaxFault(line, "wrong brackets") for line in headers]
                 continue
             faults.append(fault)
-            if not self.correct(fault.line):
+            if not self.correct_line(fault.line):
                 break
         # A line that failed more than once is reported with its last fault.
         return sorted({fault.line: fault for fault in faults}.values(), key=lambda fault: fault.line)
@@ -66,17 +70,20 @@ class Draft:
                 path = tuple(header[2].split("."))
                 # [engine] is wrong because its items are tables, and [[pool]] because it is a table itself.
                 wrong = type_at((*path, 0) if header[1] == "[" else path) is dict
-                if wrong and self._replace(number):
+                if wrong and self._replace_line(number):
                     corrected[number] = header[2]
         return corrected
 
-    def correct(self, number: int) -> bool:
-        """Applies the suggestion for this line if the file is then TOML up to and including it."""
+    def correct_line(self, number: int) -> bool:
+        """Applies the suggestion for this line if the file is then TOML up to and including it.
+
+        Returns whether the line was replaced. Each line is tried only once, and none after ``MAX_REPARSED_CHARS``.
+        """
         if self._attempts_left <= 0 or number in self.rewrites:
             return False
         before = self._lines[number - 1]
         was_valid = not isinstance(self.parse(), SyntaxFault)
-        if not self._replace(number):
+        if not self._replace_line(number):
             return False
         after = self.parse()
         if isinstance(after, SyntaxFault) and (was_valid or after.line <= number):
@@ -86,7 +93,7 @@ class Draft:
             return False
         return True
 
-    def _replace(self, number: int) -> bool:
+    def _replace_line(self, number: int) -> bool:
         """Uses up one attempt, and records and applies the suggestion unchecked. Returns whether it replaced the line."""
         self._attempts_left -= 1
         context = context_after(self._lines[: number - 1]) if self._attempts_left >= 0 else None

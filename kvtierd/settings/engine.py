@@ -130,7 +130,8 @@ class EngineSettings(RunnerSettings):
     )
 
     @model_validator(mode="after")
-    def _host(self) -> Self:
+    def _check_placement(self) -> Self:
+        """Raises ``ValueError`` for an invalid ``host`` or ``cpus``, a repeated device, or ``cann_home`` with docker."""
         try:
             ipaddress.ip_address(self.host)
         except ValueError:

@@ -91,7 +91,8 @@ class GatewaySettings(Section):
     )
 
     @model_validator(mode="after")
-    def _check(self) -> Self:
+    def _check_host_and_tls(self) -> Self:
+        """Raises ``ValueError`` if ``host`` is no IP address, or if only one of the two TLS files is set."""
         try:
             ipaddress.ip_address(self.host)
         except ValueError:

@@ -21,7 +21,7 @@ from pydantic_core import ErrorDetails
 from kvtierd.base.secrets.text import mask_named_values
 from kvtierd.base.text_files import TextFileError, read_text
 from kvtierd.errors import SettingsError
-from kvtierd.settings.draft import Draft, SyntaxFault
+from kvtierd.settings.draft import SettingsDraft, SyntaxFault
 from kvtierd.settings.locate import Path as KeyPath
 from kvtierd.settings.locate import key_lines, line_of
 from kvtierd.settings.model import Settings
@@ -75,12 +75,12 @@ class InvalidSettingsError(SettingsError):
         self.problems = problems
 
     def summary(self) -> str:
-        """Describes the first problem in one line, and counts the others."""
+        """Describes one problem in one line, and counts the others. An unknown key comes first."""
         return summarize_problems(self.problems)
 
 
 def summarize_problems(problems: Sequence[SettingsProblem]) -> str:
-    """Describes the first of some problems in one line, and counts the others."""
+    """Describes one problem in one line, and counts the others. An unknown key comes first."""
     # A misspelled key is also a missing one; the unknown name shows the typo.
     first, *others = sorted(problems, key=lambda problem: problem.code != "unknown-key")
     text = "; ".join(line.strip() for line in str(first).splitlines())
@@ -100,8 +100,11 @@ def load_settings(file: Path, environment: Mapping[str, str] | None = None) -> S
 
 
 def load_contents(file: Path, contents: Mapping[Path, bytes]) -> Settings:
-    """As ``load_settings``, if the file and its drop-ins were exactly those of ``contents``."""
-    settings, problems = _check(file, sorted(contents.keys() - {file}), None, contents=contents)
+    """Loads settings like ``load_settings``, but takes the file and its drop-ins from ``contents``.
+
+    The process's environment still applies. Raises ``InvalidSettingsError``.
+    """
+    settings, problems = _load_and_validate(file, sorted(contents.keys() - {file}), None, contents=contents)
     if settings is None or problems:
         raise InvalidSettingsError(problems)
     return settings
@@ -110,14 +113,16 @@ def load_contents(file: Path, contents: Mapping[Path, bytes]) -> Settings:
 def check_settings(
     file: Path, environment: Mapping[str, str] | None = None
 ) -> tuple[Settings | None, tuple[SettingsProblem, ...]]:
-    """The settings if they are valid, and everything that is wrong with them. Never raises."""
-    return _check(file, drop_ins(file), environment)
+    """Loads the settings, and returns (settings, no problems) or (``None``, all problems). Never raises."""
+    return _load_and_validate(file, drop_ins(file), environment)
 
 
 def check_drop_in(
     file: Path, environment: Mapping[str, str] | None = None, *, main: Path | None = None
 ) -> tuple[Path | None, tuple[SettingsProblem, ...]]:
-    """The main file that a drop-in was checked with, if any, and all problems. Never raises.
+    """Validates a drop-in. Returns the main file that it was checked with, if any, and all problems.
+
+    Never raises.
 
     ``main`` defaults to the kvtierd.toml beside the ``conf.d`` that holds the file. Without a main file each value
     is checked on its own: required keys and rules between keys depend on the other files.
@@ -125,11 +130,13 @@ def check_drop_in(
     main = main or main_file_of(file)
     if main is not None:
         others = [other for other in drop_ins(main) if other.name != file.name]
-        return main, _check(main, sorted([*others, file], key=lambda path: path.name), environment)[1]
-    return None, _check(file, [], {}, partial=True)[1]
+        return main, _load_and_validate(
+            main, sorted([*others, file], key=lambda path: path.name), environment
+        )[1]
+    return None, _load_and_validate(file, [], {}, partial=True)[1]
 
 
-def _check(
+def _load_and_validate(
     file: Path,
     later_files: list[Path],
     environment: Mapping[str, str] | None,
@@ -137,34 +144,38 @@ def _check(
     partial: bool = False,
     contents: Mapping[Path, bytes] | None = None,
 ) -> tuple[Settings | None, tuple[SettingsProblem, ...]]:
-    """Corrections serve the hints only: settings that needed one are never returned."""
+    """Merges the files and the environment, and returns (settings, no problems) or (``None``, all problems).
+
+    Values are not checked while a file cannot be read or a variable names no section. With ``partial``, the settings
+    may be ``None`` without a problem. Corrections serve the hints only: settings that needed one are never returned.
+    """
     environment = os.environ if environment is None else environment
-    drafts: dict[str, Draft] = {}
+    drafts: dict[str, SettingsDraft] = {}
     problems: list[SettingsProblem] = []
     for path in (file, *later_files):
-        draft, file_problems = _read(path, contents[path] if contents else None)
+        draft, file_problems = _read_draft(path, contents[path] if contents else None)
         problems += file_problems
         if draft is not None:
             drafts[str(path)] = draft
         elif path == file:
             break
-    unknown = _unknown_environment(environment)
+    unknown = _unknown_variable_problems(environment)
     if unknown or len(drafts) < len({file, *later_files}):
         return None, (*problems, *unknown)
 
-    settings, invalid = _check_values(drafts, environment, partial=partial)
+    settings, invalid = _validate_drafts(drafts, environment, partial=partial)
     # A line that is still wrong after its correction gets the advice for its value instead.
-    wrong_lines = {(p.file, p.line) for p in invalid if _is_about_its_line(p)}
+    wrong_lines = {(p.file, p.line) for p in invalid if _is_single_value_problem(p)}
     problems = [p for p in problems if (p.file, p.line) not in wrong_lines]
     corrected: set[tuple[str, int | None]] = set()
     for name, line in wrong_lines:
         if name in drafts and line:
-            was_rewritten = drafts[name].correct(line)
+            was_rewritten = drafts[name].correct_line(line)
             if was_rewritten:
                 corrected.add((name, line))
     if corrected:
         # The drafts have changed. A correction is suggested only if its line now passes.
-        corrected -= {(p.file, p.line) for p in _check_values(drafts, environment, partial=partial)[1]}
+        corrected -= {(p.file, p.line) for p in _validate_drafts(drafts, environment, partial=partial)[1]}
     for problem in invalid:
         if problem.line and (problem.file, problem.line) in corrected:
             hint = _rewrite_hint(drafts[problem.file].rewrites[problem.line])
@@ -176,53 +187,67 @@ def _check(
     return settings, ()
 
 
-def _is_about_its_line(problem: SettingsProblem) -> bool:
-    """False for a problem of a whole table, which is reported at the table's header."""
+def _is_single_value_problem(problem: SettingsProblem) -> bool:
+    """Returns whether the problem is one setting's invalid value. A whole table's is reported at its header."""
     field, _ = field_at(tuple(part for part in (problem.key or "").split(".") if not part.isdigit()))
     return problem.code == "invalid-value" and field is not None and model_of(field) is None
 
 
-def _check_values(
-    drafts: Mapping[str, Draft], environment: Mapping[str, str], *, partial: bool
+def _validate_drafts(
+    drafts: Mapping[str, SettingsDraft], environment: Mapping[str, str], *, partial: bool
 ) -> tuple[Settings | None, list[SettingsProblem]]:
-    merged = _Merged()
+    """Merges and validates the drafts. Returns the settings (``None`` if the model rejects them) and the problems.
+
+    With ``partial``, problems that another file could resolve are left out.
+    """
+    merged = _MergedFiles()
     for name, draft in drafts.items():
         merged.add_file(name, draft.text)
     settings = None
-    # These come first because _deduplicate keeps only the first error of a key.
-    details = list(_paste_marks(merged.values, ()))
+    # These come first because _deduplicate_errors keeps only the first error of a key.
+    details = list(_paste_mark_errors(merged.values, ()))
     try:
-        settings = _validate(merged.values, environment)
+        settings = _build_settings(merged.values, environment)
     except ValidationError as error:
         for detail in error.errors():
             if not (partial and _depends_on_other_files(detail)):
-                details += _per_dotted_key(detail)
-    return settings, [_explain(detail, merged, environment) for detail in _deduplicate(details)]
+                details += _split_error_by_dotted_key(detail)
+    return settings, [_explain_error(detail, merged, environment) for detail in _deduplicate_errors(details)]
 
 
-def _per_dotted_key(detail: ErrorDetails) -> Iterator[ErrorDetails]:
-    """TOML reads unquoted ``ock.mmc.a`` and ``ock.mmc.b`` as one table ``ock``; each line needs its own hint."""
+def _split_error_by_dotted_key(detail: ErrorDetails) -> Iterator[ErrorDetails]:
+    """Yields the error, or one error for each unquoted dotted key that it covers.
+
+    TOML reads unquoted ``ock.mmc.a`` and ``ock.mmc.b`` as one table ``ock``; each line needs its own hint.
+    """
     loc = detail["loc"]
     table = detail["input"]
     if isinstance(table, dict) and table and _entry_path(loc) != _key_path(loc):
         for key, value in table.items():
-            yield from _per_dotted_key({**detail, "loc": (*loc, key), "input": value})
+            yield from _split_error_by_dotted_key({**detail, "loc": (*loc, key), "input": value})
     else:
         yield detail
 
 
-def _paste_marks(value: object, path: KeyPath) -> Iterator[ErrorDetails]:
-    """Names that look right and name nothing. Free text is exempt, and so are the directories that kvtierd creates."""
+def _paste_mark_errors(value: object, path: KeyPath) -> Iterator[ErrorDetails]:
+    """Yields an error for each text in ``value`` that has curly quotes around it or an invisible character.
+
+    Such names look right and name nothing. Free text is exempt, and so are the directories that kvtierd creates.
+    """
     if isinstance(value, dict | list) and type_at(path) is not object:
         for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
             if key not in {"args", "env", "paths"}:
-                yield from _paste_marks(inner, (*path, key))
+                yield from _paste_mark_errors(inner, (*path, key))
     elif isinstance(value, str) and without_paste_marks(value) != value and type_at(path) is str:
         message = "the text includes curly quotes or an invisible character"
         yield ErrorDetails(type="value_error", loc=path, msg=message, input=value)
 
 
 def _depends_on_other_files(detail: ErrorDetails) -> bool:
+    """Returns whether another file could resolve the error: a missing key, or a rule between several keys.
+
+    False for an engine's missing name, and for a key that is missing in an item of any other list.
+    """
     path = _key_path(detail["loc"])
     if detail["type"] == "missing":
         # Engines are merged by name; other lists are replaced whole.
@@ -231,8 +256,8 @@ def _depends_on_other_files(detail: ErrorDetails) -> bool:
     return detail["type"] == "value_error" and (field is None or model_of(field) is not None)
 
 
-def _validate(values: dict[str, Any], environment: Mapping[str, str]) -> Settings:
-    """Validates the files' values, overridden by the environment."""
+def _build_settings(values: dict[str, Any], environment: Mapping[str, str]) -> Settings:
+    """Returns the settings from the files' values, overridden by the environment. Raises ``ValidationError``."""
     if has_overrides(environment):
         from kvtierd.settings.environment import environment_values
 
@@ -241,6 +266,7 @@ def _validate(values: dict[str, Any], environment: Mapping[str, str]) -> Setting
 
 
 def _deep_merge(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
+    """Returns the tables merged recursively, with ``above`` winning. Lists are replaced whole, also that of engines."""
     merged = dict(below)
     for key, value in above.items():
         earlier = merged.get(key)
@@ -250,7 +276,7 @@ def _deep_merge(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
     return merged
 
 
-class _Merged:
+class _MergedFiles:
     """Values of all files so far, and where each came from."""
 
     def __init__(self) -> None:
@@ -259,17 +285,18 @@ class _Merged:
         self._files: list[str] = []
 
     def add_file(self, name: str, text: str) -> None:
+        """Parses a file's TOML and merges it over the values so far, recording the file and line of each key."""
         self._files.append(name)
-        self._merge((), self.values, tomllib.loads(text + "\n"), name, key_lines(text), ())
+        self._merge_table((), self.values, tomllib.loads(text + "\n"), name, key_lines(text), ())
 
     def origin(self, path: KeyPath) -> tuple[str, int | None]:
-        """File and line of a key, or of the nearest parent that was written."""
+        """Returns the file and line of a key or its nearest written parent; else the first file and ``None``."""
         for end in range(len(path), 0, -1):
             if path[:end] in self._origin:
                 return self._origin[path[:end]]
         return (self._files[0] if self._files else "", None)
 
-    def _merge(
+    def _merge_table(
         self,
         into_path: KeyPath,
         into: dict[str, Any],
@@ -278,26 +305,30 @@ class _Merged:
         lines: dict[KeyPath, int],
         file_path: KeyPath,
     ) -> None:
-        """Changes ``into`` in place. ``into_path`` counts engines over all files, and ``file_path`` within this one."""
+        """Merges ``new`` into ``into`` in place, and records the origin of each key.
+
+        ``into_path`` counts engines over all files, and ``file_path`` within this one.
+        """
         for key, value in new.items():
             target = (*into_path, key)
             source = (*file_path, key)
             self._origin[target] = (file, line_of(lines, source))
             if isinstance(value, dict) and isinstance(into.get(key), dict):
-                self._merge(target, into[key], value, file, lines, source)
+                self._merge_table(target, into[key], value, file, lines, source)
             elif target == ("engine",) and isinstance(value, list):
                 self._merge_engines(into.setdefault("engine", []), value, file, lines)
             else:
                 into[key] = {} if isinstance(value, dict) else value
                 if isinstance(value, dict):
-                    self._merge(target, into[key], value, file, lines, source)
+                    self._merge_table(target, into[key], value, file, lines, source)
                 elif isinstance(value, list):  # replaced whole; this only records the lines of its tables
                     for index, table in enumerate(value):
                         if isinstance(table, dict):
                             self._origin[*target, index] = (file, line_of(lines, (*source, index)))
-                            self._merge((*target, index), {}, table, file, lines, (*source, index))
+                            self._merge_table((*target, index), {}, table, file, lines, (*source, index))
 
     def _merge_engines(self, into: Any, new: list[Any], file: str, lines: dict[KeyPath, int]) -> None:
+        """Merges each new engine into an earlier file's engine of the same name, or else appends it to ``into``."""
         if not isinstance(into, list):
             return
         for index, engine in enumerate(new):
@@ -314,11 +345,16 @@ class _Merged:
                 into.append({} if isinstance(engine, dict) else engine)
             self._origin[("engine", position)] = (file, line_of(lines, ("engine", index)))
             if isinstance(engine, dict):
-                self._merge(("engine", position), into[position], engine, file, lines, ("engine", index))
+                self._merge_table(
+                    ("engine", position), into[position], engine, file, lines, ("engine", index)
+                )
 
 
-def _read(file: Path, content: bytes | None) -> tuple[Draft | None, list[SettingsProblem]]:
-    """The file with its syntax corrected, if that is possible, and a problem for each line that needed it."""
+def _read_draft(file: Path, content: bytes | None) -> tuple[SettingsDraft | None, list[SettingsProblem]]:
+    """Returns the file with its syntax corrected in memory, and a problem for each line that needed it.
+
+    The draft is ``None`` if the file cannot be read or corrected. ``content``, if given, stands for the file's bytes.
+    """
     name = str(file)
     try:
         text = read_text(file, max_bytes=MAX_FILE_BYTES, content=content)
@@ -330,7 +366,7 @@ def _read(file: Path, content: bytes | None) -> tuple[Draft | None, list[Setting
             message = "the file does not exist"
             hint = "examples are in examples/ and in kvtierd.toml(5)"
         return None, [SettingsProblem(name, error.line, None, code, message, hint)]
-    draft = Draft(text if "\n" in text else text.replace("\r", "\n"))
+    draft = SettingsDraft(text if "\n" in text else text.replace("\r", "\n"))
     problems = []
     for fault in draft.correct_syntax():
         hint = _rewrite_hint(draft.rewrites.get(fault.line, Rewrite(None, "")))
@@ -345,6 +381,7 @@ def _read(file: Path, content: bytes | None) -> tuple[Draft | None, list[Setting
 
 
 def _rewrite_hint(rewrite: Rewrite) -> str:
+    """Returns a hint with the rewrite's reason and corrected line. A line with a secret is not shown."""
     if rewrite.line is None:
         return rewrite.reason
     if mask_named_values(rewrite.line) != rewrite.line:  # problems reach logs and events
@@ -354,7 +391,8 @@ def _rewrite_hint(rewrite: Rewrite) -> str:
     return f"{rewrite.reason}; {advice}" if rewrite.reason else advice
 
 
-def _unknown_environment(environment: Mapping[str, str]) -> list[SettingsProblem]:
+def _unknown_variable_problems(environment: Mapping[str, str]) -> list[SettingsProblem]:
+    """Returns a problem for each ``KVTIERD_*`` variable that names no section and is not reserved."""
     problems = []
     for name in sorted(environment):
         if not name.upper().startswith("KVTIERD_") or name in RESERVED_ENVIRONMENT:
@@ -368,14 +406,14 @@ def _unknown_environment(environment: Mapping[str, str]) -> list[SettingsProblem
                     name,
                     "unknown-key",
                     f"no settings section is named {section!r}",
-                    _nearest(section, _SECTIONS)
+                    _did_you_mean_hint(section, _SECTIONS)
                     or "the form is KVTIERD_<SECTION>__<KEY>, e.g. KVTIERD_POOL__DRAM",
                 )
             )
     return problems
 
 
-def _deduplicate(errors: list[ErrorDetails]) -> list[ErrorDetails]:
+def _deduplicate_errors(errors: list[ErrorDetails]) -> list[ErrorDetails]:
     """Keeps the first error of each key, since a union reports one per member."""
     first_errors: dict[tuple[str | int, ...], ErrorDetails] = {}
     for detail in errors:
@@ -386,13 +424,13 @@ def _deduplicate(errors: list[ErrorDetails]) -> list[ErrorDetails]:
 
 
 def _entry_path(loc: tuple[str | int, ...]) -> KeyPath:
-    """As ``_key_path``, with the entry of a table of free keys such as ``env``."""
+    """Returns ``_key_path``, but keeps the entry's name within a table of free keys such as ``env``."""
     path = _key_path(loc)
     return loc if type_at(path) is dict else path
 
 
 def _key_path(loc: tuple[str | int, ...]) -> KeyPath:
-    """pydantic's location without the names of union members and validators that it appends."""
+    """Returns pydantic's location without the names of union members and validators that it appends."""
     path: list[str | int] = []
     model: type[BaseModel] | None = Settings
     for part in loc:
@@ -406,7 +444,13 @@ def _key_path(loc: tuple[str | int, ...]) -> KeyPath:
     return tuple(path)
 
 
-def _explain(detail: ErrorDetails, merged: _Merged, environment: Mapping[str, str]) -> SettingsProblem:
+def _explain_error(
+    detail: ErrorDetails, merged: _MergedFiles, environment: Mapping[str, str]
+) -> SettingsProblem:
+    """Turns an error of pydantic into a problem with its origin, a message for operators and a hint.
+
+    ``merged`` and ``environment`` only tell the origin; a variable for the key wins over the files.
+    """
     path = _key_path(detail["loc"])
     field, parent = field_at(path)
     file, line = merged.origin(_entry_path(detail["loc"]))
@@ -418,18 +462,20 @@ def _explain(detail: ErrorDetails, merged: _Merged, environment: Mapping[str, st
     kind = detail["type"]
     code = "invalid-value"
     message = detail["msg"]
-    hint = _hint_for(field, path)
+    hint = _field_hint(field, path)
     if kind == "extra_forbidden":
         code = "unknown-key"
         message = f"unknown key {path[-1]!r}"
-        hint = _unknown_hint(str(path[-1]), parent)
+        hint = _unknown_key_hint(str(path[-1]), parent)
     elif kind == "missing":
         code = "missing-key"
         message = f"the key {path[-1]!r} is missing"
     elif kind == "value_error":
         message = detail["msg"].removeprefix("Value error, ")
     elif kind in {"literal_error", "enum"}:
-        message = f"{_shown(detail)} is not allowed; allowed: {detail.get('ctx', {}).get('expected', '')}"
+        message = (
+            f"{_format_input(detail)} is not allowed; allowed: {detail.get('ctx', {}).get('expected', '')}"
+        )
     elif kind == "tuple_type" and field is not None and model_of(field) is not None:
         message = "must be a list of tables"
         hint = f"begin each with the line [[{key}]], and give its name with the key name below that"
@@ -437,31 +483,34 @@ def _explain(detail: ErrorDetails, merged: _Merged, environment: Mapping[str, st
         message = f"the value of {detail['loc'][len(path)]!r} must be text"
         hint = "put it in quotes"
     elif kind.endswith(("_type", "_parsing")):
-        message = f"{_shown(detail)} is not right here: {_plain(detail)}"
+        message = f"{_format_input(detail)} is not right here: {_reword_message(detail)}"
     else:
-        message = f"{_shown(detail)}: {_plain(detail)}"
+        message = f"{_format_input(detail)}: {_reword_message(detail)}"
     return SettingsProblem(file, line, key, code, message, hint)
 
 
-def _shown(detail: ErrorDetails) -> str:
+def _format_input(detail: ErrorDetails) -> str:
+    """Returns the ``repr`` of the rejected value, cut to 60 characters."""
     shown = repr(detail["input"])
     return shown if len(shown) <= 60 else shown[:57] + "..."
 
 
-def _hint_for(field: FieldInfo | None, path: KeyPath) -> str:
+def _field_hint(field: FieldInfo | None, path: KeyPath) -> str:
+    """Returns the field's description and up to two examples in TOML; "" without a field."""
     if field is None:
         return ""
     parts = [field.description] if field.description else []
     if field.examples:
         name = next(part for part in reversed(path) if isinstance(part, str))
-        examples = " or ".join(f"{name} = {_toml(e)}" for e in field.examples[:2])
+        examples = " or ".join(f"{name} = {_format_toml_value(e)}" for e in field.examples[:2])
         parts.append(f"for example: {examples}")
     return "; ".join(parts)
 
 
-def _unknown_hint(key: str, parent: type[BaseModel] | None) -> str:
+def _unknown_key_hint(key: str, parent: type[BaseModel] | None) -> str:
+    """Returns a hint that names a similar key, else the sections that have this key, else all valid keys."""
     valid_keys = set(parent.model_fields) if parent else set()
-    near = _nearest(key, valid_keys)
+    near = _did_you_mean_hint(key, valid_keys)
     if near:
         return near
     sections = [
@@ -474,25 +523,27 @@ def _unknown_hint(key: str, parent: type[BaseModel] | None) -> str:
     return f"known keys here: {', '.join(sorted(valid_keys))}"
 
 
-def _nearest(key: str, known: frozenset[str] | set[str]) -> str:
+def _did_you_mean_hint(key: str, known: frozenset[str] | set[str]) -> str:
+    """Returns "did you mean ...?" with the closest known name, or "" if none is close."""
     near = difflib.get_close_matches(key.replace("-", "_").lower(), sorted(known), n=1, cutoff=0.6)
     return f"did you mean {near[0]!r}?" if near else ""
 
 
-def _toml(value: object) -> str:
+def _format_toml_value(value: object) -> str:
+    """Returns an example's value as inline TOML. Texts are quoted but not escaped."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, str):
         return f'"{value}"'
     if isinstance(value, dict):
-        return "{ " + ", ".join(f'"{k}" = {_toml(v)}' for k, v in value.items()) + " }"
+        return "{ " + ", ".join(f'"{k}" = {_format_toml_value(v)}' for k, v in value.items()) + " }"
     if isinstance(value, (list, tuple)):
-        return "[" + ", ".join(_toml(v) for v in value) + "]"
+        return "[" + ", ".join(_format_toml_value(v) for v in value) + "]"
     return str(value)
 
 
-def _plain(detail: ErrorDetails) -> str:
-    """pydantic's sentence without its opening "Input should be"."""
+def _reword_message(detail: ErrorDetails) -> str:
+    """Returns pydantic's message in TOML's terms, with "must be" in place of "Input should be"."""
     if detail["type"] in {"dict_type", "model_type"}:
         return "must be a table"
     text = detail["msg"].replace("a valid tuple", "a list")

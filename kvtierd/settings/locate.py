@@ -19,38 +19,38 @@ _PART = re.compile(r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'""")
 
 
 def key_lines(text: str) -> dict[Path, int]:
-    """Line numbers (from 1) of every table header and key, by path.
+    """Returns the line numbers (from 1) of every table header and key, by path.
 
-    Array tables count: the second ``[[engine]]`` is ``("engine", 1)``. Keys inside inline tables are found at the
-    line of the key that holds them.
+    Array tables count: the second ``[[engine]]`` is ``("engine", 1)``. Keys inside inline tables get no entry;
+    ``line_of`` finds them at the line of the key that holds them.
     """
-    return _scan(text.split("\n"))[0]
+    return _scan_lines(text.split("\n"))[0]
 
 
 def context_after(text_lines: list[str]) -> tuple[Path, bool] | None:
-    """Where a following line belongs: ``(table, False)``, ``(open list, True)``, or ``None`` inside a string."""
-    lines, table, scan = _scan(text_lines)
-    if scan.in_string:
+    """Returns where a next line belongs: ``(table, False)``, ``(open list, True)``, or ``None`` inside a string."""
+    lines, table, scan = _scan_lines(text_lines)
+    if scan.is_in_multiline_string:
         return None
     # The keys are in the order of the file, so the last one is the key whose value is still open.
-    return (next(reversed(lines)), True) if scan.open else (table, False)
+    return (next(reversed(lines)), True) if scan.is_open else (table, False)
 
 
-def _scan(text_lines: list[str]) -> tuple[dict[Path, int], Path, _ValueScan]:
+def _scan_lines(text_lines: list[str]) -> tuple[dict[Path, int], Path, _ValueScanner]:
     """Returns the first line of each path, and the table and the state of the value at the end of the text."""
     lines: dict[Path, int] = {}
     # For each list of tables, the index of its latest table.
     latest_indexes: dict[Path, int] = {}
     table: Path = ()
-    scan = _ValueScan()
+    scan = _ValueScanner()
     for number, line in enumerate(text_lines, 1):
-        if scan.open:
+        if scan.is_open:
             scan.feed(line)
             continue
         header = _HEADER.fullmatch(line)
         if header:
-            parts = _split(header[2])
-            table = _resolve(parts, latest_indexes)
+            parts = _split_dotted_key(header[2])
+            table = _resolve_header_path(parts, latest_indexes)
             if header[1] == "[[":
                 index = latest_indexes.get(table, -1) + 1
                 latest_indexes[table] = index
@@ -60,26 +60,27 @@ def _scan(text_lines: list[str]) -> tuple[dict[Path, int], Path, _ValueScan]:
             continue
         key = _KEY.match(line)
         if key:
-            path = (*table, *_split(key[1]))
+            path = (*table, *_split_dotted_key(key[1]))
             lines.setdefault(path, number)
             scan.feed(line[key.end() :])
     return lines, table, scan
 
 
 def line_of(lines: dict[Path, int], path: Path) -> int | None:
-    """The line of ``path``, or of its nearest parent that is written in the file."""
+    """Returns the line of ``path`` or of its nearest parent that is written in the file, else ``None``."""
     for end in range(len(path), 0, -1):
         if path[:end] in lines:
             return lines[path[:end]]
     return None
 
 
-def _split(dotted: str) -> Path:
+def _split_dotted_key(dotted: str) -> Path:
+    """Splits a key at the dots outside quotes, and removes the quotes."""
     return tuple(part.strip("\"'") for part in _PART.findall(dotted))
 
 
-def _resolve(parts: Path, latest_indexes: dict[Path, int]) -> Path:
-    """``[engine.args]`` belongs to the latest ``[[engine]]``."""
+def _resolve_header_path(parts: Path, latest_indexes: dict[Path, int]) -> Path:
+    """Returns a header's path with list indexes inserted: ``[engine.args]`` belongs to the latest ``[[engine]]``."""
     path: Path = ()
     for position, part in enumerate(parts):
         path = (*path, part)
@@ -88,7 +89,7 @@ def _resolve(parts: Path, latest_indexes: dict[Path, int]) -> Path:
     return path
 
 
-class _ValueScan:
+class _ValueScanner:
     """Follows a value over lines: brackets, strings and multi-line strings."""
 
     def __init__(self) -> None:
@@ -96,14 +97,16 @@ class _ValueScan:
         self._quote = ""
 
     @property
-    def open(self) -> bool:
-        return self._depth > 0 or self.in_string
+    def is_open(self) -> bool:
+        """Whether a bracket or a multi-line string is still unclosed."""
+        return self._depth > 0 or self.is_in_multiline_string
 
     @property
-    def in_string(self) -> bool:
+    def is_in_multiline_string(self) -> bool:
         return len(self._quote) == 3
 
     def feed(self, text: str) -> None:
+        """Updates the bracket depth and the open quote with one more line of the value."""
         position = 0
         while position < len(text):
             rest = text[position : position + 3]

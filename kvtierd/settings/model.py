@@ -206,7 +206,8 @@ class PoolSettings(Section):
 
     @field_validator("ssd")
     @classmethod
-    def _devices(cls, names: tuple[str, ...]) -> tuple[str, ...]:
+    def _check_ssd_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
+        """Returns the names, or raises ``ValueError`` if one is repeated or is no path in /dev."""
         for name in names:
             if not name.startswith("/dev/") or not name.isprintable():
                 raise ValueError(f"{name!r} is not a device in /dev")
@@ -216,13 +217,15 @@ class PoolSettings(Section):
 
     @field_validator("ssd_memory")
     @classmethod
-    def _whole_gib(cls, size_bytes: int) -> int:
+    def _check_ssd_memory(cls, size_bytes: int) -> int:
+        """Returns the size, or raises ``ValueError`` unless it is a whole number of GiB from 5 to 3072."""
         if size_bytes % GIB or not 5 <= size_bytes // GIB <= 3072:
             raise ValueError("it must be a whole number of GiB from 5 to 3072")
         return size_bytes
 
     @model_validator(mode="after")
-    def _ranges(self) -> Self:
+    def _check_ranges(self) -> Self:
+        """Raises ``ValueError`` unless ``evict_low`` is below ``evict_high`` and any ``dram_max`` is at least ``dram``."""
         if self.evict_low >= self.evict_high:
             raise ValueError(f"evict_low ({self.evict_low}) must be below evict_high ({self.evict_high})")
         if self.dram_max is not None and self.dram_max < self.dram:
@@ -335,19 +338,21 @@ class MetaSettings(RunnerSettings):
 
     @property
     def kill_silent_after_seconds(self) -> float | None:
-        """``None`` stands for never."""
+        """``kill_silent_after`` in seconds, or ``None`` for "never"."""
         return None if self.kill_silent_after == "never" else self.kill_silent_after
 
     @field_validator("kill_silent_after", mode="before")
     @classmethod
-    def _longer_than_a_probe(cls, value: Any) -> Any:
+    def _check_kill_silent_after(cls, value: Any) -> Any:
+        """Returns the value, or raises ``ValueError`` unless it is "never" or a duration of at least 2 s."""
         if value != "never" and parse_duration(value) < 2:
             raise ValueError('it must be at least 2s, which one probe may take, or "never"')
         return value
 
     @field_validator("env")
     @classmethod
-    def _variables(cls, env: dict[str, str]) -> dict[str, str]:
+    def _check_env(cls, env: dict[str, str]) -> dict[str, str]:
+        """Returns ``env``, or raises ``ValueError`` for an invalid name, a NUL, or a variable for MemCache's conf path."""
         for name, value in env.items():
             if not (name.isascii() and name.isidentifier()):
                 raise ValueError(f"{name!r} is not the name of a variable")
@@ -403,7 +408,10 @@ class Settings(Section):
 
     @property
     def effective_policy(self) -> PolicySettings:
-        """``[policy]``, with a default for the rule meta-hung that does not undercut ``[meta] kill_silent_after``."""
+        """``[policy]``, with a default for the rule meta-hung that does not undercut ``[meta] kill_silent_after``.
+
+        With "never" the rule is off, unless ``meta_hung`` is written.
+        """
         policy = self.policy
         silent_seconds = self.meta.kill_silent_after_seconds
         if "meta_hung" in policy.model_fields_set or "meta-hung" in policy.off:
@@ -422,11 +430,15 @@ class Settings(Section):
     @model_validator(mode="before")
     @classmethod
     def _require_pool_or_engine(cls, values: Any) -> Any:
-        """Reports ``pool.dram`` as missing: an emptied file must not be a valid way to stop every unit."""
+        """Adds an empty ``pool`` to values without pool and engines, so that ``pool.dram`` is reported as missing.
+
+        An emptied file must not be a valid way to stop every unit.
+        """
         return {"pool": {}, **values} if isinstance(values, dict) and not values.get("engine") else values
 
     @model_validator(mode="after")
-    def _cluster_has_pool(self) -> Self:
+    def _require_pool_in_cluster(self) -> Self:
+        """Raises ``ValueError`` if the mode is not standalone and there is no [pool]."""
         if not self.has_pool and self.cluster.mode != "standalone":
             raise ValueError(
                 'the nodes of a cluster share a pool: add [pool] with, for example, dram = "256GiB"'
@@ -434,7 +446,8 @@ class Settings(Section):
         return self
 
     @model_validator(mode="after")
-    def _engines(self) -> Self:
+    def _check_engine_names_and_nodes(self) -> Self:
+        """Raises ``ValueError`` if two engines have one name, or if a cluster has no peer for an engine's node."""
         names = [e.name for e in self.engine]
         duplicates = sorted({n for n in names if names.count(n) > 1})
         if duplicates:
@@ -449,7 +462,8 @@ class Settings(Section):
         return self
 
     @model_validator(mode="after")
-    def _gateway_nodes(self) -> Self:
+    def _check_gateway_nodes(self) -> Self:
+        """Raises ``ValueError`` if there is a cluster and [gateway] names a node that the cluster lacks."""
         node_names = [p.name for p in self.cluster.nodes]
         if not self.gateway or not node_names:
             return self

@@ -19,7 +19,11 @@ class ObserveTlsSettings(TlsSettings):
     )
 
 
-def _listen_address(value: object) -> object:
+def _check_listen_address(value: object) -> object:
+    """Returns the value, or raises ``ValueError`` for a text that is neither "off" nor a usable HOST:PORT.
+
+    The host must be an IP address or localhost, and the port above 1024.
+    """
     if value == "off" or not isinstance(value, str):
         return value
     host, _, port = value.rpartition(":")
@@ -37,7 +41,7 @@ class ObserveSettings(Section):
     """[observe]: how often metrics are sampled, and where they are served."""
 
     interval: Duration = Field(1.0, description="time between two samples of the metrics", examples=["1s"])
-    exporter: Annotated[str, BeforeValidator(_listen_address)] = Field(
+    exporter: Annotated[str, BeforeValidator(_check_listen_address)] = Field(
         "127.0.0.1:9476",
         description="listen address of /metrics and the status page, or off; any address but loopback needs tls",
         examples=["127.0.0.1:9476", "off"],
@@ -55,7 +59,8 @@ class ObserveSettings(Section):
     )
 
     @model_validator(mode="after")
-    def _plain_only_on_loopback(self) -> Self:
+    def _require_tls_beyond_loopback(self) -> Self:
+        """Raises ``ValueError`` if the exporter listens beyond loopback without ``tls``."""
         host = self.exporter.rpartition(":")[0].strip("[]")
         loopback = self.exporter == "off" or host == "localhost" or ipaddress.ip_address(host).is_loopback
         if not loopback and self.tls is None:

@@ -204,7 +204,8 @@ class PolicySettings(Section):
         return int(self.window)
 
     @model_validator(mode="after")
-    def _consistent(self) -> Self:
+    def _check_window_and_bounds(self) -> Self:
+        """Raises ``ValueError`` if ``window`` is not 1m, 5m or 1h, or if two related limits are in the wrong order."""
         if self.window not in {60.0, 300.0, 3600.0}:
             raise ValueError(f"window is 1m, 5m or 1h, not {self.window:g}s")
         if self.evict_high_least > self.evict_high_most:

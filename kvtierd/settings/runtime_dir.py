@@ -18,7 +18,7 @@ from kvtierd.settings.sources import (
     MAX_FILE_BYTES,
     drop_ins,
     has_overrides,
-    private_drop_ins,
+    unreadable_drop_ins,
 )
 
 VALIDATED_FILE = "settings.validated"
@@ -30,7 +30,7 @@ _PAIR = re.compile(r"""(?:^|[.{,])\s*["']?(\w+)["']?[\s=:]+(?:"([^"]*)|'([^']*)|
 
 
 def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
-    """The runtime directory that these settings intend; ``None`` if it cannot be determined."""
+    """Returns the runtime directory that these settings intend; ``None`` if it cannot be determined."""
     return find_directory(
         file, "runtime", DEFAULT_RUNTIME_DIRECTORY, environment.get("KVTIERD_PATHS__RUNTIME")
     )
@@ -39,7 +39,10 @@ def find_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
 def find_directory(
     file: Path, name: str, default: str, override: str | None, skipped: Collection[Path] = ()
 ) -> Path | None:
-    """The directory that these settings intend for a key of ``[paths]``; ``None`` if it cannot be determined.
+    """Returns the directory that these settings intend for a key of ``[paths]``; ``None`` if that is unclear.
+
+    ``override`` wins over the files, but an unreadable file gives ``None`` even then. ``default`` applies only if a
+    file has [pool] or is skipped.
 
     Reads line by line and accepts misspelled names. Falling back to the default because of a typo in this very key,
     or for a file that holds no settings at all, could send ``stop`` to another daemon. ``skipped`` drop-ins are taken
@@ -63,12 +66,14 @@ def find_directory(
                 return None
             if header := _HEADER.match(line):
                 section = header[1] or header[2]
-                if _resembles(section, "pool"):  # the one section that all settings have
+                if _is_spelled_like(section, "pool"):  # it shows that the file holds settings
                     directory = directory or default
             elif not line.lstrip().startswith("#") and not section.startswith("engine"):
                 for key, *forms in _PAIR.findall(line.partition(" #")[0]):
                     value = "".join(forms)
-                    if _resembles(key, name) and (value.startswith("/") or _resembles(section, "paths")):
+                    if _is_spelled_like(key, name) and (
+                        value.startswith("/") or _is_spelled_like(section, "paths")
+                    ):
                         directory = value or "."
                 key = line.partition("=")[0].partition("#")[0]
                 if not key.isascii() and name in key and section != "meta":
@@ -78,7 +83,7 @@ def find_directory(
 
 
 def find_node_value(file: Path, name: str, environment: Mapping[str, str]) -> str | None:
-    """The value that these settings intend for a key of ``[node]``, as far as it can be read."""
+    """Returns a value of ``[node]`` from the environment or the files, even invalid ones; ``None`` if not found."""
     value = None
     for path in (file, *drop_ins(file)):
         with contextlib.suppress(OSError), path.open(encoding="utf-8-sig", errors="replace") as stream:
@@ -88,49 +93,60 @@ def find_node_value(file: Path, name: str, environment: Mapping[str, str]) -> st
 
 
 def _node_values(lines: list[str], name: str) -> Iterator[str]:
+    """Yields each value in these lines for a key of ``[node]``, also if the key or header is misspelled."""
     section = ""
     for line in lines:
         if header := _HEADER.match(line):
             section = header[1] or header[2]
             continue
         is_inline = not section and line.lstrip().startswith("node")  # node.name = "a", node = { name = "a" }
-        if not is_inline and not _resembles(section, "node"):
+        if not is_inline and not _is_spelled_like(section, "node"):
             continue
         for key, *forms in _PAIR.findall(line.partition("#")[0]):
-            if _resembles(key, name) and key != "rdma_address":
+            if _is_spelled_like(key, name) and key != "rdma_address":
                 yield "".join(forms).strip()
 
 
 def record_validated(file: Path, runtime: Path) -> None:
-    """Records that these files are valid and lead to ``runtime``, if so. The record is a cache: failures are ignored."""
+    """Validates the settings, and writes their fingerprint into ``runtime`` if they are valid and name it.
+
+    The record is a cache: failures are ignored.
+    """
     from kvtierd.base.files import write_atomic
-    from kvtierd.base.tasks import suppressed
+    from kvtierd.base.tasks import suppress_and_log
     from kvtierd.settings.load import check_settings
 
-    with suppressed("recording that the settings are valid", OSError, StateError):
-        fingerprint = fingerprint_of(file)  # first, so that a concurrent edit invalidates it
+    with suppress_and_log("recording that the settings are valid", OSError, StateError):
+        fingerprint = settings_fingerprint(file)  # first, so that a concurrent edit invalidates it
         settings, _ = check_settings(file, {})
         if settings is not None and Path(settings.paths.runtime) == runtime:
             write_atomic(runtime / VALIDATED_FILE, fingerprint.encode())
 
 
 def validated_runtime_dir(file: Path, environment: Mapping[str, str]) -> Path | None:
-    """The runtime directory, if its daemon has validated exactly these files and nothing overrides them."""
+    """Returns the runtime directory if its daemon has validated exactly these files, else ``None``.
+
+    It is also ``None`` if the environment overrides any setting.
+    """
     with contextlib.suppress(OSError, ValueError):
         if not file.is_file() or has_overrides(environment):  # a pipe can be read only once
             return None
         # If a private drop-in names another directory, the record in this one does not match.
-        runtime = find_directory(file, "runtime", DEFAULT_RUNTIME_DIRECTORY, None, private_drop_ins(file))
-        if runtime and (runtime / VALIDATED_FILE).read_text(encoding="ascii") == fingerprint_of(file):
+        runtime = find_directory(file, "runtime", DEFAULT_RUNTIME_DIRECTORY, None, unreadable_drop_ins(file))
+        if runtime and (runtime / VALIDATED_FILE).read_text(encoding="ascii") == settings_fingerprint(file):
             return runtime
     return None
 
 
-def fingerprint_of(file: Path) -> str:
-    """Metadata only: a digest of the contents would let others test guesses of the secrets in them."""
+def settings_fingerprint(file: Path) -> str:
+    """Returns the device, inode, size and change time of the file and each drop-in, a line for each.
+
+    A digest of the contents would let others test guesses of the secrets in them.
+    """
     stats = (path.stat() for path in (file, *drop_ins(file)))
     return "".join(f"{s.st_dev} {s.st_ino} {s.st_size} {s.st_ctime_ns}\n" for s in stats)
 
 
-def _resembles(word: str, name: str) -> bool:
+def _is_spelled_like(word: str, name: str) -> bool:
+    """Returns whether the word, in any case, is ``name`` or a likely typo of it."""
     return bool(difflib.get_close_matches(word.lower(), [name], cutoff=0.7))

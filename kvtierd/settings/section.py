@@ -34,20 +34,22 @@ _RESERVED_OPTIONS = {
 }
 
 
-def _absolute(value: object) -> object:
+def _check_absolute_path(value: object) -> object:
+    """Returns the value, or raises ``ValueError`` for a text that does not begin with a slash."""
     if isinstance(value, str) and not value.startswith("/"):
         raise ValueError(f"{value!r} is not an absolute path")
     return value
 
 
-def _unit_name(value: object) -> object:
+def _check_unit_name(value: object) -> object:
+    """Returns the value, or raises ``ValueError`` for a text that is no valid name of a unit or node."""
     if isinstance(value, str) and not _NAME.fullmatch(value):
         raise ValueError(f"{value!r} is not a name: small letters, digits, '.', '_' and '-', at most 63")
     return value
 
 
-AbsolutePath = Annotated[str, BeforeValidator(_absolute)]
-UnitName = Annotated[str, BeforeValidator(_unit_name)]
+AbsolutePath = Annotated[str, BeforeValidator(_check_absolute_path)]
+UnitName = Annotated[str, BeforeValidator(_check_unit_name)]
 
 
 class Section(BaseModel):
@@ -110,7 +112,8 @@ class RunnerSettings(Section):
     )
 
     @model_validator(mode="after")
-    def _container(self) -> Self:
+    def _check_container_settings(self) -> Self:
+        """Raises ``ValueError`` for docker without an image, and for container settings that are malformed or unused."""
         if self.runner == "docker" and not self.image:
             raise ValueError("runner docker needs an image")
         written = next((key for key in _CONTAINER_KEYS if getattr(self, key)), None)
@@ -132,6 +135,7 @@ class RunnerSettings(Section):
 
 
 def _check_docker_args(words: tuple[str, ...]) -> None:
+    """Raises ``ValueError`` for a word that is no option or value of ``docker run``, or is a reserved option."""
     for before, word in zip(("", *words), words, strict=False):
         if not word.isprintable() or word == "--":
             raise ValueError(f"docker_args: {word!r} is not an argument of docker run")

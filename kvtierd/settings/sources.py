@@ -14,7 +14,10 @@ DEFAULT_RUNTIME_DIRECTORY = "/run/kvtierd"
 
 
 def drop_ins(file: Path) -> list[Path]:
-    """The drop-ins of a settings file, in the order in which they apply."""
+    """Returns the ``conf.d/*.toml`` files beside a settings file, in the order in which they apply.
+
+    Hidden files are left out, and a directory that cannot be read gives none.
+    """
     directory = file.parent / DROP_IN_DIRECTORY
     try:
         return sorted(p for p in directory.iterdir() if p.suffix == ".toml" and not p.name.startswith("."))
@@ -22,8 +25,8 @@ def drop_ins(file: Path) -> list[Path]:
         return []
 
 
-def private_drop_ins(file: Path) -> list[Path]:
-    """Those of its drop-ins that the caller may not read, such as root's files with secrets."""
+def unreadable_drop_ins(file: Path) -> list[Path]:
+    """Returns the drop-ins that the caller may not read, such as root's files with secrets."""
     return [
         path
         for path in drop_ins(file)
@@ -32,14 +35,14 @@ def private_drop_ins(file: Path) -> list[Path]:
 
 
 def main_file_of(drop_in: Path) -> Path | None:
-    """The kvtierd.toml beside the ``conf.d`` that holds this file, if there is one."""
+    """Returns the kvtierd.toml beside the ``conf.d`` that holds this file, or ``None`` if there is none."""
     directory = drop_in.absolute().parent
     main = directory.parent / "kvtierd.toml"
     return main if directory.name == DROP_IN_DIRECTORY and os.access(main, os.F_OK) else None
 
 
 def has_overrides(environment: Mapping[str, str]) -> bool:
-    """Whether the environment overrides any setting."""
+    """Returns whether the environment has any ``KVTIERD_*`` variable that is not reserved, even an unknown one."""
     return any(
         name.upper().startswith("KVTIERD_") and name not in RESERVED_ENVIRONMENT for name in environment
     )

@@ -18,7 +18,7 @@ __all__ = [
 ]
 
 CHECKS: tuple[ConformanceRule, ...] = (*launch_checks.CHECKS, *reading_checks.CHECKS)
-_SHAPE = ("members", "api-version", "name", "default-port", "versions")
+_SHAPE_CHECK_NAMES = ("members", "api-version", "name", "default-port", "versions")
 
 
 class Problem(NamedTuple):
@@ -29,16 +29,17 @@ class Problem(NamedTuple):
 
 
 def conformance_problems(subject: Subject) -> list[Problem]:
-    """Runs every check. An empty list: the driver conforms. Takes some seconds."""
-    return _run(subject, CHECKS)
+    """Runs every check, which takes some seconds, and returns the failures; empty if the driver conforms."""
+    return _run_checks(subject, CHECKS)
 
 
 def shape_problems(subject: Subject) -> list[Problem]:
-    """Runs only the checks that call no method of the driver."""
-    return _run(subject, tuple(check for check in CHECKS if check.name in _SHAPE))
+    """Runs only the checks that call no method of the driver, and returns the failures."""
+    return _run_checks(subject, tuple(check for check in CHECKS if check.name in _SHAPE_CHECK_NAMES))
 
 
-def _run(subject: Subject, checks: tuple[ConformanceRule, ...]) -> list[Problem]:
+def _run_checks(subject: Subject, checks: tuple[ConformanceRule, ...]) -> list[Problem]:
+    """Runs the checks, and returns a problem for each that raises any exception."""
     problems = []
     for check in checks:
         try:

@@ -12,7 +12,7 @@ from kvtierd.testing.loading import PluginOptions, load_subject, plugin_options
 
 @pytest.fixture(scope="module")
 def kvtierd_chosen(pytestconfig: pytest.Config) -> PluginOptions:
-    """The plugin options of this pytest run."""
+    """Returns the plugin options of this pytest run. Fails the test without ``--kvtierd-plugin``."""
     chosen = plugin_options(pytestconfig)
     if chosen is None:
         pytest.fail("name the driver to check: --kvtierd-plugin NAME", pytrace=False)
@@ -21,7 +21,7 @@ def kvtierd_chosen(pytestconfig: pytest.Config) -> PluginOptions:
 
 @pytest.fixture(scope="module")
 def kvtierd_subject(kvtierd_chosen: PluginOptions) -> Subject:
-    """The driver with its recorded texts."""
+    """Loads the driver with its recorded metrics and output. Skips the test if that fails."""
     subject, problem = load_subject(kvtierd_chosen)
     if subject is None:
         pytest.skip(f"there is no driver to check: {problem}")
@@ -37,7 +37,7 @@ def test_plugin_loads(kvtierd_chosen: PluginOptions) -> None:
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.name)
 def test_driver(check: ConformanceRule, kvtierd_subject: Subject) -> None:
-    """One rule of the plugin API."""
+    """Fails if the driver breaks this rule of the plugin API, and shows the rule's text."""
     try:
         check.run(kvtierd_subject)
     except NonconformityError as error:

@@ -13,7 +13,7 @@ PYTHON = "/opt/engine/bin/python"
 
 
 def small_inventory(*, npus: int = 2) -> Inventory:
-    """A host with 64 GiB of memory, one NUMA node, one interface, and this many cards of 64 GiB HBM."""
+    """Returns a host with 64 GiB of memory, one NUMA node, one interface, and ``npus`` cards of 64 GiB HBM."""
     return Inventory(
         hostname="node-a",
         memory_total_bytes=64 * _GIB,
@@ -40,7 +40,7 @@ def small_inventory(*, npus: int = 2) -> Inventory:
 
 
 def engine_context(**changes: Any) -> EngineContext:
-    """A context as the planner would make it: one engine, two devices of an A2 host, a pool on the same host.
+    """Returns a context as the planner would make it: one engine, two devices of an A2 host, a pool on the same host.
 
     Args:
         changes: Fields of :class:`~kvtierd.plan.engine.EngineContext` that should differ.

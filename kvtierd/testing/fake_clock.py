@@ -8,7 +8,7 @@ import itertools
 
 
 class FakeClock:
-    """Time as a value. Pass ``clock.monotonic``, ``clock.time`` and ``clock.sleep`` where the real ones would go.
+    """A manual clock. Pass ``clock.monotonic``, ``clock.time`` and ``clock.sleep`` in place of the real functions.
 
     Args:
         monotonic_seconds: What :meth:`monotonic` starts at.
@@ -23,11 +23,11 @@ class FakeClock:
         self._sleepers: list[tuple[float, int, asyncio.Future[None]]] = []
 
     def monotonic(self) -> float:
-        """Seconds of a clock that never goes back."""
+        """Returns the fake monotonic time, in seconds."""
         return self._now_seconds
 
     def time(self) -> float:
-        """The fake wall clock, in Unix seconds."""
+        """Returns the fake wall-clock time, in Unix seconds."""
         return self._unix_seconds + self._now_seconds - self._started_seconds
 
     @property

@@ -57,13 +57,16 @@ class FakeEngine(LoopbackServer):
     def fail_next(
         self, count: int = 1, *, status: int = 500, body: bytes = b"", delay_seconds: float = 0.0
     ) -> None:
-        """The next ``count`` completions get this answer instead."""
+        """Makes the next ``count`` completions return this status and body, after any failures scripted earlier.
+
+        An empty ``body`` stands for a JSON error.
+        """
         text = body or json.dumps({"error": {"message": "scripted failure", "code": status}}).encode()
         with self._lock:
             self._script.extend([Answer(status, text, delay_seconds=delay_seconds)] * count)
 
     def restart(self) -> None:
-        """As after a restart of the process: L1 is empty and all counters are at zero. L3 stays."""
+        """Simulates a restart: empties L1, into L3 if that is used, and zeroes all counters."""
         with self._lock:
             if self.uses_l3:
                 self._l3 = (self._l3 + self._l1)[-_MAX_PROMPTS:]
@@ -79,13 +82,14 @@ class FakeEngine(LoopbackServer):
             case "GET", "/health":
                 return Answer(200 if self.healthy else 503)
             case "GET", "/metrics":
-                text = self._metrics() if self.metrics_text is None else self.metrics_text
+                text = self._render_metrics() if self.metrics_text is None else self.metrics_text
                 return Answer(body=text.encode(), content_type=_METRICS_TYPE)
             case "POST", "/v1/completions":
-                return self._completion(request)
+                return self._answer_completion(request)
         return Answer(404, b'{"error": {"message": "no such page"}}')
 
-    def _completion(self, request: Request) -> Answer:
+    def _answer_completion(self, request: Request) -> Answer:
+        """Caches the prompt and answers with one token, unless a failure is scripted or the prompt is bad (400)."""
         with self._lock:
             if self._script:
                 return self._script.popleft()
@@ -95,7 +99,7 @@ class FakeEngine(LoopbackServer):
         except (ValueError, LookupError, TypeError, AttributeError):
             return Answer(400, b'{"error": {"message": "prompt: a text is expected"}}')
         with self._lock:
-            l1, l3 = self._look_up(words)
+            l1, l3 = self._look_up_and_cache(words)
         text = f" {words[-1]}" if words else " ."
         body: dict[str, Any] = {
             "object": "text_completion",
@@ -110,10 +114,13 @@ class FakeEngine(LoopbackServer):
         }
         return Answer(body=json.dumps(body).encode(), delay_seconds=self.latency_seconds)
 
-    def _look_up(self, words: tuple[str, ...]) -> tuple[int, int]:
-        """Tokens from L1 and from L3, counted as vLLM counts: L3 is asked for what L1 lacks."""
-        l1 = max((_common(words, prompt) for prompt in self._l1), default=0)
-        l3 = max(max((_common(words, prompt) for prompt in self._l3), default=0) - l1, 0)
+    def _look_up_and_cache(self, words: tuple[str, ...]) -> tuple[int, int]:
+        """Returns the prompt's hit tokens in L1 and in L3, updates the counters, and stores the prompt in L1.
+
+        As in vLLM, L3 is asked only for what L1 lacks.
+        """
+        l1 = max((_common_prefix_length(words, prompt) for prompt in self._l1), default=0)
+        l3 = max(max((_common_prefix_length(words, prompt) for prompt in self._l3), default=0) - l1, 0)
         self._l1_queries += len(words)
         self._l1_hits += l1
         if self.uses_l3:
@@ -122,7 +129,7 @@ class FakeEngine(LoopbackServer):
         self._l1 = [*self._l1[1 - _MAX_PROMPTS :], words]
         return l1, l3
 
-    def _metrics(self) -> str:
+    def _render_metrics(self) -> str:
         label = f'{{engine="0",model_name="{self.model}"}}'
         samples: list[tuple[str, str, float]] = [
             ("vllm:num_requests_running", "gauge", self.running),
@@ -140,8 +147,7 @@ class FakeEngine(LoopbackServer):
         )
 
 
-def _common(left: tuple[str, ...], right: tuple[str, ...]) -> int:
-    """How many words both begin with."""
+def _common_prefix_length(left: tuple[str, ...], right: tuple[str, ...]) -> int:
     length = 0
     for left_word, right_word in zip(left, right, strict=False):
         if left_word != right_word:

@@ -38,7 +38,7 @@ class FakeRank:
 
     @classmethod
     def proxy(cls, rank: int) -> FakeRank:
-        """A member that provides no memory."""
+        """Returns a member that provides no memory."""
         return cls(rank, role="proxy", total_bytes=0)
 
 
@@ -71,33 +71,37 @@ class FakeMetaService(LoopbackServer):
         super().__init__(port=port)
 
     def lose_role(self, rank: int) -> None:
-        """The rank came back and its role report was lost: new clients would hang."""
+        """Sets a rank's role to "unknown" and forgets its heartbeat, as after a reconnect with a lost role report.
+
+        New clients would hang.
+        """
         self.ranks = tuple(
             dataclasses.replace(r, role="unknown", heartbeat_ms=None) if r.rank == rank else r
             for r in self.ranks
         )
 
     def answer(self, request: Request) -> Answer:
-        """The answer of the real service."""
+        """Returns the response that the real MetaService would give, with its quirks."""
         if request.method != "GET":
             return Answer(405)
-        answer = self._page(request.path)
+        answer = self._answer_for_path(request.path)
         bodiless = request.http_1_0 or "close" in request.headers.get("connection", "").lower()
         return answer._replace(no_body=bodiless)
 
-    def _page(self, path: str) -> Answer:
+    def _answer_for_path(self, path: str) -> Answer:
+        """Returns the answer to a GET. An unknown path gets 404, but below /api/v1/ status 200 with an error."""
         ranks = self.ranks
         match path:
             case "/health":
-                return _json(_health(ready=self.service_ready))
+                return _json_answer(_health_body(ready=self.service_ready))
             case "/api/v1/capacity/usage":
-                return _json(_capacity(ranks))
+                return _json_answer(_capacity_usage_body(ranks))
             case "/api/v1/capacity/segment_remaining":
-                return _json(_segments(ranks))
+                return _json_answer(_segment_remaining_body(ranks))
             case "/api/v1/mf/cluster_status":
-                return _json(_cluster(ranks, self.world_size if ranks else _NO_WORLD_SIZE))
+                return _json_answer(_cluster_status_body(ranks, self.world_size if ranks else _NO_WORLD_SIZE))
             case "/metrics":
-                return Answer(body=_metrics(ranks).encode(), content_type="text/plain")
+                return Answer(body=_render_capacity_metrics(ranks).encode(), content_type="text/plain")
             case "/get_all_keys":
                 return Answer(
                     body="".join(f"{key}\n" for key in self.keys).encode(), content_type="text/plain"
@@ -105,15 +109,17 @@ class FakeMetaService(LoopbackServer):
             case "/livez":
                 return Answer(body=b"OK", content_type="text/plain")
         if path.startswith("/api/v1/"):
-            return _json({"error_message": "Segment not found", "success": False, "timestamp": _TIMESTAMP})
+            return _json_answer(
+                {"error_message": "Segment not found", "success": False, "timestamp": _TIMESTAMP}
+            )
         return Answer(404)
 
 
-def _json(value: Any) -> Answer:
+def _json_answer(value: Any) -> Answer:
     return Answer(body=json.dumps(value, separators=(",", ":")).encode())
 
 
-def _health(*, ready: bool) -> dict[str, Any]:
+def _health_body(*, ready: bool) -> dict[str, Any]:
     return {
         "ha_state": "unknown",
         "leader_address": "unknown",
@@ -124,19 +130,19 @@ def _health(*, ready: bool) -> dict[str, Any]:
     }
 
 
-def _capacity(ranks: Sequence[FakeRank]) -> dict[str, Any]:
+def _capacity_usage_body(ranks: Sequence[FakeRank]) -> dict[str, Any]:
     total = sum(r.total_bytes for r in ranks)
     used = sum(r.used_bytes for r in ranks)
     return {
-        "cpu": _usage(total, used),
+        "cpu": _usage_fields(total, used),
         "data_source_ready": True,
         "degraded": False,
-        "npu": _usage(0, 0),
+        "npu": _usage_fields(0, 0),
         "timestamp": _TIMESTAMP,
     }
 
 
-def _usage(total_bytes: int, used_bytes: int) -> dict[str, Any]:
+def _usage_fields(total_bytes: int, used_bytes: int) -> dict[str, Any]:
     return {
         "free_bytes": total_bytes - used_bytes,
         "total_bytes": total_bytes,
@@ -145,7 +151,8 @@ def _usage(total_bytes: int, used_bytes: int) -> dict[str, Any]:
     }
 
 
-def _segments(ranks: Sequence[FakeRank]) -> dict[str, Any]:
+def _segment_remaining_body(ranks: Sequence[FakeRank]) -> dict[str, Any]:
+    """Returns the answer with one DRAM segment for each rank. Ranks without memory are left out."""
     segments = [
         {
             "fragmentation_bytes": 0,
@@ -162,7 +169,8 @@ def _segments(ranks: Sequence[FakeRank]) -> dict[str, Any]:
     return {"data_source_ready": True, "degraded": False, "segments": segments, "timestamp": _TIMESTAMP}
 
 
-def _cluster(ranks: Sequence[FakeRank], world_size: int) -> dict[str, Any]:
+def _cluster_status_body(ranks: Sequence[FakeRank], world_size: int) -> dict[str, Any]:
+    """Returns the cluster status of these ranks. A single rank of unknown role makes all links abnormal."""
     numbers = [r.rank for r in ranks]
     links = len(ranks) * (len(ranks) - 1)
     lost = any(r.role == "unknown" for r in ranks)
@@ -191,7 +199,7 @@ def _cluster(ranks: Sequence[FakeRank], world_size: int) -> dict[str, Any]:
     return {"mf_cluster": [{"connect": True, "model": 1, "server": server, "type": "tcp"}], "status": "ok"}
 
 
-def _metrics(ranks: Sequence[FakeRank]) -> str:
+def _render_capacity_metrics(ranks: Sequence[FakeRank]) -> str:
     total = sum(r.total_bytes for r in ranks)
     used = sum(r.used_bytes for r in ranks)
     return (

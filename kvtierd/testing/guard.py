@@ -27,7 +27,7 @@ _IO_EVENTS = (
     "urllib.",
     "fcntl.",
 )
-_STATS = ("stat", "lstat", "access")
+_STAT_FUNCTIONS = ("stat", "lstat", "access")
 _IMPORTING = "<frozen importlib"
 _WALL_PER_CPU = 10  # a busy machine may take this many times longer than the processor time that is allowed
 _REPEAT_SECONDS = 0.05
@@ -47,19 +47,21 @@ class _TimeIsUp(BaseException):
 
 @contextlib.contextmanager
 def watched() -> Iterator[list[str]]:
-    """Records and blocks (``PermissionError``) access to files, processes and the network inside the block.
+    """Records and blocks (``PermissionError``) this thread's access to files, processes and the network.
+
+    Yields the live list of the accesses inside the block.
 
     It covers Python's audit events, also from C code, plus ``stat`` and ``access``. Imports are allowed, so that a
     driver can load a library lazily.
     """
     global _accesses, _watched_thread, _hooked
     if not _hooked:
-        sys.addaudithook(_audit)  # permanent: audit hooks cannot be removed
+        sys.addaudithook(_audit_hook)  # permanent: audit hooks cannot be removed
         _hooked = True
     accesses: list[str] = []
     with contextlib.ExitStack() as stack:
-        for name in _STATS:
-            stack.enter_context(mock.patch.object(os, name, _recording(name, getattr(os, name))))
+        for name in _STAT_FUNCTIONS:
+            stack.enter_context(mock.patch.object(os, name, _guard_os_function(name, getattr(os, name))))
         _watched_thread = threading.get_ident()
         _accesses = accesses
         try:
@@ -68,30 +70,34 @@ def watched() -> Iterator[list[str]]:
             _accesses = None
 
 
-def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+def _audit_hook(event: str, arguments: tuple[Any, ...]) -> None:
+    """Records and blocks an I/O audit event inside ``watched``."""
     if _accesses is not None and event.startswith(_IO_EVENTS):
-        _note(event, arguments)
+        _record_and_block(event, arguments)
 
 
-def _recording(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
-    def record(*arguments: Any, **options: Any) -> Any:
+def _guard_os_function(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a wrapper of an ``os`` function that records and blocks calls inside ``watched``."""
+
+    def call_unless_watched(*arguments: Any, **options: Any) -> Any:
         if _accesses is not None:
-            _note(f"os.{name}", arguments)
+            _record_and_block(f"os.{name}", arguments)
         return real(*arguments, **options)
 
-    return record
+    return call_unless_watched
 
 
-def _note(event: str, arguments: tuple[Any, ...]) -> None:
+def _record_and_block(event: str, arguments: tuple[Any, ...]) -> None:
+    """Records the access and raises ``PermissionError``, if the watched thread makes it outside an import."""
     accesses = _accesses
-    if accesses is None or threading.get_ident() != _watched_thread or _is_import():
+    if accesses is None or threading.get_ident() != _watched_thread or _is_inside_import():
         return
     shown = repr(arguments[0])[:120] if arguments else ""
     accesses.append(f"{event}({shown})")
     raise PermissionError(f"{event}({shown}) is not allowed here: this method must be pure")
 
 
-def _is_import() -> bool:
+def _is_inside_import() -> bool:
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
         if frame.f_code.co_filename.startswith(_IMPORTING):
@@ -101,7 +107,7 @@ def _is_import() -> bool:
 
 
 def timed(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
-    """The call's answer (or what it raises), unless it takes too long.
+    """Runs the call under a time limit, and returns its result or raises its exception.
 
     Args:
         call: What to call.
@@ -111,12 +117,16 @@ def timed(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
         TookTooLongError: It took longer.
     """
     if threading.current_thread() is threading.main_thread():
-        return _with_alarm(call, cpu_seconds)
-    return _with_thread(call, cpu_seconds)
+        return _call_with_alarm(call, cpu_seconds)
+    return _call_in_thread(call, cpu_seconds)
 
 
-def _with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
-    """By signal, which also ends a regular expression that would run for hours with the interpreter's lock held."""
+def _call_with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
+    """Runs the call under a SIGALRM deadline, and returns its result. Raises ``TookTooLongError``.
+
+    The deadline is ten times ``cpu_seconds``; the processor time is checked only after the call. A signal also ends a
+    regular expression that would run for hours with the interpreter's lock held.
+    """
     armed = True
     wall_seconds = cpu_seconds * _WALL_PER_CPU
 
@@ -140,15 +150,16 @@ def _with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
         if remaining_seconds:  # somebody else's alarm (pytest-timeout)
             left = max(remaining_seconds - (time.monotonic() - started), 0.001)
             signal.setitimer(signal.ITIMER_REAL, left, interval_seconds)
-        _check(time.thread_time() - started_cpu, cpu_seconds)
+        _raise_if_over_cpu_limit(time.thread_time() - started_cpu, cpu_seconds)
 
 
-def _with_thread(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
+def _call_in_thread(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
+    """Runs the call in a new thread, and returns its result. Raises ``TookTooLongError``, and abandons a hung thread."""
     answers: list[ResultT] = []
     errors: list[BaseException] = []
     used: list[float] = []
 
-    def work() -> None:
+    def run_and_record() -> None:
         started = time.thread_time()
         try:
             answers.append(call())
@@ -156,18 +167,19 @@ def _with_thread(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
             errors.append(error)
         used.append(time.thread_time() - started)
 
-    thread = threading.Thread(target=work, daemon=True, name="conformance call")
+    thread = threading.Thread(target=run_and_record, daemon=True, name="conformance call")
     thread.start()
     thread.join(cpu_seconds * _WALL_PER_CPU)
     if thread.is_alive():
         raise TookTooLongError(f"it did not come back within {cpu_seconds * _WALL_PER_CPU:g} s")
-    _check(used[0], cpu_seconds)
+    _raise_if_over_cpu_limit(used[0], cpu_seconds)
     if errors:
         raise errors[0]
     return answers[0]
 
 
-def _check(used_seconds: float, max_seconds: float) -> None:
+def _raise_if_over_cpu_limit(used_seconds: float, max_seconds: float) -> None:
+    """Raises ``TookTooLongError`` if ``used_seconds`` exceeds ``max_seconds``."""
     if used_seconds > max_seconds:
         raise TookTooLongError(
             f"it used {used_seconds:.2f} s of processor time; the limit is {max_seconds:g} s"

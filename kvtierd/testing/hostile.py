@@ -65,7 +65,7 @@ LONG_LINE_CHARS = 64 * 1024
 
 
 def hostile_metrics() -> Iterator[tuple[str, str]]:
-    """(description, text) of bodies that are no scrape of an engine."""
+    """Yields (description, text) of bodies that are no valid scrape of an engine."""
     yield "empty", ""
     yield "blank", " \n\n\t\r\n"
     yield "HTML", _HTML
@@ -86,7 +86,7 @@ def hostile_metrics() -> Iterator[tuple[str, str]]:
 
 
 def big_metrics() -> Iterator[tuple[str, str]]:
-    """(description, text) of up to 2 MiB each."""
+    """Yields (description, text) of metrics bodies of up to about 2 MiB."""
     yield "2 MiB of one letter", "a" * BIG_BYTES
     yield "2 MiB of open braces", "{" * BIG_BYTES
     yield "128 KiB of line ends", "\n" * (BIG_BYTES // 16)
@@ -96,7 +96,7 @@ def big_metrics() -> Iterator[tuple[str, str]]:
 
 
 def hostile_lines() -> Iterator[tuple[str, str]]:
-    """(description, line) of output that no parser expects."""
+    """Yields (description, line) of output that no parser expects."""
     yield "an empty line", ""
     yield "blanks", " \t "
     yield "binary", "\x00\x01\x02\ufffd\udcff\x7f"
@@ -112,7 +112,7 @@ def hostile_lines() -> Iterator[tuple[str, str]]:
 
 
 def long_lines() -> Iterator[tuple[str, str]]:
-    """(description, line) of 64 KiB each: what a backtracking expression takes for ever on."""
+    """Yields (description, line) of 64 KiB lines, on which a backtracking regular expression would take for ever."""
     for unit in (
         "a",
         " ",
@@ -133,7 +133,7 @@ def long_lines() -> Iterator[tuple[str, str]]:
 
 
 def hostile_bodies() -> Iterator[tuple[str, bytes]]:
-    """(description, body) of invalid completion responses."""
+    """Yields (description, body) of invalid completion responses."""
     yield "an empty body", b""
     yield "half an object", b'{"choices": [{"te'
     yield "no UTF-8", b"\xff\xfe\x00"

@@ -16,7 +16,7 @@ from kvtierd.base.secrets.redact import redact
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION, EngineContext, EngineLaunch, ProfileSource
 from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import IDENTITY_MARK, Note, Refusal
-from kvtierd.plugins import members_of, warnings_about
+from kvtierd.plugins import deprecation_warnings, required_driver_members
 from kvtierd.testing.contexts import engine_context
 from kvtierd.testing.guard import watched
 from kvtierd.testing.subject import (
@@ -43,14 +43,14 @@ _SUPERVISORS_ENV = (
     "LISTEN_FDNAMES",
 )
 _SHELLS = frozenset({"sh", "bash", "dash", "zsh", "ksh", "ash", "csh", "fish"})
-_FOR_A_SHELL = re.compile(r"\$\(|\$\{?[A-Za-z_]|`|^~/|^[|&;<>]+$|^\d?>{1,2}")
+_SHELL_SYNTAX = re.compile(r"\$\(|\$\{?[A-Za-z_]|`|^~/|^[|&;<>]+$|^\d?>{1,2}")
 _UNKNOWN_ARG = "kvtierd-conformance-unknown"
 
 
 def members(subject: Subject) -> None:
     """The driver has all members of EngineDriver, with the declared types."""
     driver = subject.driver
-    member_names = members_of(getattr(driver, "api_version", API_VERSION))
+    member_names = required_driver_members(getattr(driver, "api_version", API_VERSION))
     missing = [name for name in member_names if not hasattr(driver, name)]
     expect(not missing, f"the driver lacks {', '.join(missing)}")
     for name in ("name", "versions"):
@@ -72,7 +72,7 @@ def api_version(subject: Subject) -> None:
         f"api_version is {subject.driver.api_version!r}, this kvtierd has {API_VERSION}"
         f" and takes drivers from {OLDEST_API_VERSION} on",
     )
-    for text in warnings_about(subject.driver):
+    for text in deprecation_warnings(subject.driver):
         warnings.warn(text, DeprecationWarning, stacklevel=2)
 
 
@@ -131,11 +131,11 @@ def repeatable(subject: Subject) -> None:
         for situation, _, launch in launches(subject):
             expect(
                 launch == first[situation],
-                f"launch() with {situation} gave two answers: {_difference(first[situation], launch)}",
+                f"launch() with {situation} gave two answers: {_describe_differing_fields(first[situation], launch)}",
             )
 
 
-def _difference(first_launch: EngineLaunch, second_launch: EngineLaunch) -> str:
+def _describe_differing_fields(first_launch: EngineLaunch, second_launch: EngineLaunch) -> str:
     left = first_launch.model_dump()
     right = second_launch.model_dump()
     return "; ".join(f"{key}: {left[key]!r} and {right[key]!r}" for key in left if left[key] != right[key])
@@ -150,7 +150,7 @@ def argv(subject: Subject) -> None:
             where = f"argv[{place}] with {situation}"
             expect(item, f"{where} is empty")
             expect("\0" not in item, f"{where} has a NUL character")
-            expect(not _FOR_A_SHELL.search(item), f"{where} is {item!r}: no shell will expand it")
+            expect(not _SHELL_SYNTAX.search(item), f"{where} is {item!r}: no shell will expand it")
             if posixpath.basename(item) in _SHELLS:
                 after = launch.argv[place + 1 : place + 4]
                 runs = any(re.fullmatch(r"-[a-z]*c[a-z]*", flag) for flag in after)
@@ -199,7 +199,7 @@ def ports(subject: Subject) -> None:
     )
     if first_launch.serves_http:
         expect(
-            _mentions(first_launch, first.port) and _mentions(second_launch, second.port),
+            _mentions_port(first_launch, first.port) and _mentions_port(second_launch, second.port),
             f"port {first.port} is nowhere in argv, env or files",
         )
     taken = {first.port, 5000, 6000}
@@ -214,16 +214,17 @@ def ports(subject: Subject) -> None:
             taken.add(port)
         taken.add(second.port)
     clash = {f.path for f in first_launch.files} & {f.path for f in second_launch.files}
-    differing = [p for p in clash if _content(first_launch, p) != _content(second_launch, p)]
+    differing = [p for p in clash if _file_content(first_launch, p) != _file_content(second_launch, p)]
     expect(not differing, f"two engines write different things into {', '.join(differing)}")
 
 
-def _mentions(launch: EngineLaunch, port: int) -> bool:
+def _mentions_port(launch: EngineLaunch, port: int) -> bool:
+    """Returns whether the port's number occurs in the launch's argv, environment or files."""
     texts: Iterable[str] = (*launch.argv, *launch.env.values(), *(f.content for f in launch.files))
     return any(re.search(rf"(?<!\d){port}(?!\d)", text) for text in texts)
 
 
-def _content(launch: EngineLaunch, path: str) -> str:
+def _file_content(launch: EngineLaunch, path: str) -> str:
     return next(f.content for f in launch.files if f.path == path)
 
 
@@ -250,13 +251,15 @@ def readiness(subject: Subject) -> None:
         if launch.serves_http:
             expect(ready.probes, f"readiness with {situation} has no probe")
         for label in ("deadline_seconds", "interval_seconds", "timeout_seconds"):
-            _positive(f"readiness.{label} with {situation}", getattr(ready, label))
+            _expect_positive_and_finite(f"readiness.{label} with {situation}", getattr(ready, label))
         expect(
             0 <= ready.holdoff_seconds < ready.deadline_seconds,
             f"readiness.holdoff_seconds with {situation} is not within the deadline",
         )
         if ready.liveness_seconds is not None:
-            _positive(f"readiness.liveness_seconds with {situation}", ready.liveness_seconds)
+            _expect_positive_and_finite(
+                f"readiness.liveness_seconds with {situation}", ready.liveness_seconds
+            )
 
 
 def ending(subject: Subject) -> None:
@@ -265,9 +268,9 @@ def ending(subject: Subject) -> None:
         stop = launch.stop
         restart = launch.restart
         expect(stop.signal in signal.Signals.__members__, f"stop.signal with {situation} is {stop.signal!r}")
-        _positive(f"stop.timeout_seconds with {situation}", stop.timeout_seconds)
+        _expect_positive_and_finite(f"stop.timeout_seconds with {situation}", stop.timeout_seconds)
         for label in ("first_seconds", "longest_seconds", "reset_after_seconds"):
-            _positive(f"restart.{label} with {situation}", getattr(restart, label))
+            _expect_positive_and_finite(f"restart.{label} with {situation}", getattr(restart, label))
         expect(1 <= restart.factor < math.inf, f"restart.factor with {situation} is {restart.factor}")
         expect(0 <= restart.jitter < 1, f"restart.jitter with {situation} is {restart.jitter}")
         expect(restart.limit >= 0, f"restart.limit with {situation} is {restart.limit}")
@@ -277,18 +280,18 @@ def ending(subject: Subject) -> None:
         expect(launch.clients is None or launch.clients >= 0, f"clients with {situation} is {launch.clients}")
 
 
-def _positive(what: str, value: float) -> None:
+def _expect_positive_and_finite(what: str, value: float) -> None:
     expect(0 < value < math.inf, f"{what} is {value}: it must be more than 0 and finite")
 
 
-def _remarks(launch: EngineLaunch) -> list[Note | Refusal]:
+def _notes_and_refusals(launch: EngineLaunch) -> list[Note | Refusal]:
     return [*launch.notes, *launch.refusals]
 
 
 def remarks(subject: Subject) -> None:
     """Notes and refusals have a stable code and a message."""
     for situation, _, launch in launches(subject):
-        for remark in _remarks(launch):
+        for remark in _notes_and_refusals(launch):
             expect(
                 _CODE.fullmatch(remark.code),
                 f"with {situation}: the code {remark.code!r} is not like 'engine.arg-unknown'",
@@ -302,7 +305,7 @@ def unknown_args(subject: Subject) -> None:
     for args in ({_UNKNOWN_ARG: 1}, {_UNKNOWN_ARG: "x"}, {_UNKNOWN_ARG: True}, {_UNKNOWN_ARG: {"a": [1]}}):
         changed_context = context.model_copy(update={"args": {**context.args, **args}})
         launch = ask(f"launch() with args {args}", functools.partial(subject.driver.launch, changed_context))
-        texts = [r.message for r in _remarks(launch)] + list(launch.argv)
+        texts = [r.message for r in _notes_and_refusals(launch)] + list(launch.argv)
         is_mentioned = any(_UNKNOWN_ARG in text or _UNKNOWN_ARG.replace("-", "_") in text for text in texts)
         expect(is_mentioned, f"args {args} is dropped: it is in no refusal, no note and not in argv")
 
@@ -314,7 +317,7 @@ def unknown_version(subject: Subject) -> None:
         return
     context: EngineContext = engine_context(version="0.0.0.dev0", args=dict(subject.args))
     launch = ask("launch() with version 0.0.0.dev0", lambda: driver.launch(context))
-    texts = [r.message for r in _remarks(launch)]
+    texts = [r.message for r in _notes_and_refusals(launch)]
     expect(
         any("0.0.0.dev0" in text for text in texts),
         f"version 0.0.0.dev0 is not in {driver.versions!r} and no note or refusal says so",

@@ -30,7 +30,7 @@ class PluginOptions:
 
 
 def plugin_options(config: pytest.Config) -> PluginOptions | None:
-    """The options of this pytest run; ``None`` without ``--kvtierd-plugin``.
+    """Returns the plugin options of this pytest run; ``None`` without ``--kvtierd-plugin``.
 
     Paths count from where pytest was started, else from its root directory (for options in a project's addopts).
     """
@@ -38,7 +38,8 @@ def plugin_options(config: pytest.Config) -> PluginOptions | None:
     if not name:
         return None
 
-    def paths(option: str) -> tuple[Path, ...]:
+    def resolve_paths(option: str) -> tuple[Path, ...]:
+        """Returns the option's paths, below pytest's start directory if they exist there, else below its root."""
         given = [Path(p) for p in config.getoption(option)]
         started = config.invocation_params.dir
         return tuple(started / p if (started / p).exists() else config.rootpath / p for p in given)
@@ -46,14 +47,14 @@ def plugin_options(config: pytest.Config) -> PluginOptions | None:
     return PluginOptions(
         name,
         config.getoption("kvtierd_plugin_module") or "",
-        paths("kvtierd_plugin_metrics"),
-        paths("kvtierd_plugin_output"),
-        paths("kvtierd_plugin_args"),
+        resolve_paths("kvtierd_plugin_metrics"),
+        resolve_paths("kvtierd_plugin_output"),
+        resolve_paths("kvtierd_plugin_args"),
     )
 
 
 def load_subject(options: PluginOptions) -> tuple[Subject | None, str]:
-    """The driver with its texts, or why there is none."""
+    """Loads the driver and its recorded files. Returns (subject, ""), or (``None``, the reason) on a failure."""
     entries = [EntryPoint(options.name, options.module, ENTRY_POINT_GROUP)] if options.module else None
     installed = load_plugins(entries)
     try:

@@ -27,7 +27,7 @@ class Request(NamedTuple):
     http_1_0: bool = False
 
     def json(self) -> Any:
-        """The body as JSON. Raises ValueError."""
+        """Returns the body parsed as JSON. Raises ``ValueError``."""
         return json.loads(self.body)
 
 
@@ -67,7 +67,7 @@ class LoopbackServer:
         raise NotImplementedError
 
     def freeze(self) -> None:
-        """Requests get no answer until :meth:`thaw` (at most 30 s): like a process that was sent SIGSTOP."""
+        """Delays all answers until :meth:`thaw` (at most 30 s), like a process that was sent SIGSTOP."""
         self._running.clear()
 
     def thaw(self) -> None:
@@ -91,7 +91,8 @@ class LoopbackServer:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _handle(self, request: Request) -> Answer:
+    def _record_and_answer(self, request: Request) -> Answer:
+        """Adds the request to ``requests``, and returns the answer after any freeze and the answer's delay."""
         self.requests.append(request)
         self._running.wait(_MAX_WAIT_SECONDS)
         answer = self.answer(request)
@@ -129,7 +130,7 @@ class _Server(ThreadingHTTPServer):
                 connection.shutdown(socket.SHUT_RDWR)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Suppresses the traceback for a client that disconnected."""
+        """Ignores every error of a request, so that a client that disconnects causes no traceback."""
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -137,7 +138,8 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = _MAX_WAIT_SECONDS
     server: _Server
 
-    def _any(self) -> None:
+    def _serve_request(self) -> None:
+        """Reads a request and sends the fake's answer, or 413 if the body is too large. The URL's query is dropped."""
         length = self.headers.get("Content-Length", "0")
         size = int(length) if length.isascii() and length.isdigit() else 0
         if size > _MAX_BODY_BYTES:
@@ -151,7 +153,7 @@ class _Handler(BaseHTTPRequestHandler):
             {name.lower(): value for name, value in self.headers.items()},
             http_1_0=self.request_version == "HTTP/1.0",
         )
-        answer = self.server.fake._handle(request)
+        answer = self.server.fake._record_and_answer(request)
         self.send_response(answer.status)
         self.send_header("Content-Type", answer.content_type)
         self.send_header("Content-Length", str(len(answer.body)))
@@ -162,7 +164,7 @@ class _Handler(BaseHTTPRequestHandler):
         if not answer.no_body and self.command != "HEAD":
             self.wfile.write(answer.body)
 
-    do_GET = do_POST = do_PUT = do_DELETE = do_HEAD = _any  # noqa: N815 - the standard library's names
+    do_GET = do_POST = do_PUT = do_DELETE = do_HEAD = _serve_request  # noqa: N815 - the standard library's names
 
     def log_message(self, *_: Any) -> None:
         """Suppresses the access log of the base class."""

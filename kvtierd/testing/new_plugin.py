@@ -85,11 +85,11 @@ def write_skeleton(name: str, directory: Path) -> tuple[Path, ...]:
         ) from error
     try:
         written = []
-        for place, text in _templates(importlib.resources.files("kvtierd.testing") / "skeleton"):
+        for place, text in _read_templates(importlib.resources.files("kvtierd.testing") / "skeleton"):
             path = Path(place.replace("package/", f"src/{package}/", 1))
             write_atomic(temporary / path, string.Template(text).substitute(words).encode())
             written.append(path)
-        temporary.chmod(0o777 & ~_umask())
+        temporary.chmod(0o777 & ~_current_umask())
         os.rename(temporary, directory)  # noqa: PTH104 - Path.rename would say the same
     except OSError as error:
         raise StateError(f"{directory} cannot be written: {error.strerror}", code="state.io") from error
@@ -98,15 +98,17 @@ def write_skeleton(name: str, directory: Path) -> tuple[Path, ...]:
     return tuple(sorted(written))
 
 
-def _templates(root: Traversable, above: str = "") -> Iterator[tuple[str, str]]:
+def _read_templates(root: Traversable, prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yields (relative path without ".tmpl", text) for each template below ``root``."""
     for item in root.iterdir():
         if item.is_dir():
-            yield from _templates(item, f"{above}{item.name}/")
+            yield from _read_templates(item, f"{prefix}{item.name}/")
         elif item.name.endswith(_SUFFIX):
-            yield above + item.name.removesuffix(_SUFFIX), item.read_text(encoding="utf-8")
+            yield prefix + item.name.removesuffix(_SUFFIX), item.read_text(encoding="utf-8")
 
 
-def _umask() -> int:
+def _current_umask() -> int:
+    """Returns the process's umask, which is changed for a moment in order to read it."""
     mask = os.umask(0o022)
     os.umask(mask)
     return mask

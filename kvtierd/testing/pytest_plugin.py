@@ -13,7 +13,7 @@ _SUITE = Path(__file__).with_name("conformance.py")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The options of the conformance suite."""
+    """Registers the command-line options of the conformance suite."""
     group = parser.getgroup("kvtierd", "kvtierd engine plugins")
     group.addoption(
         "--kvtierd-plugin",
@@ -49,7 +49,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Adds the suite to what is collected, unless it was named."""
+    """Adds the conformance suite to pytest's arguments if ``--kvtierd-plugin`` is given and the suite is not named.
+
+    Raises ``pytest.UsageError`` for ``--kvtierd-plugin-module`` without that option.
+    """
     if not config.getoption("kvtierd_plugin"):
         if config.getoption("kvtierd_plugin_module"):
             raise pytest.UsageError("--kvtierd-plugin-module needs --kvtierd-plugin NAME")

@@ -9,6 +9,7 @@ import math
 import posixpath
 import re
 from collections.abc import Callable, Iterator
+from typing import Any
 from urllib.parse import urlsplit
 
 from kvtierd.plan.engine import EngineObservation, HttpCall, Tier, TierTokens
@@ -40,26 +41,40 @@ _LINE_SECONDS = 0.25
 _TIERS: tuple[Tier, ...] = ("L1", "L2", "L3")
 
 
-def _scrapes(subject: Subject) -> Iterator[str]:
+def _recorded_scrapes(subject: Subject) -> Iterator[str]:
+    """Yields the subject's recorded metrics, then the built-in samples of vLLM and SGLang."""
     yield from (*subject.metrics, VLLM_METRICS, SGLANG_METRICS)
 
 
-def _observe(subject: Subject, what: str, text: str) -> EngineObservation | None:
+def _call_observe(subject: Subject, what: str, text: str) -> EngineObservation | None:
+    """Returns the driver's observation of the text, or ``None`` for a ``ValueError``. Other faults fail the check."""
     observation = ask_or_refusal(f"observe() of {what}", lambda: subject.driver.observe(text))
     if observation is not None:
         same_type(f"observe() of {what}", observation, EngineObservation)
     return observation
 
 
-def _sane(what: str, observation: EngineObservation) -> None:
-    for field, value in _figures(observation):
+def _expect_values_in_range(what: str, observation: EngineObservation) -> None:
+    """Fails the check unless every number is finite and not negative, and every rate or ratio is at most 1."""
+    for field, value in _reported_numbers(observation):
         is_valid = not isinstance(value, bool) and value >= 0 and math.isfinite(value)
         expect(is_valid, f"{what}: {field} is {value}")
         if field.endswith(("_rate", "_ratio")):
             expect(value <= 1, f"{what}: {field} is {value}; shares go from 0 to 1")
 
 
-def _figures(observation: EngineObservation) -> Iterator[tuple[str, float]]:
+def _reported_numbers(observation: EngineObservation) -> Iterator[tuple[str, float]]:
+    """Yields (field, number) for each reported number, including those in tables. Texts and flags are left out."""
+    for field, value in _reported_values(observation):
+        is_text_or_flag = type(observation).model_fields[field].annotation in (str | None, bool | None)
+        if isinstance(value, dict):
+            yield from ((field, number) for number in value.values())
+        elif not is_text_or_flag:
+            yield field, value
+
+
+def _reported_values(observation: EngineObservation) -> Iterator[tuple[str, Any]]:
+    """Yields (field, value) for each field that is not ``None``, except ``fatal`` and ``paused``."""
     for field, value in observation:
         if value is not None and field not in {"fatal", "paused"}:
             yield field, value
@@ -68,20 +83,20 @@ def _figures(observation: EngineObservation) -> Iterator[tuple[str, float]]:
 def observe_hostile(subject: Subject) -> None:
     """For any input, observe() returns an observation or raises ValueError."""
     for what, text in hostile_metrics():
-        _observe(subject, what, text)
+        _call_observe(subject, what, text)
 
 
 def observe_quick(subject: Subject) -> None:
     """A large body is read within the second that the daemon allows."""
     for what, text in big_metrics():
-        _observe(subject, what, text)
+        _call_observe(subject, what, text)
 
 
 def observe_nothing(subject: Subject) -> None:
     """A text without the engine's metrics yields None for every value, never zero."""
     for what, text in itertools.islice(hostile_metrics(), 6):  # the later ones hold engines' metrics
-        observation = _observe(subject, what, text)
-        figures = dict(_figures(observation)) if observation else {}
+        observation = _call_observe(subject, what, text)
+        figures = dict(_reported_values(observation)) if observation else {}
         expect(not figures, f"observe() of {what} made up {figures}: what is missing is None")
 
 
@@ -90,12 +105,12 @@ def observe_reads(subject: Subject) -> None:
     context = accepted(subject)
     if ask("metrics_url()", lambda: subject.driver.metrics_url(context)) is None:
         return
-    results = [_observe(subject, "a recorded scrape", text) for text in _scrapes(subject)]
+    results = [_call_observe(subject, "a recorded scrape", text) for text in _recorded_scrapes(subject)]
     observations = [observation for observation in results if observation is not None]
     for observation in observations:
-        _sane("observe() of a recorded scrape", observation)
+        _expect_values_in_range("observe() of a recorded scrape", observation)
     expect(
-        any(dict(_figures(observation)) for observation in observations),
+        any(dict(_reported_values(observation)) for observation in observations),
         "observe() reads nothing from vLLM's or SGLang's metrics, and no other scrape was given:"
         " record one of your engine and name it with --kvtierd-plugin-metrics FILE",
     )
@@ -103,19 +118,21 @@ def observe_reads(subject: Subject) -> None:
 
 def observe_missing(subject: Subject) -> None:
     """A metric that is missing leaves None, never 0: the recorded scrapes hold no zero."""
-    for text in _scrapes(subject):
+    for text in _recorded_scrapes(subject):
         lines = [line for line in text.splitlines() if line and not line.startswith("#")]
         names = list(dict.fromkeys(_metric_name(line) for line in lines))
         zeros = {_metric_name(line) for line in lines if float(line.rpartition(" ")[2] or "nan") == 0}
         for name in names:
-            its_lines = [line for line in lines if _has_name(line, name)]
-            other_lines = [line for line in lines if not _has_name(line, name)]
+            its_lines = [line for line in lines if _has_metric_name(line, name)]
+            other_lines = [line for line in lines if not _has_metric_name(line, name)]
             for what, part in (("only", its_lines), ("all but", other_lines)):
                 if any(_metric_name(line) in zeros for line in part):
                     continue
-                observation = _observe(subject, f"{what} {name}", "\n".join(part) + "\n")
+                observation = _call_observe(subject, f"{what} {name}", "\n".join(part) + "\n")
                 made_up = (
-                    [field for field, value in _figures(observation) if value == 0] if observation else []
+                    [field for field, value in _reported_values(observation) if value == 0]
+                    if observation
+                    else []
                 )
                 expect(
                     not made_up,
@@ -125,19 +142,21 @@ def observe_missing(subject: Subject) -> None:
 
 def observe_progress(subject: Subject) -> None:
     """Where a driver offers ``progress``: it grows with the engine's counters, and with nothing that moves in a hang."""
-    for text in _scrapes(subject):
-        first = _observe(subject, "a recorded scrape", text)
+    for text in _recorded_scrapes(subject):
+        first = _call_observe(subject, "a recorded scrape", text)
         if first is None or first.progress is None:
             continue
-        again = _observe(subject, "a recorded scrape", text)
+        again = _call_observe(subject, "a recorded scrape", text)
         expect(
             again and again.progress == first.progress, "progress differs between two readings of one scrape"
         )
         lines = [line for line in text.splitlines() if line and not line.startswith("#")]
         grows = False
         for name in dict.fromkeys(_metric_name(line) for line in lines):
-            changed = "".join(f"{_raised(line) if _has_name(line, name) else line}\n" for line in lines)
-            observation = _observe(subject, f"a larger {name}", changed)
+            changed = "".join(
+                f"{_with_larger_value(line) if _has_metric_name(line, name) else line}\n" for line in lines
+            )
+            observation = _call_observe(subject, f"a larger {name}", changed)
             if observation is None or observation.progress == first.progress:
                 continue
             expect((observation.progress or 0) > first.progress, f"progress falls when {name} grows")
@@ -150,7 +169,8 @@ def observe_progress(subject: Subject) -> None:
         expect(grows, "progress grows with no metric of the scrape: a busy engine would count as hung")
 
 
-def _raised(line: str) -> str:
+def _with_larger_value(line: str) -> str:
+    """Returns the metric line with 1000 added to its value."""
     sample, _, value = line.rpartition(" ")
     return f"{sample} {float(value) + 1000}"
 
@@ -159,11 +179,12 @@ def _metric_name(line: str) -> str:
     return re.split(r"[{ ]", line)[0]
 
 
-def _has_name(line: str, name: str) -> bool:
+def _has_metric_name(line: str, name: str) -> bool:
     return _metric_name(line) == name
 
 
-def _read_line(subject: Subject, what: str, line: str) -> EngineObservation | None:
+def _call_read_line(subject: Subject, what: str, line: str) -> EngineObservation | None:
+    """Returns the driver's result for the line. An exception, a timeout or a wrong type fails the check."""
     observation = ask(f"read_line() of {what}", lambda: subject.driver.read_line(line), seconds=_LINE_SECONDS)
     if observation is not None:
         same_type(f"read_line() of {what}", observation, EngineObservation)
@@ -173,25 +194,25 @@ def _read_line(subject: Subject, what: str, line: str) -> EngineObservation | No
 def read_line_hostile(subject: Subject) -> None:
     """Any line: an observation or None, never an exception."""
     for what, line in hostile_lines():
-        _read_line(subject, what, line)
+        _call_read_line(subject, what, line)
 
 
 def read_line_quick(subject: Subject) -> None:
     """64 KiB in a quarter of a second: it sees every line of output."""
     for what, line in long_lines():
-        _read_line(subject, what, line)
+        _call_read_line(subject, what, line)
 
 
 def read_line_half(subject: Subject) -> None:
     """A truncated line yields the same values as the whole line, or none."""
     for line in (*subject.lines, *OUTPUT_LINES):
-        whole = _read_line(subject, repr(line), line)
-        figures = dict(_figures(whole)) if whole else {}
+        whole = _call_read_line(subject, repr(line), line)
+        figures = dict(_reported_values(whole)) if whole else {}
         if whole:
-            _sane(f"read_line() of {line!r}", whole)
+            _expect_values_in_range(f"read_line() of {line!r}", whole)
         for end in range(len(line)):
-            observation = _read_line(subject, repr(line[:end]), line[:end])
-            for field, value in _figures(observation) if observation else ():
+            observation = _call_read_line(subject, repr(line[:end]), line[:end])
+            for field, value in _reported_values(observation) if observation else ():
                 expect(
                     field not in figures or value == figures[field],
                     f"read_line() of half a line, ...{line[max(end - 40, 0) : end]!r}: {field} is {value};"
@@ -202,7 +223,7 @@ def read_line_half(subject: Subject) -> None:
 def read_line_harmless(subject: Subject) -> None:
     """Ordinary lines are not reported as fatal, which would mark the engine as degraded."""
     for line in (*HARMLESS_LINES, *OUTPUT_LINES):
-        observation = _read_line(subject, repr(line), line)
+        observation = _call_read_line(subject, repr(line), line)
         expect(observation is None or observation.fatal is None, f"read_line() takes {line!r} for fatal")
 
 
@@ -238,10 +259,10 @@ def generation(subject: Subject) -> None:
                 f"generation() with {situation}", functools.partial(subject.driver.generation, context)
             )
         expect(not touched, f"generation() is not pure: {'; '.join(touched[:3])}")
-        _sendable(f"generation() with {situation}", call)
+        _expect_valid_http_call(f"generation() with {situation}", call)
 
 
-def _sendable(what: str, call: object) -> None:
+def _expect_valid_http_call(what: str, call: object) -> None:
     if not isinstance(call, HttpCall):
         same_type(what, call, HttpCall)
         return
@@ -284,7 +305,7 @@ def flush(subject: Subject) -> None:
             what = f"flush() of {', '.join(chosen) or 'no tier'}"
             calls = ask_or_refusal(what, functools.partial(driver.flush, context, frozenset(chosen)))
             if calls is None:
-                _says_why(what, functools.partial(driver.flush, context, frozenset(chosen)))
+                _expect_refusal_has_reason(what, functools.partial(driver.flush, context, frozenset(chosen)))
                 continue
             same_type(what, calls, tuple)
             expect(chosen or not calls, f"{what} returned {len(calls)} calls")
@@ -293,7 +314,7 @@ def flush(subject: Subject) -> None:
                 f"{what} returned no call: every engine has an L1, so this empties nothing",
             )
             for call in calls:
-                _sendable(what, call)
+                _expect_valid_http_call(what, call)
 
 
 def l3_switch(subject: Subject) -> None:
@@ -310,12 +331,12 @@ def l3_switch(subject: Subject) -> None:
                     calls = ask_or_refusal(what, call)
                 expect(not touched, f"{what} is not pure: {'; '.join(touched[:3])}")
                 if calls is None:
-                    _says_why(what, call)
+                    _expect_refusal_has_reason(what, call)
                     continue
                 same_type(what, calls, tuple)
                 expect(calls, f"{what} returned no call: what cannot be done is a ValueError that says why")
                 for http_call in calls:
-                    _sendable(what, http_call)
+                    _expect_valid_http_call(what, http_call)
                 answers[on] = calls
             if not answers:
                 continue
@@ -334,7 +355,8 @@ def l3_switch(subject: Subject) -> None:
                 )
 
 
-def _says_why(what: str, call: Callable[[], object]) -> None:
+def _expect_refusal_has_reason(what: str, call: Callable[[], object]) -> None:
+    """Runs the call, and fails the check if it raises a ``ValueError`` without a message."""
     try:
         call()
     except ValueError as error:

@@ -46,13 +46,16 @@ class ConformanceRule:
 
 
 def expect(holds: object, message: str) -> None:
-    """Raises NonconformityError unless it holds."""
+    """Raises ``NonconformityError`` with the message unless ``holds`` is true."""
     if not holds:
         raise NonconformityError(message)
 
 
 def ask(what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS) -> ResultT:
-    """Calls the driver; an exception or a timeout is a nonconformity."""
+    """Returns the result of a call to the driver. Raises ``NonconformityError`` on an exception or a timeout.
+
+    ``seconds`` is processor time; the wall-clock limit is ten times that.
+    """
     try:
         return timed(call, seconds)
     except TookTooLongError as error:
@@ -64,7 +67,10 @@ def ask(what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS
 def ask_or_refusal(
     what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS
 ) -> ResultT | None:
-    """The driver's answer, or ``None`` for a ValueError (pydantic's ValidationError is one)."""
+    """Returns the result of a call to the driver, or ``None`` for a ``ValueError``, such as pydantic's.
+
+    Raises ``NonconformityError`` on any other exception or a timeout. ``seconds`` is processor time, as in ``ask``.
+    """
     try:
         return timed(call, seconds)
     except ValueError:
@@ -78,12 +84,12 @@ def ask_or_refusal(
 
 
 def same_type(what: str, answer: object, expected: type) -> None:
-    """Asserts that the result has the type that the protocol declares."""
+    """Raises ``NonconformityError`` unless ``answer`` is an instance of ``expected``."""
     expect(isinstance(answer, expected), f"{what} returned {type(answer).__name__}, not {expected.__name__}")
 
 
 def known_versions(driver: EngineDriver) -> tuple[str, ...]:
-    """Versions that ``driver.versions`` admits, taken from its own bounds; empty when it admits any."""
+    """Returns versions that ``driver.versions`` admits, taken from its own bounds; empty when it admits any."""
     from packaging.specifiers import SpecifierSet
 
     if not driver.versions:
@@ -96,7 +102,7 @@ def known_versions(driver: EngineDriver) -> tuple[str, ...]:
 
 
 def situations(subject: Subject) -> Iterator[tuple[str, EngineContext]]:
-    """(name, context) of every situation in which the planner may ask for a launch."""
+    """Yields (name, context) for every situation in which the planner may ask for a launch."""
     versions = known_versions(subject.driver)
     context_with = functools.partial(
         engine_context, version=versions[-1] if versions else None, args=dict(subject.args)
@@ -123,7 +129,10 @@ def situations(subject: Subject) -> Iterator[tuple[str, EngineContext]]:
 
 
 def launches(subject: Subject) -> Iterator[tuple[str, EngineContext, EngineLaunch]]:
-    """(situation, context, launch) of all situations."""
+    """Calls the driver's ``launch`` in every situation, and yields (situation, context, launch).
+
+    Refused launches are included. An exception, a timeout or a wrong type raises ``NonconformityError``.
+    """
     for name, context in situations(subject):
         launch = ask(f"launch() with {name}", functools.partial(subject.driver.launch, context))
         same_type(f"launch() with {name}", launch, EngineLaunch)
@@ -131,7 +140,10 @@ def launches(subject: Subject) -> Iterator[tuple[str, EngineContext, EngineLaunc
 
 
 def accepted(subject: Subject) -> EngineContext:
-    """A context that the driver launches without a refusal."""
+    """Returns the first context that the driver launches without a refusal.
+
+    Raises ``NonconformityError`` if there is none.
+    """
     refusals = []
     for name, context, launch in launches(subject):
         if not launch.refusals:

@@ -1,4 +1,4 @@
-"""Words an outage: what the clients get, the likely cause, and the command that ends it. Pure.
+"""Describes an outage: what the clients get, the likely cause, and the command that ends it. Pure.
 
 No sentence has a figure, so that all nodes have the same one and the cluster's status shows it once.
 """
@@ -7,18 +7,20 @@ from __future__ import annotations
 
 import shlex
 
-from kvtierd.base.wording import listed, unit_name
+from kvtierd.base.wording import join_names, unit_name
 from kvtierd.traffic.counts import SERVER_FAILURES, UNKNOWN_FAILURE
 from kvtierd.traffic.outage import ServiceRecord
 
 
-def gateway_outage(record: ServiceRecord, gateway_node: str, *, engines: int, can_serve: bool) -> str:
+def describe_gateway_outage(
+    record: ServiceRecord, gateway_node: str, *, engines: int, can_serve: bool
+) -> str:
     """Describes an outage that a gateway has seen. ``engines`` counts those of the model, ready or not."""
-    nodes = listed(record.changed_nodes)
+    nodes = join_names(record.changed_nodes)
     rollback = f"kvtierctl rollback on {nodes}"
     if record.model and not engines:
         cause = f"its last engine was removed or renamed on {nodes or 'its node'}"
-        advice = f"{rollback if nodes else 'kvtierctl rollback there'}; {_if_meant(record.model)}"
+        advice = f"{rollback if nodes else 'kvtierctl rollback there'}; {_retire_advice(record.model)}"
     elif record.model and not can_serve:
         cause = "none of its engines is ready"
         advice = f"kvtierctl why on {gateway_node} names what each waits for"
@@ -41,14 +43,17 @@ def gateway_outage(record: ServiceRecord, gateway_node: str, *, engines: int, ca
     return f"{_what_clients_get(record)}: {cause}; {advice}"
 
 
-def engine_outage(record: ServiceRecord, unit: str, served_name: str, *, is_ready: bool) -> str:
-    """Describes an outage that one of this node's engines has seen."""
+def describe_engine_outage(record: ServiceRecord, unit: str, served_name: str, *, is_ready: bool) -> str:
+    """Describes an outage that one of this node's engines has seen.
+
+    ``served_name`` is what the engine serves now. Without ``is_ready``, the text only says that the engine is starting.
+    """
     name = unit_name(unit)
     if not is_ready:
-        return _still_starting(record.model)
+        return _describe_still_starting(record.model)
     if served_name != record.model:
         cause = f"it serves {served_name} since its change"
-        advice = f"kvtierctl rollback; {_if_meant(record.model)}"
+        advice = f"kvtierctl rollback; {_retire_advice(record.model)}"
     elif record.changed_nodes:
         cause = "they were served before its last start"
         advice = "kvtierctl rollback, if a change came with that start"
@@ -58,25 +63,30 @@ def engine_outage(record: ServiceRecord, unit: str, served_name: str, *, is_read
     return f"{_what_clients_get(record)} from {name}: {cause}; {advice}"
 
 
-def lost_address(model: str, url: str, *, is_gateway: bool, is_starting: bool) -> str:
-    """Describes a gateway or an engine that was removed while it served clients."""
+def describe_lost_address(model: str, url: str, *, is_gateway: bool, is_starting: bool) -> str:
+    """Describes a gateway or an engine that was removed while it served clients.
+
+    With ``is_starting``, the text tells of the new start instead, without ``url``.
+    """
     if is_starting:
-        return _still_starting(model, "the gateway" if is_gateway else "its engine")
+        return _describe_still_starting(model, "the gateway" if is_gateway else "its engine")
     what = "the gateway" if is_gateway else "its last engine"
     return (
         f"clients of {model} cannot connect: {what} at {url} was removed while in use;"
-        f" kvtierctl rollback; {_if_meant(model)}"
+        f" kvtierctl rollback; {_retire_advice(model)}"
     )
 
 
-def _still_starting(model: str, what: str = "its engine") -> str:
+def _describe_still_starting(model: str, what: str = "its engine") -> str:
     return f"clients of {model} are not served yet: {what} is being started again; kvtierctl status --watch"
 
 
 def _what_clients_get(record: ServiceRecord) -> str:
+    """Returns a phrase such as "clients of MODEL get 5xx"."""
     status = "errors" if record.failure == UNKNOWN_FAILURE else record.failure
     return f"clients of {record.model or 'the gateway'} get {status}"
 
 
-def _if_meant(model: str) -> str:
+def _retire_advice(model: str) -> str:
+    """Returns the advice to run ``kvtierctl apply --retire`` if the model's removal is intended."""
     return f"if that is meant, kvtierctl apply --retire {shlex.quote(model)}"

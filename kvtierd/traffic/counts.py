@@ -24,12 +24,15 @@ Responses = collections.Counter[str]
 """How many requests were ``SERVED``, and how many ended in each of ``FAILURES``."""
 
 
-def count_of(responses: Mapping[str, int], classes: Iterable[str]) -> int:
+def count_in_classes(responses: Mapping[str, int], classes: Iterable[str]) -> int:
     return sum(responses.get(name, 0) for name in classes)
 
 
 def classify(by_status: Mapping[str, int]) -> Responses:
-    """Sums the counts of HTTP statuses, such as "404" or "2xx", by class."""
+    """Sums the counts of HTTP statuses, such as "404" or "2xx", by class. Drops 1xx, 3xx and 499.
+
+    2xx becomes ``SERVED``. 400, 401, 404 and 429 are classes of their own.
+    """
     responses = Responses()
     for status, count in by_status.items():
         if status in FAILURES:
@@ -41,8 +44,13 @@ def classify(by_status: Mapping[str, int]) -> Responses:
     return responses
 
 
-def increase(old: Mapping[_Key, int] | None, new: Mapping[_Key, int] | None) -> collections.Counter[_Key]:
-    """Returns the growth of counters. A large fall is a restart of their source; a small one is a torn read."""
+def counter_increase(
+    old: Mapping[_Key, int] | None, new: Mapping[_Key, int] | None
+) -> collections.Counter[_Key]:
+    """Returns the positive growth of each counter, or the new values if the total has fallen below half.
+
+    Such a large fall is a restart of the source; a small fall is a torn read.
+    """
     before = collections.Counter(old)
     after = collections.Counter(new)
     has_restarted = after.total() < before.total() / 2
@@ -50,7 +58,10 @@ def increase(old: Mapping[_Key, int] | None, new: Mapping[_Key, int] | None) -> 
 
 
 def engine_responses(observation: EngineObservation) -> Responses | None:
-    """Returns an engine's responses since its start; ``None`` if its metrics do not tell."""
+    """Returns an engine's responses since its start; ``None`` if its metrics do not tell.
+
+    Without counts by status, first tokens count as ``SERVED`` and failed requests as ``UNKNOWN_FAILURE``.
+    """
     if observation.responses is not None:
         return classify(observation.responses)
     if observation.ttft_buckets is None or observation.failed_requests is None:
@@ -70,27 +81,34 @@ def gateway_responses(observation: GatewayObservation) -> Responses:
 def responses_by_model(
     old: GatewayObservation, new: GatewayObservation, models: Collection[str]
 ) -> dict[str, Responses]:
-    """Returns a gateway's responses between two scrapes, for each of ``models`` and for ``NO_MODEL``."""
-    rest = increase(gateway_responses(old), gateway_responses(new))
+    """Returns a gateway's responses between two scrapes, for each of ``models`` and for ``NO_MODEL``.
+
+    If the gateway does not count by model, the only row is ``NO_MODEL``. Otherwise successes without a model are
+    dropped, and server errors without a model go to the models whose requests lack a response.
+    """
+    rest = counter_increase(gateway_responses(old), gateway_responses(new))
     if new.model_responses is None:
         return {NO_MODEL: rest}
     rest[SERVED] = 0  # the total includes requests such as GET /v1/models
     rows = {model: Responses() for model in models}
     for name, by_status in new.model_responses.items():
-        responses = classify(increase((old.model_responses or {}).get(name), by_status))
+        responses = classify(counter_increase((old.model_responses or {}).get(name), by_status))
         if name in rows:
             rows[name] = responses
             rest -= responses - Responses({SERVED: responses[SERVED]})
         else:
             rest[SERVED] += responses[SERVED]
-    rest[SERVER_ERROR] = _share_server_errors(
-        rest[SERVER_ERROR], rows, increase(old.model_requests, new.model_requests)
+    rest[SERVER_ERROR] = _assign_server_errors(
+        rest[SERVER_ERROR], rows, counter_increase(old.model_requests, new.model_requests)
     )
     return rows | {NO_MODEL: +rest}
 
 
-def _share_server_errors(errors: int, rows: Mapping[str, Responses], received: Mapping[str, int]) -> int:
-    """Adds server errors without a model to the models whose requests lack a response. Returns how many are left."""
+def _assign_server_errors(errors: int, rows: Mapping[str, Responses], received: Mapping[str, int]) -> int:
+    """Adds server errors without a model to the models whose requests lack a response. Returns how many are left.
+
+    A single model gets all errors.
+    """
     unanswered = {model: received.get(model, 0) - responses.total() for model, responses in rows.items()}
     for model in sorted(rows, key=lambda model: -unanswered[model]):
         share = errors if len(rows) == 1 else min(errors, unanswered[model])
@@ -107,13 +125,14 @@ class RecentCounts(Generic[_Key]):
         self._increases: collections.deque[tuple[float, Mapping[_Key, int]]] = collections.deque()
 
     def add(self, at_seconds: float, counts: Mapping[_Key, int]) -> None:
+        """Records an increase, and drops the increases that have left the window."""
         if any(counts.values()):
             self._increases.append((at_seconds, counts))
         while self._increases and self._increases[0][0] <= at_seconds - WINDOW_SECONDS:
             self._increases.popleft()
 
-    def since(self, start_seconds: float) -> collections.Counter[_Key]:
-        """Sums what was added after that time."""
+    def sum_since(self, start_seconds: float) -> collections.Counter[_Key]:
+        """Returns the sum of the kept increases that are strictly later than ``start_seconds``."""
         total = collections.Counter[_Key]()
         for at_seconds, counts in reversed(self._increases):
             if at_seconds <= start_seconds:

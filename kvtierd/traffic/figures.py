@@ -6,7 +6,7 @@ import collections
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
-from kvtierd.cluster.peers.events import one_line
+from kvtierd.cluster.peers.events import sanitize_line
 from kvtierd.cluster.peers.wire import MAX_CHANGED_NODES, MAX_MODELS
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
@@ -23,8 +23,8 @@ def model_rows(gateways: Mapping[str, Traffic], engines: Sequence[Traffic]) -> l
         gateways: By node, the figures of the gateways that run.
         engines: The figures of each node's engines.
     """
-    at_gateways = _by_model(gateways.values())
-    at_engines = _by_model(engines)
+    at_gateways = _group_rows_by_model(gateways.values())
+    at_engines = _group_rows_by_model(engines)
     # While a gateway serves a model, one engine that fails is a problem and no outage.
     failing = _failing_models(gateways.values()) | (_failing_models(engines) - at_gateways.keys())
     table = []
@@ -52,10 +52,11 @@ def model_rows(gateways: Mapping[str, Traffic], engines: Sequence[Traffic]) -> l
 
 
 def _failing_models(sources: Iterable[Traffic]) -> set[str]:
+    """Returns the models that have a current outage in any source."""
     return {outage.model for traffic in sources for outage in traffic.outages if outage.is_current}
 
 
-def _by_model(sources: Iterable[Traffic]) -> dict[str, list[Traffic.Model]]:
+def _group_rows_by_model(sources: Iterable[Traffic]) -> dict[str, list[Traffic.Model]]:
     rows = collections.defaultdict(list)
     for traffic in sources:
         for row in traffic.models:
@@ -64,6 +65,7 @@ def _by_model(sources: Iterable[Traffic]) -> dict[str, list[Traffic.Model]]:
 
 
 def _add_responses(row: pb.ModelTraffic, parts: Sequence[Traffic.Model], source: str) -> None:
+    """Sets the row's source, request count and failures by status from the sum of ``parts``."""
     responses = Responses()
     for part in parts:
         responses.update(part.responses)
@@ -75,7 +77,7 @@ def _add_responses(row: pb.ModelTraffic, parts: Sequence[Traffic.Model], source:
 
 
 def _add_ttft(row: pb.ModelTraffic, parts: Sequence[Traffic.Model]) -> None:
-    """Adds the quantiles over all engines, by the bounds that their histograms have in common."""
+    """Sets the row's median and 95th percentile of TTFT, by the bounds that the engines' histograms have in common."""
     histograms = [
         dict(zip(p.ttft_bounds_seconds, p.ttft_counts, strict=True)) for p in parts if p.ttft_counts
     ]
@@ -88,14 +90,17 @@ def _add_ttft(row: pb.ModelTraffic, parts: Sequence[Traffic.Model]) -> None:
         )
 
 
-def sendable_traffic(traffic: Traffic) -> Traffic:
-    """Cuts this node's figures to what ``checked_traffic`` accepts, and returns them."""
+def truncate_traffic(traffic: Traffic) -> Traffic:
+    """Sanitizes the message's texts and cuts the message to the sizes that ``validate_traffic`` accepts.
+
+    The message is changed in place and returned.
+    """
     del traffic.models[MAX_MODELS:]
     del traffic.outages[MAX_MODELS:]
     for row in traffic.models:
-        row.model = one_line(row.model)[:MAX_NAME_CHARS]
+        row.model = sanitize_line(row.model)[:MAX_NAME_CHARS]
     for outage in traffic.outages:
-        outage.model = one_line(outage.model)[:MAX_NAME_CHARS]
-        outage.text = one_line(outage.text)[: 4 * MAX_NAME_CHARS]
+        outage.model = sanitize_line(outage.model)[:MAX_NAME_CHARS]
+        outage.text = sanitize_line(outage.text)[: 4 * MAX_NAME_CHARS]
         del outage.changed_nodes[MAX_CHANGED_NODES:]
     return traffic

@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterable, Mapping
 from kvtierd.cluster.peers.wire import MAX_MODELS
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.gateway.workers import WorkerReport
+from kvtierd.plan.engines.identity import short_hash
 from kvtierd.plan.gateway import GatewayObservation
-from kvtierd.plan.keys import short_hash
 from kvtierd.traffic import causes
 from kvtierd.traffic.counts import (
     NO_MODEL,
@@ -25,7 +25,7 @@ from kvtierd.traffic.outage import QUIET_SECONDS, OutageWatch, ServiceRecord
 
 @dataclasses.dataclass(slots=True)
 class ModelEngines:
-    """A model's engines on all nodes. ``runs`` has, by node, the ids of the workers that are offered."""
+    """A model's engines on all nodes. ``runs`` has, by node, a hash of the ids of the offered workers."""
 
     engines: int = 0
     routed: int = 0
@@ -38,17 +38,20 @@ class ModelEngines:
 
 
 def has_all_roles(roles: Collection[str]) -> bool:
-    """Whether engines of these roles can answer a request."""
+    """Returns whether the roles include "both", or "prefill" and "decode", so that a request can be answered."""
     return "both" in roles or ("prefill" in roles and "decode" in roles)
 
 
 def can_replace(roles: Collection[str], role: str) -> bool:
-    """Whether engines of these roles make up for one of that role."""
+    """Returns whether engines of ``roles`` make up for an engine of ``role``: they have that role, or all roles."""
     return role in roles or has_all_roles(roles)
 
 
 def engines_by_model(reports: Mapping[str, WorkerReport], routed: Collection[str]) -> dict[str, ModelEngines]:
-    """Sorts the nodes' engines by served name. ``routed`` holds the ids of workers."""
+    """Counts the nodes' engines, and the routed ones, by served name. ``routed`` holds the ids of workers.
+
+    Engines without a served name are left out. An engine that is listed as "out" never counts as routed.
+    """
     models: dict[str, ModelEngines] = {}
     for node, report in reports.items():
         for entry in report.engines:
@@ -64,8 +67,10 @@ def engines_by_model(reports: Mapping[str, WorkerReport], routed: Collection[str
     return models
 
 
-class GatewaySource:
-    """Only the names that nodes have reported get a watch, so clients cannot add any.
+class GatewayTraffic:
+    """The responses and outages at this node's gateway, by model.
+
+    Only the names that nodes have reported get a watch, so clients cannot add any.
 
     Attributes:
         watches: By model. Each counts the failures without a model too, since they may be its clients'.
@@ -80,6 +85,10 @@ class GatewaySource:
         self._left_seconds: dict[str, float] = {}  # when each model lost its last engine
 
     def add_scrape(self, at_seconds: float, instance: str, observation: GatewayObservation) -> None:
+        """Passes the responses since the previous scrape of the same instance to each model's watch.
+
+        A 401 or 404 without a model counts for every model.
+        """
         last = self._last
         self._last = (instance, observation)
         # During a restart in place, either process may have answered.
@@ -94,9 +103,9 @@ class GatewaySource:
             if model == NO_MODEL:
                 served = sum(responses[SERVED] for responses in rows.values())
                 failures = {name: unnamed[name] for name in SERVER_FAILURES}
-                watch.add(at_seconds, Responses({SERVED: served, **failures}))
+                watch.add_responses(at_seconds, Responses({SERVED: served, **failures}))
             elif model in rows:
-                watch.add(at_seconds, rows[model] + refusals)
+                watch.add_responses(at_seconds, rows[model] + refusals)
 
     def update(
         self,
@@ -106,7 +115,10 @@ class GatewaySource:
         models: Mapping[str, ModelEngines],
         retired: Collection[str],
     ) -> None:
-        """Updates all watches. ``run`` identifies the gateway's process and settings; ``None`` while it has none."""
+        """Updates the outage watches, adds one for each new model, and drops those of retired or deserted models.
+
+        ``run`` identifies the gateway's process and settings; it is ``None`` while there is no process.
+        """
         self._models = models
         for model in (NO_MODEL, *models):
             if model not in self.watches and len(self.watches) < MAX_MODELS:
@@ -118,24 +130,30 @@ class GatewaySource:
             watch.update(now_seconds, now_unix_seconds, model, setup if model else {}, is_ready=is_ready)
             if model == NO_MODEL or model in models:
                 self._left_seconds.pop(model, None)
-            elif model in retired or not self._may_have_clients(model, now_seconds):
+            elif model in retired or not self._track_lost_model(model, now_seconds):
                 del self.watches[model]
                 self._responses.pop(model, None)
                 self._left_seconds.pop(model, None)
 
-    def _may_have_clients(self, model: str, now_seconds: float) -> bool:
-        """Whether a model without any engine is still worth a row."""
+    def _track_lost_model(self, model: str, now_seconds: float) -> bool:
+        """Records when a model lost its last engine, and returns whether to keep its watch.
+
+        The watch is kept during an outage, and for ``QUIET_SECONDS`` if the model was in use.
+        """
         record = self.watches[model].record
         is_new_loss = now_seconds - self._left_seconds.setdefault(model, now_seconds) < QUIET_SECONDS
         return bool(record.failure) or (bool(record.changed_nodes) and is_new_loss)
 
     def figures(self, now_seconds: float, now_unix_seconds: float, *, is_scraped: bool) -> Traffic:
-        """Returns the last minute, and the outages."""
+        """Returns each model's engine counts and responses of the last minute, and the outages.
+
+        ``is_scraped`` affects only the rows' ``has_responses``.
+        """
         traffic = Traffic()
         has_models = self._last is not None and self._last[1].model_responses is not None
         for model, watch in sorted(self.watches.items()):
             engines = self._models.get(model, ModelEngines())
-            recent = self._responses.get(model, RecentCounts()).since(now_seconds - WINDOW_SECONDS)
+            recent = self._responses.get(model, RecentCounts()).sum_since(now_seconds - WINDOW_SECONDS)
             traffic.models.add(
                 model=model,
                 ready_engines=engines.routed,
@@ -151,7 +169,7 @@ class GatewaySource:
             traffic.outages.add(
                 model=model,
                 failure=record.failure,
-                text=causes.gateway_outage(
+                text=causes.describe_gateway_outage(
                     record, self._node, engines=engines.engines, can_serve=engines.can_serve
                 ),
                 changed_nodes=() if is_loading else record.blamed_nodes,

@@ -8,7 +8,7 @@ from typing import Final
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import TRAFFIC
-from kvtierd.base.tasks import Job, suppressed, write_in_thread
+from kvtierd.base.tasks import Job, suppress_and_log, write_in_thread
 from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MODELS
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
@@ -20,10 +20,10 @@ from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.record import Record
 from kvtierd.traffic import causes
-from kvtierd.traffic.counts import SERVED, SERVER_FAILURES, count_of
-from kvtierd.traffic.engine_source import EngineSource
-from kvtierd.traffic.figures import model_rows, sendable_traffic
-from kvtierd.traffic.gateway_source import GatewaySource, can_replace, engines_by_model
+from kvtierd.traffic.counts import SERVED, SERVER_FAILURES, count_in_classes
+from kvtierd.traffic.engine_source import EngineTraffic
+from kvtierd.traffic.figures import model_rows, truncate_traffic
+from kvtierd.traffic.gateway_source import GatewayTraffic, can_replace, engines_by_model
 from kvtierd.traffic.outage import FORGET_SECONDS, ServiceRecord
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import placeholder_spec
@@ -49,7 +49,7 @@ class _LostAddress(Record):
         return not self.role
 
 
-class _Stored(Record):
+class _StoredTraffic(Record):
     """The content of the file. ``engines`` goes by URL, and ``retired`` has when each name was given up."""
 
     gateway_url: str = ""
@@ -72,11 +72,11 @@ class TrafficMonitor:
         self._node = node
         self._gateway = gateway
         self._engine_scraper = engine_scraper
-        self._file = StateFile(node.state / TRAFFIC.name, TRAFFIC, node.events.damaged)
-        self._saved = stored = self._file.load(_Stored.from_stored, _Stored())
+        self._file = StateFile(node.state_dir / TRAFFIC.name, TRAFFIC, node.events.report_damaged_file)
+        self._saved = stored = self._file.load(_StoredTraffic.from_stored, _StoredTraffic())
         self._gateway_url = stored.gateway_url
-        self._gateway_source: GatewaySource | None = None
-        self._engines: dict[str, EngineSource] = {}
+        self._gateway_source: GatewayTraffic | None = None
+        self._engines: dict[str, EngineTraffic] = {}
         self._lost = list(stored.lost)
         self._retired = dict(stored.retired)
         self._is_restored = False
@@ -86,36 +86,44 @@ class TrafficMonitor:
 
     # -- the round
 
-    def round(self, plan: NodePlan) -> None:
+    def run_round(self, plan: NodePlan) -> None:
+        """Updates the outage watches from the latest scrapes, adds outage events, and saves changes in the background.
+
+        Also puts the retired names and the gateway's figures into the reports. Runs at most every ``UPDATE_SECONDS``.
+        """
         now = monotonic_seconds()
         if now < self._next_update_seconds:
             return
         self._next_update_seconds = now + UPDATE_SECONDS
         if not self._is_restored:
-            self._restore(now)
+            self._restore_watches(now)
         self._expire_retired_names(plan)
         self._gateway.retired_names = tuple(self._retired)
-        self._follow_engines(plan, now)
-        self._follow_gateway(plan, now)
-        self._lost = [lost for lost in self._lost if not self._may_forget(lost)][-MAX_MODELS:]
+        self._update_engine_traffic(plan, now)
+        self._update_gateway_traffic(plan, now)
+        self._lost = [lost for lost in self._lost if not self._can_forget(lost)][-MAX_MODELS:]
         self._record_events()
-        if now >= self._next_save_seconds and (stored := self._stored()) != self._saved:
+        if now >= self._next_save_seconds and (stored := self._state_to_save()) != self._saved:
             self._next_save_seconds = now + SAVE_SECONDS
             self.job.start(self._save, stored)
 
     async def close(self) -> None:
+        """Ends the background save, and saves any state that has changed since."""
         await self.job.close()
-        if self._is_restored and (stored := self._stored()) != self._saved:
+        if self._is_restored and (stored := self._state_to_save()) != self._saved:
             await self._save(stored)
 
     def retire(self, names: Collection[str]) -> None:
-        """Records the served names that an apply or reload gives up, so that their loss is no outage."""
+        """Records the served names that an apply or reload gives up, so that their loss is no outage.
+
+        Only the last ``MAX_MODELS`` names are kept.
+        """
         retired = self._retired | dict.fromkeys(names, unix_seconds())
         self._retired = dict(list(retired.items())[-MAX_MODELS:])
         self._next_update_seconds = 0.0
 
     def _expire_retired_names(self, plan: NodePlan) -> None:
-        """Forgets old retirements, and soon those of names that the settings still have, or have again."""
+        """Forgets each retired name after a day, or after ``PEER_SECONDS`` if the plan serves that name."""
         for name, at_unix_seconds in list(self._retired.items()):
             is_planned = any(
                 unit.served_name == name for unit in plan.units if unit.id not in self._node.successors
@@ -123,28 +131,33 @@ class TrafficMonitor:
             if unix_seconds() - at_unix_seconds >= (PEER_SECONDS if is_planned else RETIRED_SECONDS):
                 del self._retired[name]
 
-    def _restore(self, now_seconds: float) -> None:
+    def _restore_watches(self, now_seconds: float) -> None:
+        """Recreates the watches of engines and gateway from the previous daemon's records."""
         self._is_restored = True
         self._engines = {
-            url: EngineSource(record, now_seconds) for url, record in self._saved.engines.items()
+            url: EngineTraffic(record, now_seconds) for url, record in self._saved.engines.items()
         }
         if self._gateway_url:
-            self._gateway_source = GatewaySource(self._node.name, self._saved.gateway, now_seconds)
+            self._gateway_source = GatewayTraffic(self._node.name, self._saved.gateway, now_seconds)
 
-    def _follow_engines(self, plan: NodePlan, now_seconds: float) -> None:
+    def _update_engine_traffic(self, plan: NodePlan, now_seconds: float) -> None:
+        """Gives each engine's watch its latest scrape and state, and adds and drops watches as addresses come and go.
+
+        Without a gateway, an address that was removed while in use is recorded as lost.
+        """
         node = self._node
-        specs = {_url_of(spec): spec for spec in self._engine_specs(plan)}
+        specs = {_base_url_of(spec): spec for spec in self._engine_specs(plan)}
         for url in self._engines.keys() - specs.keys():
             removed = self._engines.pop(url)
             if plan.gateway is None:  # a gateway sees what becomes of the clients
-                self._record_lost(removed.watch.record, url, removed.role)
+                self._record_lost_address(removed.watch.record, url, removed.role)
         for url, spec in specs.items():
             model = _served_name(spec)
             source = self._engines.get(url)
             is_retired = source is not None and source.watch.record.model in self._retired.keys() - {model}
             if source is None or is_retired:
-                source = self._engines[url] = EngineSource(ServiceRecord(model=model), now_seconds)
-            source.follow(spec.id, model, _role(spec))
+                source = self._engines[url] = EngineTraffic(ServiceRecord(model=model), now_seconds)
+            source.set_engine(spec.id, model, _role(spec))
             view = node.view(spec.id)
             instance = view.instance if view is not None and view.started else None
             sample = self._engine_scraper.samples.get(spec.id)
@@ -158,15 +171,19 @@ class TrafficMonitor:
             source.watch.update(now_seconds, unix_seconds(), model, {node.name: run or ""}, is_ready=is_ready)
 
     def _engine_specs(self, plan: NodePlan) -> Iterator[UnitSpec]:
-        """Yields what the engines with an address for clients run with. One that is being drained is among them."""
+        """Yields the running specification of each engine that has an address for clients, even while it is drained."""
         supervisor = self._node.supervisor
         draining = {source.unit for source in self._engines.values()} & supervisor.running_digests().keys()
         specs = [*(placeholder_spec(unit) for unit in sorted(draining)), *plan.units]
         for spec in map(supervisor.running_spec, specs):
-            if spec.kind == "engine" and _url_of(spec):
+            if spec.kind == "engine" and _base_url_of(spec):
                 yield spec
 
-    def _follow_gateway(self, plan: NodePlan, now_seconds: float) -> None:
+    def _update_gateway_traffic(self, plan: NodePlan, now_seconds: float) -> None:
+        """Updates the local gateway's watches from its latest scrape, and sets ``LocalGateway.traffic``.
+
+        If the gateway was removed or has a new port, its old address is recorded as lost.
+        """
         node = self._node
         local = self._gateway.local
         url = plan.gateway.url if plan.gateway is not None and plan.gateway.unit else ""
@@ -175,8 +192,8 @@ class TrafficMonitor:
             url = self._gateway_url or url  # after a reload, the gateway still listens at its old port
         if _port_of(url) != _port_of(self._gateway_url):
             for watch in self._gateway_source.watches.values() if self._gateway_source else ():
-                self._record_lost(watch.record, self._gateway_url, "")
-            self._gateway_source = GatewaySource(node.name, (), now_seconds) if url else None
+                self._record_lost_address(watch.record, self._gateway_url, "")
+            self._gateway_source = GatewayTraffic(node.name, (), now_seconds) if url else None
         self._gateway_url = url
         source = self._gateway_source
         if source is None or plan.gateway is None:
@@ -196,14 +213,16 @@ class TrafficMonitor:
         run = None if instance is None else f"{instance} {digest}"
         source.update(now_seconds, unix_seconds(), run, models, retired)
         figures = source.figures(now_seconds, unix_seconds(), is_scraped=observation is not None)
-        local.traffic = sendable_traffic(figures) if instance is not None else None
+        local.traffic = truncate_traffic(figures) if instance is not None else None
 
-    def _record_lost(self, record: ServiceRecord, url: str, role: str) -> None:
+    def _record_lost_address(self, record: ServiceRecord, url: str, role: str) -> None:
+        """Remembers a removed address if its model was in use. ``role`` is "" for a gateway."""
         if record.model and record.usual is not None:
             lost = _LostAddress(model=record.model, url=url, role=role, at_unix_seconds=unix_seconds())
             self._lost.append(lost)
 
-    def _may_forget(self, lost: _LostAddress) -> bool:
+    def _can_forget(self, lost: _LostAddress) -> bool:
+        """Returns whether a lost address has expired, its model is retired, or it is replaced and ``PEER_SECONDS`` old."""
         age_seconds = unix_seconds() - lost.at_unix_seconds
         if lost.model in self._retired or age_seconds >= FORGET_SECONDS:
             return True
@@ -211,7 +230,7 @@ class TrafficMonitor:
         return age_seconds >= PEER_SECONDS and self._is_replaced(lost)
 
     def _is_replaced(self, lost: _LostAddress) -> bool:
-        """Whether the clients of a removed gateway or engine have somewhere to go."""
+        """Returns whether another gateway or engine now serves the model of the removed address."""
         if not lost.is_gateway:
             sources = [source for source in self._engines.values() if source.model == lost.model]
             roles = {source.role for source in sources if source.watch.is_ready}
@@ -224,7 +243,7 @@ class TrafficMonitor:
         return any(view.kind == "gateway" and view.serving for view in self._node.supervisor.views())
 
     def _is_replacement_planned(self, lost: _LostAddress) -> bool:
-        """Whether a unit will take the clients once it serves: a gateway at the same port, or an engine on any node."""
+        """Returns whether a gateway at the same port, or an engine on any node, will take the clients once ready."""
         if lost.is_gateway:
             return _port_of(lost.url) == _port_of(self._gateway_url)
         if any(source.model == lost.model for source in self._engines.values()):
@@ -243,19 +262,20 @@ class TrafficMonitor:
             )
         self._reported = set(texts)
 
-    def _stored(self) -> _Stored:
+    def _state_to_save(self) -> _StoredTraffic:
         gateway_watches = self._gateway_source.watches.values() if self._gateway_source else ()
         engines = {url: source.watch.record for url, source in self._engines.items()}
-        return _Stored(
+        return _StoredTraffic(
             gateway_url=self._gateway_url,
-            gateway=tuple(watch.record for watch in gateway_watches if _is_worth_keeping(watch.record)),
-            engines={url: record for url, record in engines.items() if _is_worth_keeping(record)},
+            gateway=tuple(watch.record for watch in gateway_watches if _is_worth_saving(watch.record)),
+            engines={url: record for url, record in engines.items() if _is_worth_saving(record)},
             lost=tuple(self._lost),
             retired=self._retired,
         )
 
-    async def _save(self, stored: _Stored) -> None:
-        with suppressed(
+    async def _save(self, stored: _StoredTraffic) -> None:
+        """Writes ``stored`` to the file. A ``StateError`` is suppressed, and a later round tries again."""
+        with suppress_and_log(
             "save what is known of the clients", StateError
         ):  # the status reports a full directory
             await write_in_thread(self._file.write, stored.model_dump(mode="json"))
@@ -264,7 +284,7 @@ class TrafficMonitor:
     # -- what is known
 
     def engine_figures(self) -> Traffic:
-        """Returns the last minute and the outages of this node's engines, and the addresses that it has lost."""
+        """Returns the last minute's traffic and the outages of this node's engines. A lost address is an outage too."""
         traffic = Traffic()
         for source in list(self._engines.values())[:MAX_ENGINES]:
             if source.unit:
@@ -275,24 +295,28 @@ class TrafficMonitor:
             is_starting = self._is_replacement_planned(lost)
             traffic.outages.add(
                 model=lost.model,
-                text=causes.lost_address(
+                text=causes.describe_lost_address(
                     lost.model, lost.url, is_gateway=lost.is_gateway, is_starting=is_starting
                 ),
                 changed_nodes=[] if is_starting else [self._node.name],
                 change_age_seconds=max(0.0, unix_seconds() - lost.at_unix_seconds),
                 is_current=True,
             )
-        return sendable_traffic(traffic)
+        return truncate_traffic(traffic)
 
     def gateway_figures(self) -> Traffic | None:
-        """Returns the same for this node's gateway, if one runs."""
+        """Returns the last minute's traffic and the outages of this node's gateway; ``None`` if none runs."""
         return self._gateway.local.traffic
 
     def table(self) -> list[pb.ModelTraffic]:
+        """Returns the last minute's traffic with a row for each model, from all gateways and this node's engines."""
         return model_rows(self._gateway.traffic(), [self.engine_figures()])
 
     def outages(self) -> list[Traffic.Outage]:
-        """Returns one outage for each model that has any. An engine here knows its cause best."""
+        """Returns one outage for each affected model.
+
+        A current outage is preferred, then a local engine's, which knows the cause best.
+        """
         by_model: dict[str, Traffic.Outage] = {}
         sources = [self.engine_figures(), *self._gateway.traffic().values()]
         outages = [outage for traffic in sources for outage in traffic.outages]
@@ -301,13 +325,16 @@ class TrafficMonitor:
         return list(by_model.values())
 
     def problems(self) -> list[str]:
+        """Returns the text of each outage whose clients still fail."""
         return [outage.text for outage in self.outages() if outage.is_current]
 
-    def engine_of(self, unit: str) -> EngineSource | None:
+    def engine_of(self, unit: str) -> EngineTraffic | None:
         return next((source for source in self._engines.values() if source.unit == unit), None)
 
     def names_lost(self, plan: NodePlan, served_names: Mapping[str, Collection[str]]) -> list[str]:
         """Returns the names in use whose last engine a new plan removes or renames.
+
+        Only a ready local engine can lose a name. Engines on other nodes count as replacements.
 
         Args:
             served_names: By unit, the names of the new plan's engines.
@@ -325,14 +352,19 @@ class TrafficMonitor:
         return sorted(lost)
 
     def _names_in_use(self) -> set[str]:
+        """Returns the models with ``MIN_REQUESTS_IN_USE`` in the last minute at one source, not counting refusals."""
         sources = [self.engine_figures(), *self._gateway.traffic().values()]
         rows = [row for traffic in sources for row in traffic.models]
         # Refusals may be a scanner's.
         wanted = (SERVED, *SERVER_FAILURES)
-        return {row.model for row in rows if count_of(row.responses, wanted) >= MIN_REQUESTS_IN_USE}
+        return {row.model for row in rows if count_in_classes(row.responses, wanted) >= MIN_REQUESTS_IN_USE}
 
     def _roles_elsewhere(self, name: str, *, only_serving: bool = False) -> set[str]:
-        """Returns the roles in which engines of other nodes serve this name, or load in order to serve it."""
+        """Returns the roles in which engines of other nodes serve this name.
+
+        With a gateway, only routed engines count. Without one, loading engines count too unless ``only_serving`` is
+        set, and a peer before 0.5.0 that has engines counts for all roles.
+        """
         node = self._node
         if node.plan is not None and node.plan.gateway is not None:
             workers = [worker for worker in self._gateway.all_workers() if worker.node != node.name]
@@ -344,15 +376,17 @@ class TrafficMonitor:
         return {replica.role for replica in replicas if replica.serving or not only_serving}
 
 
-def _url_of(spec: UnitSpec) -> str:
+def _base_url_of(spec: UnitSpec) -> str:
     return (spec.talk.base_url or "") if spec.talk else ""
 
 
 def _port_of(url: str) -> str:
+    """Returns the text after the URL's last colon, which is the port only if the URL ends with a port."""
     return url.rpartition(":")[2]
 
 
 def _served_name(spec: UnitSpec) -> str:
+    """Returns the unit's served name, or else the unit's own name."""
     return spec.served_name or spec.name
 
 
@@ -360,5 +394,6 @@ def _role(spec: UnitSpec) -> str:
     return spec.setup.role if spec.setup else "both"
 
 
-def _is_worth_keeping(record: ServiceRecord) -> bool:
+def _is_worth_saving(record: ServiceRecord) -> bool:
+    """Returns whether the record's model is in use or has an outage."""
     return record.usual is not None or bool(record.failure)

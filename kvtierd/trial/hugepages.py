@@ -10,9 +10,9 @@ from pathlib import Path
 
 from kvtierd.base.state_formats import HUGEPAGES
 from kvtierd.errors import HugepageError
-from kvtierd.host.hugepage_files import HugepageFiles
-from kvtierd.host.hugepages import Hugepages
-from kvtierd.host.ledger import Ledger, settle
+from kvtierd.host.hugepages.files import HugepageFiles
+from kvtierd.host.hugepages.ledger import HugepageLedger, reconcile_entry
+from kvtierd.host.hugepages.manager import HugepageManager
 from kvtierd.plan.model import HugepagePlan
 from kvtierd.settings.model import PathsSettings
 from kvtierd.trial.planning import derive_paths
@@ -36,18 +36,18 @@ class TrialHugepages:
 
     def __init__(self, paths: PathsSettings, files: HugepageFiles) -> None:
         self._files = files
-        self._ledger = Ledger(Path(derive_paths(paths).state) / HUGEPAGES.name, files.boot_id)
-        self._node_ledger = Ledger(Path(paths.state) / HUGEPAGES.name, files.boot_id)
+        self._ledger = HugepageLedger(Path(derive_paths(paths).state) / HUGEPAGES.name, files.boot_id)
+        self._node_ledger = HugepageLedger(Path(paths.state) / HUGEPAGES.name, files.boot_id)
 
     def reserve(self, plan: HugepagePlan, cancelled: threading.Event) -> int:
         """Makes the plan's pages available, and returns how many were added. Raises ``HugepageError`` if too few are."""
 
-        def read_clock() -> float:
+        def clock_or_inf_if_cancelled() -> float:
             # After a cancellation, the reservation finds its deadline passed.
             return math.inf if cancelled.is_set() else time.monotonic()
 
-        report = Hugepages(self._files, self._ledger, clock=read_clock).reserve(plan)
-        if not report.complete:
+        report = HugepageManager(self._files, self._ledger, clock=clock_or_inf_if_cancelled).reserve(plan)
+        if not report.is_complete:
             raise HugepageError(
                 f"the kernel gave {report.got_pages} of {plan.pages} hugepages",
                 why="; ".join(dict.fromkeys(pool.reason for pool in report.pools if pool.reason)),
@@ -57,22 +57,25 @@ class TrialHugepages:
         return sum(pool.raised_pages for pool in report.pools)
 
     def release(self) -> int:
-        """Gives back the added pages, and returns the bytes of those that are still in use."""
+        """Gives back the added pages, except those that the node now needs, and returns the bytes still in use."""
         if not self._ledger.path.exists():
             return 0
         with self._node_ledger.locked():  # no daemon counts the pages while they go
-            self._hand_over()
-            return Hugepages(self._files, self._ledger).release().still_in_use_bytes
+            self._transfer_pages_to_node()
+            return HugepageManager(self._files, self._ledger).release().still_in_use_bytes
 
-    def _hand_over(self) -> None:
-        """Leaves the node the pages that it counts on. A daemon that started during the trial took them for free ones."""
+    def _transfer_pages_to_node(self) -> None:
+        """Moves the pages that the node counts on from the trial's ledger to the node's.
+
+        A daemon that started during the trial took them for free pages.
+        """
         with self._ledger.locked():
             for stored in self._ledger.entries():
                 of_node = self._node_ledger.get(*stored.key)
                 if of_node is None:
                     continue
                 host_pages = self._files.read(*stored.key).persistent
-                of_trial = settle(stored, host_pages)
+                of_trial = reconcile_entry(stored, host_pages)
                 pages_after_release = host_pages - of_trial.raised_pages
                 missing_pages = of_node.asked_pages + of_trial.others_pages - pages_after_release
                 moved_pages = max(0, min(missing_pages, of_trial.raised_pages))

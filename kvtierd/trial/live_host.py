@@ -8,17 +8,17 @@ from pathlib import Path
 from typing import Final
 
 from kvtierd.base.files import LOCK_NAME
-from kvtierd.base.wording import listed
+from kvtierd.base.wording import join_names
 from kvtierd.doctor.processes import CONF_VARIABLES, Process, engine_processes, read_processes
 from kvtierd.errors import HostError
 from kvtierd.host.view import HostView
-from kvtierd.node.assembly import SOCKET_NAME
-from kvtierd.node.carry_out import last_plan
-from kvtierd.plan.devices import idle_limit_bytes
+from kvtierd.node.host_setup import load_stored_plan
+from kvtierd.node.planning.inputs import SOCKET_NAME
 from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.validation.cards import idle_limit_bytes
 from kvtierd.settings import Settings
 from kvtierd.settings.model import PathsSettings
-from kvtierd.units.intents import StopIntents
+from kvtierd.units.reconcile.stop_intents import StopIntents
 
 _MEMCACHE_FILES: Final = (b"/libmf_memcache.so", b"/_pymmc.", b"/mmc_meta_service")
 _COLLISION: Final = "two pools on one host collide over MemCache's lock, shared memory and cards"
@@ -30,7 +30,7 @@ def check_no_pool_runs(settings: Settings, view: HostView) -> None:
     processes = find_pool_processes(view, settings.paths.state, emulated=settings.node.series == "emulated")
     if processes:
         raise HostError(
-            f"a MetaService or a rank of a pool runs on this host: {listed([p.shown for p in processes])}",
+            f"a MetaService or a rank of a pool runs on this host: {join_names([p.label for p in processes])}",
             why=_COLLISION,
             hint=f"stop them first (kvtierd's own with kvtierctl stop --all); {_USE_VERIFY}",
             code="trial.pool-runs",
@@ -38,14 +38,17 @@ def check_no_pool_runs(settings: Settings, view: HostView) -> None:
 
 
 def check_no_pool_is_due(settings: Settings) -> None:
-    """Raises ``HostError`` while a daemon may start a MetaService or a rank at any moment."""
+    """Raises ``HostError`` while a running daemon may start a MetaService or a rank at any moment.
+
+    Passes if an operator has stopped those units. Outside emulation, the daemon with the default paths counts too.
+    """
     nodes = [settings]
     if settings.node.series != "emulated" and settings.paths != PathsSettings():
         nodes.append(settings.model_copy(update={"paths": PathsSettings()}))  # the installed service
     for node in nodes:
         if due := _list_due_units(node):
             raise HostError(
-                f"kvtierd runs {listed(due)} on this host, or is about to",
+                f"kvtierd runs {join_names(due)} on this host, or is about to",
                 why=_COLLISION,
                 hint=f"run kvtierctl stop --all before the trial, and kvtierctl start --all after it; {_USE_VERIFY}",
                 code="trial.pool-due",
@@ -68,7 +71,7 @@ def find_pool_processes(view: HostView, state_dir: str, *, emulated: bool) -> li
 
 
 def is_engine_running(view: HostView, inventory: Inventory) -> bool:
-    """Whether the processes or the cards show an engine, whose weights may be in the page cache."""
+    """Returns whether the processes or the cards show an engine, whose weights may be in the page cache."""
     has_busy_card = any((npu.hbm_used_bytes or 0) > idle_limit_bytes(npu) for npu in inventory.npus)
     return has_busy_card or bool(inventory.npu_processes or engine_processes(read_processes(view)))
 
@@ -82,10 +85,14 @@ def _has_loaded_memcache(view: HostView, pid: int) -> bool:
 
 
 def _list_due_units(settings: Settings) -> list[str]:
+    """Returns the MetaService and pool members that a running daemon has planned and no operator has stopped.
+
+    Without a daemon there are none. A daemon without a stored plan gives the placeholder "its units".
+    """
     runtime = Path(settings.paths.runtime)
     if not _is_daemon_running(runtime):
         return []
-    plan = last_plan(settings, lambda _: None)
+    plan = load_stored_plan(settings, lambda _: None)
     if plan is None:
         return ["its units"]
     stopped = StopIntents(runtime)
@@ -94,7 +101,10 @@ def _list_due_units(settings: Settings) -> list[str]:
 
 
 def _is_daemon_running(runtime: Path) -> bool:
-    """Looks for a daemon without trying its lock, which would fail one that starts at that moment."""
+    """Returns whether a daemon has this directory's lock file open, or accepts a connection on its socket.
+
+    The lock is not tried, since that would fail a daemon that starts at that moment.
+    """
     lock = runtime / LOCK_NAME
     with contextlib.suppress(OSError, ValueError):
         for descriptor in Path(f"/proc/{int(lock.read_text())}/fd").iterdir():

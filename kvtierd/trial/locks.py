@@ -20,14 +20,19 @@ WATCHDOG_SECONDS: Final = 180.0  # for a killed trial's watchdog to finish
 
 @contextlib.contextmanager
 def lock_workspace(paths: PathsSettings) -> Iterator[None]:
-    """Holds the workspace within the block. Raises ``StateError`` if another trial has it, or it cannot be made."""
+    """Holds the workspace's locks during the block, with a watchdog process that cleans up if the trial is killed.
+
+    Raises ``StateError`` if another trial has the workspace, or it cannot be made.
+    """
     runtime = Path(paths.runtime)
     with contextlib.ExitStack() as stack:
         try:
             stack.enter_context(_make_missing_directories(Path(paths.state)))
             stack.enter_context(_make_missing_directories(runtime))
-            stack.enter_context(_lock(runtime / "trial.lock", wait_seconds=0))
-            shared_lock = stack.enter_context(_lock(runtime / "trial-workspace.lock", WATCHDOG_SECONDS))
+            stack.enter_context(_hold_lock_file(runtime / "trial.lock", wait_seconds=0))
+            shared_lock = stack.enter_context(
+                _hold_lock_file(runtime / "trial-workspace.lock", WATCHDOG_SECONDS)
+            )
         except OSError as error:
             raise StateError(
                 f"the trial cannot write to {error.filename}: {error.strerror}",
@@ -61,7 +66,8 @@ def _make_missing_directories(directory: Path) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _lock(file: Path, wait_seconds: float) -> Iterator[int]:
+def _hold_lock_file(file: Path, wait_seconds: float) -> Iterator[int]:
+    """Yields the locked file's descriptor, then deletes the file. Raises ``StateError`` after ``wait_seconds``."""
     deadline = time.monotonic() + wait_seconds
     while (descriptor := try_lock(file)) < 0:
         if time.monotonic() >= deadline:

@@ -13,13 +13,13 @@ from collections.abc import Mapping, Sequence
 from typing import Final, Literal, cast
 
 from kvtierd.base.wording import unit_name
-from kvtierd.plan.addresses import reachable_address
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.environment import merge_env
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import LogProbe, NodePlan, Readiness, StopPolicy, UnitSpec
+from kvtierd.plan.network.addresses import reachable_address
 from kvtierd.plan.planner import make_plan
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plan.units import (
     CONTAINER_STOP_SECONDS,
     EMULATED_JOIN_SECONDS,
@@ -44,8 +44,8 @@ PORT_SETTINGS: Final = (
 )
 _FIRST_LINK_PORT: Final = 17000
 _DRIVER: Final = "trial"
-# MemCache's keys that reach beyond a private pool: disks, subscribers of events, its own election, other stores.
-_OUTWARD_KEY: Final = re.compile(r"ubs_?io|\.storage\.|\.rewarm\.|\.kv_events\.|\.ha\.|_url_domain$")
+# MemCache's conf keys that reach beyond a private pool: disks, subscribers of events, its own election, other stores.
+_OUTWARD_CONF_KEY: Final = re.compile(r"ubs_?io|\.storage\.|\.rewarm\.|\.kv_events\.|\.ha\.|_url_domain$")
 
 
 def derive_paths(paths: PathsSettings) -> PathsSettings:
@@ -68,7 +68,10 @@ def derive_settings(
     route: Route,
     full: bool,
 ) -> Settings:
-    """Returns the settings of one trial pool. ``ports`` are free ones, one for each of ``PORT_SETTINGS``."""
+    """Returns the settings of one trial pool. ``ports`` are free ones, one for each of ``PORT_SETTINGS``.
+
+    Cluster, gateway, SSDs, TLS and engines outside the pool are dropped. ``full`` keeps the planned size.
+    """
     engines = _derive_engines(settings, plan)
     rdma_address = settings.node.rdma_address or reachable_address(settings, plan.node)
     node = {"name": plan.node, "series": plan.series, "rdma_address": rdma_address}
@@ -77,8 +80,8 @@ def derive_settings(
         "hcom_port": _find_link_ports(plan, inventory),
         "endpoint": route,
         "tls": False,
-        "conf": _drop_outward_keys(settings.meta.conf),
-        "local_conf": _drop_outward_keys(settings.meta.local_conf),
+        "conf": _without_outward_conf_keys(settings.meta.conf),
+        "local_conf": _without_outward_conf_keys(settings.meta.local_conf),
     }
     return Settings(
         node=settings.node.model_copy(update=node),
@@ -106,7 +109,10 @@ def list_untried(settings: Settings, plan: NodePlan, *, full: bool) -> list[str]
 def plan_trial(
     settings: Settings, inventory: Inventory, toolchain: Toolchain, node_plan: NodePlan
 ) -> NodePlan:
-    """Plans the result of ``derive_settings``. The units are in the order of their start."""
+    """Plans the result of ``derive_settings``. The units are in the order of their start.
+
+    ``node_plan`` serves as the planner's ``earlier`` plan. Refusals are not raised.
+    """
     # The planner calls no other member of a driver whose engine serves no HTTP.
     driver = cast("EngineDriver", _RankDriver(settings))
     plan = make_plan(settings, inventory, {_DRIVER: driver}, toolchain, earlier=node_plan)
@@ -114,18 +120,20 @@ def plan_trial(
     return plan.model_copy(update={"units": tuple(units)})
 
 
-def rename_unit(unit: UnitSpec) -> UnitSpec:
-    """Gives the unit's service and container a name that no unit of a daemon has, so that they block no start."""
+def with_trial_name(unit: UnitSpec) -> UnitSpec:
+    """Returns the unit as ``kvtier-trial-NAME``, so that its service and container block no start by a daemon."""
     trial_id = f"kvtier-trial-{unit_name(unit.id)}"
     argv = tuple(trial_id if word == unit.id else word for word in unit.argv)
     return unit.model_copy(update={"id": trial_id, "argv": argv})
 
 
 def count_ranks(engine: EngineSettings | UnitSpec) -> int:
+    """Returns the number of the engine's devices, and at least 1."""
     return len(engine.devices) or 1
 
 
 def _derive_engines(settings: Settings, plan: NodePlan) -> tuple[EngineSettings, ...]:
+    """Returns the engines that use the pool, or else one stand-in client, with the trial's driver and no model."""
     names = {unit.name for unit in plan.units if unit.uses_pool}
     engines = [engine for engine in settings.engine if engine.name in names] or [_make_client(settings, plan)]
     without_model: dict[str, object] = {
@@ -152,6 +160,7 @@ def _make_client(settings: Settings, plan: NodePlan) -> EngineSettings:
 def _derive_pool(
     pool: PoolSettings, plan: NodePlan, engines: Sequence[EngineSettings], *, full: bool
 ) -> PoolSettings:
+    """Returns the trial's ``[pool]``: small ranks unless ``full``, no SSDs, and the planned ceilings."""
     planned = plan.pool
     providers = pool.holders if planned.placement == "standalone" else sum(map(count_ranks, engines))
     small_rank_bytes = min(max(SMALL_RANK_BYTES, planned.alignment_bytes), planned.dram_bytes_per_provider)
@@ -172,8 +181,8 @@ def _derive_pool(
     return pool.model_copy(update=changes)
 
 
-def _drop_outward_keys(keys: Mapping[str, str]) -> dict[str, str]:
-    return {key: value for key, value in keys.items() if not _OUTWARD_KEY.search(key)}
+def _without_outward_conf_keys(conf: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in conf.items() if not _OUTWARD_CONF_KEY.search(key)}
 
 
 def _find_link_ports(plan: NodePlan, inventory: Inventory) -> int:
@@ -186,7 +195,7 @@ def _find_link_ports(plan: NodePlan, inventory: Inventory) -> int:
     return first_port
 
 
-def _list_keys(engine: EngineSettings) -> list[str]:
+def _block_key_per_rank(engine: EngineSettings) -> list[str]:
     return [f"trial-{engine.name}-{rank}" for rank in range(count_ranks(engine))]
 
 
@@ -200,8 +209,8 @@ class _RankDriver:
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         engines = self.settings.engine
-        own_keys = _list_keys(engines[context.index])
-        earlier_keys = [key for engine in engines[: context.index] for key in _list_keys(engine)]
+        own_keys = _block_key_per_rank(engines[context.index])
+        earlier_keys = [key for engine in engines[: context.index] for key in _block_key_per_rank(engine)]
         env = merge_env(context.memcache_env, context.env)
         env["MMC_LOCAL_CONFIG_PATH"] = context.local_conf_path
         if context.devices:

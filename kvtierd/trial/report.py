@@ -48,9 +48,11 @@ class TrialReport:
 
     @property
     def passed(self) -> bool:
+        """Whether no step has failed so far, and no stop signal has come."""
         return self.first_error is None and not self.interrupted
 
     def add(self, step: TrialStep) -> None:
+        """Appends a finished step and calls ``on_result``."""
         self.steps.append(step)
         self.on_result(step)
 

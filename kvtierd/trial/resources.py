@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvtierd.base.wording import listed
+from kvtierd.base.wording import join_names
 from kvtierd.errors import HostError
-from kvtierd.plan.devices import health_fault, owner_fault, start_faults
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.validation.cards import health_fault, owner_fault, start_faults
 from kvtierd.quantities import MIB, format_size
 from kvtierd.settings import Settings
 
@@ -16,7 +16,9 @@ PROCESS_BYTES: Final = 128 * MIB  # an allowance for each rank and the MetaServi
 
 
 def check_cards(settings: Settings, plan: NodePlan, inventory: Inventory) -> str:
-    """Describes the trial's cards. Raises ``HostError`` unless all are known to be healthy and idle.
+    """Returns a line on the trial's cards. Raises ``HostError`` unless all are known to be healthy and idle.
+
+    In emulation, returns "emulated" without a check.
 
     Neither device-share nor ``wait_for_cards = false`` lets a trial join somebody on a card.
     """
@@ -48,11 +50,16 @@ def check_cards(settings: Settings, plan: NodePlan, inventory: Inventory) -> str
             hint="stop what uses the card, or write free devices into the settings",
             code="trial.card-in-use",
         )
-    return f"idle and healthy: {listed([str(device) for device in devices], at_most=16) or 'none is needed'}"
+    return (
+        f"idle and healthy: {join_names([str(device) for device in devices], at_most=16) or 'none is needed'}"
+    )
 
 
 def check_free_memory(settings: Settings, plan: NodePlan, inventory: Inventory) -> str:
-    """Describes the trial's memory. Raises ``HostError`` if the host would keep less than ``[pool] host_free``."""
+    """Returns a line on the needed and available memory.
+
+    Raises ``HostError`` if less than ``[pool] host_free`` would stay.
+    """
     pool_bytes = plan.pool.capacity_bytes
     if plan.hugepages.pages:
         page_bytes = plan.hugepages.page_size_bytes

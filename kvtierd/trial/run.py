@@ -10,16 +10,16 @@ import threading
 from importlib import resources
 from typing import Final, NamedTuple
 
-from kvtierd.base.wording import counted, unit_name
+from kvtierd.base.wording import pluralize, unit_name
 from kvtierd.errors import HostError, KvtierError, PlanError
 from kvtierd.host.view import HostView
-from kvtierd.node.assembly import EMULATION_VARIABLE, make_toolchain, prepare_emulation
-from kvtierd.node.carry_out import check_host, make_directories, sync_files
 from kvtierd.node.homes import prepare_home
-from kvtierd.node.host_plan import plan_this_host
+from kvtierd.node.host_setup import check_host, make_directories, sync_files
+from kvtierd.node.planning.host_plan import plan_this_host
+from kvtierd.node.planning.inputs import EMULATION_VARIABLE, make_toolchain, prepare_emulation
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import FileSpec, NodePlan, UnitSpec
-from kvtierd.plan.pool import FABRIC_PROTOCOL
+from kvtierd.plan.pool.memory import FABRIC_PROTOCOL
 from kvtierd.plugins import PluginSet
 from kvtierd.pool.memory import SYNC_SECONDS
 from kvtierd.quantities import format_size
@@ -42,10 +42,12 @@ class _TrialPool(NamedTuple):
 
 
 def run_trial(settings: Settings, plugins: PluginSet, report: TrialReport, *, full: bool) -> None:
-    """Runs a trial and fills the report. It takes over the process's stop signals and umask.
+    """Starts private pools, writes and reads blocks in each, removes the pools again, and fills the report.
+
+    Takes over the process's stop signals and umask.
 
     Raises:
-        KvtierError: The trial cannot begin. A later failure is a step of the report.
+        KvtierError: no ``[pool]``, not root outside emulation, or no lock. A later failure is a step of the report.
     """
     if not settings.has_pool:
         raise PlanError(
@@ -77,9 +79,13 @@ class _Trial:
         self._cancelled = threading.Event()
 
     async def run(self) -> None:
+        """Catches stop signals, removes leftovers, checks the host, tries the pools and cleans up.
+
+        Errors become steps.
+        """
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
-                asyncio.get_running_loop().add_signal_handler(number, self._interrupt)
+                asyncio.get_running_loop().add_signal_handler(number, self._mark_interrupted)
         try:
             await self._clean_up("leftovers", "removed what an earlier trial had left")
             with self._report.step("host") as step:
@@ -94,17 +100,21 @@ class _Trial:
             if not any(step.error is error for step in self._report.steps):
                 self._report.add(TrialStep("host", error=error))
 
-    def _interrupt(self) -> None:
+    def _mark_interrupted(self) -> None:
         self._report.interrupted = True
 
     async def _clean_up(self, name: str, detail: str) -> None:
+        """Removes the workspace, if it exists, as a step of the report with this name and detail."""
         if self._workspace.exists():
             with self._report.step(name) as step:
                 await self._workspace.remove()
                 step.detail = detail
 
     async def _try_while_host_is_free(self) -> None:
-        """Tries the pools, but gives way at a stop signal, and as soon as a daemon wants to start the real pool."""
+        """Tries the pools, and cancels that work at a stop signal.
+
+        Cancels it too, and raises ``HostError``, as soon as a daemon wants to start the real pool.
+        """
         work = asyncio.ensure_future(self._try_pools())
         try:
             while not work.done() and not self._report.interrupted:
@@ -117,6 +127,7 @@ class _Trial:
                 await work
 
     async def _try_pools(self) -> None:
+        """Plans the pools, checks cards and memory, creates the workspace, prepares memory, and tries each pool."""
         with self._report.step("plan") as step:
             node_plan, inventory = await plan_this_host(self._settings, self._plugins)
             _check_not_refused(node_plan)
@@ -133,7 +144,7 @@ class _Trial:
             step.detail = check_cards(settings, plan, inventory)
         with self._report.step("memory") as step:
             step.detail = check_free_memory(settings, plan, inventory)
-            units = map(planning.rename_unit, plan.units)
+            units = map(planning.with_trial_name, plan.units)
             self._workspace.create(units, self._settings.daemon.backend, emulated=plan.emulated)
             remark = await finish_despite_cancellation(
                 asyncio.to_thread(self._prepare_memory, plan, inventory)
@@ -146,7 +157,11 @@ class _Trial:
                 await finish_despite_cancellation(self._workspace.remove_pool())
 
     def _plan_pools(self, node_plan: NodePlan, inventory: Inventory) -> list[_TrialPool]:
-        """Plans a pool for each route. Only the planned route gets the full size, which takes long to allocate."""
+        """Plans a direct pool, and a relayed one too if the settings use the relay; claims ports for each.
+
+        With ``full``, only the planned route gets the full size, which takes long to allocate. Raises ``PlanError`` if
+        a plan is refused or leaves an engine out.
+        """
         planned_route = self._settings.meta.endpoint
         routes: list[planning.Route] = ["direct", "relay"] if planned_route == "relay" else ["direct"]
         pools = []
@@ -164,18 +179,22 @@ class _Trial:
         return pools
 
     def _prepare_memory(self, plan: NodePlan, inventory: Inventory) -> str:
-        """Reserves hugepages or compacts memory, as the daemon would. Returns a remark for the operator."""
+        """Reserves the plan's hugepages, or else compacts memory for a real fabric pool, as the daemon would.
+
+        Returns a remark for the operator; "" if neither applies. Raises ``HugepageError`` for too few pages.
+        """
         files = CacheKeepingFiles(lambda: live_host.is_engine_running(HostView(), inventory))
         if plan.hugepages.pages:
             added_pages = TrialHugepages(self._settings.paths, files).reserve(plan.hugepages, self._cancelled)
-            return f"added {counted(added_pages, 'hugepage')}"
+            return f"added {pluralize(added_pages, 'hugepage')}"
         if plan.pool.protocol == FABRIC_PROTOCOL and not plan.emulated:
             missed = files.compact_memory(SYNC_SECONDS)
             return f"not compacted: {missed}" if missed else "compacted"
         return ""
 
     async def _try_pool(self, pool: _TrialPool) -> None:
-        await finish_despite_cancellation(asyncio.to_thread(_write_files, pool))
+        """Writes the pool's files and starts its units in order, each as a step of the report. They keep running."""
+        await finish_despite_cancellation(asyncio.to_thread(_prepare_files_and_homes, pool))
         route = _ROUTE_NAMES[pool.settings.meta.endpoint]
         backend = await self._workspace.open_backend()
         try:
@@ -188,13 +207,15 @@ class _Trial:
 
 
 def _check_not_refused(plan: NodePlan) -> None:
+    """Raises the plan's first refusal, if any, as a ``PlanError``."""
     if plan.refusals:
         first, *others = plan.shown().refusals
-        more = f" (kvtierctl plan shows {counted(len(others), 'more refusal')})" if others else ""
+        more = f" (kvtierctl plan shows {pluralize(len(others), 'more refusal')})" if others else ""
         raise PlanError(first.message + more, hint=first.hint, code=first.code)
 
 
-def _write_files(pool: _TrialPool) -> None:
+def _prepare_files_and_homes(pool: _TrialPool) -> None:
+    """Writes the pool's files and the rank script, makes directories and homes, and prepares any emulation."""
     settings, plan = pool
     if plan.emulated:
         prepare_emulation(settings)
@@ -213,4 +234,4 @@ def _describe_success(unit: UnitSpec, plan: NodePlan) -> str:
         return "answers"
     ranks = planning.count_ranks(unit)
     memory = f" with {format_size(ranks * rank_bytes)}" if plan.pool.is_provider(unit) else ""
-    return f"{counted(ranks, 'rank')} joined{memory}; {counted(ranks, 'block')} written and read back"
+    return f"{pluralize(ranks, 'rank')} joined{memory}; {pluralize(ranks, 'block')} written and read back"

@@ -59,20 +59,23 @@ class BlockCopier:
         store.register_buffer(self._address, BUFFER_BYTES)
 
     def write(self, key: str) -> None:
+        """Puts the key's own content into the pool, with retries. Raises ``RankError`` if that fails."""
         self._buffer[:BLOCK_BYTES] = make_block(key)
-        code = self._copy(self._store.batch_put_from, key, HOST_TO_POOL)
+        code = self._copy_with_retries(self._store.batch_put_from, key, HOST_TO_POOL)
         if code != 0:
             raise RankError(f"the block {key} could not be written ({code})")
 
     def read_and_compare(self, key: str) -> None:
+        """Reads the block, with retries. Raises ``RankError`` if that fails, or the bytes are not the key's."""
         self._buffer[:BLOCK_BYTES] = bytes(BLOCK_BYTES)
-        code = self._copy(self._store.batch_get_into, key, POOL_TO_HOST)
+        code = self._copy_with_retries(self._store.batch_get_into, key, POOL_TO_HOST)
         if code != 0:
             raise RankError(f"the block {key} could not be read ({code})")
         if self._buffer[:BLOCK_BYTES] != make_block(key):
             raise RankError(f"the block {key} came back with other bytes than were written")
 
-    def _copy(self, call: Callable[..., list[int]], key: str, direction: int) -> int:
+    def _copy_with_retries(self, call: Callable[..., list[int]], key: str, direction: int) -> int:
+        """Repeats ``call`` for one block until it succeeds or ``COPY_SECONDS`` pass, and returns its last code."""
         deadline = time.monotonic() + COPY_SECONDS
         while True:
             (code,) = call([key], [self._address], [BLOCK_BYTES], direction)
@@ -82,6 +85,7 @@ class BlockCopier:
 
 
 def join_pool(device: int) -> Any:
+    """Returns an initialised MemCache store. Raises ``RankError`` if the import or ``init`` fails."""
     try:
         from memcache_hybrid import DistributedObjectStore
     except Exception as error:  # some releases import torch, which raises all kinds
@@ -94,9 +98,9 @@ def join_pool(device: int) -> Any:
 
 
 def run_rank(device: int, own_key: str, all_keys: list[str], done_pipe: int) -> NoReturn:
-    """Takes one child through ``PHASES``, in step with the others."""
+    """Joins the pool, writes one block and reads all blocks, in step with the other ranks; then exits the process."""
 
-    def end_phase() -> None:
+    def report_and_await_next_phase() -> None:
         os.write(done_pipe, b".")
         signal.sigwait([NEXT_PHASE])
 
@@ -104,12 +108,12 @@ def run_rank(device: int, own_key: str, all_keys: list[str], done_pipe: int) -> 
     try:
         store = join_pool(device)
         copier = BlockCopier(store)
-        end_phase()
+        report_and_await_next_phase()
         copier.write(own_key)
-        end_phase()
+        report_and_await_next_phase()
         for key in all_keys:
             copier.read_and_compare(key)
-        end_phase()
+        report_and_await_next_phase()
         store.close()
         status = 0
     except Exception as error:  # noqa: BLE001 - whatever the extension module raises
@@ -132,7 +136,7 @@ class RankProcesses:
                 run_rank(device, key, [*own_keys, *other_keys], writing_end)
             self._pids.add(pid)
 
-    def send(self, number: int) -> None:
+    def signal_all(self, number: int) -> None:
         for pid in self._pids:
             os.kill(pid, number)
 
@@ -140,7 +144,7 @@ class RankProcesses:
         """Waits until all ranks have ended their phase. Returns False if one has died, or a stop signal has come."""
         missing = len(self._pids)
         while missing:
-            if signal.sigtimedwait(STOP_SIGNALS, POLL_SECONDS) is not None or self._reap():
+            if signal.sigtimedwait(STOP_SIGNALS, POLL_SECONDS) is not None or self._reap_one_child():
                 return False
             try:
                 missing -= len(os.read(self._done_pipe, missing))
@@ -149,12 +153,14 @@ class RankProcesses:
         return True
 
     def wait_for_exits(self) -> None:
+        """Reaps the children until none is left or ``CLOSE_SECONDS`` have passed."""
         deadline = time.monotonic() + CLOSE_SECONDS
         while self._pids and time.monotonic() < deadline:
-            if not self._reap():
+            if not self._reap_one_child():
                 time.sleep(POLL_SECONDS)
 
-    def _reap(self) -> bool:
+    def _reap_one_child(self) -> bool:
+        """Reaps one ended child without blocking, logs a death by signal, and returns whether a child had ended."""
         pid, status = os.waitpid(-1, os.WNOHANG)
         self._pids.discard(pid)
         if pid and os.WIFSIGNALED(status):
@@ -163,7 +169,10 @@ class RankProcesses:
 
 
 def main() -> int:
-    """Runs the ranks until a stop signal; returns the exit status."""
+    """Runs the ranks, prints ``PASSED``, and returns 0 after a stop signal. No rank is left running.
+
+    Returns 1 if a rank dies, or a stop signal comes, before all blocks have been read.
+    """
     parser = argparse.ArgumentParser(description="Write blocks to the MemCache pool and read them back.")
     parser.add_argument("--write", nargs="+", required=True, metavar="KEY", help="one for each rank")
     parser.add_argument("--read", nargs="*", default=[], metavar="KEY", help="what others have written")
@@ -177,11 +186,11 @@ def main() -> int:
             if phase == PHASES[-1]:
                 print(PASSED, flush=True)
                 signal.sigwait(STOP_SIGNALS)
-            ranks.send(NEXT_PHASE)
+            ranks.signal_all(NEXT_PHASE)
         ranks.wait_for_exits()
         return 0
     finally:
-        ranks.send(signal.SIGKILL)
+        ranks.signal_all(signal.SIGKILL)
 
 
 if __name__ == "__main__":

@@ -12,9 +12,9 @@ from kvtierd.base.wording import unit_name
 from kvtierd.errors import UnitError
 from kvtierd.memcache.start_errors import find_start_error
 from kvtierd.plan.model import UnitSpec
-from kvtierd.trial.planning import rename_unit
+from kvtierd.trial.planning import with_trial_name
 from kvtierd.units.backend import ProcessExit, UnitBackend
-from kvtierd.units.diagnosis import diagnose
+from kvtierd.units.crash.diagnosis import diagnose
 from kvtierd.units.probes import run_probes
 
 POLL_SECONDS: Final = 0.2
@@ -46,8 +46,12 @@ async def finish_despite_cancellation(work: Awaitable[_Result]) -> _Result:
 
 
 async def start_unit(backend: UnitBackend, unit: UnitSpec, earlier: Sequence[UnitSpec]) -> None:
-    """Starts the unit and waits for its probes. Raises ``UnitError``, also if an ``earlier`` unit ends meanwhile."""
-    renamed = rename_unit(unit)
+    """Starts the unit under its trial name, and waits until its probes pass.
+
+    Raises ``UnitError`` if the start fails or times out, MemCache's versions are unequal, or this or an ``earlier``
+    unit ends. Stops nothing.
+    """
+    renamed = with_trial_name(unit)
     await finish_despite_cancellation(backend.start(renamed))
     readiness = unit.readiness
     # A daemon extends the short deadlines while a start makes progress. A rank's is long enough by itself.
@@ -59,10 +63,10 @@ async def start_unit(backend: UnitBackend, unit: UnitSpec, earlier: Sequence[Uni
         result = await run_probes(
             readiness.probes,
             timeout_seconds=readiness.timeout_seconds,
-            has_logged=lambda text: backend.logged(renamed.id, text),
+            has_logged=lambda text: backend.has_logged(renamed.id, text),
         )
         for started in (*earlier, unit):
-            await _check_running(backend, started)
+            await _raise_if_exited(backend, started)
         if result.ok:
             return
         if time.monotonic() > deadline:
@@ -75,14 +79,17 @@ async def start_unit(backend: UnitBackend, unit: UnitSpec, earlier: Sequence[Uni
 
 
 def _check_can_join(unit: UnitSpec, output: Sequence[str]) -> None:
-    """Ends the wait for a client that would retry for minutes in vain. After other errors MemCache may still succeed."""
+    """Raises ``TrialUnitError`` if the output shows unequal MemCache versions.
+
+    Such a client would retry for minutes in vain. After other errors MemCache may still succeed.
+    """
     error = find_start_error(output)
     if error is not None and error.code == "memcache.unequal-versions":
         raise explain_failure(unit, "cannot join the pool", _GIVEN_UP, output)
 
 
-async def _check_running(backend: UnitBackend, unit: UnitSpec) -> None:
-    trial_id = rename_unit(unit).id
+async def _raise_if_exited(backend: UnitBackend, unit: UnitSpec) -> None:
+    trial_id = with_trial_name(unit).id
     process = await backend.find(trial_id)
     if process is not None and process.exit is not None:
         output = await backend.tail(trial_id, MAX_READ_LINES)
@@ -90,7 +97,10 @@ async def _check_running(backend: UnitBackend, unit: UnitSpec) -> None:
 
 
 def explain_failure(unit: UnitSpec, outcome: str, end: ProcessExit, output: Sequence[str]) -> TrialUnitError:
-    """Returns the error of a failed unit: MemCache's first, or else what the supervisor would name. Pure."""
+    """Returns the error of a failed unit: MemCache's first, or else what the supervisor would name. Pure.
+
+    ``outcome`` follows the unit's name in the message. The error carries the last lines of ``output``, redacted.
+    """
     lines = [redact(line) for line in output]
     message = f"{unit_name(unit.id)} {outcome}"
     first = find_start_error(lines)

@@ -11,11 +11,11 @@ from typing import Final
 from kvtierd.base.openat import make_directory, remove_tree
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import TRIAL
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.emulator.memory import cleanup as remove_emulated_memory
 from kvtierd.errors import HugepageError, KvtierError, StateError
 from kvtierd.host.containers import docker_client
-from kvtierd.host.hugepage_files import HugepageFiles
+from kvtierd.host.hugepages.files import HugepageFiles
 from kvtierd.host.view import HostView
 from kvtierd.memcache.run_meta import LOCK as META_LOCK
 from kvtierd.plan.docker import container_of
@@ -28,7 +28,7 @@ from kvtierd.trial.hugepages import TrialHugepages
 from kvtierd.trial.live_host import find_pool_processes
 from kvtierd.trial.planning import derive_paths
 from kvtierd.units.backend import UnitBackend
-from kvtierd.units.choice import Wanted, choose_backend
+from kvtierd.units.backend_choice import BackendSetting, choose_backend
 
 FREEING_SECONDS: Final = 60.0  # the driver frees a rank's memory in the background
 
@@ -47,7 +47,7 @@ class TrialRecord(Record):
     ``earlier_files`` are MemCache's host-wide files from before the trial; ``None`` if the trial makes no such files.
     """
 
-    backend: Wanted = "auto"
+    backend: BackendSetting = "auto"
     containers: tuple[TrialContainer, ...] = ()
     earlier_files: tuple[str, ...] | None = None
 
@@ -64,7 +64,7 @@ class Workspace:
     def exists(self) -> bool:
         return any(Path(directory).exists() for directory in self._directories)
 
-    def create(self, units: Iterable[UnitSpec], backend: Wanted, *, emulated: bool) -> None:
+    def create(self, units: Iterable[UnitSpec], backend: BackendSetting, *, emulated: bool) -> None:
         """Makes the directories, and records what these units will make."""
         containers = []
         for unit in units:
@@ -78,12 +78,17 @@ class Workspace:
         self._file.write(record.model_dump(mode="json"))
 
     async def open_backend(self) -> UnitBackend:
-        choice = await choose_backend(self._read().backend, Path(self._paths.runtime), Path(self._paths.logs))
+        choice = await choose_backend(
+            self._read_record().backend, Path(self._paths.runtime), Path(self._paths.logs)
+        )
         return choice.backend
 
     async def remove_pool(self) -> None:
-        """Ends the units, and removes their containers and shared memory. One that resists spares no other."""
-        record = self._read()
+        """Stops the units, and removes their containers, shared memory and host-wide files.
+
+        All units and containers are tried even if one fails. The first error is raised then, and the files stay.
+        """
+        record = self._read_record()
         errors = await self._stop_units()
         for container in record.containers:
             try:
@@ -97,7 +102,10 @@ class Workspace:
             await asyncio.to_thread(self._remove_host_wide_files, record.earlier_files)
 
     async def remove(self) -> None:
-        """Removes everything. After a ``KvtierError`` the record stays, and the next trial goes on from there."""
+        """Removes the trial's units, hugepages and directories.
+
+        After a ``KvtierError`` the record stays, and the next trial goes on from there.
+        """
         try:
             await self.remove_pool()
         finally:
@@ -111,10 +119,12 @@ class Workspace:
                 code="trial.directory",
             )
 
-    def _read(self) -> TrialRecord:
+    def _read_record(self) -> TrialRecord:
+        """Returns the stored record; an empty one if the file is missing or damaged."""
         return self._file.load(TrialRecord.from_stored, TrialRecord())
 
     async def _stop_units(self) -> list[KvtierError]:
+        """Stops and forgets all of the trial's units, the newest first, and returns the errors."""
         errors = []
         backend = await self.open_backend()
         try:
@@ -130,22 +140,24 @@ class Workspace:
         return errors
 
     def _remove_container(self, container: TrialContainer) -> None:
-        """Removes a container that has outlived its unit."""
+        """Removes a container that has outlived its unit, if the container belongs to this trial."""
         docker = docker_client(container.client, container.user)
         state = docker.container(container.name)
         if state is not None and state.owner == self._paths.runtime:
             docker.remove(state.id)
 
     def _remove_host_wide_files(self, earlier_files: Iterable[str]) -> None:
+        """Deletes MemCache's host-wide files that are not among ``earlier_files``, unless another pool runs."""
         new_files = set(_list_host_wide_files()).difference(earlier_files)
         # A pool that has started since uses the same names.
         if not new_files or find_pool_processes(HostView(), self._node_paths.state, emulated=False):
             return
         for file in new_files:
-            with suppressed(f"removing {file}", OSError):
+            with suppress_and_log(f"removing {file}", OSError):
                 Path(file).unlink()
 
     async def _release_hugepages(self) -> None:
+        """Gives back the trial's hugepages. Raises ``HugepageError`` if some stay in use for ``FREEING_SECONDS``."""
         hugepages = TrialHugepages(self._node_paths, HugepageFiles())
         deadline = time.monotonic() + FREEING_SECONDS
         while in_use_bytes := await asyncio.to_thread(hugepages.release):

@@ -29,10 +29,10 @@ class ProcessExit:
     requested: bool
 
     def describe(self) -> str:
-        """Display text: ``exit 1`` or ``killed by SIGKILL``."""
+        """Returns display text, such as ``exit 1`` or ``killed by SIGKILL``."""
         if self.signal is not None:
-            is_valid_signal = self.signal in signals.valid_signals()
-            return f"killed by {signals.Signals(self.signal).name if is_valid_signal else f'signal {self.signal}'}"
+            has_name = self.signal in set(signals.Signals)  # most real-time signals have none
+            return f"killed by {signals.Signals(self.signal).name if has_name else f'signal {self.signal}'}"
         if self.code is not None:
             return f"exit {self.code}"
         return "ended, exit status unknown"
@@ -72,38 +72,40 @@ class UnitBackend(Protocol):
     async def stop(
         self, unit_id: str, *, signal: str = "SIGTERM", timeout_seconds: float = 20.0
     ) -> UnitProcess:
-        """Signal to the main process, wait, then SIGKILL to the whole tree. Returns the ended process."""
+        """Signals the main process, kills the whole tree after the timeout, and returns the ended run."""
         ...
 
     async def kill(self, unit_id: str, signal: str = "SIGKILL") -> None:
-        """Signal to every process of the unit, at once."""
+        """Sends the signal to every process of the unit, without waiting for an exit."""
         ...
 
     async def find(self, unit_id: str) -> UnitProcess | None:
-        """The unit's current or last run, also one that an earlier daemon started."""
+        """Returns the unit's current or last run, even an earlier daemon's; ``None`` for an unknown unit."""
         ...
 
     async def list(self) -> list[UnitProcess]:
-        """All units known to the backend, running or ended, for adoption."""
+        """Returns the current or last run of every unit that the backend knows, for adoption."""
         ...
 
     async def forget(self, unit_id: str) -> None:
-        """Drops the record of an ended unit. An error while it runs."""
+        """Deletes the record of an ended unit. Raises ``UnitError`` while the unit runs."""
         ...
 
     async def tail(self, unit_id: str, lines: int = 20) -> builtins.list[str]:
-        """The last output lines of the current or last run (stdout and stderr in order), undecodable bytes replaced.
+        """Returns the last output lines of the current or last run.
+
+        Stdout and stderr are in order, and undecodable bytes are replaced.
 
         Here and in ``follow``, the rest of a line that the log has cut is a ``client_text.Continuation``.
         """
         ...
 
-    async def logged(self, unit_id: str, text: str) -> bool:
-        """Whether a line of the current run contained ``text``, which a ``LogProbe`` of its specification names."""
+    async def has_logged(self, unit_id: str, text: str) -> bool:
+        """Returns whether the current run has logged ``text``, which a ``LogProbe`` of the unit must name."""
         ...
 
     def follow(self, unit_id: str, lines: int = 20, *, instance: str | None = None) -> AsyncIterator[str]:
-        """The last lines, then new ones as they come; survives rotation and restarts of the unit.
+        """Yields the last output lines, then new lines as they come, across log rotations and restarts.
 
         With ``instance`` no line from before that run comes: the errors of one run are not attributed to the next.
         Raises ``UnitError`` (code ``unit.other-run``) when there is no such run.
@@ -111,7 +113,7 @@ class UnitBackend(Protocol):
         ...
 
     async def wait_change(self, timeout_seconds: float) -> bool:
-        """Waits until some unit of ours ended or started; False on time-out. Spares the loop from polling fast."""
+        """Waits until a unit starts or ends, and returns False on timeout. Spares the loop from polling fast."""
         ...
 
     async def close(self) -> None:

@@ -34,7 +34,7 @@ GUARD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 def guarded_argv(deadline_file: str, argv: tuple[str, ...]) -> tuple[str, ...]:
-    """The command line of a unit with its guard."""
+    """Returns the command line that runs ``argv`` under a lease guard."""
     import kvtierd
 
     root = os.path.dirname(os.path.dirname(os.path.abspath(kvtierd.__file__)))  # noqa: PTH100, PTH120
@@ -42,7 +42,10 @@ def guarded_argv(deadline_file: str, argv: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def main() -> NoReturn:
-    """Entry point: ``argv`` is the import root, the deadline's file and the unit's command."""
+    """Forks the guard and executes the unit's command, or exits with ``EXIT_NO_LEASE`` without a valid lease.
+
+    ``argv`` is the import root, the deadline's file and the unit's command.
+    """
     path, *command = sys.argv[2:]
     until = read_deadline(path)
     if until is None or until <= boottime_seconds():
@@ -55,22 +58,22 @@ def main() -> NoReturn:
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # stays blocked in the guard
     if os.fork() == 0:
         try:
-            watch(path, unit_pid, until, notify)
+            enforce_lease(path, unit_pid, until, notify)
         finally:
             os._exit(0)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     os.execvpe(command[0], command, environment)  # noqa: S606
 
 
-def watch(path: str, unit_pid: int, until: float, notify: str) -> None:
-    """The guard's main loop; returns when the unit has ended or has been killed.
+def enforce_lease(path: str, unit_pid: int, until: float, notify_socket: str) -> None:
+    """Polls the deadline file, feeds the watchdog, and kills the unit at the deadline. Returns once the unit ends.
 
     The unit is the guard's parent, so its process id cannot pass to another process while the guard lives.
     """
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # gone at once when the unit is
     with contextlib.suppress(OSError), open("/proc/self/comm", "w", encoding="ascii") as file:  # noqa: PTH123
         file.write("kvtierd-guard")
-    feed(notify, until)
+    feed_watchdog(notify_socket, until)
     # This also covers a unit that ended before the ``prctl`` above.
     while os.getppid() == unit_pid:
         left_seconds = until - boottime_seconds()
@@ -86,16 +89,19 @@ def watch(path: str, unit_pid: int, until: float, notify: str) -> None:
         new_deadline = read_deadline(path)
         if new_deadline is not None and new_deadline != until:
             until = new_deadline
-            feed(notify, until)
+            feed_watchdog(notify_socket, until)
 
 
-def feed(notify: str, until: float) -> None:
-    """Sets systemd's watchdog to expire shortly after the deadline."""
-    if not notify:
+def feed_watchdog(notify_socket: str, until: float) -> None:
+    """Sets systemd's watchdog to expire shortly after the deadline.
+
+    Does nothing without a socket, and ignores send errors.
+    """
+    if not notify_socket:
         return
     microseconds = max(1, int((until - boottime_seconds() + WATCHDOG_SLACK_SECONDS) * 1_000_000))
     # systemd writes the leading zero byte of an abstract socket's name as "@".
-    address = "\0" + notify[1:] if notify.startswith("@") else notify
+    address = "\0" + notify_socket[1:] if notify_socket.startswith("@") else notify_socket
     # Not fatal: systemd then keeps the previous timeout, which is shorter.
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
         channel.settimeout(POLL_SECONDS)

@@ -1,7 +1,7 @@
 """The lease deadline of a guarded unit: a one-line file that the daemon writes and the guard reads.
 
 ``<boot id> <seconds of CLOCK_BOOTTIME>``. Unlike a connection, a file works for a guard of another user, survives
-restarts of the daemon, and is the same for all readers. It imports little, since the keeper of a shim loads it.
+restarts of the daemon, and is the same for all readers. It imports little, since each shim loads it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def write_deadline(path: str, until_seconds: float) -> None:
 
 
 def read_deadline(path: str) -> float | None:
-    """The deadline in CLOCK_BOOTTIME seconds; ``None`` if the file is missing, invalid or from another boot."""
+    """Returns the deadline in CLOCK_BOOTTIME seconds; ``None`` if the file is missing, invalid or of another boot."""
     with contextlib.suppress(OSError, ValueError), open(path, "rb") as file:  # noqa: PTH123
         boot, _, seconds = file.read(MAX_LINE_BYTES).decode("ascii").partition(" ")
         if boot == kernel_boot_id():

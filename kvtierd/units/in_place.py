@@ -15,7 +15,7 @@ import socket
 import struct
 from pathlib import Path
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.base.system_calls import system_call
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
@@ -24,13 +24,16 @@ MAX_ANSWER_BYTES = 2048
 
 
 def can_restart_in_place(old: UnitSpec, new: UnitSpec) -> bool:
-    """Whether at most the command line and the files differ; a process cannot change its user or limits."""
+    """Returns whether both specifications allow a restart in place and differ only in command line or files.
+
+    A process cannot change its user or limits.
+    """
     replaced = old.model_copy(update={"argv": new.argv, "files_digest": new.files_digest})
     return old.restarts_in_place and new.restarts_in_place and replaced.digest == new.digest
 
 
 async def restart_in_place(spec: UnitSpec, pid: int) -> bool:
-    """Returns whether the process now runs ``spec``; False if it does not answer.
+    """Asks the process to replace its server with ``spec.argv``. Returns True if done, False without an answer.
 
     Raises:
         UnitError: ``unit.restart-failed``: the new server did not start, and the old one still serves.
@@ -41,7 +44,7 @@ async def restart_in_place(spec: UnitSpec, pid: int) -> bool:
     except OSError:  # including the timeout
         return False
     if answer not in {b"", b"ok"}:
-        why = readable(answer.decode(errors="replace"))
+        why = sanitize(answer.decode(errors="replace"))
         raise UnitError(
             f"the restart failed and the old process still serves: {why}", code="unit.restart-failed"
         )
@@ -63,7 +66,11 @@ async def ask_main_process(pid: int, purpose: str, request: object, max_answer_b
 
 
 def _connect(pid: int, purpose: str) -> socket.socket:
-    """Any user can make a socket with such a name, so the kernel is asked who listens. The caller closes the socket."""
+    """Returns a socket connected to the process's ``kvtierd-PURPOSE-PID``, which the caller closes.
+
+    Any user can make a socket with such a name, so the kernel is asked who listens. Raises ``BlockingIOError`` if a
+    backlog is full, and else ``ConnectionRefusedError`` if the process has no such socket.
+    """
     pattern = rb" @(kvtierd-%b-%d(?:-\w+)?)\n" % (purpose.encode(), pid)
     names = re.findall(pattern, Path("/proc/net/unix").read_bytes())
     backlog_full = False

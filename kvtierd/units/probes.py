@@ -56,31 +56,31 @@ async def run_probes(
 async def run_probe(
     probe: Probe, *, timeout_seconds: float, has_logged: HasLogged, keep: bool = False
 ) -> ProbeResult:
-    """Runs one probe; see ``run_probes``."""
+    """Runs one probe, and returns a timeout or any error as a failed result. For the arguments see ``run_probes``."""
     try:
         async with asyncio.timeout(timeout_seconds):
             match probe:
                 case HttpProbe():
-                    return await _http(probe, keep=keep)
+                    return await _probe_http(probe, keep=keep)
                 case TcpProbe():
-                    return await _tcp(probe)
+                    return await _probe_tcp(probe)
                 case LogProbe():
                     is_logged = await has_logged(probe.contains)
-                    return OK if is_logged else _failed(f"it has not logged {probe.contains!r} yet")
+                    return OK if is_logged else _failure_result(f"it has not logged {probe.contains!r} yet")
     except TimeoutError:
-        return _failed(f"{_target(probe)} did not answer within {timeout_seconds:g} s")
+        return _failure_result(f"{_describe_target(probe)} did not answer within {timeout_seconds:g} s")
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or error
-        return _failed(f"{_target(probe)}: {reason}")
+        return _failure_result(f"{_describe_target(probe)}: {reason}")
     except Exception as error:  # noqa: BLE001 - a probe may not take the daemon's loop down, whatever it meets
-        return _failed(f"{_target(probe)}: {type(error).__name__}: {error}")
+        return _failure_result(f"{_describe_target(probe)}: {type(error).__name__}: {error}")
 
 
-def _failed(reason: str) -> ProbeResult:
+def _failure_result(reason: str) -> ProbeResult:
     return ProbeResult(ok=False, reason=reason)
 
 
-def _target(probe: Probe) -> str:
+def _describe_target(probe: Probe) -> str:
     match probe:
         case HttpProbe():
             return probe.url
@@ -90,13 +90,15 @@ def _target(probe: Probe) -> str:
             return "the log"
 
 
-async def _tcp(probe: TcpProbe) -> ProbeResult:
+async def _probe_tcp(probe: TcpProbe) -> ProbeResult:
+    """Opens and closes a connection, and returns ``OK``. Raises ``OSError`` if that fails."""
     _, writer = await asyncio.open_connection(probe.address, probe.port)
     writer.close()
     return OK
 
 
-async def _http(probe: HttpProbe, *, keep: bool) -> ProbeResult:
+async def _probe_http(probe: HttpProbe, *, keep: bool) -> ProbeResult:
+    """Requests the URL; returns a failed result for a request error, another status or a missing body text."""
     try:
         answer = await http_request(
             probe.url,
@@ -107,7 +109,7 @@ async def _http(probe: HttpProbe, *, keep: bool) -> ProbeResult:
             tls=TlsFiles(**probe.tls.model_dump()) if probe.tls is not None else None,
         )
     except HttpError as error:
-        return _failed(error.message_with_reason())
+        return _failure_result(error.message_with_reason())
     reason = ""
     if answer.status != probe.status:
         reason = f"{probe.url} answered {answer.status} instead of {probe.status}"

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 ProcessTable = dict[int, "Stat"]
 # The initial PID namespace, which has this number on every kernel.
-HOST_PROCESSES = "pid:[4026531836]"
+HOST_PID_NAMESPACE = "pid:[4026531836]"
 
 
 class Stat(
@@ -46,24 +46,24 @@ class Stat(
 
     @property
     def ended(self) -> bool:
-        """Whether it is a zombie, which only waits to be reaped by its parent."""
+        """Whether the process is a zombie, which only waits to be reaped by its parent."""
         return self.state in "ZXx"
 
 
 def boot_id() -> str:
-    """The kernel's random id of this boot; in a container followed by the time at which its first process started.
+    """Returns the kernel's id of this boot; in a container, followed by the start time of process 1.
 
     A container that is started again is in the same boot and has none of the processes it had.
     """
     boot = kernel_boot_id()
-    if os.readlink("/proc/self/ns/pid") == HOST_PROCESSES:  # noqa: PTH115
+    if os.readlink("/proc/self/ns/pid") == HOST_PID_NAMESPACE:  # noqa: PTH115
         return boot
     first = read_stat(1)
     return boot if first is None else f"{boot}:{first.start_ticks}"
 
 
 def parse_stat(text: bytes) -> Stat:
-    """Reads the content of ``/proc/PID/stat``. The command may itself hold spaces and parentheses."""
+    """Parses the content of ``/proc/PID/stat``. The command may itself contain spaces and parentheses."""
     opening = text.index(b"(")
     closing = text.rindex(b")")
     # ``fields[n]`` is field n + 3 of proc(5). The four CPU times are utime, stime, cutime and cstime.
@@ -82,7 +82,7 @@ def parse_stat(text: bytes) -> Stat:
 
 @system_call
 def read_stat(pid: int) -> Stat | None:
-    """The process with this id, or ``None`` when there is none."""
+    """Returns the parsed ``/proc/PID/stat``, or ``None`` if there is no such process."""
     try:
         with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # noqa: PTH123
             return parse_stat(file.read())
@@ -91,7 +91,7 @@ def read_stat(pid: int) -> Stat | None:
 
 
 def find_process(pid: int, start_ticks: int) -> Stat | None:
-    """The live process with this identity: not another one that got the same id, not a zombie."""
+    """Returns the live process with this pid and start time; ``None`` if it has ended or the pid was reused."""
     stat = read_stat(pid)
     if stat is None or stat.ended or stat.start_ticks != start_ticks:
         return None
@@ -99,7 +99,7 @@ def find_process(pid: int, start_ticks: int) -> Stat | None:
 
 
 def ancestors(pid: int) -> list[Stat]:
-    """This process, its parent, and so on up to the first; empty when it has ended."""
+    """Returns the process, its parent, and so on up to the first process; empty if there is no such process."""
     ancestry: list[Stat] = []
     while pid:
         stat = read_stat(pid)
@@ -113,8 +113,8 @@ def ancestors(pid: int) -> list[Stat]:
     return ancestry
 
 
-def namespace(pid: int) -> str:
-    """The PID namespace of a process; "" if it has ended or access is denied."""
+def pid_namespace(pid: int) -> str:
+    """Returns the PID namespace of a process; "" if the process has ended or access is denied."""
     try:
         return os.readlink(f"/proc/{pid}/ns/pid")  # noqa: PTH115
     except OSError:
@@ -123,13 +123,16 @@ def namespace(pid: int) -> str:
 
 @system_call
 def process_table() -> ProcessTable:
-    """All processes that can be seen, by id."""
+    """Returns all visible processes by pid."""
     stats = (read_stat(int(name)) for name in os.listdir("/proc") if name.isdigit())  # noqa: PTH208
     return {stat.pid: stat for stat in stats if stat is not None}
 
 
 def ancestry_table(pids: Iterable[int]) -> ProcessTable:
-    """These processes and their ancestors: enough to tell whose they are, at a cost that does not grow with the host."""
+    """Returns these processes and their ancestors by pid.
+
+    That is enough to tell whose they are, at a cost that does not grow with the host.
+    """
     table: ProcessTable = {}
     todo = list(pids)
     while todo:
@@ -141,12 +144,12 @@ def ancestry_table(pids: Iterable[int]) -> ProcessTable:
 
 
 def process_tree(pid: int, table: Mapping[int, Stat]) -> list[Stat]:
-    """A process, if it still runs, and all that descend from it."""
+    """Returns the process, if the table has it, and all live descendants."""
     return [*([table[pid]] if pid in table else []), *descendants([pid], table)]
 
 
 def descendants(root_pids: Iterable[int], table: Mapping[int, Stat]) -> list[Stat]:
-    """Every live process below these ids (the ids themselves are not included)."""
+    """Returns every live process below these pids, without the roots themselves."""
     children: dict[int, list[Stat]] = {}
     for stat in table.values():
         children.setdefault(stat.ppid, []).append(stat)
@@ -161,7 +164,7 @@ def descendants(root_pids: Iterable[int], table: Mapping[int, Stat]) -> list[Sta
 
 
 def queued_seconds(pid: int) -> float:
-    """How long a process's first thread has waited for a processor; zero if the kernel does not tell."""
+    """Returns how long a process's first thread has waited for a processor; zero if the kernel does not tell."""
     try:
         with open(f"/proc/{pid}/schedstat", "rb", buffering=0) as file:  # noqa: PTH123
             # The second field is the time spent on a run queue, in nanoseconds.
@@ -170,8 +173,8 @@ def queued_seconds(pid: int) -> float:
         return 0.0
 
 
-def usage(pid: int) -> tuple[float, int]:
-    """Seconds of work and bytes of memory of a process and all below it; zeros when it has ended.
+def read_tree_usage(pid: int) -> tuple[float, int]:
+    """Returns the CPU seconds and resident bytes of a process and its descendants; zeros if it has ended.
 
     Waiting for a processor counts as work: on a busy machine a process gets little of the time that it asks for.
     """
@@ -183,7 +186,7 @@ def usage(pid: int) -> tuple[float, int]:
 
 
 def session_tree(leader_pid: int, leader_start_ticks: int, table: Mapping[int, Stat]) -> list[Stat]:
-    """The live processes of the session that this leader opened, and everything below them.
+    """Returns the live processes of the session that this leader opened, and their descendants.
 
     The kernel does not give a session's id to a new process while a member lives. So if the id belongs to a
     process with another start time, no member of our session is left.
@@ -226,7 +229,10 @@ def send_signal(target: Stat, signum: int) -> bool:
 
 @system_call
 def processor_nanoseconds(pid: int) -> int | None:
-    """How long all threads of a process have run; ``None`` if it is gone. /proc rounds that to ticks of 10 ms."""
+    """Returns the CPU time of all threads of a process; ``None`` if the process is gone.
+
+    /proc would round that time to ticks of 10 ms.
+    """
     clock_id = (~pid << 3) | 2  # what clock_getcpuclockid(3) returns on Linux
     try:
         return time.clock_gettime_ns(clock_id)

@@ -8,5 +8,5 @@ PR_SET_CHILD_SUBREAPER = 36
 
 
 def become_subreaper() -> bool:
-    """Makes the orphans below this process its children. An emulator may refuse that."""
+    """Makes the orphans below this process its children. Returns False if refused, as by some emulators."""
     return bool(ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0)

@@ -1,4 +1,4 @@
-"""Reconciles units: ``sampler`` and ``prober`` observe each one, ``lifecycle`` decides, and ``executor`` acts.
+"""Reconciles units: ``lifecycle`` decides, and the modules of ``reconcile`` observe each unit and act.
 
 Slow things (stops, starts, probes, sampling a unit whose shim hangs) run as tasks of their own and are collected in a
 later pass, so that no unit ever waits for another one.
@@ -13,34 +13,28 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
-from kvtierd.base.tasks import Job, next_tick, spawn, suppressed, surviving
+from kvtierd.base.tasks import Job, next_tick, spawn, suppress_and_log, survive_errors
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
-from kvtierd.units.executor import AroundStop, UnitExecutor
-from kvtierd.units.intents import StopIntents
-from kvtierd.units.lifecycle import advance, start_ends_at
-from kvtierd.units.managed import Managed
-from kvtierd.units.prober import Prober
-from kvtierd.units.problems import UnitProblems
-from kvtierd.units.sampler import Sampler, redactor_for
-from kvtierd.units.started_specs import StartedSpecs
-from kvtierd.units.unit_state import (
-    Cause,
-    LifecycleEvent,
-    UnitSample,
-    UnitState,
-    UnitStatus,
-)
-from kvtierd.units.view_builder import ViewBuilder
+from kvtierd.units.lifecycle import advance, start_deadline
+from kvtierd.units.reconcile.executor import AroundStop, UnitExecutor
+from kvtierd.units.reconcile.managed_unit import ManagedUnit
+from kvtierd.units.reconcile.prober import Prober
+from kvtierd.units.reconcile.problems import UnitProblems
+from kvtierd.units.reconcile.sampler import UnitSampler, redactor_for
+from kvtierd.units.reconcile.started_specs import StartedSpecs
+from kvtierd.units.reconcile.stop_intents import StopIntents
+from kvtierd.units.reconcile.view_builder import ViewBuilder
+from kvtierd.units.unit_state import LifecycleEvent, StopCause, UnitSample, UnitState, UnitStatus
 from kvtierd.units.views import (
     ExplainCrash,
     ExtraCheck,
-    Gate,
+    StartPrecondition,
     UnitEvent,
     UnitView,
-    after_units_ready,
     placeholder_spec,
+    why_not_dependencies_ready,
 )
 
 SAMPLE_LIMIT_SECONDS = 1.0  # the longest that a pass waits for the backend to sample units
@@ -59,14 +53,14 @@ class Supervisor:
         backend: What runs the processes.
         clock: Monotonic seconds.
         rng: Spreads restart delays.
-        gate: The reason why a unit may not start yet, or ``None``.
+        start_precondition: Returns why a unit may not start yet, or ``None``.
         extra_checks: Further readiness and liveness checks by kind of unit: ``None`` if healthy, else the reason.
         on_event: Called with each event; must not block.
         state_dir: Where the operator's stops and the specifications of started units are kept; ``None``: nowhere.
         wall_clock: Unix seconds.
-        stop_gate: Why a unit that is no longer wanted should not get its stop signal yet, or ``None``.
+        stop_precondition: Returns why an unwanted unit should not get its stop signal yet, or ``None``.
         choose: Called first at each start, and returns the planned specification or an older one to start instead.
-        expected: Returns what ``choose`` is likely to return, for the start gate and the check of ports.
+        expected: Returns what ``choose`` is likely to return, for the start precondition and the check of ports.
         prepare: Called before each start of a unit, and returns what to start; ``None``: there is nothing to prepare.
         around_stop: Entered before each stop signal, and left when the unit has ended. A kill does not pass it.
         explain_crash: Called with an ended run and its last lines; returns the first error of its crash, or "".
@@ -79,9 +73,9 @@ class Supervisor:
         *,
         clock: Callable[[], float] = monotonic_seconds,
         rng: random.Random | None = None,
-        gate: Gate = after_units_ready,
+        start_precondition: StartPrecondition = why_not_dependencies_ready,
         extra_checks: Mapping[UnitKind, ExtraCheck] | None = None,
-        stop_gate: Callable[[str], str | None] = lambda _unit_id: None,
+        stop_precondition: Callable[[str], str | None] = lambda _unit_id: None,
         choose: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
         expected: Callable[[UnitSpec], UnitSpec] = lambda spec: spec,
         prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
@@ -96,29 +90,31 @@ class Supervisor:
         self._clock = clock
         self._wall_clock = wall_clock
         self._rng = rng or random.Random()
-        self._gate = gate
-        self._expected = expected
-        self._stop_gate = stop_gate
+        self._start_precondition = start_precondition
+        self._expected_spec = expected
+        self._stop_precondition = stop_precondition
         self._logs_client_text = logs_client_text
         self._on_event = on_event
         self._intents = StopIntents(state_dir)
         self._reported_intent_problem = ""
-        self._started = StartedSpecs(
-            state_dir, lambda text: self._emit("", LifecycleEvent("note", text, "warning"))
+        self._started_specs = StartedSpecs(
+            state_dir, lambda text: self._emit_event("", LifecycleEvent("note", text, "warning"))
         )
-        self._units: dict[str, Managed] = {}
+        self._units: dict[str, ManagedUnit] = {}
         self._wake = asyncio.Event()
         self._pass_at = self._event_at = clock()
         self._watching = Job("units change")
-        self._unchanged: Sequence[UnitSpec] | None = None  # the last pass's plan, until something happens
+        self._unchanged_plan: Sequence[UnitSpec] | None = (
+            None  # the last pass's plan, until something happens
+        )
         self._prober = Prober(backend, extra_checks or {}, clock, self._wake.set, self._running_units)
         self._problems = UnitProblems(wake=self._wake)
-        self._sampler = Sampler(
+        self._sampler = UnitSampler(
             backend=self._backend,
             problems=self._problems,
             clock=self._clock,
             wake=self._wake,
-            wanted=self._wanted,
+            should_run=self._should_run,
             running_units=self._running_units,
             explain_crash=explain_crash,
             expected=expected,
@@ -127,12 +123,12 @@ class Supervisor:
             backend=self._backend,
             problems=self._problems,
             sampler=self._sampler,
-            started=self._started,
+            started_specs=self._started_specs,
             clock=self._clock,
             wall_clock=self._wall_clock,
             wake=self._wake,
-            wanted=self._wanted,
-            emit=self._emit,
+            should_run=self._should_run,
+            emit=self._emit_event,
             choose=choose,
             prepare=prepare,
             around_stop=around_stop,
@@ -142,47 +138,51 @@ class Supervisor:
     # --- public interface ---
 
     async def adopt(self) -> tuple[UnitProcess, ...]:
-        """Adopts the running and ended units of an earlier daemon. Call it once, before the first ``step``.
+        """Adopts the running and ended units of an earlier daemon, and returns the runs that are alive.
 
-        Units that the first plan does not name are stopped then. Until there is one they go on, and can be stopped.
+        Call it once, before the first ``step``. Units that the first plan does not name are stopped then. Until there
+        is a plan they go on, and can be stopped.
         """
         processes = tuple(await self._backend.list())
         for process in processes:
             managed = self._units.setdefault(
-                process.unit_id, Managed(placeholder_spec(process.unit_id), planned=True)
+                process.unit_id, ManagedUnit(placeholder_spec(process.unit_id), planned=True)
             )
-            managed.started_spec = self._started.load(process.unit_id)
+            managed.started_spec = self._started_specs.load(process.unit_id)
             managed.set_process(process)
         return tuple(process for process in processes if process.running)
 
     async def step(self, desired: Sequence[UnitSpec] | None) -> None:
-        """One pass. Returns within about a second, whatever the units do. ``None``: there is no plan yet."""
-        self._unchanged = desired
+        """Samples all units, begins due probes, starts, stops and restarts, and drops stopped units outside the plan.
+
+        Returns within about a second, whatever the units do. ``desired`` is ``None`` while there is no plan.
+        """
+        self._unchanged_plan = desired
         self._pass_at = self._clock()
         if desired is not None:
             self._set_plan(desired)
         await self._sample_all()
         for managed in list(self._units.values()):
             self._executor.cancel_needless_start(managed)
-            self._executor.follow_plan(managed)
+            self._executor.apply_live_changes(managed)
             self._prober.start_if_due(managed)
-            # Before ``_decide``, which would serve a restart request by a stop and a start.
+            # Before ``_advance_unit``, which would serve a restart request by a stop and a start.
             self._executor.begin_restart_in_place(managed)
-            self._decide(managed)
+            self._advance_unit(managed)
         for managed in [unit for unit in self._units.values() if not unit.planned]:
-            self._drop_if_gone(managed)
+            self._remove_if_stopped(managed)
         self._report_intent_problem()
 
     async def step_if_needed(self, desired: Sequence[UnitSpec]) -> None:
-        """Like ``step``, but mostly just starts the due probes while all units are healthy and nothing has happened."""
+        """Runs ``step``, or only starts due probes if all units are ready, nothing has happened and no pass is due."""
         for managed in self._units.values():
-            managed.collect()
+            managed.drop_finished_tasks()
         units = self._units.values()
         now = self._clock()
         idle = all(unit.status.state is UnitState.READY and not unit.busy for unit in units)
-        quiet = now - self._event_at >= QUIET_PASS_SECONDS and all(unit.settled for unit in units)
+        quiet = now - self._event_at >= QUIET_PASS_SECONDS and all(unit.is_settled for unit in units)
         due = now >= next_tick(self._pass_at, QUIET_PASS_SECONDS if quiet else IDLE_PASS_SECONDS)
-        nothing_happened = desired is self._unchanged and not self._wake.is_set()
+        nothing_happened = desired is self._unchanged_plan and not self._wake.is_set()
         if idle and nothing_happened and not due:
             for managed in units:
                 if now >= managed.next_probe_at:
@@ -199,19 +199,22 @@ class Supervisor:
                 await self._wake.wait()
         if self._wake.is_set():
             await asyncio.sleep(0)  # waiting for an event that is set does not let other tasks run
-            self._unchanged = None
+            self._unchanged_plan = None
             self._event_at = self._clock()
         self._wake.clear()
 
     async def _wake_on_change(self) -> None:
-        """Outlasts a ``wait`` that times out, so that an idle round starts and cancels no task."""
+        """Wakes the supervisor once the backend reports a change or fails, or after ``WATCH_SECONDS``.
+
+        The task outlasts a ``wait`` that times out, so that an idle round starts and cancels no task.
+        """
         try:
             await self._backend.wait_change(WATCH_SECONDS)
         finally:
             self._wake.set()
 
     def views(self) -> tuple[UnitView, ...]:
-        """All units, in the plan's order; units that are being removed come last."""
+        """Returns the views of all units, in the plan's order; units that are being removed come last."""
         return tuple(self._views.view(managed) for managed in self._units.values())
 
     async def refresh_lines(self) -> None:
@@ -225,14 +228,14 @@ class Supervisor:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SAMPLE_LIMIT_SECONDS):
                 # A failure leaves the older lines; sampling reports what is wrong with a backend.
-                await asyncio.gather(*map(self._sampler.refresh_lines_of, outdated), return_exceptions=True)
+                await asyncio.gather(*map(self._sampler.refresh_last_lines, outdated), return_exceptions=True)
 
     def states(self) -> list[UnitState]:
-        """The state of each unit; cheaper than ``views``."""
+        """Returns the state of each unit; cheaper than ``views``."""
         return [managed.status.state for managed in self._units.values()]
 
     def running_digests(self) -> dict[str, str]:
-        """Unit id -> the digest of the specification that its process was started with, for units that run."""
+        """Returns, by unit id, the digest of the specification that each running process was started with."""
         return {
             unit_id: unit.process.spec_digest
             for unit_id, unit in self._units.items()
@@ -240,7 +243,10 @@ class Supervisor:
         }
 
     def runs_other_spec(self, unit_id: str) -> bool:
-        """Whether the unit's process differs from the wanted one. ``UnitView.stale`` says so a step later."""
+        """Returns whether the unit's last run differs from the plan. ``UnitView.stale`` says so a step later.
+
+        Raises ``KeyError`` for an unknown id.
+        """
         unit = self._units[unit_id]
         return unit.process is not None and not unit.spec.accepts(unit.process.spec_digest)
 
@@ -251,22 +257,25 @@ class Supervisor:
         """
         digests = {}
         for unit_id, unit in self._units.items():
-            if not unit.running and self._wanted(unit):
+            if not unit.running and self._should_run(unit):
                 digests[unit_id] = {spec.digest for spec in (unit.preparing, unit.started_spec) if spec}
         return digests
 
     def view(self, unit_id: str) -> UnitView | None:
-        """One unit; ``None`` when there is none of this id."""
+        """Returns the unit's view, or ``None`` for an unknown id."""
         managed = self._units.get(unit_id)
         return None if managed is None else self._views.view(managed)
 
     def instance(self, unit_id: str) -> str | None:
-        """The id of the unit's current or last run."""
+        """Returns the id of the unit's current or last run, or ``None``. A restart in place changes the id too."""
         managed = self._units.get(unit_id)
         return None if managed is None else managed.instance
 
     def running_spec(self, planned: UnitSpec) -> UnitSpec:
-        """The specification that the unit is running with. Use it, not the plan's, to talk to its process."""
+        """Returns the specification that the unit runs with; ``planned`` if the unit is down or that is unknown.
+
+        Use the result, not the plan's specification, to talk to the process.
+        """
         managed = self._units.get(planned.id)
         if managed is None or not managed.running:
             return planned
@@ -277,9 +286,13 @@ class Supervisor:
     def request_restart(self, unit_id: str, reason: str, *, automatic: bool = False) -> None:
         """Stops and starts the unit in the next pass; a stopped or failed one is just started.
 
+        Raises ``UnitError`` if the plan has no such unit.
+
+        Withdraws an operator's stop. A start for the current plan that has no process yet counts as the restart.
+
         A working unit that can restart in place does that instead. ``automatic``: no operator asked for it.
         """
-        managed = self._get(unit_id)
+        managed = self._require_planned_unit(unit_id)
         self._intents.discard(unit_id)
         if managed.is_starting_as_planned:
             # A restart request would be kept until that start is over, and would then stop the new process.
@@ -292,8 +305,11 @@ class Supervisor:
         self._wake.set()
 
     def request_stop(self, unit_id: str, *, persist: bool = True) -> None:
-        """Keeps the unit stopped until ``request_start``; with ``persist`` also across restarts of the daemon."""
-        managed = self._get(unit_id)
+        """Keeps the unit stopped until a start or restart request; with ``persist`` also across daemon restarts.
+
+        Raises ``UnitError`` if the plan has no such unit.
+        """
+        managed = self._require_planned_unit(unit_id)
         managed.start_requested = False
         managed.restart_requested = None
         if persist:
@@ -304,12 +320,18 @@ class Supervisor:
 
     def cancel_unfinished_stop(self, unit_id: str) -> None:
         """Withdraws an operator's stop that is still under way. A process that is ending is then started again."""
-        if unit_id in self._intents and self._get(unit_id).status.state is not UnitState.STOPPED:
+        if (
+            unit_id in self._intents
+            and self._require_planned_unit(unit_id).status.state is not UnitState.STOPPED
+        ):
             self.request_start(unit_id)
 
     def request_start(self, unit_id: str) -> None:
-        """Cancels a stop, ends a backoff, or retries a failed unit."""
-        managed = self._get(unit_id)
+        """Cancels a stop, ends a backoff, or retries a failed unit. A suspended unit stays stopped.
+
+        Raises ``UnitError`` if the plan has no such unit.
+        """
+        managed = self._require_planned_unit(unit_id)
         self._intents.discard(unit_id)
         managed.start_requested = True
         managed.stopped_for_now = False
@@ -328,7 +350,7 @@ class Supervisor:
             self._wake.set()
 
     def is_suspended(self, unit_id: str) -> bool:
-        """Whether ``set_suspended`` keeps the unit stopped."""
+        """Returns whether ``set_suspended`` keeps the unit stopped."""
         return unit_id in self._units and bool(self._units[unit_id].suspended)
 
     async def kill_now(self, unit_id: str) -> None:
@@ -336,7 +358,7 @@ class Supervisor:
         await self._backend.kill(unit_id)
         self._wake.set()
 
-    def report_output(self, unit_id: str, instance: str, fatal: str | None) -> None:
+    def set_fatal_sign(self, unit_id: str, instance: str, fatal: str | None) -> None:
         """Sets or clears (``None``) the fatal error found in the output of this run. Other runs are not affected."""
         managed = self._units.get(unit_id)
         if managed is None:
@@ -347,13 +369,13 @@ class Supervisor:
             self._wake.set()
 
     def excuse_probes(self, unit_id: str, seconds: float) -> None:
-        """Ignores a started unit's probes for so long, because it is known to be busy."""
+        """Ignores a started unit's probe results for ``seconds``, because the unit is known to be busy."""
         if unit_id in self._units:
             self._units[unit_id].excused_until = self._clock() + seconds
 
     def has_problem(self, unit_id: str, source: str) -> bool:
-        """Whether ``set_problem`` has degraded the unit for this source."""
-        return source in self._problems.of(unit_id)
+        """Returns whether the unit has a problem from this source."""
+        return source in self._problems.for_unit(unit_id)
 
     def set_problem(
         self, unit_id: str, source: str, text: str | None, *, outage: bool = False, has_event: bool = False
@@ -374,10 +396,11 @@ class Supervisor:
     # --- one pass ---
 
     def _set_plan(self, desired: Sequence[UnitSpec]) -> None:
+        """Adds or updates the desired units in the plan's order, and marks all other units as not planned."""
         old = self._units
         self._units = {}
         for spec in desired:
-            managed = old.pop(spec.id, None) or Managed(spec, planned=True)
+            managed = old.pop(spec.id, None) or ManagedUnit(spec, planned=True)
             managed.spec = spec
             managed.planned = True
             self._units[spec.id] = managed
@@ -386,8 +409,9 @@ class Supervisor:
             self._units[unit_id] = managed
 
     async def _sample_all(self) -> None:
+        """Starts a sample of each unit without an action or sample in progress, and waits up to a second for all."""
         for managed in self._units.values():
-            managed.collect()
+            managed.drop_finished_tasks()
             # Not during an action: both store ``process``, and the sample's could be the older one.
             if managed.action is None and managed.sampling is None:
                 managed.sampling = spawn(f"sampling {managed.spec.id}", self._sampler.sample(managed))
@@ -396,13 +420,13 @@ class Supervisor:
             # The timeout cancels nothing. A slow sample goes on, and its unit stays ``busy`` until a later pass.
             await asyncio.wait(samplings, timeout=SAMPLE_LIMIT_SECONDS)
         for managed in self._units.values():
-            managed.collect()
+            managed.drop_finished_tasks()
 
-    def _lifecycle_input(self, managed: Managed) -> UnitSample:
-        """Everything that the state machine needs to know about the unit now."""
+    def _build_lifecycle_input(self, managed: ManagedUnit) -> UnitSample:
+        """Returns all that the state machine needs to know about the unit now, with the preconditions evaluated."""
         spec = managed.spec
         process = managed.process
-        desired_run = self._wanted(managed)
+        desired_run = self._should_run(managed)
 
         age_seconds = 0.0
         probe = None
@@ -424,12 +448,12 @@ class Supervisor:
                 if instance == process.instance:
                     fatal_sign = text
 
-        start_gate = None
+        start_blocker = None
         if desired_run and not managed.running:
-            start_gate = self._why_not_start(self._expected(spec))
-        stop_gate = None
-        if not desired_run or managed.status.cause is Cause.WANTED:
-            stop_gate = self._stop_gate(spec.id) or self._still_used_by(spec.id)
+            start_blocker = self._why_not_start(self._expected_spec(spec))
+        stop_blocker = None
+        if not desired_run or managed.status.cause is StopCause.WANTED:
+            stop_blocker = self._stop_precondition(spec.id) or self._why_not_stop(spec.id)
 
         return UnitSample(
             now=self._clock(),
@@ -438,13 +462,13 @@ class Supervisor:
             process_age_seconds=age_seconds,
             probe=probe,
             busy=managed.busy,
-            gate=start_gate,
+            start_blocker=start_blocker,
             port_conflict=managed.port_conflict,
             spec_digest=managed.spec_digest,
             started_for=managed.started_for,
             run_spec=managed.spec_to_probe(),
-            stop_gate=stop_gate,
-            problems=tuple(self._problems.of(spec.id).values()),
+            stop_blocker=stop_blocker,
+            problems=tuple(self._problems.for_unit(spec.id).values()),
             fatal_sign=fatal_sign,
             may_quote_clients=may_quote_clients,
             last_lines=managed.output,
@@ -458,12 +482,13 @@ class Supervisor:
             random=self._rng.random(),
         )
 
-    def _decide(self, managed: Managed) -> None:
+    def _advance_unit(self, managed: ManagedUnit) -> None:
+        """Runs the unit's state machine: stores the status, consumes requests, emits events and spawns the action."""
         spec = managed.spec
-        sample = self._lifecycle_input(managed)
+        sample = self._build_lifecycle_input(managed)
         step = advance(spec, managed.status, sample)
         managed.set_status(step.status, self._wall_clock())
-        managed.log_gates(sample)
+        managed.log_preconditions(sample)
         # A request or a failure that arrives during an action or a sample is kept for a later pass.
         if not sample.busy:
             managed.failure = None
@@ -471,7 +496,7 @@ class Supervisor:
             managed.start_requested = False
         for event in step.events:
             if not self._problems.has_own_event(spec.id, event.message):
-                self._emit(spec.id, event)
+                self._emit_event(spec.id, event)
         if step.action is not None:
             # ``advance`` gives no action for a busy unit, so no running task is replaced. Resetting ``sampled`` keeps
             # the unit busy until a sample shows what the action has done.
@@ -482,36 +507,47 @@ class Supervisor:
     # --- helpers ---
 
     def _running_units(self) -> list[tuple[UnitSpec, int]]:
+        """Returns the specification and main pid of each running unit."""
         return [
             (unit.run_spec, unit.process.pid)
             for unit in self._units.values()
             if unit.process and unit.running
         ]
 
-    def _wanted(self, managed: Managed) -> bool:
+    def _should_run(self, managed: ManagedUnit) -> bool:
+        """Returns whether the unit is in the plan, and is neither stopped on request nor suspended."""
         stopped = managed.stopped_for_now or bool(managed.suspended) or managed.spec.id in self._intents
         return managed.planned and not stopped
 
     def _why_not_start(self, spec: UnitSpec) -> str | None:
+        """Returns why the unit must wait, for a plan or for the start precondition; ``None`` if it may start."""
         views = {view.id: view for view in self.views()}
-        return self._gate(spec, views) if spec.argv else "waiting for a plan, which says how it is started"
+        return (
+            self._start_precondition(spec, views)
+            if spec.argv
+            else "waiting for a plan, which says how it is started"
+        )
 
-    def _still_used_by(self, unit_id: str) -> str | None:
-        """Why a stop must wait: dependent units stop first, since they would hang without their MetaService."""
+    def _why_not_stop(self, unit_id: str) -> str | None:
+        """Returns a reason that names the unwanted dependent units that still run, or ``None``.
+
+        Dependent units stop first, since they would hang without their MetaService.
+        """
         users = [
             other.spec.id
             for other in self._units.values()
-            if unit_id in other.spec.after and other.running and not self._wanted(other)
+            if unit_id in other.spec.after and other.running and not self._should_run(other)
         ]
         return f"waiting for {', '.join(users)} to stop first" if users else None
 
-    def _drop_if_gone(self, managed: Managed) -> None:
-        """Removes a stopped unit that is no longer in the plan."""
+    def _remove_if_stopped(self, managed: ManagedUnit) -> None:
+        """Removes a stopped unit that has left the plan: from the backend first, and from here in a later pass."""
         if managed.action is not None or managed.running or managed.status.state is not UnitState.STOPPED:
             return
 
         async def forget() -> None:
-            with suppressed(f"forgetting {managed.spec.id}", UnitError):
+            """Deletes the backend's record, resets the unit's process and status, and wakes the supervisor."""
+            with suppress_and_log(f"forgetting {managed.spec.id}", UnitError):
                 await self._backend.forget(managed.spec.id)
             managed.process = None
             managed.status = UnitStatus()
@@ -521,13 +557,14 @@ class Supervisor:
         # This takes two passes: ``forget`` clears ``process``, and a later pass removes the unit.
         if managed.process is None:
             del self._units[managed.spec.id]
-            self._started.remove(managed.spec.id)
+            self._started_specs.remove(managed.spec.id)
             self._problems.forget(managed.spec.id)
         else:
             managed.sampled = False
             managed.action = spawn(f"forget {managed.spec.id}", forget())
 
     def _seconds_until_due(self) -> float:
+        """Returns the time until the next retry, probe or deadline of a unit that is not busy; infinite if none."""
         now = self._clock()
         due: list[float] = [float("inf")]
         for managed in self._units.values():
@@ -541,14 +578,15 @@ class Supervisor:
                 due.append(next_probe_at)
             if status.state is UnitState.STARTING and managed.running:
                 readiness = managed.spec_to_probe().readiness
-                due.append(start_ends_at(readiness, status.run_since, managed.progress.at))
+                due.append(start_deadline(readiness, status.run_since, managed.progress.at))
                 if status.holdoff_since is not None:
                     due.append(status.holdoff_since + readiness.holdoff_seconds)
             if status.state is UnitState.STOPPING and status.retry_stop_at is not None:
                 due.append(status.retry_stop_at)
         return max(0.0, min(due) - now)
 
-    def _get(self, unit_id: str) -> Managed:
+    def _require_planned_unit(self, unit_id: str) -> ManagedUnit:
+        """Returns the unit. Raises ``UnitError`` (``unit.unknown``) if the plan has no such unit."""
         managed = self._units.get(unit_id)
         if managed is None or not managed.planned:
             unit_ids = ", ".join(unit.spec.id for unit in self._units.values() if unit.planned) or "none"
@@ -557,15 +595,17 @@ class Supervisor:
             )
         return managed
 
-    def _emit(self, unit_id: str, event: LifecycleEvent) -> None:
+    def _emit_event(self, unit_id: str, event: LifecycleEvent) -> None:
+        """Passes the event to ``on_event``, if there is that callback. The callback's errors are not raised."""
         if self._on_event is None:
             return
-        with surviving("recording an event of a unit"):
+        with survive_errors("recording an event of a unit"):
             self._on_event(UnitEvent(self._wall_clock(), unit_id, event.kind, event.message, event.severity))
 
     def _report_intent_problem(self) -> None:
+        """Emits a warning, once, when the file of the operator's stops has a new problem."""
         problem = self._intents.problem
         if problem != self._reported_intent_problem:
             self._reported_intent_problem = problem
             if problem:
-                self._emit("", LifecycleEvent("intents", problem, "warning"))
+                self._emit_event("", LifecycleEvent("intents", problem, "warning"))

@@ -25,7 +25,7 @@ class UnitState(StrEnum):
     FAILED = "failed"
 
 
-class Cause(StrEnum):
+class StopCause(StrEnum):
     """Why a running unit is being stopped, which decides what comes after its end."""
 
     WANTED = "wanted"  # by the operator or because the plan has no such unit: it stays stopped
@@ -84,10 +84,10 @@ class UnitSample:
         process_age_seconds: How long that run has been alive; only asked of adopted runs.
         probe: The newest result of this run's probes, or ``None`` when there is none yet.
         busy: An action on this unit is still being carried out; nothing new is decided then.
-        gate: Why the unit must not start yet, or ``None``.
+        start_blocker: Why the unit must not start yet, or ``None``.
         port_conflict: Which of its ports another process holds, or ``None``.
         run_spec: What ``process`` was started with; ``None``: the plan's specification.
-        stop_gate: Why it should not stop yet (others still use it), or ``None``.
+        stop_blocker: Why the unit should not stop yet (others still use it), or ``None``.
         problems: Things found wrong elsewhere; they degrade a ready unit.
         fatal_sign: A fatal error found in this run's output. It aborts a start, and degrades a ready unit:
             a serving unit is never stopped because of a log line.
@@ -109,12 +109,12 @@ class UnitSample:
     process_age_seconds: float = 0.0
     probe: ProbeResult | None = None
     busy: bool = False
-    gate: str | None = None
+    start_blocker: str | None = None
     port_conflict: str | None = None
     spec_digest: str = ""  # of the planned specification, if the caller has it at hand
     started_for: str = ""  # the planned digest at the last start, if this daemon made it
     run_spec: UnitSpec | None = None
-    stop_gate: str | None = None
+    stop_blocker: str | None = None
     problems: tuple[str, ...] = ()
     fatal_sign: str | None = None
     may_quote_clients: bool = False
@@ -139,7 +139,7 @@ class UnitStatus:
         instance: The run that is watched, alive or ended; its end is handled once.
         ended: That run's end has been handled.
         run_since: When this run was first seen: the readiness deadline counts from here, or from later progress.
-        holdoff_since: Since when all probes hold, while starting.
+        holdoff_since: Since when all probes pass, while starting.
         failing_since: Since when probes fail, once ready.
         failures: Consecutive unrequested exits.
         next_try_at: When backoff is over.
@@ -178,7 +178,7 @@ class UnitStatus:
     in_start: bool = False
     note: str = ""
     stale: bool = False
-    cause: Cause | None = None
+    cause: StopCause | None = None
     hung: bool = False
     saw_fatal_sign: bool = False
     stop_issued: bool = False

@@ -1,4 +1,4 @@
-"""The supervisor's public types: unit views, events, and the start gate and extra check callbacks."""
+"""The supervisor's public types: unit views, events, and callbacks for start preconditions and extra checks."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class UnitView:
 
     @property
     def started(self) -> bool:
-        """Whether it has become ready and still runs; it may be degraded by now."""
+        """Whether the unit has become ready and still runs; it may be degraded by now."""
         return self.state in {UnitState.READY, UnitState.DEGRADED}
 
 
@@ -62,13 +62,16 @@ class UnitEvent:
     severity: Severity
 
 
-Gate = Callable[[UnitSpec, Mapping[str, UnitView]], str | None]
+StartPrecondition = Callable[[UnitSpec, Mapping[str, UnitView]], str | None]
 ExtraCheck = Callable[[UnitSpec, UnitProcess], Awaitable[str | None]]
 ExplainCrash = Callable[[UnitSpec, UnitProcess, Sequence[str]], Awaitable[str]]
 
 
-def after_units_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
-    """The default gate: all units named in ``after`` are ready."""
+def why_not_dependencies_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
+    """Returns a reason naming the first unit in ``spec.after`` that is missing or not ready, or ``None``.
+
+    This is the default start precondition.
+    """
     for unit_id in spec.after:
         view = views.get(unit_id)
         if view is None:
@@ -79,7 +82,10 @@ def after_units_ready(spec: UnitSpec, views: Mapping[str, UnitView]) -> str | No
 
 
 def placeholder_spec(unit_id: str) -> UnitSpec:
-    """A placeholder for a running unit that is not in the plan (yet); ids are ``kvtier-<kind>-<name>``."""
+    """Returns a specification without a command, for a running unit that is not in the plan (yet).
+
+    Kind and name come from the id, ``kvtier-<kind>-<name>``; any other id counts as an engine's.
+    """
     parts: list[Any] = unit_id.split("-", 2)
     is_usual_id = (
         len(parts) == 3

@@ -28,29 +28,29 @@ from kvtierd.errors import KvtierError
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.backend import SystemdBackend
-from kvtierd.workload.orphans import Orphans
-from kvtierd.workload.patience import Patience
+from kvtierd.workload.orphans import OrphanReaper
 from kvtierd.workload.port_claims import PortClaims
-from kvtierd.workload.signals import stop_signals_ignored
+from kvtierd.workload.progress_deadline import ProgressDeadline
+from kvtierd.workload.signals import ignore_stop_signals
 
 ENGINE = "ref"
 READY_SECONDS = 60.0  # without any progress
-SLOWEST_FACTOR = 10  # a wait that makes progress may take this many times as long
+MAX_WAIT_FACTOR = 10  # a wait that makes progress may take this many times as long
 MAX_RUNS = 3  # the work of a unit that is started more often within one wait is no progress
 REFERENCE_ENGINE = 'plugin = "refengine"\n'
 # By default it computes what the pool has not returned within a second, which on a busy machine is everything.
-PATIENT_ENGINE = REFERENCE_ENGINE + 'args.l3-call-limit = "60s"\nargs.l3-init-deadline = "50s"\n'
+LONG_TIMEOUT_ENGINE = REFERENCE_ENGINE + 'args.l3-call-limit = "60s"\nargs.l3-init-deadline = "50s"\n'
 Say = Callable[[str], None]
 _PORTS = PortClaims()
 
 
 def free_ports(count: int) -> list[int]:
-    """Unused ports. They differ from those that any process has got here lately, which may not be bound yet."""
+    """Claims and returns unused ports, avoiding ports that any process has claimed lately and may not have bound."""
     return [_PORTS.take() for _ in range(count)]
 
 
 def hub_environment() -> str:
-    """The caller's ``HF_*`` variables, except tokens, as TOML lines for an engine's settings."""
+    """Returns the caller's ``HF_*`` variables, except tokens, as TOML lines for an engine's settings."""
     return "".join(
         f"env.{name} = {json.dumps(value)}\n"
         for name, value in sorted(os.environ.items())
@@ -98,8 +98,8 @@ class DemoNode:
         self._backend = backend
         self._ready_seconds = ready_seconds
         self._engine_name = engine_name
-        self._orphans = Orphans() if reap else None
-        ports = free_ports(7)  # the indexes below must agree with those in _settings
+        self._orphans = OrphanReaper() if reap else None
+        ports = free_ports(7)  # the indexes below must agree with those in _render_settings
         # Short, since a unix socket's path must be; private, since it holds the control socket.
         self.directory = Path(tempfile.mkdtemp(prefix="kvtierd-demo-"))
         self.settings = self.directory / "kvtierd.toml"
@@ -107,7 +107,7 @@ class DemoNode:
         self.store_port = ports[1]
         self.metrics_port = ports[4]
         self.engine_port = ports[5]
-        settings = _settings(self.directory, ports, pool, protocol, backend)
+        settings = _render_settings(self.directory, ports, pool, protocol, backend)
         settings += f'[[engine]]\nname = "{engine_name}"\n{engine}port = {self.engine_port}\n{extra}'
         self.settings.write_text(settings, encoding="utf-8")
         self._log = self.directory / "kvtierd.log"
@@ -135,12 +135,12 @@ class DemoNode:
         return self._daemon.pid if self._daemon is not None and self._daemon.poll() is None else None
 
     @property
-    def longest_seconds(self) -> float:
+    def max_wait_seconds(self) -> float:
         """The longest that one step may take, however much progress it makes."""
-        return SLOWEST_FACTOR * self._ready_seconds
+        return MAX_WAIT_FACTOR * self._ready_seconds
 
     def start_daemon(self) -> None:
-        """Starts kvtierd and does not wait."""
+        """Starts kvtierd without the caller's ``KVTIERD_*`` variables, and does not wait."""
         with self._log.open("ab") as log:
             # A new session keeps Ctrl-C from reaching the daemon.
             self._daemon = subprocess.Popen(
@@ -153,7 +153,10 @@ class DemoNode:
             )
 
     def stop_daemon(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Stops the daemon but not its units. Returns the exit status, negative for a signal."""
+        """Stops the daemon but not its units. Returns the exit status, negative for a signal.
+
+        Kills a daemon that has not ended after 15 seconds.
+        """
         assert self._daemon is not None
         if self._daemon.poll() is None:
             self._daemon.send_signal(number)
@@ -170,14 +173,14 @@ class DemoNode:
         """Restarts the engine and waits until it is ready."""
         unit = self.client.control_unit(self._engine_name, "ACTION_RESTART", self._ready_seconds).unit
 
-        def is_back(reply: pb.StatusReply) -> bool:
+        def is_engine_ready(reply: pb.StatusReply) -> bool:
             return any(current.id == unit.id and current.state == "ready" for current in reply.units)
 
         if unit.state != "ready":
-            self.wait_for("the engine's restart", is_back)
+            self.wait_for("the engine's restart", is_engine_ready)
 
     def kill_metaservice(self) -> None:
-        """Kills it with SIGKILL, and waits until the node is ready with the next one."""
+        """Kills the MetaService with SIGKILL, and waits until the node is ready with a new MetaService."""
 
         def meta_pid(reply: pb.StatusReply) -> int:
             return next(unit.pid for unit in reply.units if unit.kind == "meta")
@@ -185,46 +188,51 @@ class DemoNode:
         # A pid of 0 would name this whole process group.
         pid = meta_pid(self.wait_for("the MetaService", lambda reply: meta_pid(reply) > 0))
         os.kill(pid, signal.SIGKILL)
-        self.wait_for("the next MetaService", lambda reply: meta_pid(reply) != pid and not _obstacle(reply))
+        self.wait_for(
+            "the next MetaService", lambda reply: meta_pid(reply) != pid and not readiness_obstacle(reply)
+        )
 
     def wait_ready(self) -> None:
         """Waits until every unit is ready and the node reports no problem. Raises what ``wait_for`` does."""
-        self.wait_for("the node to be ready", lambda reply: not _obstacle(reply))
+        self.wait_for("the node to be ready", lambda reply: not readiness_obstacle(reply))
 
     def wait_for(self, what: str, is_reached: Callable[[pb.StatusReply], bool]) -> pb.StatusReply:
-        """Waits for such a status, and returns it, as long as units reach new states or the node's processes work.
+        """Polls the status until ``is_reached`` accepts a reply, and returns that reply.
+
+        The deadline is extended while units reach new states or the node's processes work.
 
         Raises:
             KvtierError: there is no plan (with its own code), a unit failed, the daemon ended, or it took too long.
         """
         assert self._daemon is not None
-        patience = Patience(self._ready_seconds, self.longest_seconds)
+        patience = ProgressDeadline(self._ready_seconds, self.max_wait_seconds)
         runs: dict[str, set[int]] = collections.defaultdict(set)  # the process ids that each unit has had
         while True:
-            self._check_daemon()
+            self._raise_if_daemon_exited()
             reply = self._status_or_none()
             if reply is not None:
-                self._check_plan(reply)
-                self._check_units(reply)
+                self._raise_if_plan_failed(reply)
+                self._raise_if_unit_failed(reply)
                 if is_reached(reply):
                     return reply
-                self._say(_obstacle(reply) or f"waiting for {what}")
+                self._say(readiness_obstacle(reply) or f"waiting for {what}")
                 for unit in reply.units:
-                    patience.note_state((unit.id, unit.state))
+                    patience.record_state((unit.id, unit.state))
                     if unit.pid and len(runs[unit.id]) < MAX_RUNS:
                         runs[unit.id].add(unit.pid)
-            patience.note_work(itertools.chain([self._daemon.pid], *runs.values()))
-            if why_over := patience.why_over():
+            patience.sample_usage(itertools.chain([self._daemon.pid], *runs.values()))
+            if why_over := patience.expiry_reason():
                 raise KvtierError(
                     f"gave up waiting for {what}: {why_over}",
-                    why=self._why_stuck(reply),
+                    why=self._explain_timeout(reply),
                     code="demo.timeout",
                 )
             time.sleep(0.1)
 
-    def _why_stuck(self, reply: pb.StatusReply | None) -> str:
+    def _explain_timeout(self, reply: pb.StatusReply | None) -> str:
+        """Returns the states of the unready units, else the node's problems; without a reply, the daemon's log tail."""
         if reply is None:
-            return f"kvtierd does not answer\n{self._tail()}".rstrip()
+            return f"kvtierd does not answer\n{self._daemon_log_tail()}".rstrip()
         unready = [state_sentence(u.id, u.state, u.reason) for u in reply.units if u.state != "ready"]
         return "\n".join(unready or reply.problems)
 
@@ -234,14 +242,15 @@ class DemoNode:
         except KvtierError:  # not listening yet
             return None
 
-    def _check_plan(self, reply: pb.StatusReply) -> None:
-        """Raises the planner's error if the first plan failed; a reload returns that error with its hint."""
+    def _raise_if_plan_failed(self, reply: pb.StatusReply) -> None:
+        """If the first plan failed, reloads the daemon, which raises the planner's error with its hint."""
         if reply.units or not reply.problems:
             return
         if any(event.kind == NO_PLAN_EVENT for event in self.client.events()):
             self.client.reload(restart_changed=False)
 
-    def _check_units(self, reply: pb.StatusReply) -> None:
+    def _raise_if_unit_failed(self, reply: pb.StatusReply) -> None:
+        """Raises ``KvtierError`` for the first failed unit, with the unit's last lines."""
         failed = [u for u in reply.units if u.state == "failed"]
         if failed:
             raise KvtierError(
@@ -250,23 +259,24 @@ class DemoNode:
                 code="demo.failed",
             )
 
-    def _check_daemon(self) -> None:
+    def _raise_if_daemon_exited(self) -> None:
+        """Raises ``KvtierError`` with the end of the log if the daemon has exited, even with status 0."""
         assert self._daemon is not None
         if self._daemon.poll() is not None:
             raise KvtierError(
                 f"kvtierd ended (exit {self._daemon.returncode})",
-                why=self._tail(),
+                why=self._daemon_log_tail(),
                 code="demo.daemon",
             )
 
-    def _tail(self) -> str:
+    def _daemon_log_tail(self) -> str:
         with contextlib.suppress(OSError):
             return "\n".join(self._log.read_text(errors="replace").splitlines()[-8:])
         return ""
 
     def _clean_up(self) -> None:
         """Stops all processes and removes the directory. A second Ctrl-C cannot interrupt it."""
-        with stop_signals_ignored():
+        with ignore_stop_signals():
             # The output may be a closed pipe; clean up regardless.
             with contextlib.suppress(OSError):
                 self._say("stopping everything")
@@ -279,13 +289,13 @@ class DemoNode:
             asyncio.run(_kill_leftovers(self.directory, self._backend))
             # Before the files go: a unit that was just being started would make them again.
             if self._orphans is not None:
-                self._orphans.end_all()
+                self._orphans.kill_all()
             cleanup(self.directory / "run" / "emulation")
             shutil.rmtree(self.directory, ignore_errors=True)
 
 
 async def _kill_leftovers(directory: Path, kind: str) -> None:
-    """Kills the units that the daemon did not stop."""
+    """Kills the units that the daemon did not stop, and has the backend forget all units."""
     backend: UnitBackend = ShimBackend(directory / "run", directory / "logs" / "units")
     if kind == "systemd":
         backend = SystemdBackend(directory / "run")
@@ -300,8 +310,8 @@ async def _kill_leftovers(directory: Path, kind: str) -> None:
         await backend.close()
 
 
-def _obstacle(reply: pb.StatusReply) -> str:
-    """What keeps the node from being ready; "" when it is."""
+def readiness_obstacle(reply: pb.StatusReply) -> str:
+    """Returns the first reason why the node is not ready, or "" if the node is ready."""
     for unit in reply.units:
         if unit.kind == "engine" and unit.state == "starting":  # its reason is the last line of its log
             return f"{unit.id} is starting"
@@ -314,7 +324,8 @@ def _obstacle(reply: pb.StatusReply) -> str:
     return "" if reply.units else "kvtierd is planning"
 
 
-def _settings(directory: Path, ports: list[int], pool: str, protocol: str, backend: str) -> str:
+def _render_settings(directory: Path, ports: list[int], pool: str, protocol: str, backend: str) -> str:
+    """Returns the TOML settings of the emulated node, without the engine."""
     transport = f'protocol = "{protocol}"\n' if protocol else ""
     return f"""# made by kvtierctl demo
 [node]

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvtierd.errors import KvtierError
-from kvtierd.units.client_text import without_log_tags
-from kvtierd.units.output_lines import LOG_PREFIX
+from kvtierd.units.output.client_text import without_log_tags
+from kvtierd.units.output.lines import LOG_PREFIX
 
 COMPARED_CHARS: Final = 60  # a message may quote only the beginning of a long line
 _VERDICT: Final = re.compile(
@@ -19,28 +19,33 @@ _NEEDS_THE_NODE: Final = re.compile(r"\b(kvtierctl|systemctl|journalctl) |kvtier
 
 
 @contextlib.contextmanager
-def errors_reworded() -> Iterator[None]:
-    """An error of the block gives its cause once, and only such advice as needs no node. Its codes stay."""
+def reword_errors() -> Iterator[None]:
+    """Re-raises a ``KvtierError`` of the block without repeated causes or advice that needs a running node.
+
+    The error is changed in place, and its codes stay. The remedy in a supervisor's verdict replaces the hint.
+    """
     try:
         yield
     except KvtierError as error:
         if verdict := _VERDICT.search(error.message):
             error.hint = verdict["remedy"]
-        error.message = _cause(error.message)
-        error.hint = "; ".join(_usable(error.hint.split("; ")))
-        lines = dict.fromkeys(_cause(line) for line in error.why.splitlines())
+        error.message = _strip_node_advice(error.message)
+        error.hint = "; ".join(_drop_clauses_needing_node(error.hint.split("; ")))
+        lines = dict.fromkeys(_strip_node_advice(line) for line in error.why.splitlines())
         error.why = "\n".join(line for line in lines if not _is_quoted(line, error.message))
         raise
 
 
-def _cause(text: str) -> str:
+def _strip_node_advice(text: str) -> str:
+    """Returns the text without the supervisor's verdict and without later clauses that need a running node."""
     cause, *clauses = _VERDICT.sub("", text).split("; ")
-    return "; ".join([cause, *_usable(clauses)])
+    return "; ".join([cause, *_drop_clauses_needing_node(clauses)])
 
 
-def _usable(clauses: list[str]) -> list[str]:
+def _drop_clauses_needing_node(clauses: list[str]) -> list[str]:
     return [clause for clause in clauses if not _NEEDS_THE_NODE.search(clause)]
 
 
 def _is_quoted(line: str, message: str) -> bool:
+    """Returns whether the message already contains the beginning of the log line, without the log prefix."""
     return LOG_PREFIX.sub("", without_log_tags(line)).strip()[:COMPARED_CHARS] in message

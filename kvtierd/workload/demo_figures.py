@@ -9,21 +9,22 @@ from kvtierd.workload.demo import DemoNode
 
 
 def wait_persisted(node: DemoNode) -> None:
-    """Blocks are stored asynchronously: waits until the pool holds some and has stopped growing."""
+    """Waits until the pool has blocks and has stopped growing, because blocks are stored asynchronously."""
 
-    def holds_blocks(reply: pb.StatusReply) -> bool:
+    def has_pool_blocks(reply: pb.StatusReply) -> bool:
         return any(tier.name == "L3" and tier.used_bytes for tier in reply.tiers)
 
-    node.wait_for("the blocks to reach the pool", holds_blocks)
-    settled_status(node)
+    node.wait_for("the blocks to reach the pool", has_pool_blocks)
+    wait_for_settled_status(node)
 
 
-def settled_status(node: DemoNode) -> pb.StatusReply:
-    """A status whose figures were read after this call, and have not changed since the reading before."""
+def wait_for_settled_status(node: DemoNode) -> pb.StatusReply:
+    """Returns the first status whose tier figures were read after this call and equal the previous reading."""
     figures: list[tuple[int, int, int]] = []
     changed_at = 0.0
 
-    def has_settled(reply: pb.StatusReply) -> bool:
+    def track_settling(reply: pb.StatusReply) -> bool:
+        """Records the reply's tier figures, and returns whether every tier was read again since the last change."""
         nonlocal figures, changed_at
         newest = [(tier.used_bytes, tier.query_tokens, tier.hit_tokens) for tier in reply.tiers]
         if newest != figures:
@@ -34,4 +35,4 @@ def settled_status(node: DemoNode) -> pb.StatusReply:
         read_again = [t.HasField("age_seconds") and t.age_seconds < unchanged_seconds for t in reply.tiers]
         return bool(read_again) and all(read_again)
 
-    return node.wait_for("the figures of the engine and the pool", has_settled)
+    return node.wait_for("the figures of the engine and the pool", track_settling)

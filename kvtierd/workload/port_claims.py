@@ -32,19 +32,23 @@ class PortClaims:
         self._lock = threading.Lock()
 
     def take(self) -> int:
-        """One port. Raises ``KvtierError`` when all are in use or claimed."""
+        """Hands out an unused port, claiming a new block if needed. Raises ``KvtierError`` if no port is left."""
         with self._lock:
             for _ in range(self._block_count + 1):  # a block is tried in the round after its claim
                 while self._spare:
                     port = self._spare.pop()
-                    if _is_unused(port):
+                    if _can_bind_port(port):
                         return port
-                self._claim(next(self._first_ports))
+                self._try_claim_block(next(self._first_ports))
         raise KvtierError(
             f"there are no free ports between {self._ports.start} and {self._ports.stop}", code="demo.ports"
         )
 
-    def _claim(self, first_port: int) -> None:
+    def _try_claim_block(self, first_port: int) -> None:
+        """Claims the block and makes its ports the spare ports, unless the block is already claimed.
+
+        Releases the oldest claim beyond ``MAX_CLAIMS``.
+        """
         claim = socket.socket(socket.AF_UNIX)
         try:
             claim.bind(f"\0kvtierd-demo-ports-{first_port}")
@@ -57,7 +61,8 @@ class PortClaims:
         self._spare = list(range(first_port, first_port + BLOCK_PORTS))
 
 
-def _is_unused(port: int) -> bool:
+def _can_bind_port(port: int) -> bool:
+    """Returns whether the TCP port can be bound on 127.0.0.1 now."""
     with socket.socket() as listener:
         try:
             listener.bind(("127.0.0.1", port))

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 
 @contextlib.contextmanager
-def stop_signals_ignored() -> Iterator[None]:
+def ignore_stop_signals() -> Iterator[None]:
     """Ignores SIGINT, SIGTERM and SIGHUP within the block. Does nothing outside the main thread."""
     with contextlib.ExitStack() as restore:
         if threading.current_thread() is threading.main_thread():

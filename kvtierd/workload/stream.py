@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
 from kvtierd.errors import KvtierError, WorkloadError
-from kvtierd.workload.load.client import Dialect, Failure, OpenAiClient
-from kvtierd.workload.load.http_stream import Origin
+from kvtierd.workload.load.client import Dialect, OpenAiClient, RequestFailure
+from kvtierd.workload.load.http_stream import ServerOrigin
 
 T = TypeVar("T")
 _DIALECT: Final = Dialect(api="completions", ignore_eos=False, min_tokens=False)
@@ -36,44 +36,48 @@ def complete(
         KvtierError: the server cannot be reached, answers with an error, or ends the stream in the middle.
     """
     messages = [{"role": "user", "content": prompt}]
-    answer = _call(
+    answer = _run_with_client(
         host,
         port,
-        lambda client: client.ask(
+        lambda client: client.send_request(
             _DIALECT, model, messages, max_tokens=max_tokens, timeout_seconds=timeout_seconds
         ),
     )
     if answer.failure is not None:
-        raise _error(answer.failure, f"the request to {host}:{port} failed: {answer.failure.text}")
+        raise _error_for_failure(
+            answer.failure, f"the request to {host}:{port} failed: {answer.failure.text}"
+        )
     return Completion(
         answer.text, answer.first_seconds or 0.0, time.perf_counter() - answer.started, answer.usage
     )
 
 
 def served_model(host: str, port: int) -> str:
-    """The name of the first model that the server lists at /v1/models.
+    """Fetches /v1/models and returns the name of the first model.
 
     Raises:
-        KvtierError: it cannot be reached or lists none.
+        KvtierError: the server cannot be reached or lists no model.
     """
     why = ""
     try:
-        if names := _call(host, port, OpenAiClient.models):
+        if names := _run_with_client(host, port, OpenAiClient.list_models):
             return names[0]
     except WorkloadError as error:
         why = error.message
     raise KvtierError(f"{host}:{port} lists no model", why=why, code="workload.models")
 
 
-def _call(host: str, port: int, ask: Callable[[OpenAiClient], Awaitable[T]]) -> T:
-    async def run() -> T:
-        with contextlib.closing(OpenAiClient(Origin("http", host, port, ""))) as client:
-            return await ask(client)
+def _run_with_client(host: str, port: int, operation: Callable[[OpenAiClient], Awaitable[T]]) -> T:
+    """Runs ``operation`` with a temporary client on a new event loop, and returns the result."""
 
-    return asyncio.run(run())
+    async def call_and_close_client() -> T:
+        with contextlib.closing(OpenAiClient(ServerOrigin("http", host, port, ""))) as client:
+            return await operation(client)
+
+    return asyncio.run(call_and_close_client())
 
 
-def _error(failure: Failure, message: str) -> KvtierError:
+def _error_for_failure(failure: RequestFailure, message: str) -> KvtierError:
     if failure.status is not None:
         return KvtierError(message, code="workload.http")
     if failure.kind == "server-error":

@@ -6,19 +6,19 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.needs import need
+from kvtierd.workload.optional_imports import import_optional
 
 Encode = Callable[[str], list[int]]
 """Text to token ids, without special tokens."""
 
 
 def load_tokenizer(path: Path) -> Encode:
-    """The tokenizer of a model directory, or of a ``tokenizer.json``.
+    """Loads the tokenizer of a model directory or a ``tokenizer.json``, and returns its encoding function.
 
     Raises:
         WorkloadError: ``workload.tokenizer``, ``workload.missing-package``.
     """
-    tokenizers = need("tokenizers", "count tokens")
+    tokenizers = import_optional("tokenizers", "count tokens")
     file = path / "tokenizer.json" if path.is_dir() else path
     try:
         tokenizer = tokenizers.Tokenizer.from_file(str(file))

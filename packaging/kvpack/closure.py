@@ -10,11 +10,13 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-OURS = frozenset({"kvtierd", "kvtierd-refengine", "kvtierd-vllm", "kvtierd-sglang"})
+OWN_DISTRIBUTIONS = frozenset({"kvtierd", "kvtierd-refengine", "kvtierd-vllm", "kvtierd-sglang"})
 
 
-def closure(roots: Iterable[str], *, extras: frozenset[str] = frozenset()) -> frozenset[str]:
-    """The names of ``roots`` and their transitive dependencies, from the installed metadata.
+def dependency_closure(roots: Iterable[str], *, extras: frozenset[str] = frozenset()) -> frozenset[str]:
+    """Returns the names of ``roots`` and their transitive dependencies, from the installed metadata.
+
+    ``extras`` apply only to the roots. Leaves out requirements whose markers exclude the running interpreter.
 
     Raises:
         importlib.metadata.PackageNotFoundError: one of them is not installed: run ``make setup`` first.
@@ -36,11 +38,13 @@ def closure(roots: Iterable[str], *, extras: frozenset[str] = frozenset()) -> fr
     return frozenset(needed)
 
 
-def locked(lock: Path, names: Iterable[str]) -> dict[str, str]:
-    """The lock's entries, hashes included, for these distributions (not ours, which are built from the checkout).
+def read_lock_entries(lock: Path, names: Iterable[str]) -> dict[str, str]:
+    """Returns the lock file's entry, with hashes, for each of these distributions.
+
+    Leaves out kvtierd's own distributions, which are built from the checkout. Markers are evaluated for this host.
 
     Raises:
-        ValueError: one is not in the lock, so what would be built is not what was tested.
+        ValueError: a distribution is not in the lock, so what would be built is not what was tested.
     """
     entries: dict[str, str] = {}
     for entry in re.split(r"\n(?=\S)", lock.read_text(encoding="utf-8")):
@@ -51,7 +55,7 @@ def locked(lock: Path, names: Iterable[str]) -> dict[str, str]:
         marker = Requirement(line.rstrip("\\ ")).marker
         if marker is None or marker.evaluate():
             entries[canonicalize_name(match[1])] = entry.strip() + "\n"
-    wanted = {canonicalize_name(n) for n in names} - OURS
+    wanted = {canonicalize_name(n) for n in names} - OWN_DISTRIBUTIONS
     missing = sorted(wanted - entries.keys())
     if missing:
         raise ValueError(f"not in {lock.name}: {', '.join(missing)}; run make lock")

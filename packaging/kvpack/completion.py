@@ -8,15 +8,17 @@ from kvpack import verbs
 from kvpack.verbs import PROGRAM, Param, Verb
 
 # Makes typer print the candidates for COMP_WORDS and COMP_CWORD, one a line.
-_ASK = "_KVTIERCTL_COMPLETE=complete_bash"
+_COMPLETE_VARIABLE = "_KVTIERCTL_COMPLETE=complete_bash"
 
 
-def bash() -> str:
-    tops = _tops()
-    name_verbs = [_quote(" ".join(v.words)) for v in verbs.verbs() if any(p.is_name for p in v.arguments)]
+def render_bash_script() -> str:
+    tops = _top_level_verb_names()
+    name_verbs = [
+        _shell_quote(" ".join(v.words)) for v in verbs.list_verbs() if any(p.is_name for p in v.arguments)
+    ]
     name_options = [
-        _quote(" ".join((*v.words, opt)))
-        for v in verbs.verbs()
+        _shell_quote(" ".join((*v.words, opt)))
+        for v in verbs.list_verbs()
         for p in v.options
         if p.is_name
         for opt in p.opts
@@ -26,7 +28,7 @@ def bash() -> str:
         "_kvtierctl_names() {",
         '    local line="${COMP_WORDS[*]:0:COMP_CWORD+1}" count=$COMP_CWORD',
         '    while [[ $line == *" = "* ]]; do line=${line/ = / }; ((count--)); done  # bash splits --option=value',
-        f'    mapfile -t COMPREPLY < <(env COMP_WORDS="$line" COMP_CWORD=$count {_ASK} \\',
+        f'    mapfile -t COMPREPLY < <(env COMP_WORDS="$line" COMP_CWORD=$count {_COMPLETE_VARIABLE} \\',
         '        "${COMP_WORDS[0]}" 2>/dev/null | grep .)',
         "}",
         "_kvtierctl() {",
@@ -35,36 +37,38 @@ def bash() -> str:
         "    for ((index = 1; index < COMP_CWORD; index++)); do",
         "        word=${COMP_WORDS[index]}",
         '        case "$word" in',
-        f"            {_pattern(_valued(verbs.global_params()))})",
+        f"            {_bash_case_pattern(_value_option_spellings(verbs.global_params()))})",
         "                [[ ${COMP_WORDS[index+1]} == = ]] && ((index++)); ((index++)) ;;",
         "            -*) ;;",
-        '            *) verb+="${verb:+ }$word"; [[ $verb == ' + _groups_test() + " ]] || break ;;",
+        '            *) verb+="${verb:+ }$word"; [[ $verb == ' + _bash_group_pattern() + " ]] || break ;;",
         "        esac",
         "    done",
         '    case "$verb $previous" in',
-        f"        {_pattern(name_options)}) _kvtierctl_names; return ;;",
+        f"        {_bash_case_pattern(name_options)}) _kvtierctl_names; return ;;",
         "    esac",
         '    case "$previous" in',
-        f"        {_pattern(_files())})",
+        f"        {_bash_case_pattern(_file_option_spellings())})",
         '            compopt -o filenames 2>/dev/null; mapfile -t COMPREPLY < <(compgen -f -- "$cur"); return ;;',
-        f"        {_pattern(_other_values())}) return ;;",
+        f"        {_bash_case_pattern(_non_file_value_option_spellings())}) return ;;",
         "    esac",
         '    case "$verb" in',
-        f"        {_pattern(name_verbs)}) [[ $cur == -* ]] || {{ _kvtierctl_names; return; }} ;;",
+        f"        {_bash_case_pattern(name_verbs)}) [[ $cur == -* ]] || {{ _kvtierctl_names; return; }} ;;",
         "    esac",
         "    local words=",
         '    case "$verb" in',
-        f'        "") words="{" ".join((*tops, *_words(verbs.global_params())))}" ;;',
+        f'        "") words="{" ".join((*tops, *_option_spellings(verbs.global_params())))}" ;;',
     ]
-    for group in _groups():
-        inner = " ".join(v.words[1] for v in verbs.verbs() if v.words[0] == group)
+    for group in _verb_group_names():
+        inner = " ".join(v.words[1] for v in verbs.list_verbs() if v.words[0] == group)
         lines.append(f'        "{group}") words="{inner}" ;;')
-    for verb in verbs.verbs():
+    for verb in verbs.list_verbs():
         choices = [choice for param in verb.arguments for choice in param.choices]
         lines.append(
-            f'        "{" ".join(verb.words)}") words="{" ".join((*choices, *_words(verb.options)))}" ;;'
+            f'        "{" ".join(verb.words)}") words="{" ".join((*choices, *_option_spellings(verb.options)))}" ;;'
         )
-    files = "|".join(f'"{" ".join(v.words)}"' for v in verbs.verbs() if any(p.is_file for p in v.arguments))
+    files = "|".join(
+        f'"{" ".join(v.words)}"' for v in verbs.list_verbs() if any(p.is_file for p in v.arguments)
+    )
     lines += [
         "    esac",
         '    mapfile -t COMPREPLY < <(compgen -W "$words" -- "$cur")',
@@ -78,30 +82,37 @@ def bash() -> str:
     return "\n".join(lines) + "\n"
 
 
-def zsh() -> str:
-    """The function for zsh's site-functions."""
+def render_zsh_script() -> str:
+    """Returns the completion script for zsh's site-functions."""
     lines = [
         f"#compdef {PROGRAM}",
         f"# zsh completion for {PROGRAM}; written by the build from its command line",
         "_kvtierctl_names() {",
-        f'  compadd -- ${{(f)"$(env COMP_WORDS="$typed" COMP_CWORD=$(($#typed - 1)) {_ASK} $typed[1] 2>/dev/null)"}}',
+        (
+            f'  compadd -- ${{(f)"$(env COMP_WORDS="$typed" COMP_CWORD=$(($#typed - 1))'
+            f' {_COMPLETE_VARIABLE} $typed[1] 2>/dev/null)"}}'
+        ),
         "}",
         "_kvtierctl() {",
         '  local -a typed=("${(@)words[1,CURRENT]}")',
         "  local curcontext=$curcontext state line",
         "  typeset -A opt_args",
-        f"  _arguments -C {_specs(verbs.global_params())} '1: :->verb' '*:: :->rest'",
+        f"  _arguments -C {_zsh_option_specs(verbs.global_params())} '1: :->verb' '*:: :->rest'",
         "  case $state in",
         "    verb)",
-        f"      local -a verbs=({' '.join(_described(t, _summary(t)) for t in _tops())})",
+        f"      local -a verbs=({' '.join(_zsh_describe_entry(t, _top_level_summary(t)) for t in _top_level_verb_names())})",
         "      _describe verb verbs ;;",
         "    rest)",
         "      case $line[1] in",
     ]
-    lines += [f"        {v.words[0]}) _arguments {_of(v)} ;;" for v in verbs.verbs() if len(v.words) == 1]
-    for group in _groups():
-        inner = [v for v in verbs.verbs() if v.words[0] == group]
-        described = " ".join(_described(v.words[1], v.summary) for v in inner)
+    lines += [
+        f"        {v.words[0]}) _arguments {_zsh_verb_specs(v)} ;;"
+        for v in verbs.list_verbs()
+        if len(v.words) == 1
+    ]
+    for group in _verb_group_names():
+        inner = [v for v in verbs.list_verbs() if v.words[0] == group]
+        described = " ".join(_zsh_describe_entry(v.words[1], v.summary) for v in inner)
         lines += [
             f"        {group})",
             "          if (( CURRENT == 2 )); then",
@@ -110,7 +121,7 @@ def zsh() -> str:
             "          else",
             "            shift words; (( CURRENT-- ))",
             "            case $words[1] in",
-            *(f"              {v.words[1]}) _arguments {_of(v)} ;;" for v in inner),
+            *(f"              {v.words[1]}) _arguments {_zsh_verb_specs(v)} ;;" for v in inner),
             "            esac",
             "          fi ;;",
         ]
@@ -118,76 +129,84 @@ def zsh() -> str:
     return "\n".join(lines) + "\n"
 
 
-def _groups() -> tuple[str, ...]:
-    return tuple(dict.fromkeys(v.words[0] for v in verbs.verbs() if len(v.words) > 1))
+def _verb_group_names() -> tuple[str, ...]:
+    return tuple(dict.fromkeys(v.words[0] for v in verbs.list_verbs() if len(v.words) > 1))
 
 
-def _tops() -> tuple[str, ...]:
-    return tuple(dict.fromkeys(v.words[0] for v in verbs.verbs()))
+def _top_level_verb_names() -> tuple[str, ...]:
+    return tuple(dict.fromkeys(v.words[0] for v in verbs.list_verbs()))
 
 
-def _groups_test() -> str:
-    return "@(" + "|".join(_groups()) + ")"
+def _bash_group_pattern() -> str:
+    return "@(" + "|".join(_verb_group_names()) + ")"
 
 
-def _summary(top: str) -> str:
-    own = [v.summary for v in verbs.verbs() if v.words == (top,)]
-    return own[0] if own else ", ".join(" ".join(v.words) for v in verbs.verbs() if v.words[0] == top)
+def _top_level_summary(top: str) -> str:
+    """Returns a top-level verb's summary; for a group, the list of the group's verbs."""
+    own = [v.summary for v in verbs.list_verbs() if v.words == (top,)]
+    return own[0] if own else ", ".join(" ".join(v.words) for v in verbs.list_verbs() if v.words[0] == top)
 
 
-def _words(params: Sequence[Param]) -> tuple[str, ...]:
+def _option_spellings(params: Sequence[Param]) -> tuple[str, ...]:
     return tuple(opt for param in params if param.is_option for opt in param.opts)
 
 
-def _valued(params: Sequence[Param]) -> list[str]:
+def _value_option_spellings(params: Sequence[Param]) -> list[str]:
     return [opt for p in params if p.is_option and p.takes_value for opt in p.opts]
 
 
-def _every_option() -> list[Param]:
-    return [*verbs.global_params(), *(p for v in verbs.verbs() for p in v.options)]
+def _all_options() -> list[Param]:
+    return [*verbs.global_params(), *(p for v in verbs.list_verbs() for p in v.options)]
 
 
-def _files() -> list[str]:
-    return _valued([p for p in _every_option() if p.is_file])
+def _file_option_spellings() -> list[str]:
+    return _value_option_spellings([p for p in _all_options() if p.is_file])
 
 
-def _other_values() -> list[str]:
-    return sorted(set(_valued([p for p in _every_option() if not p.is_file])) - set(_files()))
+def _non_file_value_option_spellings() -> list[str]:
+    """Returns the spellings of the options with a value, except those that take a file in any verb."""
+    return sorted(
+        set(_value_option_spellings([p for p in _all_options() if not p.is_file]))
+        - set(_file_option_spellings())
+    )
 
 
-def _pattern(opts: Sequence[str]) -> str:
+def _bash_case_pattern(opts: Sequence[str]) -> str:
+    """Joins the distinct words with "|", without quoting them; returns "--" for no words."""
     return "|".join(dict.fromkeys(opts)) or "--"
 
 
-def _described(word: str, text: str) -> str:
-    return _quote(f"{word}:{text}")
+def _zsh_describe_entry(word: str, text: str) -> str:
+    return _shell_quote(f"{word}:{text}")
 
 
-def _of(verb: Verb) -> str:
-    return " ".join(filter(None, (_specs(verb.options), *(_place(p) for p in verb.arguments)))).strip()
+def _zsh_verb_specs(verb: Verb) -> str:
+    return " ".join(
+        filter(None, (_zsh_option_specs(verb.options), *(_zsh_positional_spec(p) for p in verb.arguments)))
+    ).strip()
 
 
-def _action(param: Param) -> str:
+def _zsh_completion_action(param: Param) -> str:
     if param.is_name:
         return "_kvtierctl_names"
     return f"({' '.join(param.choices)})" if param.choices else "_files" if param.is_file else ""
 
 
-def _place(param: Param) -> str:
-    action = _action(param)
-    return _quote(f"{'*' if param.multiple else ''}:{param.metavar.lower().replace('|', ' ')}:{action}")
+def _zsh_positional_spec(param: Param) -> str:
+    action = _zsh_completion_action(param)
+    return _shell_quote(f"{'*' if param.multiple else ''}:{param.metavar.lower().replace('|', ' ')}:{action}")
 
 
-def _specs(params: Sequence[Param]) -> str:
+def _zsh_option_specs(params: Sequence[Param]) -> str:
     specs = []
     for param in params:
         if not param.is_option:
             continue
         text = param.help.replace("[", "(").replace("]", ")").replace(":", "\\:")
-        value = f":{param.metavar.lower()}:{_action(param)}" if param.takes_value else ""
-        specs += [_quote(f"{opt}[{text}]{value}") for opt in param.opts]
+        value = f":{param.metavar.lower()}:{_zsh_completion_action(param)}" if param.takes_value else ""
+        specs += [_shell_quote(f"{opt}[{text}]{value}") for opt in param.opts]
     return " ".join(specs)
 
 
-def _quote(text: str) -> str:
+def _shell_quote(text: str) -> str:
     return "'" + text.replace("'", "'\\''") + "'"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import textwrap
 
-from kvpack.keys import Key, Table, tables
+from kvpack.settings_schema import SettingDoc, SettingsTableDoc, describe_tables
 
 WIDTH = 100
-SET_HERE = {("[pool]", "dram"): '"32GiB"'}
+PRESET_VALUES = {("[pool]", "dram"): '"32GiB"'}
 HEAD = """\
 # Settings of kvtierd. What each key means at length: man 5 kvtierd.toml
 #
@@ -23,22 +23,24 @@ HEAD = """\
 
 def render() -> str:
     parts = [HEAD]
-    parts += [_table(table) for table in tables()]
+    parts += [_render_table(table) for table in describe_tables()]
     return "\n".join(parts)
 
 
-def _table(table: Table) -> str:
-    lines = [f"# {line}" for line in textwrap.wrap(_sentence(table.description), WIDTH)]
+def _render_table(table: SettingsTableDoc) -> str:
+    """Returns the table's text, with the header commented out if the header alone would have an effect."""
+    lines = [f"# {line}" for line in textwrap.wrap(_capitalize_first(table.description), WIDTH)]
     # Keep headers active where that has no effect, so that an uncommented key lands in the right table.
-    lines.append(f"#{table.header}" if table.means_something else table.header)
-    lines += [line for key in table.keys for line in _key(table, key)]
+    lines.append(f"#{table.header}" if table.has_effect_when_empty else table.header)
+    lines += [line for key in table.keys for line in _render_setting(table, key)]
     return "\n".join(lines) + "\n"
 
 
-def _key(table: Table, key: Key) -> list[str]:
+def _render_setting(table: SettingsTableDoc, key: SettingDoc) -> list[str]:
+    """Returns comment lines with the description and the default or an example. Only ``PRESET_VALUES`` are set."""
     text = f"{key.description} ({key.kind})"
     lines = ["", *(f"# {line}" for line in textwrap.wrap(text, WIDTH))]
-    value = SET_HERE.get((table.header, key.name))
+    value = PRESET_VALUES.get((table.header, key.name))
     if value is not None:
         return [*lines, f"{key.name} = {value}"]
     if key.default is not None:
@@ -51,5 +53,5 @@ def _key(table: Table, key: Key) -> list[str]:
     ]
 
 
-def _sentence(text: str) -> str:
+def _capitalize_first(text: str) -> str:
     return text[:1].upper() + text[1:]

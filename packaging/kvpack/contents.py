@@ -11,7 +11,7 @@ from kvpack import completion, conffile, man, manual
 from kvpack.licences import MissingLicenceError
 from kvpack.stage import HOME, SITE, write_gzip, write_text
 
-SYSTEM = {
+SYSTEMD_FILES = {
     "kvtierd.service": "usr/lib/systemd/system/kvtierd.service",
     "kvtierd-hugepages.service": "usr/lib/systemd/system/kvtierd-hugepages.service",
     "kvtierd.slice": "usr/lib/systemd/system/kvtierd.slice",
@@ -27,26 +27,30 @@ SETTINGS_FILE = {DEBIAN_ONLY: "usr/share/kvtierd/kvtierd.toml", RPM_ONLY: "etc/k
 
 
 def stage_system(root: Path, source: Path, *, version: str, epoch: int) -> None:
-    """Stages the files common to the kvtierd .deb and .rpm."""
-    for name, target in SYSTEM.items():
+    """Stages the files common to the kvtierd .deb and .rpm. ``epoch`` is the man pages' date, in Unix seconds."""
+    for name, target in SYSTEMD_FILES.items():
         write_text(root / target, (source / "systemd" / name).read_text(encoding="utf-8"))
     text = (source / "packaging/in-container.sh").read_text(encoding="utf-8")
     write_text(root / IN_CONTAINER, text, 0o755)
     (root / "etc/kvtierd/conf.d").mkdir(parents=True)
     date = datetime.datetime.fromtimestamp(epoch, datetime.UTC).strftime("%Y-%m-%d")
-    for name, text in man.pages(version, date).items():
+    for name, text in man.render_pages(version, date).items():
         write_gzip(root / f"usr/share/man/man{name[-1]}" / f"{name}.gz", text)
-    write_text(root / "usr/share/bash-completion/completions/kvtierctl", completion.bash())
+    write_text(root / "usr/share/bash-completion/completions/kvtierctl", completion.render_bash_script())
     manual.install(source, root / "usr/share/doc/kvtierd")
 
 
 def stage_format(
     root: Path, source: Path, *, package: str, form: str, full_version: str, maintainer: str, epoch: int
 ) -> None:
-    """Stages the format-specific files: settings, licence, changelog and zsh completion."""
+    """Stages the format-specific files: licence and changelog; for kvtierd also settings and zsh completion.
+
+    A .deb also gets its lintian overrides. ``full_version``, ``maintainer`` and ``epoch`` (Unix seconds) serve only
+    Debian's changelog.
+    """
     if package == "kvtierd":
         zsh = "vendor-completions" if form == DEBIAN_ONLY else "site-functions"
-        write_text(root / f"usr/share/zsh/{zsh}/_kvtierctl", completion.zsh())
+        write_text(root / f"usr/share/zsh/{zsh}/_kvtierctl", completion.render_zsh_script())
         write_text(root / SETTINGS_FILE[form], conffile.render())
     documents = root / "usr/share/doc" / package
     changes = (source / "CHANGELOG.md").read_text(encoding="utf-8")
@@ -64,14 +68,17 @@ def stage_format(
         f"{package} ({full_version}) unstable; urgency=medium\n\n  * What changed is in changelog.gz.\n\n"
         f" -- {maintainer}  {when}\n",
     )
-    write_text(documents / "copyright", copyright_file(package, bundled=BUNDLED.get(package, "")))
+    write_text(
+        documents / "copyright",
+        render_debian_copyright(package, bundled=BUNDLED_LICENCE_NOTES.get(package, "")),
+    )
     overrides = source / "packaging/lintian" / f"{package}.overrides"
     if overrides.exists():
         write_text(root / "usr/share/lintian/overrides" / package, overrides.read_text(encoding="utf-8"))
 
 
 def stage_components(root: Path, source: Path, package: str) -> None:
-    """Lists what is linked into the staged wheels, from their CycloneDX SBOMs, and adds the text of each licence.
+    """Writes components.txt from the staged wheels' CycloneDX SBOMs, and stages the text of each licence.
 
     Raises:
         MissingLicenceError: packaging/licences lacks a text.
@@ -84,7 +91,7 @@ def stage_components(root: Path, source: Path, package: str) -> None:
             lines.add(f"{component['name']} {component['version']}: {licences}{authors}\n")
             # An exception only adds permissions.
             names |= set(re.findall(r"[\w.-]+", re.sub(r" WITH [\w.-]+", "", licences))) - {"AND", "OR"}
-    text = f"{BUNDLED[package]}\n\n{''.join(sorted(lines))}"
+    text = f"{BUNDLED_LICENCE_NOTES[package]}\n\n{''.join(sorted(lines))}"
     write_text(root / "usr/share/doc" / package / "components.txt", text)
     for name in ("README", *(f"{name}.txt" for name in names)):
         file = source / "packaging/licences" / name
@@ -96,7 +103,7 @@ def stage_components(root: Path, source: Path, package: str) -> None:
         write_text(root / HOME / "licenses-of-smg" / name, file.read_text(encoding="utf-8"))
 
 
-BUNDLED = {
+BUNDLED_LICENCE_NOTES = {
     "kvtierd-gateway": "SMG (Apache-2.0, source: https://github.com/smg-project/smg) and setproctitle (BSD-3-Clause):"
     " each with its licence in *.dist-info beside it. The Rust crates linked into SMG have their own licences,"
     " some of them copyleft, listed in components.txt; their texts are in /usr/lib/kvtierd/licenses-of-smg.",
@@ -107,7 +114,8 @@ BUNDLED = {
 }
 
 
-def copyright_file(package: str, *, bundled: str) -> str:
+def render_debian_copyright(package: str, *, bundled: str) -> str:
+    """Returns a copyright file that declares Apache-2.0 for all files. ``bundled``, if any, becomes a comment."""
     text = (
         "Format: https://www.debian.org/doc/packaging-manuals/copyright-format/1.0/\n"
         f"Upstream-Name: {package}\n\n"

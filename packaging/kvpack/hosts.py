@@ -35,7 +35,7 @@ SYSTEMS = (
 
 
 def why_not_own_python(python: str, *, wants_host_python: bool) -> str | None:
-    """Returns what keeps a build run by Python X.Y from bundling a Python, as the steps that would change that."""
+    """Returns the steps that a build run by Python X.Y needs in order to bundle a Python; ``None`` if none."""
     steps = []
     if wants_host_python:
         steps.append("leave out --host-python")
@@ -51,7 +51,7 @@ def why_not_own_python(python: str, *, wants_host_python: bool) -> str | None:
 def describe_hosts(
     architectures: Sequence[str], forms: Sequence[str], python: str, *, has_own_python: bool
 ) -> str:
-    """Says what the packages need of a host, and which of the usual systems have that."""
+    """Returns a text that says what the packages need of a host, and which usual systems have that."""
     lines = [f"These packages are for {' and '.join(architectures)} with glibc {wheels.GLIBC} or later."]
     if has_own_python:
         lines.append(f"They carry their own Python {python}.")

@@ -15,7 +15,7 @@ class MissingLicenceError(Exception):
     """Something would be passed on without its licence text. The message says what to add."""
 
 
-def name_distribution(wheel: Path) -> str:
+def dist_info_stem(wheel: Path) -> str:
     """Returns the wheel's NAME-VERSION, as in the name of its .dist-info directory."""
     name, version, *_ = wheel.name.split("-")
     return f"{name}-{version}"
@@ -27,7 +27,7 @@ def add_texts(wheel: Path, target: Path) -> None:
     Raises:
         MissingLicenceError: neither the wheel nor ``ADDED_TEXTS`` has a licence text.
     """
-    directory = ADDED_TEXTS / name_distribution(wheel)
+    directory = ADDED_TEXTS / dist_info_stem(wheel)
     licence = directory / "LICENSE"
     is_added = licence.is_file() and licence.stat().st_size > 0
     if not is_added and not _has_licence(wheel):
@@ -41,7 +41,7 @@ def add_texts(wheel: Path, target: Path) -> None:
 
 
 def _has_licence(wheel: Path) -> bool:
-    """Looks only in the wheel's .dist-info, since a text elsewhere may be that of a vendored library."""
+    """Returns whether the wheel's .dist-info has a licence text. A text elsewhere may be a vendored library's."""
     with zipfile.ZipFile(wheel) as archive:
         files = [Path(member.filename) for member in archive.infolist() if member.file_size]
     metadata = [file for file in files if file.parts[0].endswith(".dist-info")]

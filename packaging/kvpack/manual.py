@@ -25,7 +25,7 @@ _RELATIVE_LINK = re.compile(r"\[(?P<label>[^\[\]]+)\]\((?P<path>[\w./-]+)(?P<anc
 
 
 def installed_files(source: Path) -> dict[Path, str]:
-    """The content of each text file, by its path below the package's directory of documents."""
+    """Returns the content of each text file, with links rewritten, by path below the package's doc directory."""
     texts = {
         path.relative_to(source): path.read_text(encoding="utf-8")
         for pattern in FILES
@@ -35,7 +35,7 @@ def installed_files(source: Path) -> dict[Path, str]:
     shipped = {*texts, *(directory for path in texts for directory in path.parents)}
     shipped.update(path.relative_to(source) for path in source.glob(BITMAPS))
     return {
-        _installed(path): _relinked(path, text, shipped) if path.suffix == ".md" else text
+        _installed_path(path): _rewrite_links(path, text, shipped) if path.suffix == ".md" else text
         for path, text in texts.items()
     }
 
@@ -45,24 +45,25 @@ def install(source: Path, documents: Path) -> None:
     for path, text in installed_files(source).items():
         write_text(documents / path, text)
     for bitmap in source.glob(BITMAPS):
-        copy = documents / _installed(bitmap.relative_to(source))
+        copy = documents / _installed_path(bitmap.relative_to(source))
         copy.write_bytes(bitmap.read_bytes())
         copy.chmod(0o644)
 
 
-def _installed(path: Path) -> Path:
+def _installed_path(path: Path) -> Path:
+    """Returns the path below the package's doc directory: the source path without a leading docs/."""
     return path.relative_to("docs") if path.is_relative_to("docs") else path
 
 
-def _relinked(page: Path, text: str, shipped: set[Path]) -> str:
-    """Points each link to the installed file. A link to a file that is not installed says where to find it."""
+def _rewrite_links(page: Path, text: str, shipped: set[Path]) -> str:
+    """Returns the page with each link pointing to the installed file, or else naming the file in the source."""
 
-    def relink(link: re.Match[str]) -> str:
+    def rewrite_link(link: re.Match[str]) -> str:
         target = Path(os.path.normpath(page.parent / link["path"]))
         if target not in shipped:
             place = f"`{target}` in the source"
             return place if link["label"] == str(target) else f"{link['label']} [{place}]"
-        path = os.path.relpath(_installed(target), _installed(page).parent)
+        path = os.path.relpath(_installed_path(target), _installed_path(page).parent)
         return f"[{link['label']}]({path}{link['anchor'] or ''})"
 
-    return _RELATIVE_LINK.sub(relink, text)
+    return _RELATIVE_LINK.sub(rewrite_link, text)

@@ -9,13 +9,13 @@ from typing import Any, Final
 
 import yaml
 
-from kvtierd.daemon.export.declared import GROUPS, WINDOW_NAMES
 from kvtierd.daemon.export.families import MAX_LABEL_CHARS
+from kvtierd.daemon.export.metric_table import GROUPS, WINDOW_NAMES
 
 INTRODUCTION: Final = """\
 # Metrics and alerts
 
-<!-- Generated from kvtierd/daemon/export/declared.py and docs/dashboards/alerts.yaml: \
+<!-- Generated from kvtierd/daemon/export/metric_table.py and docs/dashboards/alerts.yaml: \
 UPDATE_GOLDENS=1 pytest tests/unit/packaging/test_metrics_page.py -->
 
 This page lists every [metric](#metrics) that kvtierd exports and every [alert](#alerts) with what to do about it.
@@ -57,7 +57,7 @@ REMARKS: Final[Mapping[str, str]] = {
     "The cluster": "`kvtierd_cluster_*` exist only in a cluster, and `kvtierd_peer_*` only on the master.",
 }
 # The first label of a group of metrics -> what the group's limit counts.
-LIMITED: Final[Mapping[str, str]] = {
+LIMIT_NOUNS: Final[Mapping[str, str]] = {
     "unit": "units",
     "engine": "engines",
     "segment": "segments",
@@ -88,24 +88,29 @@ in your copy of `alerts.yaml` instead."""
 
 
 def render(rules_text: str) -> str:
-    """The whole page, given the text of alerts.yaml."""
+    """Returns the whole page as Markdown, given the text of alerts.yaml."""
     windows = ", ".join(f"`{name}`" for name in WINDOW_NAMES.values())
-    blocks = [INTRODUCTION.format(windows=windows), *_metrics(), *_limits(), ALERTS]
+    blocks = [
+        INTRODUCTION.format(windows=windows),
+        *_render_metric_sections(),
+        *_render_limits_section(),
+        ALERTS,
+    ]
     for rule in alert_rules(rules_text):
-        blocks += _alert(rule)
+        blocks += _render_alert_section(rule)
     return "\n\n".join(blocks) + "\n"
 
 
 def alert_rules(rules_text: str) -> list[dict[str, Any]]:
-    """The rules of all groups, in the file's order."""
+    """Returns the rules of all groups in alerts.yaml, in the file's order."""
     return [rule for group in yaml.safe_load(rules_text)["groups"] for rule in group["rules"]]
 
 
-def _fill(text: str) -> str:
+def _wrap_paragraph(text: str) -> str:
     return textwrap.fill(text, 130, break_on_hyphens=False, break_long_words=False)
 
 
-def _metrics() -> Iterator[str]:
+def _render_metric_sections() -> Iterator[str]:
     heading_of = {word: heading for heading, words in SECTIONS.items() for word in words.split()}
     rows: dict[str, list[str]] = {heading: [] for heading in SECTIONS}
     for group in GROUPS:
@@ -115,23 +120,25 @@ def _metrics() -> Iterator[str]:
             rows[heading_of[metric.name.split("_")[1]]].append(row)
     for heading in SECTIONS:
         yield f"### {heading}"
-        yield from (_fill(paragraph) for paragraph in REMARKS.get(heading, "").split("\n\n") if paragraph)
+        yield from (
+            _wrap_paragraph(paragraph) for paragraph in REMARKS.get(heading, "").split("\n\n") if paragraph
+        )
         yield "\n".join(["| metric | type | labels | meaning |", "|---|---|---|---|", *rows[heading]])
 
 
-def _limits() -> Iterator[str]:
-    *most, last = (f"{group.max_items} {LIMITED[group.labels[0]]}" for group in GROUPS if group.max_items)
+def _render_limits_section() -> Iterator[str]:
+    *most, last = (f"{group.max_items} {LIMIT_NOUNS[group.labels[0]]}" for group in GROUPS if group.max_items)
     yield "### Limits"
-    yield _fill(
+    yield _wrap_paragraph(
         f"The exporter shows at most {', '.join(most)} and {last}; `kvtierd_exporter_left_out` counts the rest."
         f" The value of a label has at most {MAX_LABEL_CHARS} characters."
     )
 
 
-def _alert(rule: Mapping[str, Any]) -> Iterator[str]:
+def _render_alert_section(rule: Mapping[str, Any]) -> Iterator[str]:
     when = f"when its condition has held for `{rule['for']}`" if "for" in rule else "at once"
     # A runbook is read as plain text by whoever is paged, so it names pages without Markdown's links.
     runbook = re.sub(r"\b([a-z-]+\.md)(#[\w-]+)?", r"[\1](\g<0>)", rule["annotations"]["description"])
     yield f"### {rule['alert']}"
     yield f"Severity: `{rule['labels']['severity']}`. It fires {when}."
-    yield _fill(runbook)
+    yield _wrap_paragraph(runbook)

@@ -29,15 +29,17 @@ def collect_wheels(source: Path, architectures: Sequence[str], out: Path, cache:
     The architectures share the directory, since pip chooses by a wheel's name. Missing licence texts go beside the
     wheels, which so keep the hashes that their makers published.
     """
-    plugins = [source / "plugins" / name for name in sorted(closure.OURS - {"kvtierd"})]
+    plugins = [source / "plugins" / name for name in sorted(closure.OWN_DISTRIBUTIONS - {"kvtierd"})]
     wheels.build([source, *plugins], out, epoch)
     extras = frozenset(importlib.metadata.metadata("kvtierd").get_all("Provides-Extra", []))
-    libraries = closure.locked(source / "requirements.lock", closure.closure(closure.OURS, extras=extras))
+    libraries = closure.read_lock_entries(
+        source / "requirements.lock", closure.dependency_closure(closure.OWN_DISTRIBUTIONS, extras=extras)
+    )
     for arch in architectures:
         for wheel in wheels.download(libraries, arch, cache):
             shutil.copyfile(wheel, out / wheel.name)
     for wheel in sorted(out.glob("*.whl")):
-        licences.add_texts(wheel, out / "licenses" / licences.name_distribution(wheel))
+        licences.add_texts(wheel, out / "licenses" / licences.dist_info_stem(wheel))
 
 
 def write_documents(source: Path, out: Path, release: nfpm.Release, hosts: str) -> None:
@@ -72,7 +74,7 @@ def _find_packages(out: Path, name: str, arch: str, form: str) -> list[Path]:
 
 
 def write_checksums(directory: Path) -> None:
-    """Lists every file below ``directory`` in the form that ``sha256sum --check`` reads there."""
+    """Writes SHA256SUMS into ``directory``, for every file below, in the form that ``sha256sum --check`` reads."""
     lines = []
     for path in sorted(filter(Path.is_file, directory.rglob("*"))):
         with path.open("rb") as stream:

@@ -39,8 +39,11 @@ HEADER = "# The Python in the packages, from conda-forge: platform, name, versio
 
 
 def stage(root: Path, arch: str, cache: Path) -> None:
-    """The interpreter, its standard library, the shared objects that those load, and the licences of all."""
-    source, home = _environment(arch, cache), root / PACKAGE_PREFIX.lstrip("/")
+    """Copies the pinned Python under ``root``: interpreter, standard library, their shared objects and licences.
+
+    Downloads the packages into ``cache`` first if needed.
+    """
+    source, home = _ensure_pinned_environment(arch, cache), root / PACKAGE_PREFIX.lstrip("/")
     library = f"lib/python{X_Y}"
     shutil.copytree(
         source / library, home / library, ignore=shutil.ignore_patterns(*NOT_KEPT), dirs_exist_ok=True
@@ -62,7 +65,7 @@ def stage(root: Path, arch: str, cache: Path) -> None:
 
 
 def link_authorities(root: Path, form: str) -> None:
-    """Makes the bundled OpenSSL trust what the host trusts."""
+    """Links the host's certificate authorities under ``root``, so that the bundled OpenSSL trusts them."""
     directory = root / PACKAGE_PREFIX.lstrip("/") / "ssl"
     directory.mkdir(parents=True)
     for name, target in AUTHORITIES[form].items():
@@ -70,20 +73,26 @@ def link_authorities(root: Path, form: str) -> None:
         (directory / name).symlink_to(f"../../../..{target}")
 
 
-def pins(arch: str) -> list[list[str]]:
-    """Name, version, build and hash of each package."""
+def read_pins(arch: str) -> list[list[str]]:
+    """Returns name, version, build and hash of each package that python.lock pins for the architecture."""
     rows = [line.split() for line in LOCK.read_text(encoding="ascii").splitlines()]
     return [row[1:] for row in rows if row[:1] == [PLATFORMS[arch]]]
 
 
-def _environment(arch: str, cache: Path) -> Path:
-    """The pinned packages, unpacked for their final path. What was made once for the same pins is used again."""
-    pinned = pins(arch)
+def _ensure_pinned_environment(arch: str, cache: Path) -> Path:
+    """Returns a directory in ``cache`` with the pinned packages, unpacked for their final path.
+
+    Downloads the packages, unless a directory for the same pins is complete. Raises ``ValueError`` if a downloaded
+    package's hash differs from the pin.
+    """
+    pinned = read_pins(arch)
     prefix = cache.resolve() / f"python-{arch}-{hashlib.sha256(str(pinned).encode()).hexdigest()[:16]}"
     if not (prefix / ".complete").exists():
         shutil.rmtree(prefix, ignore_errors=True)
         specs = [f"{name}={version}={build}" for name, version, build, _ in pinned]
-        _create(prefix, arch, ["--no-deps", "--no-pyc", "--relocate-prefix", PACKAGE_PREFIX, *specs])
+        _run_micromamba_create(
+            prefix, arch, ["--no-deps", "--no-pyc", "--relocate-prefix", PACKAGE_PREFIX, *specs]
+        )
         for name, version, build, sha256 in pinned:
             record = json.loads((prefix / f"conda-meta/{name}-{version}-{build}.json").read_bytes())
             if record["sha256"] != sha256:
@@ -99,8 +108,11 @@ def _environment(arch: str, cache: Path) -> Path:
     return prefix
 
 
-def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
-    """Raises ``subprocess.CalledProcessError``: micromamba says why."""
+def _run_micromamba_create(prefix: Path, arch: str, arguments: Sequence[str]) -> Any:
+    """Runs ``micromamba create`` and returns the parsed JSON output.
+
+    On a failure, prints the end of the output and raises ``subprocess.CalledProcessError``.
+    """
     command = [
         "micromamba",
         "create",
@@ -111,7 +123,7 @@ def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
         "--platform",
         PLATFORMS[arch],
     ]
-    command += [*_CHANNEL, *words]
+    command += [*_CHANNEL, *arguments]
     environment = {**os.environ, "CONDA_OVERRIDE_GLIBC": GLIBC}
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode:
@@ -120,8 +132,8 @@ def _create(prefix: Path, arch: str, words: Sequence[str]) -> Any:
     return json.loads(done.stdout)
 
 
-def _sqlite(platform: str) -> str:
-    """The newest build of SQLite that does not load ICU, which is larger than Python."""
+def _search_sqlite_spec(platform: str) -> str:
+    """Returns the spec of conda-forge's newest SQLite build that does not load ICU, which is larger than Python."""
     command = ["micromamba", "search", "--json", "--platform", platform, *_CHANNEL, "libsqlite"]
     builds = json.loads(subprocess.check_output(command))["result"]["pkgs"]
     plain = [each for each in builds if not any(name.startswith("icu") for name in each["depends"])]
@@ -129,13 +141,13 @@ def _sqlite(platform: str) -> str:
     return f"libsqlite={newest['version']}={newest['build']}"
 
 
-def renew() -> None:
-    """Pins the newest Python 3.11 and the libraries that go with it."""
+def renew_pins() -> None:
+    """Rewrites python.lock with conda-forge's newest Python 3.11 and the matching libraries."""
     lines = [HEADER]
     for arch, platform in PLATFORMS.items():
         with tempfile.TemporaryDirectory() as directory:
-            answer = _create(
-                Path(directory, "python"), arch, ["--dry-run", f"python={X_Y}", _sqlite(platform)]
+            answer = _run_micromamba_create(
+                Path(directory, "python"), arch, ["--dry-run", f"python={X_Y}", _search_sqlite_spec(platform)]
             )
         found = {package["name"]: package for package in answer["actions"]["LINK"]}
         rows = [[found[name][key] for key in ("name", "version", "build", "sha256")] for name in PACKAGES]
@@ -144,4 +156,4 @@ def renew() -> None:
 
 
 if __name__ == "__main__":
-    renew()
+    renew_pins()

@@ -21,7 +21,7 @@ def italic(text: str) -> str:
     return f"\\fI{escape(text)}\\fR"
 
 
-class Page:
+class ManPage:
     """One man page, built from top to bottom."""
 
     def __init__(self, name: str, section: int, *, version: str, date: str, summary: str) -> None:
@@ -33,30 +33,30 @@ class Page:
             f"{escape(name)} \\- {escape(summary)}",
         ]
 
-    def heading(self, text: str) -> None:
-        """A section. In capitals, unless it is the header of a table, which is written as it is."""
-        self._lines.append(f".SH {_quoted(text if text.startswith('[') else text.upper())}")
+    def add_heading(self, text: str) -> None:
+        """Begins a section. The title is put in capitals, unless it is a TOML table's header."""
+        self._lines.append(f".SH {_quote_macro_argument(text if text.startswith('[') else text.upper())}")
 
-    def subheading(self, text: str) -> None:
-        self._lines.append(f".SS {_quoted(text)}")
+    def add_subheading(self, text: str) -> None:
+        self._lines.append(f".SS {_quote_macro_argument(text)}")
 
-    def text(self, *paragraphs: str) -> None:
-        """Paragraphs of plain text; words between ` are bold."""
+    def add_paragraphs(self, *paragraphs: str) -> None:
+        """Adds paragraphs of plain text; words between backticks become bold."""
         for index, paragraph in enumerate(paragraphs):
             after_heading = self._lines[-1].startswith((".SH", ".SS"))
             if index or not after_heading:
                 self._lines.append(".PP")
-            self._lines += _marked(paragraph).split("\n")
+            self._lines += _paragraph_to_roff(paragraph).split("\n")
 
-    def item(self, tag: str, text: str) -> None:
-        """A tagged paragraph; ``tag`` is already roff."""
-        self._lines += [".TP", tag, *(_marked(text) or "\\&").split("\n")]
+    def add_item(self, tag: str, text: str) -> None:
+        """Adds a tagged paragraph; ``tag`` is already roff."""
+        self._lines += [".TP", tag, *(_paragraph_to_roff(text) or "\\&").split("\n")]
 
-    def roff(self, line: str) -> None:
-        """A line that is already roff."""
+    def add_raw_line(self, line: str) -> None:
+        """Adds a line that is already roff."""
         self._lines.append(line)
 
-    def example(self, lines: Sequence[str]) -> None:
+    def add_example(self, lines: Sequence[str]) -> None:
         """Adds a preformatted block."""
         start = [] if self._lines[-1].startswith((".SH", ".SS")) else [".PP"]
         self._lines += [*start, ".nf", ".RS 4", *(escape(line) or "\\&" for line in lines), ".RE", ".fi"]
@@ -65,11 +65,12 @@ class Page:
         return "\n".join(self._lines) + "\n"
 
 
-def _quoted(text: str) -> str:
+def _quote_macro_argument(text: str) -> str:
     return '"' + escape(text).replace('"', "\\(dq") + '"'
 
 
-def _marked(text: str) -> str:
+def _paragraph_to_roff(text: str) -> str:
+    """Returns the text escaped and wrapped anew. Words between backticks become bold."""
     parts = re.split(r"`([^`]+)`", " ".join(text.split()))
     out = "".join(bold(part) if index % 2 else escape(part) for index, part in enumerate(parts))
     # One sentence per line gives readable diffs and lets roff set the spacing.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvpack.keys import Key, tables
+from kvpack.settings_schema import SettingDoc, describe_tables
 
 HEAD = """\
 # Settings
@@ -27,13 +27,18 @@ A **duration** is text such as `"500ms"`, `"10s"` or `"2m"`. The `args` of an en
 
 def render() -> str:
     lines = [HEAD]
-    for table in tables():
+    for table in describe_tables():
         lines += [f"## `{table.header}`", "", table.description[:1].upper() + table.description[1:], ""]
-        lines += ["| key | type | default | meaning |", "|---|---|---|---|", *map(_row, table.keys), ""]
+        lines += [
+            "| key | type | default | meaning |",
+            "|---|---|---|---|",
+            *map(_render_setting_row, table.keys),
+            "",
+        ]
     return "\n".join(lines)
 
 
-def _row(key: Key) -> str:
+def _render_setting_row(key: SettingDoc) -> str:
     default = "required" if key.required else "not set" if key.default is None else f"`{key.default}`"
     example = next((f". Example: `{e}`" for e in key.examples if e != key.default and e not in key.kind), "")
     meaning = key.description.replace("<", "&lt;") + example

@@ -40,13 +40,16 @@ NOT_KEPT_OF_METADATA = ("RECORD", "direct_url.json", "REQUESTED", "INSTALLER")
 
 
 def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
-    """The interpreter directory without anything installed in it, and the programs on PATH."""
+    """Creates the empty virtual environment under ``root``, the launchers, and their links on PATH.
+
+    With ``own``, bundles a Python; otherwise links to the distribution's.
+    """
     home = root / HOME
     (home / "bin").mkdir(parents=True)
     (root / SITE).mkdir(parents=True)
     if own:
         own_python.stage(root, arch, cache)
-        _set_modes(home)
+        _normalize_file_modes(home)
     # With its own Python too: that keeps users' site directories out.
     base = f"{PACKAGE_PREFIX}/bin" if own else "/usr/bin"
     (home / "pyvenv.cfg").write_text(
@@ -58,27 +61,33 @@ def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
         program = home / "bin" / name
         program.write_text(LAUNCHER.format(module=module), encoding="ascii")
         program.chmod(0o755)
-    _link(root / "usr/bin/kvtierctl", "../lib/kvtierd/bin/kvtierctl")
-    _link(root / "usr/sbin/kvtierd", "../lib/kvtierd/bin/kvtierd")
+    _create_symlink(root / "usr/bin/kvtierctl", "../lib/kvtierd/bin/kvtierctl")
+    _create_symlink(root / "usr/sbin/kvtierd", "../lib/kvtierd/bin/kvtierd")
     (root / SITE / "kvtierd-plugins.pth").write_text("\n".join(PLUGIN_DIRECTORIES) + "\n", encoding="ascii")
 
 
 def stage_distributions(root: Path, files: Sequence[Path], arch: str, *, directory: str = "") -> None:
-    """Unpacks, cleans and compiles wheels, and adds missing licences; ``directory`` is one below site-packages."""
+    """Unpacks, cleans and compiles wheels, and adds missing licences.
+
+    Drops the wheels' programs. Raises ``MissingLicenceError`` if no licence text is found for a wheel.
+
+    A ``directory`` is one below site-packages, and gets a .pth file that puts it on the import path.
+    """
     site = root / SITE / directory
     if directory:
         write_text(root / SITE / f"{directory}.pth", f"{directory}\n")
     wheels.install(files, site, arch)
     for wheel in files:
-        licences.add_texts(wheel, site / f"{licences.name_distribution(wheel)}.dist-info/licenses")
+        licences.add_texts(wheel, site / f"{licences.dist_info_stem(wheel)}.dist-info/licenses")
     shutil.rmtree(site / "bin", ignore_errors=True)  # programs of libraries: none of them is kvtierd's
-    _clean(site)
-    _set_modes(site)
+    _remove_unneeded_files(site)
+    _normalize_file_modes(site)
     library = root / HOME / "lib"  # includes the standard library of a bundled Python
-    _compile(root, site if directory else library)
+    _compile_bytecode(root, site if directory else library)
 
 
-def _clean(site: Path) -> None:
+def _remove_unneeded_files(site: Path) -> None:
+    """Deletes bytecode caches, pip's records and, outside ``KEPT_WHOLE``, tests and files for compiling."""
     for path in sorted(site.rglob("*"), key=lambda p: len(p.parts), reverse=True):
         relative = path.relative_to(site)
         whole = relative.parts[0].startswith(KEPT_WHOLE)
@@ -91,7 +100,8 @@ def _clean(site: Path) -> None:
                 path.unlink()
 
 
-def _set_modes(site: Path) -> None:
+def _normalize_file_modes(site: Path) -> None:
+    """Sets mode 0755 on directories and ELF executables, and 0644 on all other files, including scripts."""
     for path in sorted(site.rglob("*")):
         if path.is_symlink():
             continue
@@ -105,8 +115,11 @@ def _set_modes(site: Path) -> None:
         path.chmod(0o755 if program else 0o644)
 
 
-def _compile(root: Path, directory: Path) -> None:
-    """Compiles unchecked bytecode, since packaging changes the mtimes of the sources."""
+def _compile_bytecode(root: Path, directory: Path) -> None:
+    """Compiles ``directory`` to unchecked bytecode, since packaging changes the mtimes of the sources.
+
+    ``root`` is only stripped from the source paths that the bytecode records.
+    """
     subprocess.run(
         [sys.executable, "-m", "compileall", "-q", "-f", "--invalidation-mode", "unchecked-hash",
          "-s", str(root), "-p", "/", str(directory)],
@@ -128,6 +141,6 @@ def write_text(path: Path, text: str, mode: int = 0o644) -> None:
     path.chmod(mode)
 
 
-def _link(path: Path, target: str) -> None:
+def _create_symlink(path: Path, target: str) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.symlink_to(target)

@@ -40,7 +40,7 @@ class Param:
 
     @property
     def is_option(self) -> bool:
-        """Whether it is written with dashes."""
+        """Whether the parameter is an option, written with dashes, and not a positional argument."""
         return self.opts[0].startswith("-")
 
 
@@ -86,25 +86,31 @@ def program_help() -> str:
 
 
 def global_params() -> tuple[Param, ...]:
-    """Options before the verb, without those that only install completion: the packages bring it."""
+    """Returns the options before the verb, except typer's completion options: the packages bring completion."""
     params: list[Any] = typer.main.get_command(app).params
-    return tuple(_param(p) for p in params if "completion" not in str(p.name))
+    return tuple(_convert_typer_param(p) for p in params if "completion" not in str(p.name))
 
 
 @functools.cache
-def verbs() -> tuple[Verb, ...]:
-    """All verbs in the order kvtierctl lists them."""
-    return tuple(_walk(typer.main.get_command(app), ()))
+def list_verbs() -> tuple[Verb, ...]:
+    """Returns all verbs in the order in which kvtierctl lists them."""
+    return tuple(_collect_leaf_verbs(typer.main.get_command(app), ()))
 
 
-def _walk(command: Any, words: tuple[str, ...]) -> list[Verb]:
+def _collect_leaf_verbs(command: Any, words: tuple[str, ...]) -> list[Verb]:
     children = getattr(command, "commands", None)
     if children is None:
-        return [Verb(words, inspect.cleandoc(command.help or ""), tuple(_param(p) for p in command.params))]
-    return [verb for name, child in children.items() for verb in _walk(child, (*words, name))]
+        return [
+            Verb(
+                words,
+                inspect.cleandoc(command.help or ""),
+                tuple(_convert_typer_param(p) for p in command.params),
+            )
+        ]
+    return [verb for name, child in children.items() for verb in _collect_leaf_verbs(child, (*words, name))]
 
 
-def _param(param: Any) -> Param:
+def _convert_typer_param(param: Any) -> Param:
     kind = param.type_descriptor.annotation
     kinds = get_args(kind) or (kind,)
     choices = tuple(

@@ -20,7 +20,7 @@ SOURCE_ONLY_EPOCH = 315532800  # the time in their wheels: 1980, the earliest th
 
 
 def target_options(arch: str) -> list[str]:
-    """pip's options for a target of this architecture with this very version of Python."""
+    """Returns pip's options for a target with this architecture and the running version of Python."""
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     options = [
         "--implementation",
@@ -35,7 +35,9 @@ def target_options(arch: str) -> list[str]:
 
 
 def download(entries: Mapping[str, str], arch: str, cache: Path) -> list[Path]:
-    """Wheels of these entries of the lock. What was downloaded once for the same entries is used again.
+    """Downloads the wheels of these lock entries into ``cache``, unless already there, and returns their paths.
+
+    The wheels of ``SOURCE_ONLY`` are built from source.
 
     Raises:
         subprocess.CalledProcessError: pip says why, for example a hash that differs.
@@ -46,22 +48,25 @@ def download(entries: Mapping[str, str], arch: str, cache: Path) -> list[Path]:
     if not done.exists():
         directory.mkdir(parents=True, exist_ok=True)
         ready = {name: text for name, text in entries.items() if name not in SOURCE_ONLY}
-        _pip("download", *_required(ready, directory), "--dest", str(directory), "--only-binary", ":all:",
+        _run_pip("download", *_write_requirements(ready, directory), "--dest", str(directory), "--only-binary", ":all:",
              *target_options(arch))  # fmt: skip
         source = {name: text for name, text in entries.items() if name in SOURCE_ONLY}
         if source:
             # pip's cache may hold a wheel that was built at another time, or by other tools.
             options = ["--wheel-dir", str(directory), "--no-build-isolation", "--no-cache-dir"]
-            _pip("wheel", *_required(source, directory), *options, epoch=SOURCE_ONLY_EPOCH)
+            _run_pip("wheel", *_write_requirements(source, directory), *options, epoch=SOURCE_ONLY_EPOCH)
         done.touch()
     return sorted(directory.glob("*.whl"))
 
 
 def build(projects: Sequence[Path], directory: Path, epoch: int) -> list[Path]:
-    """Wheels of our own projects. ``epoch``: the time written into them, unix seconds."""
+    """Builds the projects' wheels into ``directory``, and returns all wheels there.
+
+    ``epoch`` is the time written into the wheels, in Unix seconds.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     for project in projects:
-        _pip(
+        _run_pip(
             "wheel",
             "--no-deps",
             "--no-build-isolation",
@@ -76,17 +81,19 @@ def build(projects: Sequence[Path], directory: Path, epoch: int) -> list[Path]:
 def install(wheels: Sequence[Path], site: Path, arch: str) -> None:
     """Unpacks wheels into a site directory."""
     if wheels:
-        _pip("install", "--no-deps", "--no-index", "--no-compile", "--target", str(site), "--only-binary", ":all:",
+        _run_pip("install", "--no-deps", "--no-index", "--no-compile", "--target", str(site), "--only-binary", ":all:",
              *target_options(arch), *map(str, wheels))  # fmt: skip
 
 
-def _required(entries: Mapping[str, str], directory: Path) -> list[str]:
+def _write_requirements(entries: Mapping[str, str], directory: Path) -> list[str]:
+    """Writes the entries as a requirements file in ``directory``, and returns pip's options to use that file."""
     file = directory / ("source.txt" if entries.keys() <= SOURCE_ONLY else "binary.txt")
     file.write_text("".join(entries.values()), encoding="utf-8")
     return ["--no-deps", "--require-hashes", "--requirement", str(file)]
 
 
-def _pip(*arguments: str, epoch: int | None = None) -> None:
+def _run_pip(*arguments: str, epoch: int | None = None) -> None:
+    """Runs this interpreter's pip, with ``epoch`` as SOURCE_DATE_EPOCH. Raises ``subprocess.CalledProcessError``."""
     environment = dict(os.environ)
     if epoch is not None:
         environment["SOURCE_DATE_EPOCH"] = str(epoch)

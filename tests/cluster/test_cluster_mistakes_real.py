@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.cluster.certificates.authority import make_authority, write_pair
+from kvtierd.cluster.certificates.authority import make_authority, write_certificate_and_key
 from kvtierd.errors import KvtierError
 from tests.cluster.mixed_cluster import MixedCluster
 from tests.etcd.etcd_drivers import checked_version
@@ -202,7 +202,7 @@ def test_tls_is_refused_without_certificates_and_comes_whole_with_them():
         authority = make_authority(lab.memory / "ca")
         for node in lab.nodes.values():
             issued = authority.issue(node.name, "lab", [lab.addresses[node.name]])
-            write_pair(
+            write_certificate_and_key(
                 node.directory / "node.pem",
                 issued.certificate_pem,
                 node.directory / "node.key",

@@ -13,7 +13,7 @@ import pytest
 
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from kvtierd.workload.demo import free_ports
 from tests.e2e.real_endpoint import Endpoint
 from tests.support.nodes import RealNode
@@ -34,7 +34,7 @@ def node() -> Iterator[RealNode]:
 @pytest.fixture
 def tier(node: RealNode) -> Iterator[RealTier]:
     """Starts clients in the node's pool."""
-    tier = RealTier(node.directory / "run" / "emulation", ensure_driver(cache_directory()))
+    tier = RealTier(node.directory / "run" / "emulation", ensure_driver(emulator_cache_directory()))
     tier.client_meta_port, tier.client_store_port = node.port, node.store_port
     tier.metrics_port = node.metrics_port
     yield tier

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.pool.machine import LOST_ROLE_REMEDY
+from kvtierd.pool.state_machine import LOST_ROLE_REMEDY
 from tests.support.cluster_lab import STATIC, Cluster, hits
 from tests.support.waiting import wait_until
 

@@ -8,9 +8,10 @@ import subprocess
 import pytest
 
 from kvtierd.errors import HostError
-from kvtierd.host import environments, mounted_paths
+from kvtierd.host import mounted_paths
+from kvtierd.host.software import environments
 from kvtierd.host.view import HostView
-from kvtierd.node import container_check
+from kvtierd.node.planning import container_check
 from kvtierd.plan.inventory import StartEnvironment
 from kvtierd.settings import EngineSettings
 from tests.support.nodes import RealNode
@@ -61,6 +62,6 @@ async def test_the_source_of_a_containers_mount_holds_up_no_plan(model, monkeypa
     monkeypatch.setattr(mounted_paths, "LOOK_SECONDS", 1.0)
     mounts = (f"{model}:/model",)
     engine = EngineSettings(name="e", plugin="refengine", runner="docker", image="i", mounts=mounts)
-    assert await container_check._missing_source(engine, HostView()) is None
+    assert await container_check._find_missing_mount_source(engine, HostView()) is None
     with pytest.raises(HostError, match=f"{model} cannot be read"):
-        await environments._stamp(StartEnvironment(image="i", mounts=mounts), ())
+        await environments._image_stamp(StartEnvironment(image="i", mounts=mounts), ())

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from kvtierd.emulator.delays import is_waiting, set_delays
-from kvtierd.node.assembly import emulation_root
+from kvtierd.node.planning.inputs import emulation_root
 from kvtierd.settings import load_settings
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import kvtierctl

@@ -13,7 +13,7 @@ from unittest import mock
 import kvtierd
 
 VARIABLE = re.compile(r"KVTIERD_[A-Z0-9_]+")
-TOLD_BY = re.compile(r"\bcode ?=|errors_as|KVTIERD_")
+TOLD_BY = re.compile(r"\bcode ?=|reraise_file_errors|KVTIERD_")
 
 
 def codes_and_variables() -> dict[str, Any]:
@@ -31,7 +31,7 @@ def codes_and_variables() -> dict[str, Any]:
         elif isinstance(node, ast.Call):
             name = getattr(node.func, "attr", getattr(node.func, "id", ""))
             given += [(name, one.value) for one in node.keywords if one.arg == "code"]
-            if name == "errors_as":
+            if name == "reraise_file_errors":
                 given += [(ast.unparse(node.args[0]), one) for one in node.args[1:2]]
         elif isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Constant):
             for name in filter(str.isupper, _constant_names(node)):

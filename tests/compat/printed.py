@@ -20,16 +20,16 @@ import typer
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.cli import main
-from kvtierd.cli.workload.demo import HitTokens, Pass, _print_json
+from kvtierd.cli.workload.demo import DemoPass, HitTokens, _print_json
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.doctor.bundle import Bundle, Part
+from kvtierd.doctor.bundle import Bundle, BundlePart
 from kvtierd.host.view import HostView
-from kvtierd.node.assembly import read_inventory
+from kvtierd.node.planning.inputs import read_inventory
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.inventory import Disk
-from kvtierd.plan.model import HugepagePlan
-from kvtierd.policy.recorded import snapshot_line
+from kvtierd.plan.model import HugepagePlan, NodePlan, PoolPlan
+from kvtierd.policy.recording import format_snapshot_line
 from kvtierd.rollout.good_settings import GoodSettings, SettingsHistory
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import load_and_copy
@@ -40,13 +40,14 @@ from kvtierd.workload.report.plots import RenderedPlot
 from kvtierd.workload.report.write import Report
 from kvtierd.workload.stream import Completion
 from kvtierd.workload.verify.proof import Proof
-from kvtierd.workload.verify.verdict import Fault, VerifyStep
+from kvtierd.workload.verify.verdict import VerifyFault, VerifyStep
 from tests.compat.fake_daemon import fake_daemon, filled
 from tests.compat.json_fields import json_fields
 from tests.compat.settings_keys import LEAST
 from tests.support import scenes
 from tests.support.fake_kernel import FakeKernel
 from tests.support.fake_openai import FakeOpenAi, serving
+from tests.support.mocks import mock_of
 from tests.support.ports import free_port
 
 ROOT = Path(__file__).parents[2]
@@ -178,7 +179,7 @@ def _ask_the_daemon(directory: Path, note: Note) -> None:
         for verb, runs in ASKING.items():
             for arguments in runs:
                 note(verb, *arguments, "--socket", socket)
-    bundle = Bundle(directory / "bundle.tar.gz", 1, (Part("status.json", 1, "no answer"),))
+    bundle = Bundle(directory / "bundle.tar.gz", 1, (BundlePart("status.json", 1, "no answer"),))
     with mock.patch("kvtierd.doctor.bundle.write_bundle", mock.AsyncMock(return_value=bundle)):
         note("support-bundle", "--socket", socket)
 
@@ -216,11 +217,18 @@ def _look_at_hosts(directory: Path, note: Note) -> None:
     settings = directory / "kvtierd.toml"
     settings.write_text(f'[paths]\nstate = "{directory}"\n[pool]\ndram = "1GiB"\n')
     kernel = FakeKernel(directory / "kernel")
-    plan = mock.Mock(refusals=(), hugepages=HugepagePlan(pages=5), pool=mock.Mock(dram_bytes_per_provider=1))
+    plan = mock_of(
+        NodePlan,
+        refusals=(),
+        hugepages=HugepagePlan(pages=5),
+        pool=mock_of(PoolPlan, dram_bytes_per_provider=1),
+    )
     with (
-        mock.patch("kvtierd.node.carry_out.HugepageFiles", return_value=kernel),
+        mock.patch("kvtierd.node.host_setup.HugepageFiles", return_value=kernel),
         mock.patch("kvtierd.host.view.HostView", functools.partial(HostView, kernel.root)),
-        mock.patch("kvtierd.node.host_plan.plan_this_host", mock.AsyncMock(return_value=(plan, None))),
+        mock.patch(
+            "kvtierd.node.planning.host_plan.plan_this_host", mock.AsyncMock(return_value=(plan, None))
+        ),
     ):
         for action in ("reserve", "show", "release"):
             note("hugepages", action, "--settings", settings)
@@ -284,7 +292,7 @@ def _make_files(directory: Path, note: Note) -> None:
     recorded = directory / "recorded.jsonl"
     failing = scenes.snapshot(engines=(scenes.engine("one", failed=50), scenes.engine("two")))
     recorded.write_text(
-        "".join(snapshot_line(scenes.at(scenes.NOW + 15 * n, failing)) + "\n" for n in range(5))
+        "".join(format_snapshot_line(scenes.at(scenes.NOW + 15 * n, failing)) + "\n" for n in range(5))
     )
     note("policy simulate", recorded, "--settings", ROOT / "examples" / "emulation.toml")
 
@@ -319,15 +327,15 @@ def _send_load(directory: Path, note: Note) -> None:
     config = ("--url", "http://127.0.0.1:1", "--tokenizer", directory, "--output", directory / "aisbench")
     note("bench aisbench-config", *load, *config)
     steps = (VerifyStep("cold", TierTokens(prompt=4, l1=1, l2=1, l3=1, computed=1), "t", 1.0),)
-    proof = Proof("e", 7, steps, Fault("partly-restored", "why", "do"), ("a remark",))
-    with mock.patch("kvtierd.workload.verify.proof.prove", mock.AsyncMock(return_value=proof)):
+    proof = Proof("e", 7, steps, VerifyFault("partly-restored", "why", "do"), ("a remark",))
+    with mock.patch("kvtierd.workload.verify.proof.verify_engine", mock.AsyncMock(return_value=proof)):
         note("verify", "--url", "http://127.0.0.1:1", "--engine", "vllm")
 
 
 def _demo() -> Any:
     """What demo prints at its end, without the minute before it."""
     told = io.StringIO()
-    passes = [Pass("cold", (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), HitTokens(1, 1))]
+    passes = [DemoPass("cold", (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), HitTokens(1, 1))]
     report = Report([{}], "", [Path("report.html")])
     with contextlib.redirect_stdout(told):
         _print_json(passes, filled(pb.StatusReply.DESCRIPTOR, {}), report, same=True, seconds=1.0)

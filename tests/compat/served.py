@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 from typing import Any
-from unittest import mock
 
 from aiohttp.test_utils import TestClient, TestServer
 from kvtierd_refengine.app import EngineServer
+from kvtierd_refengine.l3store import BlockStore
 from kvtierd_refengine.options import options
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -15,6 +15,7 @@ from kvtierd.base.http import http_request
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
 from tests.compat.json_fields import json_fields
 from tests.support.full_snapshot import full
+from tests.support.mocks import mock_of
 
 PAGES = ("/", "/metrics", "/status.json")
 WORDS = {"bound", "state", "tier", "window"}  # labels whose values are kvtierd's own words
@@ -25,7 +26,7 @@ async def exporter() -> dict[str, Any]:
     served = Exporter(full)
     port = await served.start(ListenAddress("127.0.0.1", 0))
     try:
-        served.note()
+        served.refresh()
         pages = {path: await http_request(f"http://127.0.0.1:{port}{path}") for path in PAGES}
     finally:
         await served.close()
@@ -38,7 +39,8 @@ async def exporter() -> dict[str, Any]:
 
 async def reference_engine() -> dict[str, Any]:
     """With a pool that takes everything."""
-    pool = mock.Mock(**{"open.return_value": 0, "register.return_value": 0, "close.return_value": 0})
+    pool = mock_of(BlockStore)
+    pool.open.return_value = pool.register.return_value = pool.close.return_value = 0
     engine = EngineServer(options(preset="tiny", block_size=16, max_model_len=256, l1=2 * 1024**2), pool)
     async with TestClient(TestServer(engine.app)) as client:
         await engine.load()

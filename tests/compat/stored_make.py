@@ -31,7 +31,7 @@ from typing import Any
 
 from kvtierd.base.clock import kernel_boot_id
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
-from kvtierd.host.ledger import Intent, Ledger, LedgerEntry
+from kvtierd.host.hugepages.ledger import HugepageLedger, LedgerEntry, PageCountIntent
 from kvtierd.pool.client_recovery import ClientRecovery
 from kvtierd.pool.failover import direct
 from kvtierd.units.backend import ProcessExit, UnitProcess
@@ -125,15 +125,15 @@ def make_cluster(to: Path) -> None:
             direct=SimpleNamespace(addresses={"b": "127.0.0.2"}, alias="", clients=())
         )
         node: Any = SimpleNamespace(
-            state=Path(state),
+            state_dir=Path(state),
             plan=plan,
             settings=None,
-            put_plan=lambda _: None,
-            events=SimpleNamespace(add=print, damaged=print),
+            set_plan=lambda _: None,
+            events=SimpleNamespace(add=print, report_damaged_file=print),
         )
         node.plan.for_master = lambda _: SimpleNamespace(files=())
         direct.save_plan = lambda *_: None
-        asyncio.run(direct.DirectClients(node, ClientRecovery()).point(3, "b"))
+        asyncio.run(direct.DirectClients(node, ClientRecovery()).point_at_master(3, "b"))
         keep(Path(state) / "direct.json", to / "direct.json")
 
 
@@ -141,19 +141,21 @@ def make_host(to: Path) -> None:
     """Hugepages, one change of which was cut off, and a unit that systemd has forgotten."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "hugepages.json"
-        ledger = Ledger(path, kernel_boot_id())
+        ledger = HugepageLedger(path, kernel_boot_id())
         with ledger.locked():
             counts = {"page_size_bytes": 2 << 20, "before_pages": 8, "asked_pages": 64, "others_pages": 3}
             ledger.put(LedgerEntry(**counts, raised_pages=40))
             ledger.put(
-                LedgerEntry(**counts, raised_pages=0, node=1, intent=Intent(from_pages=8, to_pages=72))
+                LedgerEntry(
+                    **counts, raised_pages=0, node=1, intent=PageCountIntent(from_pages=8, to_pages=72)
+                )
             )
         keep(path, to / path.name)
     end = ProcessExit(code=None, signal=9, at_unix_seconds=1798134630.5, requested=False)
     process = UnitProcess(
         "kvtier-pool-0", "a38e4b02d690f460", 4711, 1798134161.25, "583570c160071c1b", end, "left behind: 1"
     )
-    UnitRecords(to / "systemd").write_end(process)
+    UnitRecords(to / "systemd").record_exit(process)
 
 
 def keep(file: Path, to: Path, node: RealNode | None = None) -> None:

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from kvtierd.node.stored_plan import restore_plan
-from kvtierd.plan.upgrade import accept_earlier_forms
+from kvtierd.node.stores.plan import restore_plan
+from kvtierd.plan.changes.upgrade import accept_pre_upgrade_digests
 from tests.compat import plan_as_stored
 from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES, unpack
 
@@ -73,7 +73,7 @@ def test_neither_the_upgrade_nor_a_later_apply_restarts_or_moves_an_engine(versi
     for same_settings in (True, False):
         plan = plan_as_stored.plan(*CASES[name], earlier=before, running=before.pool, resize=True)
         plan = plan.model_copy(update={"made_by": "today"})
-        plan = accept_earlier_forms(plan, before, running, same_settings=same_settings)
+        plan = accept_pre_upgrade_digests(plan, before, running, same_settings=same_settings)
         assert plan.pool.ceilings == released.pool.ceilings
         for old in engines_of(released):
             unit = plan.unit(old.id)

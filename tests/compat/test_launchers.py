@@ -1,8 +1,14 @@
-"""The module paths that stand in running units' command lines, or that a running process starts later, stay."""
+"""Modules keep their paths if units' command lines name them, a running process starts them, or plugins import them."""
 
+import ast
 import importlib.util
+import re
+import subprocess
+import sys
 
 import pytest
+
+from tests.support.releases import BEFORE_0_3, RELEASES, unpack
 
 LAUNCHERS = (
     "kvtierd.daemon.__main__",
@@ -10,15 +16,72 @@ LAUNCHERS = (
     "kvtierd.endpoint.__main__",
     "kvtierd.endpoint.relay_process",
     "kvtierd.engines.docker_run",
+    "kvtierd.gateway.placeholder_servers",
     "kvtierd.gateway.run_smg",
+    "kvtierd.host.ask_engine",
+    "kvtierd.host.read_path",
+    "kvtierd.host.weight_samples",
     "kvtierd.memcache.run_meta",
     "kvtierd.memcache.run_pool",
     "kvtierd.memcache.run_purge",
     "kvtierd.units.guard",
     "kvtierd.units.shim.start",
+    "kvtierd.units.systemd.disk_access",
 )
 
 
 @pytest.mark.parametrize("module", LAUNCHERS)
 def test_a_released_launcher_is_where_it_was(module):
     assert importlib.util.find_spec(module) is not None
+
+
+@pytest.fixture(scope="module")
+def sources(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("releases")
+    return {version: unpack(version, directory / version) for version in RELEASES}
+
+
+def is_importable(module, name):
+    try:
+        return hasattr(importlib.import_module(module), name) or bool(
+            importlib.import_module(f"{module}.{name}")
+        )
+    except ImportError:
+        return False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [version for version in RELEASES if version not in BEFORE_0_3])
+def test_what_a_running_release_starts_is_there_after_the_upgrade(sources, version):
+    code = "".join(path.read_text() for path in sources[version].glob("kvtierd/**/*.py"))
+    programs = set(re.findall(r'"-m", "(kvtierd[\w.]+)"', code))
+    functions = set(re.findall(r"; from (kvtierd[\w.]+) import (\w+);", code))
+    assert "kvtierd.endpoint.relay_process" in programs
+    assert ("kvtierd.units.shim.keeper", "main") in functions
+    assert [module for module in programs if importlib.util.find_spec(module) is None] == []
+    assert [function for function in functions if not is_importable(*function)] == []
+
+
+@pytest.mark.slow
+def test_a_relay_process_that_an_older_endpoint_starts_says_what_to_do(sources):
+    channel = (sources["0.4.0"] / "kvtierd/endpoint/peers/channel.py").read_text()
+    (channel_version,) = re.findall(r"^CHANNEL_VERSION = (\d+)", channel, re.MULTILINE)
+    argv = [sys.executable, "-P", "-m", "kvtierd.endpoint.relay_process", channel_version]
+    ended = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60)
+    assert (ended.returncode, "restart the endpoint" in ended.stderr) == (1, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", RELEASES)
+def test_what_a_releases_plugins_could_import_is_still_there(sources, version):
+    """The guide allows the modules that define the names of ``plugin_api``, and authors copy from our own plugins."""
+    files = [*sources[version].glob("plugins/*/src/**/*.py"), *sources[version].glob("kvtierd/plugin_api.py")]
+    imported = {
+        (node.module, alias.name)
+        for path in files
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("kvtierd.")
+        for alias in node.names
+    }
+    assert ("kvtierd.plan.engine", "EngineLaunch") in imported
+    assert sorted(name for name in imported if not is_importable(*name)) == []

@@ -17,36 +17,36 @@ from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import EpochState, HeldLease
-from kvtierd.endpoint.identity import Identity
-from kvtierd.endpoint.saver import StateSaver
-from kvtierd.endpoint.state import EndpointState
+from kvtierd.endpoint.connect.process_lookup import ProcessIdentity
+from kvtierd.endpoint.state.machine import EndpointState
+from kvtierd.endpoint.state.saver import StateSaver
 from kvtierd.endpoint.targets import target_dict
-from kvtierd.engines import whole
+from kvtierd.engines import multi_host
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.host.disk_ledger import DiskLedger
-from kvtierd.host.hugepage_files import HugepageFiles
-from kvtierd.host.hugepages import Hugepages
-from kvtierd.host.ledger import Ledger, LedgerEntry
+from kvtierd.host.hugepages.files import HugepageFiles
+from kvtierd.host.hugepages.ledger import HugepageLedger, LedgerEntry
+from kvtierd.host.hugepages.manager import HugepageManager
 from kvtierd.memcache.health import ExpectedPool
-from kvtierd.node.applied_settings import AppliedSettings
-from kvtierd.node.carry_out import last_plan
-from kvtierd.node.identities import Identities
+from kvtierd.node.host_setup import load_stored_plan
+from kvtierd.node.stores.applied_settings import AppliedSettings
+from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.observe.logs.follow import Position, PositionStore
 from kvtierd.plan.engine_profile import EngineProfile
 from kvtierd.policy import controller
 from kvtierd.policy.limits import ChargedAction
 from kvtierd.pool.client_recovery import ClientRecovery, MetaServiceState, PoolClient
 from kvtierd.pool.clients.watch import ClientWatcher
+from kvtierd.pool.controller import PoolController
 from kvtierd.pool.failover.direct import DirectClients
 from kvtierd.pool.failover.reconcile import ClientsTarget
-from kvtierd.pool.keeper import TierKeeper
-from kvtierd.pool.machine import TierMachine
-from kvtierd.rollout.attempts import Attempts
-from kvtierd.rollout.settings_keeper import SettingsKeeper
+from kvtierd.pool.state_machine import PoolStateMachine
+from kvtierd.rollout.attempts import AttemptTracker
+from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.settings import load_settings
 from kvtierd.units.backend import ProcessExit, UnitProcess
+from kvtierd.units.reconcile.started_specs import StartedSpecs
 from kvtierd.units.shim.backend import ShimBackend
-from kvtierd.units.started_specs import StartedSpecs
 from kvtierd.units.systemd.record import UnitRecords
 from tests.compat.stored_sample import open_sample
 from tests.support.act_lab import FakeActions
@@ -78,7 +78,7 @@ def lost(stored: Any, read: Any, where: str = "") -> Iterator[str]:
 
 @in_every_whole_sample
 def test_the_plan_in_force(node: Path) -> None:
-    plan = last_plan(load_settings(node / "kvtierd.toml"), print)
+    plan = load_stored_plan(load_settings(node / "kvtierd.toml"), print)
     assert plan is not None
     assert [u.id for u in plan.units] == [
         "kvtier-endpoint-main", "kvtier-meta-main", "kvtier-pool-0", "kvtier-pool-added-0", "kvtier-engine-ref"
@@ -101,18 +101,18 @@ async def test_what_the_policy_has_done_lately(
     monkeypatch.setattr(controller, "boottime_seconds", lambda: 500.0)  # soon after what it remembers
     state = node / "state"
     there: Any = SimpleNamespace(
-        state=state, settings=load_settings(node / "kvtierd.toml"), events=EventLog(state)
+        state_dir=state, settings=load_settings(node / "kvtierd.toml"), events=EventLog(state)
     )
     flown = controller.PolicyController(there, FakeActions(), observe=None)
-    assert flown.decider.limits.done == [
+    assert flown.decider.limits.charged == [
         ChargedAction(at_seconds[0], "thresholds", "pool", disruptive=False, direction="lower"),
         ChargedAction(at_seconds[1], "pool-small", "pool", disruptive=False, direction="grow"),
         ChargedAction(at_seconds[2], "meta-hung", "pool", disruptive=True, direction=""),
     ]
     stored = json.loads((state / "decider.json").read_text())
     del stored["version"], stored["boot"]
-    assert list(lost(stored, json.loads(json.dumps(flown.decider.save(""))))) == []
-    actions = [entry.proposal["action"] for entry in flown.journal.last()]
+    assert list(lost(stored, json.loads(json.dumps(flown.decider.dump_state(""))))) == []
+    actions = [entry.proposal["action"] for entry in flown.journal.newest_entries()]
     assert not actions[-1].pop("flush_first", False)  # stored since 0.4.0
     assert actions == [
         {"kind": "SetThresholds", "high_percent": 92, "low_percent": 91},
@@ -131,14 +131,14 @@ async def test_what_the_policy_has_done_lately(
     ],
 )
 def test_what_is_known_of_the_pool(node: Path, instance: str, recovering: bool) -> None:
-    machine = TierMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True)
-    plan = last_plan(load_settings(node / "kvtierd.toml"), print)
+    machine = PoolStateMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True)
+    plan = load_stored_plan(load_settings(node / "kvtierd.toml"), print)
     assert plan is not None
-    TierKeeper(
+    PoolController(
         plan, machine, state_file=node / "state" / "tier.json", endpoint=None, purge_argv=(), purge_env={},
         events=EventLog(node),
     ).restore()  # fmt: skip
-    assert machine.save() == {
+    assert machine.dump_state() == {
         "instance": instance, "purge_due": False, "members": {}, "recovering": recovering
     }  # fmt: skip
 
@@ -177,14 +177,14 @@ async def test_how_units_ended(
     assert [line.rpartition("] ")[2] for line in lines][1:] == [
         "MetaNetClient has not been started, rank: 0", "MetaNetClient stopped."
     ]  # fmt: skip
-    assert await backend.logged("kvtier-pool-0", "kvtierd-pool ready")
+    assert await backend.has_logged("kvtier-pool-0", "kvtierd-pool ready")
 
 
 @in_every_whole_sample
 def test_how_a_unit_ended_that_systemd_has_forgotten(sample: str, tmp_path: Path) -> None:
     records = UnitRecords(open_sample(f"{sample}/host", tmp_path) / "systemd")
     assert records.ids() == ["kvtier-pool-0"]
-    assert records.ended("kvtier-pool-0") == UnitProcess(
+    assert records.read_ended_run("kvtier-pool-0") == UnitProcess(
         unit_id="kvtier-pool-0", instance="a38e4b02d690f460", pid=4711, started_unix_seconds=1798134161.25,
         spec_digest="583570c160071c1b", note="left behind: 1",
         exit=ProcessExit(code=None, signal=9, at_unix_seconds=1798134630.5, requested=False),
@@ -199,9 +199,9 @@ def test_hugepages_that_were_raised_and_a_change_that_was_cut_off(sample: str, t
         pool.mkdir(parents=True)
         for name, pages in (("nr", total), ("free", total), ("resv", 0), ("surplus", 0)):
             (pool / f"{name}_hugepages").write_text(f"{pages}\n")
-    ledger = Ledger(tmp_path / "hugepages.json", HugepageFiles().boot_id)
+    ledger = HugepageLedger(tmp_path / "hugepages.json", HugepageFiles().boot_id)
     kept = {"page_size_bytes": 2 << 20, "before_pages": 8, "asked_pages": 64, "others_pages": 3}
-    assert Hugepages(HugepageFiles(tmp_path), ledger).raised() == (
+    assert HugepageManager(HugepageFiles(tmp_path), ledger).ledger_entries() == (
         LedgerEntry(**kept, raised_pages=40),
         LedgerEntry(
             **kept, node=1, raised_pages=22
@@ -231,14 +231,14 @@ def test_a_lease_that_the_guard_still_enforces(
     cluster: Path, monkeypatch: pytest.MonkeyPatch, until_seconds: float
 ) -> None:
     monkeypatch.setattr(coordination, "boottime_seconds", lambda: until_seconds - 0.25)
-    assert coordination.held_lease(cluster) == HeldLease(epoch=1, until_seconds=until_seconds)
+    assert coordination.read_held_lease(cluster) == HeldLease(epoch=1, until_seconds=until_seconds)
 
 
 def node_of(state: Path) -> Any:
     """As much of a node as these look at."""
-    events = SimpleNamespace(damaged=print)
+    events = SimpleNamespace(report_damaged_file=print)
     return SimpleNamespace(
-        state=state, events=events, plan=SimpleNamespace(direct=SimpleNamespace(master="b"))
+        state_dir=state, events=events, plan=SimpleNamespace(direct=SimpleNamespace(master="b"))
     )
 
 
@@ -266,38 +266,43 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
         (
             "d7d3cdf",
             3348572870971850219,
-            Identity(2247, 52708),
-            Identity(22095, 38541),
+            ProcessIdentity(2247, 52708),
+            ProcessIdentity(22095, 38541),
             0,
-            Identity(22143, 38581),
+            ProcessIdentity(22143, 38581),
         ),
         (
             "8dcd927",
             410238477186570259,
-            Identity(14365, 41594),
-            Identity(14522, 41665),
+            ProcessIdentity(14365, 41594),
+            ProcessIdentity(14522, 41665),
             0,
-            Identity(14701, 41973),
+            ProcessIdentity(14701, 41973),
         ),
         (
             "db51fff",
             6081504603257790885,
-            Identity(19432, 35747),
-            Identity(19672, 35847),
+            ProcessIdentity(19432, 35747),
+            ProcessIdentity(19672, 35847),
             1,
-            Identity(19817, 36170),
+            ProcessIdentity(19817, 36170),
         ),
     ],
 )
 def test_the_endpoint_s_epochs_and_clients(
-    cluster: Path, instance: int, meta: Identity, holder: Identity, holder_rank: int, engine: Identity
+    cluster: Path,
+    instance: int,
+    meta: ProcessIdentity,
+    holder: ProcessIdentity,
+    holder_rank: int,
+    engine: ProcessIdentity,
 ) -> None:
     state = EndpointState(None, purge_on_unclean=True, cluster="lab")
     StateSaver(cluster / "endpoint-state.json", state).restore()
     stored = json.loads((cluster / "endpoint-state.json").read_text())
-    assert (state.epochs.assigned, state.epochs.seen, state.backend.instance_id) == (1, 1, instance)
+    assert (state.epochs.assigned, state.epochs.seen, state.meta.instance_id) == (1, 1, instance)
     assert target_dict(state.epochs.master) == target_dict(state.target) == stored["target"]
-    assert state.backend.process == meta
+    assert state.meta.process == meta
     clients = {
         c.identity: (c.name, c.joined, c.has_rank, c.rank, c.provider, c.fenced) for c in state.clients
     }
@@ -309,7 +314,7 @@ def test_the_endpoint_s_epochs_and_clients(
 
 def test_a_plan_with_a_gateway(tmp_path: Path) -> None:
     node = open_sample("cd3b8ac/node", tmp_path)
-    plan = last_plan(load_settings(node / "kvtierd.toml"), pytest.fail)
+    plan = load_stored_plan(load_settings(node / "kvtierd.toml"), pytest.fail)
     stored = json.loads((node / "state" / "plan.json").read_text())
     assert (len(plan.units), plan.gateway.unit) == (6, "kvtier-gateway-main")
     assert list(lost(stored, plan.model_dump(mode="json"))) == []
@@ -317,7 +322,7 @@ def test_a_plan_with_a_gateway(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("sample", ["cd3b8ac", "8dcd927", "db51fff"])
 def test_what_units_were_started_with(node: Path) -> None:
-    for unit in last_plan(load_settings(node / "kvtierd.toml"), pytest.fail).units:
+    for unit in load_stored_plan(load_settings(node / "kvtierd.toml"), pytest.fail).units:
         started = StartedSpecs(node / "run", pytest.fail).load(unit.id)
         stored = json.loads((node / "run" / f"started-{unit.id}.json").read_text())
         assert list(lost(stored, {"version": 1} | started.model_dump(mode="json"))) == []
@@ -341,10 +346,10 @@ def test_prepared_disks_and_the_options_of_an_engine(tmp_path: Path) -> None:
 @pytest.mark.parametrize("source", ["db51fff/node", "db51fff/trouble"])
 def test_the_histories_of_changes_and_settings(source: str, tmp_path: Path) -> None:
     state = open_sample(source, tmp_path) / "state"
-    changes = Attempts(node_of(state), Identities(state, pytest.fail)).history
+    changes = AttemptTracker(node_of(state), IdentityStore(state, pytest.fail)).record
     read_by_file = {
         "changes.json": changes,
-        "good-settings.json": SettingsKeeper(node_of(state), changes).history,
+        "good-settings.json": SettingsRecorder(node_of(state), changes).history,
         "applied-settings.json": AppliedSettings(state, pytest.fail)._stored,
     }
     for name, read in read_by_file.items():
@@ -355,7 +360,7 @@ def test_the_histories_of_changes_and_settings(source: str, tmp_path: Path) -> N
 def test_the_weights_and_partners_of_an_engine_on_two_hosts(tmp_path: Path) -> None:
     open_sample("db51fff/parts", tmp_path)
     spec: Any = SimpleNamespace(id="kvtier-engine-ref", digest="bb422320b6d500f3")
-    assert Identities(tmp_path, pytest.fail).started(spec).in_keys == "7346ded9e70aa9e6c4ce6f86"
+    assert IdentityStore(tmp_path, pytest.fail).identity_at_start(spec).in_keys == "7346ded9e70aa9e6c4ce6f86"
     stored = json.loads((tmp_path / "engine-parts.json").read_text())
-    pairing = whole._read_pairings(stored)[spec.id]
+    pairing = multi_host._read_pairings(stored)[spec.id]
     assert list(lost(stored["parts"][spec.id], dataclasses.asdict(pairing))) == []

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from kvtierd.mmc_conf.attributes import META_ATTRIBUTES, STORAGE_ATTRIBUTES
 from kvtierd.mmc_conf.keyspec import V1_3, KeySpec, ValueType
-from kvtierd.mmc_conf.lookup import keys_of
+from kvtierd.mmc_conf.lookup import supported_key_specs
 from tests.e2e.conf_cases import BASE, LOCAL_BASE, PROTOCOL
 
 LEFT_ALONE = ("ubsio.", "ha.enable", "storage.enabled", "log_path", "url_domain")
@@ -70,7 +70,7 @@ def files(draw: st.DrawFn, kind: str) -> bytes:
     names = {a.spec.name: a for a in (META_ATTRIBUTES if is_meta else STORAGE_ATTRIBUTES).values() if a.spec}
     specs = [
         spec
-        for spec in keys_of("meta" if is_meta else "local", V1_3)
+        for spec in supported_key_specs("meta" if is_meta else "local", V1_3)
         if not any(part in spec.name for part in LEFT_ALONE) and (spec.name in names or not is_json)
     ]
     chosen = dict(BASE if is_meta else LOCAL_BASE)

@@ -15,9 +15,9 @@ import structlog
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.certificates.tls import PeerTls
-from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
 from kvtierd.cluster.coordinators.master_store import MasterStore
+from kvtierd.cluster.coordinators.master_tracker import MasterTracker
 from kvtierd.cluster.coordinators.observer import ObserverCoordinator
 from kvtierd.cluster.coordinators.static import StaticCoordinator
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
@@ -31,7 +31,7 @@ CHECK_INTERVAL_SECONDS = 0.02
 def make_coordinator(settings, node, network, state):
     if settings.mode == "static":
         return StaticCoordinator(network, MasterStore(state / "master", settings.name))
-    following = Following(
+    following = MasterTracker(
         network.leader_cache, SeenEpochStore(state / "seen", settings.name), network.refusals
     )
     if node not in settings.voters:

@@ -14,7 +14,7 @@ import pytest
 
 from kvtierd.base.liveness import is_running
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import PATIENT_ENGINE
+from kvtierd.workload.demo import LONG_TIMEOUT_ENGINE
 from kvtierd.workload.demo_figures import wait_persisted
 from tests.support.demo_node import TEXT, ask, kvtierctl, units, was_started_with
 from tests.support.nodes import RealNode
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.main_path, pytest.mark.real, pytest.mark.timeout(1200)
 @pytest.fixture(scope="module")
 def shared_node():
     """Its engine waits for a slow pool, since tests count hits."""
-    engine = tomllib.loads(PATIENT_ENGINE)
+    engine = tomllib.loads(LONG_TIMEOUT_ENGINE)
     with RealNode({"engine": {"ref": engine}}, call_seconds=PATIENCE_SECONDS) as running:
         yield running
 

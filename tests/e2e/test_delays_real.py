@@ -6,7 +6,6 @@ import time
 
 import pytest
 
-from kvtierd.emulator import DEVICE_MEMORY_START
 from kvtierd.emulator.delays import is_waiting, set_delays
 from tests.support.waiting import LONGEST_SECONDS, wait_until
 
@@ -16,18 +15,12 @@ BLOCK_BYTES = 4096
 FOR_EVER_SECONDS = 3600
 
 
-def start_engine(tier, device):
-    client = tier.client(device=device, max_dram="1GB")
-    assert client.register_device_memory(address=DEVICE_MEMORY_START, size=1 << 21) == 0
-    return client
-
-
 @pytest.mark.parametrize("protocol", ["host_shm", "device_sdma", "device_rdma"])
 def test_a_copy_of_one_process_moves_its_bytes_when_its_delay_ends(real_tier, protocol):
     real_tier.protocol = protocol
     real_tier.start_meta()
     real_tier.start_pool(dram="1GB", max_dram="1GB")
-    slow, fast = start_engine(real_tier, 1), start_engine(real_tier, 2)
+    slow, fast = real_tier.device_client(1), real_tier.device_client(2)
     set_delays(real_tier.root, copy_seconds=FOR_EVER_SECONDS, pid=slow.unit.pid)
 
     save = slow.submit("save_many", keys=["slow"], size=BLOCK_BYTES)

@@ -35,7 +35,7 @@ if "BROKEN" in os.environ:
 if sys.orig_argv[1:3] == ["-m", "kvtierd.cli"]:
     from kvtierd.workload import demo
 
-    demo.PATIENT_ENGINE += f'env = {{ BROKEN = "1", PYTHONPATH = "{os.path.dirname(__file__)}" }}' + os.linesep
+    demo.LONG_TIMEOUT_ENGINE += f'env = {{ BROKEN = "1", PYTHONPATH = "{os.path.dirname(__file__)}" }}' + os.linesep
 """
 
 

@@ -17,7 +17,7 @@ from kvtierd.doctor.groups import disk as disk_checks
 from kvtierd.host import disks
 from kvtierd.host.disk_ledger import DiskLedger
 from kvtierd.host.view import HostView
-from kvtierd.plan.disks import refusal
+from kvtierd.plan.pool.disks import why_not_usable
 from kvtierd.plugins import load_plugins
 from tests.support.private_dev import private_dev, run
 
@@ -73,7 +73,7 @@ class Operator:
         return asyncio.run(disks.inspect_disk(VIEW, name, str(self.state)))
 
     def verdict(self, name):
-        refused = refusal(self.inspect(name))
+        refused = why_not_usable(self.inspect(name))
         return refused.stable_code if refused else "ok"
 
 
@@ -211,13 +211,13 @@ def test_another_user_learns_the_size_and_that_root_is_needed(dev, op):
         disk = op.inspect(path)
     finally:
         os.seteuid(0)
-    assert (disk.size_bytes, refusal(disk).stable_code) == (2**26, "ssd.needs-root")
+    assert (disk.size_bytes, why_not_usable(disk).stable_code) == (2**26, "ssd.needs-root")
 
 
 def test_the_doctor_gives_the_same_verdict(dev, op):
     def severity():
         context = build_context(load_plugins(), settings_file=op.state.with_name("k.toml"))
-        return asyncio.run(disk_checks.ssd(context)).severity
+        return asyncio.run(disk_checks.check_ssd_disks(context)).severity
 
     path = dev.attach()
     op.configure(path)

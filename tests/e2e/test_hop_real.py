@@ -18,7 +18,7 @@ import pytest
 from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.endpoint.relay.pump import RECONNECT_SECONDS
 from kvtierd.errors import EndpointError
-from kvtierd.memcache.health import orphaned_segments
+from kvtierd.memcache.health import ranks_with_orphaned_segment
 from kvtierd.memcache.rest import MetaClient
 from tests.e2e.hop_lab import SIZE, HopCluster, HopNode
 from tests.support import netns_lab
@@ -439,7 +439,7 @@ def test_a_node_that_was_away_for_too_long(make: Make) -> None:
 
     def lost_memory_is_dropped():
         """As the daemon does it: saves that the gate refused meanwhile have kept the old segment in use."""
-        for rank in orphaned_segments(cluster.a.ask(MetaClient.pool_state)):
+        for rank in ranks_with_orphaned_segment(cluster.a.ask(MetaClient.pool_state)):
             assert cluster.a.do("unmount", rank)
         return len(cluster.a.ask(MetaClient.segments)) == 2
 

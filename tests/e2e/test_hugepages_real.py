@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.host.hugepage_files import HugepageFiles
-from kvtierd.host.hugepages import Hugepages
-from kvtierd.host.ledger import Ledger
+from kvtierd.host.hugepages.files import HugepageFiles
+from kvtierd.host.hugepages.ledger import HugepageLedger
+from kvtierd.host.hugepages.manager import HugepageManager
 from kvtierd.plan.model import HugepagePlan
 
 MIB2 = 2 * 1024 * 1024
@@ -34,7 +34,7 @@ def files() -> Iterator[HugepageFiles]:
     """The real files; the page counts of before come back whatever the test does."""
     kernel = HugepageFiles()
     before = {None: kernel.read(MIB2, None).persistent}
-    before |= {node: kernel.read(MIB2, node).persistent for node in kernel.nodes()}
+    before |= {node: kernel.read(MIB2, node).persistent for node in kernel.numa_nodes()}
     try:
         yield kernel
     finally:
@@ -45,18 +45,18 @@ def files() -> Iterator[HugepageFiles]:
     assert after == before
 
 
-def manager(files: HugepageFiles, tmp_path: Path) -> Hugepages:
-    return Hugepages(files, Ledger(tmp_path / "hugepages.json", files.boot_id))
+def manager(files: HugepageFiles, tmp_path: Path) -> HugepageManager:
+    return HugepageManager(files, HugepageLedger(tmp_path / "hugepages.json", files.boot_id))
 
 
 def test_reserve_again_and_release(files: HugepageFiles, tmp_path: Path) -> None:
     before = files.read(MIB2, None)
     plan = HugepagePlan(pages=before.total - before.committed + 48)  # what is free now, and 48 more
     report = manager(files, tmp_path).reserve(plan, deadline_seconds=5)
-    assert report.complete, report.text()
+    assert report.is_complete, report.describe()
     assert files.read(MIB2, None).total == before.total + 48
     again = manager(files, tmp_path).reserve(plan, deadline_seconds=5)
-    assert again.complete
+    assert again.is_complete
     assert again.pools[0].raised_pages == 48
     released = manager(files, tmp_path).release()
     assert released.given_back_bytes == 48 * MIB2
@@ -64,7 +64,7 @@ def test_reserve_again_and_release(files: HugepageFiles, tmp_path: Path) -> None
 
 
 def test_reserve_on_one_numa_node(files: HugepageFiles, tmp_path: Path) -> None:
-    nodes = files.nodes()
+    nodes = files.numa_nodes()
     if not nodes:
         pytest.skip("this kernel has no NUMA nodes in /sys")
     before = files.read(MIB2, nodes[0])
@@ -72,7 +72,7 @@ def test_reserve_on_one_numa_node(files: HugepageFiles, tmp_path: Path) -> None:
     report = manager(files, tmp_path).reserve(
         HugepagePlan(pages=pages, per_numa_node={nodes[0]: pages}), deadline_seconds=5
     )
-    assert report.complete, report.text()
+    assert report.is_complete, report.describe()
     assert files.read(MIB2, nodes[0]).total == before.total + 16
     manager(files, tmp_path).release()
     assert files.read(MIB2, nodes[0]).total == before.total
@@ -102,9 +102,9 @@ RESERVE = """
 import os, sys
 from pathlib import Path
 from kvtierd.errors import HugepageError
-from kvtierd.host.hugepage_files import HugepageFiles
-from kvtierd.host.hugepages import Hugepages
-from kvtierd.host.ledger import Ledger
+from kvtierd.host.hugepages.files import HugepageFiles
+from kvtierd.host.hugepages.manager import HugepageManager
+from kvtierd.host.hugepages.ledger import HugepageLedger
 from kvtierd.plan.model import HugepagePlan
 uid = int(sys.argv[2])
 if uid:
@@ -113,7 +113,8 @@ if uid:
 files = HugepageFiles()
 counts = files.read(2 * 1024 * 1024, None)
 try:
-    Hugepages(files, Ledger(Path(sys.argv[1]), "b")).reserve(HugepagePlan(pages=counts.total + 8), deadline_seconds=2)
+    manager = HugepageManager(files, HugepageLedger(Path(sys.argv[1]), "b"))
+    manager.reserve(HugepagePlan(pages=counts.total + 8), deadline_seconds=2)
 except HugepageError as exc:
     print(exc.stable_code)
 """

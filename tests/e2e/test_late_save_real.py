@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from kvtierd.emulator.delays import is_waiting, set_delays
-from kvtierd.node.assembly import emulation_root
+from kvtierd.node.planning.inputs import emulation_root
 from kvtierd.settings import load_settings
 from tests.support.demo_node import ask
 from tests.support.nodes import RealNode

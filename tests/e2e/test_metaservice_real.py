@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import MemcacheError
-from kvtierd.memcache.health import ExpectedPool, MetaObservation, Verdict, meta_conditions, pool_ready
+from kvtierd.memcache.health import ExpectedPool, MetaObservation, Verdict, check_meta_up, check_pool_ready
 from kvtierd.memcache.listening import listening_addresses
 from kvtierd.memcache.rest import MetaClient
 from tests.support.real_tier import RealTier, Unit
@@ -93,7 +93,7 @@ def test_busy_metrics_port_is_never_up(make_tier: Callable[[], RealTier], occupa
             assert time.monotonic() < deadline
             observation = observe(tier, meta)
             looked_open |= set(tier.addresses[:2]) <= set(observation.listening)
-            verdict = meta_conditions(observation, tier.addresses)
+            verdict = check_meta_up(observation, tier.addresses)
             assert not verdict.ok
             seen_reasons.update(verdict.reasons)
     assert looked_open, "a probe of the open ports would not have been fooled"
@@ -103,12 +103,12 @@ def test_busy_metrics_port_is_never_up(make_tier: Callable[[], RealTier], occupa
 
 def test_up_without_capacity_is_not_a_pool(real_tier: RealTier) -> None:
     meta = real_tier.start_meta()
-    wait_until(lambda: meta_conditions(observe(real_tier, meta), real_tier.addresses).ok, what="it is up")
+    wait_until(lambda: check_meta_up(observe(real_tier, meta), real_tier.addresses).ok, what="it is up")
     expected = ExpectedPool(capacity_bytes=64 * MIB, providers=1, alignment_bytes=2 * MIB)
-    verdict = pool_ready(real_tier.ask(MetaClient.pool_state), expected)
+    verdict = check_pool_ready(real_tier.ask(MetaClient.pool_state), expected)
     assert verdict == Verdict(False, ("the pool has no DRAM; 64 MiB are planned",))
     real_tier.start_pool()
-    assert pool_ready(real_tier.ask(MetaClient.pool_state), expected).ok
+    assert check_pool_ready(real_tier.ask(MetaClient.pool_state), expected).ok
 
 
 def test_second_metaservice_of_a_root_is_refused_until_the_first_has_gone(real_tier: RealTier) -> None:

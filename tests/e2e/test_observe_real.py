@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter
+from kvtierd.daemon.export.metric_table import ExporterState
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import PoolState
@@ -132,8 +132,8 @@ def test_a_real_pool_under_eviction_and_its_metaservices_end(real_tier: RealTier
         await watched.observer.close()
 
         exporter = Exporter(lambda: ExporterState(after.now_seconds, 0.0, snapshot=after))
-        exporter.note()
-        assert exporter.history.as_dict(after.now_seconds)["evicted"] == [None], "no minute is full yet"
+        exporter.refresh()
+        assert exporter.chart_samples.as_dict(after.now_seconds)["evicted"] == [None], "no minute is full yet"
 
     asyncio.run(scenario())
 

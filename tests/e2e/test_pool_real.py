@@ -12,9 +12,9 @@ from importlib import metadata
 import pytest
 
 from kvtierd.emulator.build import EmulatedDriver
-from kvtierd.memcache.answers import PROVIDER, PROXY
-from kvtierd.memcache.health import joinable
+from kvtierd.memcache.health import check_joinable
 from kvtierd.memcache.rest import MetaClient
+from kvtierd.memcache.rest_replies import PROVIDER, PROXY
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
 
@@ -72,7 +72,7 @@ def test_joinable_names_who_is_missing(real_tier: RealTier) -> None:
     state = real_tier.ask(MetaClient.pool_state)
     expected = {0: PROVIDER, 1: PROXY}
     assert state.cluster.roles() == expected
-    assert joinable(state, expected).ok
+    assert check_joinable(state, expected).ok
     pool.kill()
     wait_until(
         lambda: real_tier.ask(MetaClient.segments) == (),
@@ -80,7 +80,7 @@ def test_joinable_names_who_is_missing(real_tier: RealTier) -> None:
         limit_seconds=5,
     )
     verdict = wait_until(
-        lambda: [v for v in [joinable(real_tier.ask(MetaClient.pool_state), expected)] if not v.ok],
+        lambda: [v for v in [check_joinable(real_tier.ask(MetaClient.pool_state), expected)] if not v.ok],
         what="not joinable",
     )[0]
     assert any("rank 0" in reason for reason in verdict.reasons)

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.emulator import DEVICE_MEMORY_START
 from kvtierd.emulator.delays import is_waiting, set_delays
 from kvtierd.memcache.release_ranks import release_free_ranks
 from kvtierd.memcache.rest import MetaClient
@@ -99,15 +98,10 @@ def test_a_client_that_is_slow_to_unmap_a_holder_saves_nothing_into_its_old_memo
     tier = real_tier
     tier.protocol = "device_sdma"
 
-    def start_client(device):
-        client = tier.client(device=device, max_dram="1GB")
-        assert client.register_device_memory(address=DEVICE_MEMORY_START, size=1 << 21) == 0
-        return client
-
     with start_endpoint(tier, tmp_path / "a", kind) as front:
         meta = tier.start_meta()
         holder = tier.start_pool(dram="1GB", max_dram="1GB")
-        slow = start_client(1)
+        slow = tier.device_client(1)
         roles = tier.ask(MetaClient.cluster_status).roles()
         meta.kill()
         tier.start_meta()
@@ -122,7 +116,7 @@ def test_a_client_that_is_slow_to_unmap_a_holder_saves_nothing_into_its_old_memo
         tier.start_pool(dram="1GB", max_dram="1GB")
         assert tier.ask(MetaClient.cluster_status).roles() == roles, "the rank was not reused"
         wait_until(lambda: is_waiting(tier.root, "unmap", slow.unit.pid), what="the client unmaps")
-        reader = start_client(2)
+        reader = tier.device_client(2)
         wait_until(lambda: reader.save_many(["served"], size=SIZE) == [0], what="the pool takes saves")
 
         slow.save_many(["early"], size=SIZE)

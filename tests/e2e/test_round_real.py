@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from kvtierd.pool.frozen import FROZEN_SECONDS
+from kvtierd.pool.freeze_watch import FROZEN_SECONDS
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 

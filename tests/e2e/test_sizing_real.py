@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.workload.dataset.records import Skips
-from kvtierd.workload.sizing.hit_rates import hit_rates
+from kvtierd.workload.sizing.hit_rates import compute_hit_rates
 from kvtierd.workload.sizing.trace import read_trace
 from tests.e2e.refengine_lab import BLOCK, OBJECT_BYTES, Engine
 from tests.support.real_tier import RealTier
@@ -53,8 +53,8 @@ def dataset(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def computed(dataset: Path, pool_bytes: int, percent: float) -> float:
     trace, _ = read_trace(dataset, block_tokens=BLOCK, skips=Skips())
-    curve = trace.curve()
-    rates = hit_rates(curve, block_tokens=BLOCK, bytes_per_token=VALUE_BYTES / BLOCK)
+    curve = trace.consume_into_curve()
+    rates = compute_hit_rates(curve, block_tokens=BLOCK, bytes_per_token=VALUE_BYTES / BLOCK)
     assert rates.max_hit_rate > 0.5
     return float(curve.hits(pool_bytes * percent / 100 / VALUE_BYTES)) * BLOCK / rates.prompt_tokens
 

@@ -16,13 +16,13 @@ from pathlib import Path
 import pytest
 
 from kvtierd.base.http import TlsFiles, tls_context
-from kvtierd.cluster.certificates.authority import Authority, make_authority
+from kvtierd.cluster.certificates.authority import CertificateAuthority, make_authority
 from kvtierd.errors import MemcacheError
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.memcache.release_ranks import release_free_ranks
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import HttpTls, MemcacheTls
-from kvtierd.plan.tls import tls_keys
+from kvtierd.plan.network.tls import tls_conf_keys
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
 
@@ -78,7 +78,7 @@ def delaying_proxy() -> Iterator[Callable[[int], int]]:
 @pytest.fixture
 def tls(tmp_path: Path) -> MemcacheTls:
     make_authority(tmp_path / "ca")
-    issued = Authority.load(tmp_path / "ca").issue("a", "c")
+    issued = CertificateAuthority.load(tmp_path / "ca").issue("a", "c")
     (tmp_path / "node.pem").write_bytes(issued.certificate_pem)
     (tmp_path / "node.key").write_bytes(issued.key_pem)
     files = {
@@ -118,7 +118,7 @@ def test_the_pool_works_over_tls_and_strangers_are_refused(
     assert tls.http is not None
     http = TlsFiles(**tls.http.model_dump())
     url = f"https://127.0.0.1:{real_tier.metrics_port}"
-    keys = tls_keys(tls, "meta", "1.3.0") | {"ock.mmc.meta_service.metrics_url": url}
+    keys = tls_conf_keys(tls, "meta", "1.3.0") | {"ock.mmc.meta_service.metrics_url": url}
     meta = real_tier.start_meta(wait=False, conf=keys)
 
     def healthy() -> bool:
@@ -148,7 +148,7 @@ def test_the_pool_works_over_tls_and_strangers_are_refused(
     def with_tls(name: str, *, dram: str, max_dram: str) -> Path:
         path = written(name, dram=dram, max_dram=max_dram)
         with path.open("a") as stream:
-            stream.writelines(f"{k} = {v}\n" for k, v in tls_keys(tls, "local", "1.3.0").items())
+            stream.writelines(f"{k} = {v}\n" for k, v in tls_conf_keys(tls, "local", "1.3.0").items())
         return path
 
     real_tier.write_local_conf = with_tls  # type: ignore[method-assign]

@@ -498,9 +498,9 @@ async def test_logged_texts_are_remembered(make_backend: Factory) -> None:
     await backend.start(spec)
     while (await backend.tail(spec.id, 1)) != ["up"]:
         await asyncio.sleep(0.02)
-    assert await backend.logged(spec.id, "Started MetaService")
-    assert not await backend.logged(spec.id, "never said")
-    assert await make_backend().logged(spec.id, "Started MetaService")
+    assert await backend.has_logged(spec.id, "Started MetaService")
+    assert not await backend.has_logged(spec.id, "never said")
+    assert await make_backend().has_logged(spec.id, "Started MetaService")
 
 
 async def test_follow_goes_on_across_rotation_and_restart(backend: UnitBackend) -> None:

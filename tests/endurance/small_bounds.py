@@ -55,11 +55,11 @@ def main() -> None:
     _replace(journal.ActionJournal.__init__.__kwdefaults__, kept_rows=JOURNAL_ROWS)
     _replace(vars(journal), _PRUNE_EVERY=PRUNE_EVERY)
     _replace(vars(controller), MAX_SNAPSHOTS=SNAPSHOTS)
-    _replace(vars(status), HISTORY_POINTS=SNAPSHOTS, HISTORY_SECONDS=SNAPSHOTS * controller.SNAPSHOT_SECONDS)
+    _replace(vars(status), CHART_POINTS=SNAPSHOTS, CHART_SECONDS=SNAPSHOTS * controller.SNAPSHOT_SECONDS)
     _replace(vars(tracker), MAX_SAMPLES=VERDICT_SAMPLES)
     _replace(vars(model), MAX_KEYS=CURVE_KEYS)
-    _replace(vars(counters), POINTS=WINDOW_POINTS)
-    _replace(vars(traces), KEPT=TRACES, PRUNE_SECONDS=TRACE_PRUNE_SECONDS)
+    _replace(vars(counters), POINTS_PER_WINDOW=WINDOW_POINTS)
+    _replace(vars(traces), KEPT_TRACES=TRACES, PRUNE_SECONDS=TRACE_PRUNE_SECONDS)
     for number in range(100_000):
         sys.intern(str(number))
     sys.argv = sys.argv[sys.argv.index("kvtierd.daemon") :]

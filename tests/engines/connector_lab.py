@@ -29,7 +29,7 @@ from typing import Any
 
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.model import NodePlan, UnitSpec
-from kvtierd.workload.demo import _obstacle, free_ports
+from kvtierd.workload.demo import free_ports, readiness_obstacle
 from tests.engines.model_kinds import model_of_kind
 from tests.support.cluster_lab import STATIC, Cluster, ClusterNode
 from tests.support.environments import SGLANG, STAND_INS, VLLM_ASCEND, environment, make_model
@@ -288,7 +288,7 @@ class ConnectorLab:
 
         def is_ready(status: pb.StatusReply) -> bool:
             status.problems[:] = [text for text in status.problems if not text.startswith(tolerated_problems)]
-            return not _obstacle(status)
+            return not readiness_obstacle(status)
 
         self.node._ready_seconds = READY_SECONDS
         self.node._say = lambda _obstacle: time.sleep(POLL_SECONDS)

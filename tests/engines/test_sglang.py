@@ -19,11 +19,11 @@ from pathlib import Path
 
 import psutil
 import pytest
-from kvtierd_sglang.lines import LISTENS, PORT_TAKEN, host_pools, is_ready
+from kvtierd_sglang.lines import LISTENS, PORT_TAKEN, is_ready, parse_host_pools
 from kvtierd_sglang.plugin import SglangDriver
 
 from kvtierd.base.secrets.files import read_secret
-from kvtierd.engines.talk import ask
+from kvtierd.engines.client import call_engine
 from kvtierd.errors import KvtierError
 from kvtierd.plan.engine import TierTokens
 from tests.engines.connector_lab import (
@@ -83,7 +83,7 @@ def flush(engine: Engine, tiers: str) -> None:
     """With the driver's requests, which carry the admin key."""
     spec = engine.planned
     for call in spec.talk.flush[tiers]:
-        asyncio.run(ask(spec, call, timeout_seconds=60.0))
+        asyncio.run(call_engine(spec, call, timeout_seconds=60.0))
 
 
 def generate(engine: Engine, tokens: Sequence[int], new_tokens: int = 16) -> tuple[TierTokens, list[int]]:
@@ -134,7 +134,7 @@ def test_the_driver_sglang_cpu_has_files_as_l3(lab: ConnectorLab) -> None:
         "again": (whole, 0, 0),
     }
     log = (lab.node.directory / "logs" / "units" / "kvtier-engine-files.log").read_text(errors="replace")
-    (l2,) = (pool for line in log.splitlines() for pool in host_pools(line))
+    (l2,) = (pool for line in log.splitlines() for pool in parse_host_pools(line))
     assert 0.9e9 < l2.size_bytes <= 1.1e9
 
 

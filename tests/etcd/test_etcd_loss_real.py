@@ -16,7 +16,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
-from kvtierd.cluster.etcd.keys import Keys
+from kvtierd.cluster.etcd.keys import EtcdKeys
 from kvtierd.settings.cluster import EtcdTlsSettings
 from tests.etcd.etcd_drivers import LEASE_SECONDS, serving
 from tests.support.coordinator_suite import NODES, Cluster
@@ -57,7 +57,7 @@ async def test_a_lease_that_is_revoked_ends_the_term_at_once(one):
     cluster, master = await serving(one)
     epoch = cluster.leadership(master).epoch
     client = EtcdClient(one.etcd.endpoints, None, attempt_seconds=2.0)
-    found = await client.read(Keys("/kvtierd", "prod").read())
+    found = await client.read(EtcdKeys("/kvtierd", "prod").read_request())
     lease = next(pair.lease for pair in found.kvs if pair.lease)
     revoked = boottime_seconds()
     await client.revoke(lease)
@@ -80,11 +80,11 @@ async def test_a_lease_that_expires_while_the_master_is_cut_off(one):
     cluster, master = await serving(one)
     await one.lose(master)
     client = EtcdClient(one.etcd.endpoints, None, attempt_seconds=2.0)
-    keys = Keys("/kvtierd", "prod")
+    keys = EtcdKeys("/kvtierd", "prod")
     while True:
         ended = cluster.leadership(master).role != "master"  # before the key is looked at
-        found = await client.read(keys.read())
-        holder = keys.snapshot(found.header, found).holder
+        found = await client.read(keys.read_request())
+        holder = keys.parse_snapshot(found.header, found).holder
         if holder is None or holder.node != master:
             break
         await asyncio.sleep(0.02)
@@ -102,15 +102,15 @@ async def test_two_candidates_for_one_place_again_and_again(one):
     names = ["a", "b"]
     await one.make(names)
     client = EtcdClient(one.etcd.endpoints, None, attempt_seconds=2.0)
-    keys = Keys("/kvtierd", "prod")
+    keys = EtcdKeys("/kvtierd", "prod")
     cluster = Cluster(one, names, [one.coordinator(name, names) for name in names])
     cluster.begin()
     epochs = []
     for _ in range(10):
         master = await cluster.until(lambda: cluster.agreed(*names))
         epochs.append(cluster.leadership(master).epoch)
-        found = await client.read(keys.read())
-        await client.revoke(keys.snapshot(found.header, found).holder.lease)
+        found = await client.read(keys.read_request())
+        await client.revoke(keys.parse_snapshot(found.header, found).holder.lease)
         await cluster.until(
             lambda epoch=epochs[-1]: (m := cluster.agreed(*names)) and cluster.leadership(m).epoch > epoch
         )
@@ -203,7 +203,9 @@ async def test_a_member_that_was_set_up_as_an_etcd_of_its_own_elects_nobody(thre
     await cluster.until(cluster.agreed, 60.0)
     assert "belongs to another etcd" in problem()
     client = EtcdClient(three.etcd.endpoints[:1], None, attempt_seconds=20.0)
-    assert (await client.read(Keys("/kvtierd", "prod").read())).header.revision == 1, "nothing was written"
+    assert (await client.read(EtcdKeys("/kvtierd", "prod").read_request())).header.revision == 1, (
+        "nothing was written"
+    )
     await client.close()
     await cluster.close()
     cluster.check()
@@ -301,7 +303,7 @@ async def test_an_etcd_with_users(program, tmp_path):
 
         client = EtcdClient(etcd.endpoints, tls("kvtierd"), attempt_seconds=2.0)
         with pytest.raises(EtcdError, match="permission denied"):
-            await client.read(Keys("/kvtierd", "other").read())
+            await client.read(EtcdKeys("/kvtierd", "other").read_request())
         with contextlib.suppress(EtcdError):
             await client.close()
     finally:

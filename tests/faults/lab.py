@@ -18,7 +18,7 @@ import psutil
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import KvtierError
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from kvtierd.quantities import GIB, MIB
 from tests.faults.schedule import Setup
 from tests.faults.traffic import EXIT_BUG
@@ -185,7 +185,7 @@ class Lab:
             self._keep(self._watch_daemon, node)
         wait_until(lambda: not any(self.complaints.values()), 90, lambda: self.complaints)
         for node in self.nodes:
-            self._tiers[node.name] = RealTier(emulation_root(node), ensure_driver(cache_directory()))
+            self._tiers[node.name] = RealTier(emulation_root(node), ensure_driver(emulator_cache_directory()))
             self._tiers[node.name].join(node)
             if self.network:
                 self._tiers[node.name].enter = self.network.enter(node.number)

@@ -65,7 +65,7 @@ async def list_placeholder(gateway):
     """Does the daemon's part. Returns its placeholders and the listed port."""
     placeholders = Placeholders()
     launcher = types.SimpleNamespace(pid=gateway.process.pid, started=True, state="ready")
-    (worker,) = await placeholders.beside([], {"m"}, launcher, disaggregated=False)
+    (worker,) = await placeholders.update_listed([], {"m"}, launcher, disaggregated=False)
     gateway.write(DRIVER.render_workers([worker]))
     await asyncio.to_thread(wait_until, lambda: gateway.workers() == {worker.id}, PATIENCE_SECONDS, "listed")
     return placeholders, urlsplit(worker.url).port

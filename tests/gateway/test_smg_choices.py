@@ -70,7 +70,7 @@ def test_a_request_that_waited_too_long_counts_as_rejected(gateway):
     gateway.start(max_requests=1, queue_timeout="1s")
     assert gateway.hold().status == 200
     assert gateway.status() == 503
-    seen = asyncio.run(client.observe(gateway.plan, DRIVER))
+    seen = asyncio.run(client.scrape_gateway(gateway.plan, DRIVER))
     assert (seen.rejected, seen.failed) == (1, 0)
 
 

@@ -223,7 +223,7 @@ def test_limits_and_their_metrics(gateway) -> None:
     assert gateway.hold().status == 200
     assert gateway.status() == 429
     # SMG counts a stream when it ends.
-    seen = asyncio.run(client.observe(gateway.plan, DRIVER))
+    seen = asyncio.run(client.scrape_gateway(gateway.plan, DRIVER))
     assert (seen.requests, seen.rejected, seen.failed, seen.in_flight, seen.healthy_workers) == (
         2,
         1,

@@ -13,8 +13,8 @@ import tomllib
 from unittest import mock
 
 from kvtierd.base.events import NO_PLAN_EVENT
-from kvtierd.pool.machine import LOST_ROLE_REMEDY
-from kvtierd.workload.demo import PATIENT_ENGINE, free_ports
+from kvtierd.pool.state_machine import LOST_ROLE_REMEDY
+from kvtierd.workload.demo import LONG_TIMEOUT_ENGINE, free_ports
 from tests.guide import programs
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.environments import STAND_INS, VLLM_ASCEND_0_13, environment
@@ -77,7 +77,9 @@ class GuideLab:
         if len(self.cluster.nodes) == 1:
             self.node.configure({"cluster": None})
             return
-        neighbour = merge(tomllib.loads(PATIENT_ENGINE), {"python": own_python, "args": {"preset": "tiny"}})
+        neighbour = merge(
+            tomllib.loads(LONG_TIMEOUT_ENGINE), {"python": own_python, "args": {"preset": "tiny"}}
+        )
         self.cluster["b"].configure({"engine": {NEIGHBOUR: merge(neighbour, preload)}})
         if self.node.read_settings()["meta"].get("endpoint") == "direct":
             # Clients then expect the same ports on every node.

@@ -20,7 +20,7 @@ from pathlib import Path
 TESTS = Path(__file__).resolve().parents[1]
 sys.path.append(str(TESTS.parent / "packaging"))  # for kvpack
 
-from kvpack.contents import SYSTEM  # noqa: E402
+from kvpack.contents import SYSTEMD_FILES  # noqa: E402
 from kvpack.stage import SITE  # noqa: E402
 
 from tests.host.checkout_packages import SOURCES, repack  # noqa: E402
@@ -54,7 +54,9 @@ def main() -> None:
 def _update() -> list[str]:
     """A command that copies the checkout, which the guest sees, over what is installed."""
     copies = [["cp", "-a", str(source), f"/{SITE}"] for source in SOURCES.values()]
-    copies += [["cp", str(TESTS.parent / "systemd" / file), f"/{target}"] for file, target in SYSTEM.items()]
+    copies += [
+        ["cp", str(TESTS.parent / "systemd" / file), f"/{target}"] for file, target in SYSTEMD_FILES.items()
+    ]
     removals = [["rm", "-r", f"/{SITE}/{source.name}"] for source in SOURCES.values()]
     return ["sh", "-ec", "\n".join(map(shlex.join, [*removals, *copies, ["systemctl", "daemon-reload"]]))]
 

@@ -11,7 +11,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from kvpack.contents import SYSTEM, project_version
+from kvpack.contents import SYSTEMD_FILES, project_version
 from kvpack.stage import SITE
 
 from tests.host.engine_image import write
@@ -39,7 +39,9 @@ def repack(out: Path) -> Path:
             shutil.copytree(source, root / SITE / source.name)
             texts = {"DEBIAN/control": (root / "DEBIAN/control").read_text().replace(old_version, version)}
             if name == "kvtierd":
-                texts |= {target: (ROOT / "systemd" / file).read_text() for file, target in SYSTEM.items()}
+                texts |= {
+                    target: (ROOT / "systemd" / file).read_text() for file, target in SYSTEMD_FILES.items()
+                }
             for target in (*texts, "DEBIAN/md5sums"):
                 (root / target).unlink(missing_ok=True)
             for target, text in texts.items():

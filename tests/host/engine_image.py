@@ -10,7 +10,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from kvpack.closure import closure
+from kvpack.closure import dependency_closure
 from kvpack.stage import X_Y
 
 from kvtierd.emulator.build import LIBRARY_NAMES
@@ -48,7 +48,9 @@ _LEFT_OUT = ("./usr/share/doc", "./usr/share/locale", "./usr/share/man", "./var/
 
 def built() -> Path:
     """A directory with ``image.tar``, the libraries, and in ``added`` what the image has beyond Debian."""
-    libraries = sorted(closure(["memcache-hybrid", "prometheus-client", "numpy", "aiohttp", "pydantic"]))
+    libraries = sorted(
+        dependency_closure(["memcache-hybrid", "prometheus-client", "numpy", "aiohttp", "pydantic"])
+    )
     sources = [Path(__file__), _PROFILE, *_EMULATOR.glob("ascend_*"), _QUANTITIES, *_REFENGINE.glob("*.py")]
     sources += [*STAND_INS.glob("driver/*.c"), *STAND_INS.glob("cann/*"), *STAND_INS.glob("engine/*.py")]
     digest = hashlib.sha256(b"".join(source.read_bytes() for source in sorted(sources)))

@@ -16,10 +16,10 @@ from kvtierd.base.wording import EMULATED_NOTICE
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
-from kvtierd.daemon.export.status import Surroundings
+from kvtierd.daemon.export.status import ClusterOverview
 from kvtierd.daemon.verbs.cluster_status import cluster_message
 from kvtierd.observe.snapshot import PoolWindow, TierWindow
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.state_machine import PoolView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.workload.report.write import write_report
 from tests.support.browser import HAS_CHROMIUM, NO_CHROMIUM, browser
@@ -32,8 +32,8 @@ EVIL = "<img src=x onerror=\"document.title='pwned'\"><script>document.title='pw
 
 
 @contextlib.asynccontextmanager
-async def serving(look, surroundings=Surroundings):
-    exporter = Exporter(look, surroundings=surroundings)
+async def serving(look, surroundings=ClusterOverview):
+    exporter = Exporter(look, get_overview=surroundings)
     port = await exporter.start(ListenAddress("127.0.0.1", 0))
     try:
         yield exporter, f"http://127.0.0.1:{port}/"
@@ -52,7 +52,7 @@ def an_hour(exporter):
             else {"L1": TierWindow(100, 25), "L3": TierWindow(1000, round(1000 * rate))}
         }
         window = PoolWindow(evicted_keys_per_second=max(0.0, 50 - abs(step - 120)))
-        exporter.history.add(snapshot(now_seconds=at, tiers=tiers, pool=pool(windows={60: window})))
+        exporter.chart_samples.add(snapshot(now_seconds=at, tiers=tiers, pool=pool(windows={60: window})))
 
 
 async def test_it_shows_tiers_units_history_and_events(tmp_path):
@@ -121,13 +121,13 @@ async def test_words_of_engines_stay_words(tmp_path):
     state = full(
         problems=(EVIL,),
         notes=(EVIL,),
-        tier=TierView("meta_up", (EVIL,)),
+        tier=PoolView("meta_up", (EVIL,)),
         gateway=pb.Gateway(workers=[worker]),
         units=(unit("e0", reason=EVIL, state=UnitState.DEGRADED), unit(EVIL)),
         events=(Event(1, UNIX, "error", "unit.failed", EVIL, EVIL),),
     )
     node = {"name": EVIL, "role": "follower", "state": "problems", "problems": [EVIL]}
-    around = Surroundings(pb.ClusterStatusReply(nodes=[node]))
+    around = ClusterOverview(pb.ClusterStatusReply(nodes=[node]))
     async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path) as page:
         await page.open(url)
         await page.until("return document.querySelectorAll('#events tr').length === 1")
@@ -199,10 +199,10 @@ async def test_a_cluster_in_trouble_with_two_models(tmp_path, width):
         ("code", "prefill", "kvtier-engine-b", "n1", "in"),
         ("chat", "decode", "kvtier-engine-a", "n2", "in"),
     )
-    around = Surroundings(cluster_message(peers, summaries))
+    around = ClusterOverview(cluster_message(peers, summaries))
     reason = "after its restart these ranks did not come back: 1"
     state = full(
-        problems=(), tier=TierView("joinable", (reason,)), gateway=pb.Gateway(nodes=["n1"], workers=listed)
+        problems=(), tier=PoolView("joinable", (reason,)), gateway=pb.Gateway(nodes=["n1"], workers=listed)
     )
     async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path, width) as page:
         await page.open(url)
@@ -240,7 +240,7 @@ async def test_a_node_without_the_gateway_and_the_pool_shows_their_totals(tmp_pa
     gateway = pb.Gateway(
         nodes=["n1"], workers=workers(("chat", "both", "kvtier-engine-a", "n2", "in")), counts=counts
     )
-    around = Surroundings(cluster_message(healthy_peers(), healthy_summaries()))
+    around = ClusterOverview(cluster_message(healthy_peers(), healthy_summaries()))
     state = full(
         gateway=gateway,
         problems=(),
@@ -260,7 +260,7 @@ async def test_a_young_single_node_has_charts_as_long_as_its_data(tmp_path):
     async with serving(lambda: state) as (exporter, url), browser(tmp_path, height=2300) as page:
         for age_seconds in range(900, -1, -15):  # nothing is known for the first ten minutes
             unknown = {"tiers": {}, "pool": None} if age_seconds > 330 else {}
-            exporter.history.add(snapshot(now_seconds=NOW - age_seconds, **unknown))
+            exporter.chart_samples.add(snapshot(now_seconds=NOW - age_seconds, **unknown))
         await page.open(url)
         left = await page.until("return document.querySelector('#charts polyline')?.points[0].x")
         (Path(os.environ.get("KVTIERD_SCREENSHOTS", tmp_path)) / "single.png").write_bytes(
@@ -306,7 +306,7 @@ async def test_a_half_finished_change_and_stopped_hosts_are_notes(tmp_path):
     summaries["n2"].engines.add(model="chat", role="both")
     summaries["n2"].notes.append("the restart of kvtier-engine-a waits: n1 restarts an engine")
     summaries["n3"].stopped = True
-    around = Surroundings(cluster_message(peers, summaries))
+    around = ClusterOverview(cluster_message(peers, summaries))
     state = full(problems=())
     async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path) as page:
         await page.open(url)
@@ -339,7 +339,7 @@ async def test_emulation_stays_in_sight_however_far_the_page_is_scrolled(tmp_pat
 
 
 async def test_the_first_load_lists_the_nodes_before_they_have_answered(tmp_path):
-    around = [Surroundings(awaited=healthy_peers(2).peers)]
+    around = [ClusterOverview(awaited=healthy_peers(2).peers)]
     async with serving(full, lambda: around[-1]) as (_, url), browser(tmp_path) as page:
         await page.open(url)
         await page.until("return document.querySelectorAll('#nodes tr').length")
@@ -347,7 +347,7 @@ async def test_the_first_load_lists_the_nodes_before_they_have_answered(tmp_path
             "n1 (here) master being asked ? ?",
             "n2 follower being asked ? ?",
         ]
-        around.append(Surroundings(cluster_message(healthy_peers(2), healthy_summaries(2))))
+        around.append(ClusterOverview(cluster_message(healthy_peers(2), healthy_summaries(2))))
         rates = await page.until("return document.getElementById('cluster').textContent")
         assert rates.endswith("L1 31.2 % of all tokens, L3 68.7 % of the rest")
         assert await page.texts("#nodes td:nth-child(3)") == ["ok", "ok"]

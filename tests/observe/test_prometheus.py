@@ -17,8 +17,8 @@ import pytest
 import trustme
 
 from kvtierd.base.http import fetch_text, http_request
-from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
+from kvtierd.daemon.export.metric_table import ExporterState
 from kvtierd.daemon.export.tls import ServerFiles
 from kvtierd.observe.snapshot import TierWindow
 from kvtierd.workload.demo import free_ports

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from kvpack.nfpm import Package, Release, make
+from kvpack.nfpm import Package, Release, build_package
 from kvpack.stage import X_Y
 
 from tests.packaging.built import deb, needs, rpm
@@ -71,7 +71,9 @@ def test_a_link_is_packed_alike_from_every_working_directory(
     made = set()
     for directory in ("/", root):
         monkeypatch.chdir(directory)
-        made.add(make(package, release, form, [root], tmp_path, tmp_path / "work", tmp_path).read_bytes())
+        made.add(
+            build_package(package, release, form, [root], tmp_path, tmp_path / "work", tmp_path).read_bytes()
+        )
     assert len(made) == 1
 
 

@@ -56,7 +56,7 @@ def test_every_wheel_has_a_licence_text_inside_or_beside_it(release: Path) -> No
         with zipfile.ZipFile(wheel) as archive:
             files = "\n".join(archive.namelist())
         if not re.search(r"\.dist-info/.*(LICEN[CS]E|COPYING)", files):
-            lacking.add(licences.name_distribution(wheel))
+            lacking.add(licences.dist_info_stem(wheel))
     assert lacking == {text.parent.name for text in release.glob("wheels/licenses/*/LICENSE")}
 
 

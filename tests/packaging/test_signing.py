@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from kvpack.nfpm import Package, Release, make
+from kvpack.nfpm import Package, Release, build_package
 
 from tests.support.debian import ROOT
 
@@ -44,7 +44,7 @@ def build(tmp_path: Path, form: str, *, key: Path | None) -> Path:
     (root / "usr/share/kvtierd-signed").mkdir(parents=True, exist_ok=True)
     (root / "usr/share/kvtierd-signed/file").write_text("content\n")
     release = Release("1.0", "1", 1_700_000_000, "Test <test@example.org>", key)
-    return make(
+    return build_package(
         PACKAGE, release, form, [root], ROOT / "packaging/scripts", tmp_path / "work", tmp_path / "out"
     )
 

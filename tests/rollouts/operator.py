@@ -9,7 +9,7 @@ import grpc
 
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.control.v1.control_pb2_grpc import ControlStub
-from kvtierd.control.wire import unpack
+from kvtierd.control.wire import unpack_error
 from tests.rollouts.judge.progress import slots_of
 from tests.rollouts.judge.wishes import NOTICE_SECONDS
 from tests.rollouts.world.grpc_wire import GrpcStandIn
@@ -43,7 +43,7 @@ class Operator:
                 if verb == "Reload" and not status.planning:
                     return await stub.Reload(request, timeout=CALL_SECONDS)
             except grpc.aio.AioRpcError as error:
-                if refusal := unpack(error.trailing_metadata()):
+                if refusal := unpack_error(error.trailing_metadata()):
                     self._world.trace(f"  {verb} on {host.name}: {refusal.one_line()}")
                     return refusal
                 if error.code() != grpc.StatusCode.UNAVAILABLE:

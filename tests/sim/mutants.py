@@ -218,20 +218,20 @@ def a_new_term_keeps_its_epoch(stack, _):
     """A master that lost its lease asks for the old epoch again."""
 
     def make(real):
-        def on_willing(self, answer, now, effects):
+        def on_pre_vote_granted(self, answer, now, effects):
             state = self.voter.state
             real(self, answer, now, effects)
             if self.role == "requesting" and effects and isinstance(effects[-1], Send):
                 if state.granted_to == self.config.node and not self.voter.released:
-                    self.epoch = self._asking_epoch = state.epoch
+                    self.epoch = self._requested_epoch = state.epoch
                     self.voter.state = state
                     self._rounds.clear()
                     effects.clear()
                     self._ask_for_lease(now, effects)
 
-        return on_willing
+        return on_pre_vote_granted
 
-    replace(stack, Candidate, "on_willing", make)
+    replace(stack, Candidate, "on_pre_vote_granted", make)
 
 
 # -- answers and releases that come late
@@ -276,7 +276,7 @@ def a_lapsed_term_is_given_back(stack, _):
             epoch = self.epoch
             real(self, now, effects)
             if effects and isinstance(effects[-1], LeaseLost):
-                self._release(epoch, "", now, effects)
+                self._release_votes(epoch, "", now, effects)
 
         return expire
 
@@ -378,7 +378,7 @@ def a_lost_file_counts_as_new(stack, _):
     def make(real):
         def init(self, config, persisted, **options):
             real(self, config, persisted or EpochState(incarnation=1), **options)
-            self._epoch_recovery.everybody_has_a_file = lambda: True
+            self._epoch_recovery.are_all_files_present = lambda: True
 
         return init
 
@@ -427,7 +427,7 @@ def the_length_of_lost_promises_is_not_asked(stack, options):
     replace(
         stack,
         EpochRecovery,
-        "note",
+        "record_answer",
         lambda real: lambda self, answer: real(self, dataclasses.replace(answer, promise_seconds=0.0)),
     )
 
@@ -492,7 +492,7 @@ def change_what_is_saved(stack, verb, **values):
     def make(real):
         def method(self, *arguments):
             self.save = lambda state: self._file.write(
-                {"kind": "voter", **self._whose(), **dataclasses.asdict(state), **values}
+                {"kind": "voter", **self._owner_fields(), **dataclasses.asdict(state), **values}
             )
             return real(self, *arguments)
 
@@ -510,7 +510,7 @@ def a_new_voter_waits_from_its_own_start(stack, _):
 @mutant_of_a_change
 def a_file_of_other_voters_is_used(stack, _):
     """A restart is enough to change the voters."""
-    replace(stack, EpochStore, "load", lambda _: lambda self: self._state(self._content()))
+    replace(stack, EpochStore, "load", lambda _: lambda self: self._parse_state(self._read_content()))
 
 
 @mutant_of_a_change
@@ -589,12 +589,12 @@ def the_verbs_overlook_running_voters(stack, _):
 
     def make(real):
         def all_stopped(settings, node):
-            verbs._listens = lambda *_: False  # until the simulation takes its own stand-in away
+            verbs._is_peer_listening = lambda *_: False  # until the simulation takes its own stand-in away
             return real(settings, node)
 
         return all_stopped
 
-    replace(stack, verbs, "_all_stopped", make)
+    replace(stack, verbs, "_require_voters_stopped", make)
 
 
 @mutant_of_a_change

@@ -19,7 +19,7 @@ import pytest
 
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from kvtierd.quantities import GIB, MIB
 from tests.support.demo_node import ask, endpoint_status, kvtierctl, units
 from tests.support.nodes import RealNode
@@ -49,7 +49,7 @@ class SsdNode:
             kvtierctl(node, "ssd", "prepare", disk, "--yes")
         print(kvtierctl(node, "plan"))
         stack.enter_context(node)
-        tier = RealTier(node.directory / "run" / "emulation", ensure_driver(cache_directory()))
+        tier = RealTier(node.directory / "run" / "emulation", ensure_driver(emulator_cache_directory()))
         stack.callback(tier.close)
         tier.join(node)
         self.client = tier.client()

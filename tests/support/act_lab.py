@@ -15,7 +15,7 @@ from kvtierd.errors import KvtierError, UnitError
 from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.units import pool_id
-from kvtierd.policy import executor, holders
+from kvtierd.policy import executor, pool_sizer
 from kvtierd.policy.interface import UnitCondition
 from kvtierd.policy.proposals import Action, Proposal
 
@@ -34,7 +34,7 @@ def proposal(action: Action, **changes: Any) -> Proposal:
 
 def use_loop_clock(monkeypatch: pytest.MonkeyPatch, *more: ModuleType) -> None:
     """The deadlines of actions follow the loop's clock, so that they pass in virtual time."""
-    for module in (executor, holders, *more):
+    for module in (executor, pool_sizer, *more):
         monkeypatch.setattr(module, "monotonic_seconds", lambda: asyncio.get_running_loop().time())
 
 
@@ -97,10 +97,10 @@ class FakeActions:
                 self.units.setdefault(pool_id(holder.name), self.starts_as)
         self.kept = after
 
-    def awaits_start(self) -> bool:
+    def is_awaiting_start(self) -> bool:
         return any(unit.state == "starting" for unit in self.units.values())
 
-    def shortage(self) -> str:
+    def hugepage_shortage(self) -> str:
         return self.short
 
     def planned_bytes(self, unit: str) -> int | None:

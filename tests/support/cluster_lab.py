@@ -20,12 +20,12 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any, Protocol, Self
 
-from kvtierd.cluster.certificates.authority import make_authority, write_pair
+from kvtierd.cluster.certificates.authority import make_authority, write_certificate_and_key
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.emulator.memory import MEMORY_OF, cleanup
 from kvtierd.errors import KvtierError
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from kvtierd.plan.units import LEASE_FILE
 from kvtierd.units.guard_file import read_deadline
 from kvtierd.workload.stream import Completion, complete
@@ -150,7 +150,7 @@ class Cluster:
         hosts: Hosts | None = None,
         tls: bool = False,
     ) -> None:
-        ensure_driver(cache_directory())  # here, since all daemons would build it at the same time
+        ensure_driver(emulator_cache_directory())  # here, since all daemons would build it at the same time
         self.memory = Path(tempfile.mkdtemp(prefix="kvtierd-cluster-"))
         self.hosts = hosts or Loopback()
         names = NAMES[: count + observers]
@@ -190,7 +190,7 @@ class Cluster:
 
     def issue_certificate(self, node: ClusterNode) -> None:
         issued = self._authority.issue(node.name, "lab", [self.addresses[node.name]])
-        write_pair(
+        write_certificate_and_key(
             node.directory / "node.pem", issued.certificate_pem, node.directory / "node.key", issued.key_pem
         )
 

@@ -64,7 +64,7 @@ def cluster_samples() -> dict[str, str]:
         mock.patch.object(cluster, "time", mock.Mock(time=lambda: NOW_UNIX_SECONDS)),
     ):
         with contextlib.redirect_stdout(peers):
-            cluster._show(healthy_peers(), as_json=False)
+            cluster._print_peers(healthy_peers(), as_json=False)
         with contextlib.redirect_stdout(status):
             Console().print(cluster_status.render(cluster_message(healthy_peers(), healthy_summaries())))
     return {"peers": peers.getvalue(), "status --cluster": status.getvalue()}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
-from kvtierd.host.hugepage_files import HugepageFiles
+from kvtierd.host.hugepages.files import HugepageFiles
 
 MIB2 = 2 * 1024 * 1024
 GIB1 = 1024**3
@@ -91,10 +91,10 @@ class FakeKernel(HugepageFiles):
             path.parent.mkdir(parents=True)
         path.write_text(text)
 
-    def _sync(self) -> None:
+    def _sync_file_systems(self) -> None:
         pass
 
-    def _put(self, path: Path, value: str) -> None:
+    def _write_kernel_file(self, path: Path, value: str) -> None:
         name = "/" + str(path.relative_to(self.root))
         for part, number in self.refuse.items():
             if part in name:

@@ -12,7 +12,7 @@ import time
 
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.endpoint.control import EndpointControl
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from tests.support.demo_node import endpoint_status, units
 from tests.support.nodes import RealNode
 from tests.support.real_tier import RealTier
@@ -38,7 +38,7 @@ def client_of(node):
 
 @contextlib.contextmanager
 def clients_of(node, count):
-    tier = RealTier(node.directory / "run" / "emulation", ensure_driver(cache_directory()))
+    tier = RealTier(node.directory / "run" / "emulation", ensure_driver(emulator_cache_directory()))
     tier.join(node)
     if hasattr(node, "hosts"):
         tier.enter = node.hosts.enter(node.number)

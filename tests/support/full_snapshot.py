@@ -7,9 +7,9 @@ import dataclasses
 from kvtierd.base.events import Event
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.daemon.export.declared import GROUPS, ExporterState
+from kvtierd.daemon.export.metric_table import GROUPS, ExporterState
 from kvtierd.daemon.report import NodeState, status_message, tier_messages
-from kvtierd.node.carry_out import HugepageState
+from kvtierd.node.host_setup import HugepageState
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.logs.meta_log import ERROR_KINDS
@@ -31,7 +31,7 @@ from kvtierd.observe.snapshot import (
     TierWindow,
 )
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.state_machine import PoolView
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -110,7 +110,7 @@ def node_state(**more):
         plan=None,
         views=(),
         remarks={},
-        tier=TierView(),
+        tier=PoolView(),
         tiers=(),
         snapshot=Snapshot(NOW, ""),
         endpoint=None,
@@ -129,7 +129,7 @@ def full(*, notes=("the settings have changed",), gateway=None, **more):
     figures = {
         "now_seconds": NOW + 1, "now_unix_seconds": UNIX, "version": "0.6.0", "snapshot": snapshot(),
         "units": (unit("meta", "meta"), unit("p0", "pool"), unit("e0"), unit("e1", state=UnitState.DEGRADED, reason="slow")),
-        "tier": TierView("joinable", ()),
+        "tier": PoolView("joinable", ()),
         "cluster": ClusterState("master", 7, "host-0", view_age_seconds=0.5, certificate_ends_unix_seconds=NOW + 86400),
         "problems": ("npu 1 is not well",),
         "events": tuple(

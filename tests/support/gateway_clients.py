@@ -13,7 +13,7 @@ from typing import Any, Self
 
 import aiohttp
 
-from kvtierd.workload.load.events import DONE, EventParser, read_chunk
+from kvtierd.workload.load.events import DONE, EventParser, parse_chunk
 from tests.support.waiting import wait_until
 
 TOKENS = 4
@@ -71,7 +71,7 @@ async def _read_events(response: aiohttp.ClientResponse, answer: Answer) -> None
             if event == DONE:
                 done = True
                 continue
-            chunk = read_chunk(event)
+            chunk = parse_chunk(event)
             if chunk.content and not answer.text:
                 answer.ttft_seconds = time.monotonic() - answer.sent_at
             answer.text += chunk.content

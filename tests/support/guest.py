@@ -126,10 +126,10 @@ def cached(name: str, fill: Callable[[Path], object]) -> Path:
 def _binds() -> list[Path]:
     """What of the host the guest sees, read-only, at the same place."""
     from kvtierd.emulator.build import ensure_driver
-    from kvtierd.node.assembly import cache_directory
+    from kvtierd.node.planning.inputs import emulator_cache_directory
 
-    ensure_driver(cache_directory())  # there is no compiler in the guest
-    wanted = [ROOT, Path(sys.prefix), Path(sys.base_prefix), cache_directory()]
+    ensure_driver(emulator_cache_directory())  # there is no compiler in the guest
+    wanted = [ROOT, Path(sys.prefix), Path(sys.base_prefix), emulator_cache_directory()]
     return [path for path in wanted if path != Path("/usr") and path.exists()]
 
 

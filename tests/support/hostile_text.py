@@ -5,7 +5,7 @@ import unicodedata
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 
 PIECES = (
     "[/INST]", "[/dev/davinci0]", "[rank0]", "[bold red]", "[link=x]", ":smile:", "\x1b[31mred\x1b[0m", "\x1b]0;title\x07",
@@ -27,4 +27,4 @@ def assert_fit_for_people(shown: str, text: str) -> None:
     """Nothing in it acts on a terminal, and the text is there."""
     wrong = {c for c in shown if unicodedata.category(c) in {"Cc", "Cs", "Zl", "Zp"} and c not in "\n\t"}
     assert not wrong | (set(shown) & set("\u202e\u2066\u200b\ufeff")), ascii(shown)
-    assert squeezed(readable(text)) in squeezed(shown), ascii(shown)
+    assert squeezed(sanitize(text)) in squeezed(shown), ascii(shown)

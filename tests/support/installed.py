@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from tests.support.guest import Guest
 from tests.support.releases import build_driver
 
@@ -83,9 +83,9 @@ class Host:
     def allow_emulation(self, release: str | None = None) -> None:
         """Copies in the checkout's emulated driver, and that of ``release``: the guest has no C compiler."""
         if release:
-            build_driver(release, cache_directory())
+            build_driver(release, emulator_cache_directory())
         self.run("mkdir", "-p", "/var/cache/kvtierd", "/etc/systemd/system/kvtierd.service.d")
-        self.run("cp", "-a", str(cache_directory()), "/var/cache/kvtierd/")
+        self.run("cp", "-a", str(emulator_cache_directory()), "/var/cache/kvtierd/")
         # Releases before 0.4 need a drop-in, which they bring.
         drop_in = "/usr/share/doc/kvtierd/examples/kvtierd.service.d/emulation.conf"
         self.run("sh", "-c", 'test ! -f "$0" || cp "$0" /etc/systemd/system/kvtierd.service.d/', drop_in)

@@ -146,7 +146,7 @@ def make_node(directory, *units, group=None, **fields):
 def make_pool(node, keeper=None, endpoint=None, status=None):
     """The node's link to its pool, with stand-ins for the parts that talk to other processes."""
     pool = PoolLink(node)
-    pool.keeper, pool.endpoint, pool.status = keeper, endpoint, status
+    pool.controller, pool.endpoint, pool.status = keeper, endpoint, status
     return pool
 
 
@@ -159,13 +159,13 @@ def make_applier(node):
 def join_cluster(node, leadership, /, *, coordinator=(), **network):
     """Makes the node a member of a cluster whose coordinator and network are stand-ins, with these attributes."""
     cache = SimpleNamespace(newest=None, age_seconds=lambda: 0.5)
-    usual = {"node": "a", "links": {}, "problem": "", "differences": dict, "leader_cache": cache}
+    usual = {"node": "a", "links": {}, "problem": "", "mismatches_by_peer": dict, "leader_cache": cache}
     usual |= {"settings": node.settings.cluster, "link": lambda name: node.membership.network.links[name]}
     node.membership.join(
         SimpleNamespace(
             coordinator=SimpleNamespace(leadership=leadership, **dict(coordinator)),
             network=SimpleNamespace(**usual | network),
-            security=SimpleNamespace(problem="", own=None, validity_problems=list),
+            security=SimpleNamespace(problem="", own_certificate=None, validity_problems=list),
         )
     )
 

@@ -127,7 +127,7 @@ class RealNode(DemoNode):
     def kvtierctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Runs a verb, whatever its exit code."""
         argv = [sys.executable, "-m", "kvtierd.cli", "--settings", str(self.settings), *arguments]
-        timeout_seconds = max(LONGEST_SECONDS, self.longest_seconds)
+        timeout_seconds = max(LONGEST_SECONDS, self.max_wait_seconds)
         return subprocess.run(argv, capture_output=True, text=True, timeout=timeout_seconds, check=False)
 
     def unit(self, name: str) -> pb.Unit | None:
@@ -147,12 +147,12 @@ class RealNode(DemoNode):
     def describe(self) -> str:
         """Returns the node's status and last events, to explain a failure."""
         if not self.alive:
-            return f"== {self.name} (no daemon)\n{self._tail()}"
+            return f"== {self.name} (no daemon)\n{self._daemon_log_tail()}"
         try:
             status = self.status()
             events = list(self.client.events())
         except (KvtierError, OSError, ValueError) as error:  # ValueError: the test has closed the client
-            return f"== {self.name}: {error}\n{self._tail()}"
+            return f"== {self.name}: {error}\n{self._daemon_log_tail()}"
         lines = [
             f"== {self.name} at {status.at:.2f}",
             f"role {status.role} epoch {status.epoch} master {status.master}: {status.master_why}",

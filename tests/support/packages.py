@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from kvpack.contents import SETTINGS_FILE
-from kvpack.nfpm import Package, Release, make
+from kvpack.nfpm import Package, Release, build_package
 from kvpack.stage import X_Y
 
 from tests.support.guest import ROOT, cached
@@ -77,4 +77,6 @@ def with_other_settings(deb: Path, directory: Path, form: str) -> Path:
     (root / SETTINGS_FILE["deb"]).rename(root / SETTINGS_FILE["rpm"])
     package = Package("kvtierd", os.uname().machine, "For a test", "For a test.", with_scripts=True)
     release = Release(OTHER_VERSION, "1", 1_700_000_000, "Test <test@example.org>", fast=True)
-    return make(package, release, form, [root], ROOT / "packaging/scripts", directory / "work", directory)
+    return build_package(
+        package, release, form, [root], ROOT / "packaging/scripts", directory / "work", directory
+    )

@@ -8,7 +8,7 @@ from kvtierd.plan.engine import EngineLaunch, EngineObservation, HttpCall
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.planner import make_plan
-from kvtierd.plan.toolchain import Emulation, Toolchain
+from kvtierd.plan.runner.toolchain import Emulation, Toolchain
 from kvtierd.settings import Settings
 
 GIB = 1024**3

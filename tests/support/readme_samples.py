@@ -1,4 +1,4 @@
-"""Renews the README's ``status`` and its picture of the status page, from an emulated node under traffic."""
+"""Renews the README's ``status`` and the manual's picture of the status page, from an emulated node under traffic."""
 
 import asyncio
 import io
@@ -14,7 +14,7 @@ from pathlib import Path
 from PIL import Image
 
 from kvtierd.settings import load_settings
-from kvtierd.workload.demo import PATIENT_ENGINE
+from kvtierd.workload.demo import LONG_TIMEOUT_ENGINE
 from tests.support.browser import HAS_CHROMIUM, NO_CHROMIUM, browser
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import ask
@@ -24,7 +24,7 @@ from tests.support.samples import ROOT, write_sample
 
 PICTURE = ROOT / "docs/status-page.png"
 # L1 holds four documents.
-ENGINE = merge(tomllib.loads(PATIENT_ENGINE), {"args": {"l1": "8MiB", "block-size": 32}})
+ENGINE = merge(tomllib.loads(LONG_TIMEOUT_ENGINE), {"args": {"l1": "8MiB", "block-size": 32}})
 SETTINGS = {"node": {"name": "host-a"}, "pool": {"dram": "128MiB"}, "observe": {"interval": "0.3s"}}
 DOCUMENT_TOKENS = 400
 NEW_SHARE = 0.3
@@ -35,7 +35,7 @@ PAUSE_SECONDS = (
 MIN_SECONDS = 320  # fills the column LAST 5 MIN
 MAX_SECONDS = 900
 COLUMNS = 100
-SHOWN_SECTIONS = "#pool, #benefits, #curve, #charts"  # the others repeat the status above the picture
+SHOWN_SECTIONS = "#pool, #benefits, #curve, #charts"  # the others repeat what ``status`` prints
 
 
 def prompts():

@@ -34,6 +34,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import kvtierd.memcache
+from kvtierd.emulator import DEVICE_MEMORY_START
 from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.emulator.memory import cleanup
 from kvtierd.errors import MemcacheError
@@ -282,6 +283,12 @@ class RealTier:
         if wait:
             unit.await_output("kvtierd-pool ready", init_deadline_seconds + 5)
         return unit
+
+    def device_client(self, device: int) -> RawClient:
+        """Starts a client that has registered 2 MiB of its device's memory, as an engine does."""
+        client = self.client(device=device, max_dram="1GB")
+        assert client.register_device_memory(address=DEVICE_MEMORY_START, size=1 << 21) == 0
+        return client
 
     def client(
         self,

@@ -11,8 +11,8 @@ from kvtierd.observe.snapshot import (
     Snapshot,
     TierWindow,
 )
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.decider import Decider
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.rules.registry import RULES
 from kvtierd.settings.policy import PolicySettings
 
@@ -139,7 +139,7 @@ def play(decider: Decider, scene, seconds, *, step=None, around=None, succeed=Tr
         for proposal in decider.step(at(now, scene), around):
             fired.append((now - scene.now_seconds, proposal))
             if succeed is not None:
-                decider.outcome(proposal.id, ok=succeed, text="test", now_seconds=now)
+                decider.record_outcome(proposal.id, ok=succeed, text="test", now_seconds=now)
         now += step
     return fired
 

@@ -3,12 +3,12 @@
 from types import SimpleNamespace
 
 from kvtierd.gateway.membership import GatewayMembership
-from kvtierd.node.identities import Identities
-from kvtierd.rollout.attempts import Attempts
-from kvtierd.rollout.earlier_releases import EarlierReleases
+from kvtierd.node.stores.identities import IdentityStore
+from kvtierd.rollout.attempts import AttemptTracker
+from kvtierd.rollout.compat import LegacyTurns
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.scheduler import RestartScheduler
-from kvtierd.rollout.starts import UnitStarts
+from kvtierd.rollout.starts import RevisionSelector
 from kvtierd.rollout.unapplied_edits import UnappliedEdits
 
 
@@ -18,12 +18,12 @@ class SchedulerLab:
     def __init__(self, node, gateway=None, is_suspect=lambda *_: False, **options):
         node.plugins = node.plugins or SimpleNamespace(drivers={})
         gateway = gateway or GatewayMembership(node, str)
-        identities = Identities(node.state, print)
+        identities = IdentityStore(node.state_dir, print)
         self.node = node
-        self.attempts = Attempts(node, identities, is_suspect)
+        self.attempts = AttemptTracker(node, identities, is_suspect)
         self.changes = PendingChanges(node, self.attempts, identities)
-        self.starts = UnitStarts(node, self.attempts, identities, UnappliedEdits(node, self.attempts))
-        earlier = EarlierReleases(node, gateway)
+        self.starts = RevisionSelector(node, self.attempts, identities, UnappliedEdits(node, self.attempts))
+        earlier = LegacyTurns(node, gateway)
         self.scheduler = RestartScheduler(node, self.attempts, self.changes, gateway, earlier, **options)
 
     def step(self):

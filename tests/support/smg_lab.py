@@ -20,7 +20,7 @@ from kvtierd.base.files import write_atomic
 from kvtierd.base.secrets.files import new_secret
 from kvtierd.gateway import client
 from kvtierd.gateway.smg import SmgDriver
-from kvtierd.node.carry_out import sync_files
+from kvtierd.node.host_setup import sync_files
 from kvtierd.plan.gateway import GatewayContext, GatewayPlan, Worker
 from kvtierd.plan.model import UnitSpec
 from kvtierd.settings import GatewaySettings

@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 
 from kvtierd.emulator.build import ensure_driver
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from tests.support.cluster_lab import Cluster
 from tests.support.real_tier import RawClient, RealTier
 from tests.support.waiting import wait_until
@@ -42,7 +42,7 @@ def raw_clients(lab: Cluster) -> Iterator[list[RawClient]]:
     with contextlib.ExitStack() as stack:
         clients = []
         for node in list(lab.nodes.values())[:2]:
-            tier = RealTier(node.root, ensure_driver(cache_directory()))
+            tier = RealTier(node.root, ensure_driver(emulator_cache_directory()))
             stack.callback(shutil.rmtree, tier.work)
             tier.join(node)
             clients.append(tier.client())

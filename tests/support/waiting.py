@@ -6,7 +6,7 @@ import os
 import time
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.patience import Patience
+from kvtierd.workload.progress_deadline import ProgressDeadline
 
 PATIENCE_SECONDS = 30.0  # only a failing test waits this long
 SLOWEST_FACTOR = 5  # while the test's processes work, or wait for a processor
@@ -16,8 +16,8 @@ POLL_SECONDS = 0.005
 
 def _patience(idle_seconds, limit_seconds, clock):
     if limit_seconds is not None:
-        return Patience(limit_seconds, limit_seconds, clock)
-    return Patience(idle_seconds, SLOWEST_FACTOR * idle_seconds, clock)
+        return ProgressDeadline(limit_seconds, limit_seconds, clock)
+    return ProgressDeadline(idle_seconds, SLOWEST_FACTOR * idle_seconds, clock)
 
 
 def wait_until(
@@ -40,9 +40,9 @@ def wait_until(
         except KvtierError as error:
             last_error = f"\n{error}"
         if limit_seconds is None:
-            patience.note_work([os.getpid()])
-        assert not patience.why_over(), (
-            f"{patience.why_over()}: {what() if callable(what) else what}{last_error}"
+            patience.sample_usage([os.getpid()])
+        assert not patience.expiry_reason(), (
+            f"{patience.expiry_reason()}: {what() if callable(what) else what}{last_error}"
         )
         time.sleep(min(pause_seconds, max_poll_seconds))  # real time: the shared poll
         pause_seconds = min(1.5 * pause_seconds, 10.0)
@@ -65,6 +65,6 @@ async def until(condition, limit_seconds=None, describe=str, *, idle_seconds=PAT
         if value:
             return value
         if limit_seconds is None:
-            patience.note_work([os.getpid()])
-        assert not patience.why_over(), f"{patience.why_over()}: {describe()}"
+            patience.sample_usage([os.getpid()])
+        assert not patience.expiry_reason(), f"{patience.expiry_reason()}: {describe()}"
         await asyncio.sleep(POLL_SECONDS)  # real time: the shared poll

@@ -1,7 +1,7 @@
 """The packages under a real systemd: installed, started, killed, hung, upgraded, downgraded, removed, purged.
 
 Through all of it one client streams completions; none may fail, and MetaService, pool holder and engine keep their
-processes. It is installed and started by the commands in README.md, word for word.
+processes. It is installed and started by the commands in README.md, with the reference engine added.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ CLIENT = """
 
 def readme() -> list[str]:
     """What README.md tells root to type, for this machine's architecture."""
-    lines = commands("install")  # README.md has the same: tests/unit/packaging/test_docs.py
+    lines = commands("install")  # test_docs.py compares them with README.md
     return [line.replace("_amd64", f"_{DEB_ARCH[os.uname().machine]}") for line in lines]
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from kvpack.nfpm import HOST_PYTHON, LIBRARIES, program
+from kvpack.nfpm import HOST_PYTHON, LIBRARIES, find_nfpm
 
 from tests.support.debian import commands
 from tests.support.guest import INSTALLING, CannotBootError, Guest, booted
@@ -43,7 +43,7 @@ class RpmHost(Host):
         config, package = self.guest.shared / "stand-in.json", self.guest.shared / "stand-in.rpm"
         config.write_text(json.dumps(stand_in))
         subprocess.run(
-            [program(), "package", "--config", str(config), "--packager", "rpm", "--target", str(package)],
+            [find_nfpm(), "package", "--config", str(config), "--packager", "rpm", "--target", str(package)],
             check=True, capture_output=True,
         )  # fmt: skip
         self.run("sh", "-c", "echo assumeyes=True >>/etc/dnf/dnf.conf")

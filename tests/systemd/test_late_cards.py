@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from kvtierd.emulator.build import ensure_driver
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from tests.support.guest import ROOT, CannotBootError, Guest, booted, image, runs_the_checkout
 
 pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.real, pytest.mark.timeout(600)]
@@ -35,7 +35,7 @@ python = "/usr/local/bin/python-with-driver"
 
 
 def install(guest: Guest, series: str) -> None:
-    driver = ensure_driver(cache_directory())
+    driver = ensure_driver(emulator_cache_directory())
     variables = " ".join(f"{name}={value}" for name, value in driver.env().items())
     scripts = {
         "/usr/sbin/kvtierd": f'exec {sys.executable} -m kvtierd.daemon "$@"',

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.node.assembly import cache_directory
+from kvtierd.node.planning.inputs import emulator_cache_directory
 from kvtierd.quantities import GIB
 from tests.support.guest import ROOT, CannotBootError, booted, runs_the_checkout
 from tests.support.private_dev import private_dev
@@ -81,7 +81,7 @@ def disk(guest, tmp_path):
 @runs_the_checkout
 def test_a_holder_that_is_not_root_serves_from_its_disk(guest, disk):
     (guest.shared / "kvtierd.toml").write_text(SETTINGS.format(disk=disk, user=USER))
-    sources = ROOT / "systemd", Path(sys.executable).parent, cache_directory()
+    sources = ROOT / "systemd", Path(sys.executable).parent, emulator_cache_directory()
     guest.run("sh", "-ec", INSTALL, "install", *map(str, sources))
     guest.run("kvtierctl", "ssd", "prepare", disk, "--yes")
     url = json.loads(guest.run("kvtierctl", "plan", "--json").stdout)["meta"]["metrics_url"]

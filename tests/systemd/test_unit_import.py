@@ -6,7 +6,7 @@ import random
 import pytest
 
 from kvtierd.errors import KvtierError
-from kvtierd.importing.scripts import engines_in_files
+from kvtierd.importing.scripts import find_engines_in_files
 from tests.support.guest import CannotBootError, booted
 
 pytestmark = [pytest.mark.release, pytest.mark.root]
@@ -73,7 +73,7 @@ def write_unit(directory, seed):
 
 
 def imported(*files):
-    (engine,) = engines_in_files(files, lambda argv: argv[:2] == ("/mnt/vllm", "serve"))
+    (engine,) = find_engines_in_files(files, lambda argv: argv[:2] == ("/mnt/vllm", "serve"))
     return [engine.user or "root", engine.directory, *engine.argv[1:]], dict(engine.env)
 
 

@@ -7,13 +7,13 @@ import psutil
 from kvtierd.base.http import fetch_text, http_request
 from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
 from kvtierd.control.client import ControlClient
-from kvtierd.doctor.run import examine
+from kvtierd.doctor.run import run_checks
 from kvtierd.drivers import BoundedDriver
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.host import inventory
-from kvtierd.host.interpreters import probe_interpreter
 from kvtierd.host.memory import MemoryFindings, read_memory
 from kvtierd.host.network import read_ports
+from kvtierd.host.software.interpreters import probe_interpreter
 from kvtierd.memcache.rest import MetaClient
 from tests.support.waiting import PATIENCE_SECONDS
 
@@ -36,14 +36,14 @@ DEADLINE_CONSTANTS = (
     "kvtierd.engines.probes.DRIVER_SECONDS",
     "kvtierd.engines.scraper.DRIVER_SECONDS",
     "kvtierd.host.inventory.FILES_TIMEOUT_SECONDS",
-    "kvtierd.plan.pool_wait.CALL_SECONDS",
+    "kvtierd.plan.engines.pool_wait.CALL_SECONDS",
 )
 DEADLINE_ARGUMENTS = (
     (BoundedDriver.__init__, "seconds"),
     (ControlClient.__init__, "call_seconds"),
     (EndpointControl.__init__, "timeout_seconds"),
     (MetaClient.__init__, "timeout_seconds"),
-    (examine, "all_seconds"),
+    (run_checks, "all_seconds"),
     (fetch_text, "timeout_seconds"),
     (http_request, "timeout_seconds"),
     (inventory.take_inventory, "python_timeout_seconds"),
@@ -55,7 +55,7 @@ def fix_inventory(patch):
     """An inventory of this machine has ``MEMORY``, and only the listeners of the test's own processes."""
     patch.setattr(inventory, "read_memory", _fixed_memory)
     patch.setattr(inventory, "read_ports", _own_ports)
-    patch.setattr("kvtierd.node.assembly.room_outside_shm_bytes", lambda *_: None)
+    patch.setattr("kvtierd.node.planning.inputs.room_outside_shm_bytes", lambda *_: None)
 
 
 def lengthen_deadlines(patch):

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from kvtierd.host import inventory
-from kvtierd.host.interpreters import probe_interpreter
+from kvtierd.host.software.interpreters import probe_interpreter
 from kvtierd.host.view import SystemRunner
 
 _scan_entry_points = importlib.metadata.entry_points

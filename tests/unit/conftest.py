@@ -71,11 +71,11 @@ def weights_read_in_process(monkeypatch):
 
     def fingerprints(path, version):
         files = files_by_version[version](Path(path))
-        return {name: weight_samples.read(file, {})[1] for name, file in files.items()}
+        return {name: weight_samples.stamp_and_fingerprint(file, {})[1] for name, file in files.items()}
 
     async def sample(files, _cache, user, version):
         assert user is None, "only the reader's program can read as another user"
         for path in files:
             files[path] = await asyncio.to_thread(fingerprints, path, version)
 
-    monkeypatch.setattr("kvtierd.node.identities.sample_weights", sample)
+    monkeypatch.setattr("kvtierd.node.stores.identities.sample_weights", sample)

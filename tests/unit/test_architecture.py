@@ -2,19 +2,19 @@
 
 import ast
 import collections
+import configparser
 import re
 import subprocess
-import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/architecture.md").read_text()
-CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+CONTRACTS = configparser.ConfigParser()
+CONTRACTS.read(ROOT / ".importlinter")
 
 
 def test_the_page_lists_every_package_in_the_order_of_the_import_contract():
-    layers = next(c["layers"] for c in CONTRACTS if c.get("containers") == ["kvtierd"])
-    names = [name for layer in layers for name in layer.split(" | ")]
+    names = re.findall(r"\w+", CONTRACTS["importlinter:contract:parts"]["layers"])
     packages = [name for name in names if (ROOT / "kvtierd" / name).is_dir()]
     assert re.findall(r"^\| `kvtierd/(\w+)/` \|", PAGE, re.MULTILINE) == packages
 
@@ -35,8 +35,8 @@ def test_a_class_name_means_one_thing():
 
 
 def test_every_module_that_calls_itself_pure_is_in_the_contract():
-    (contract,) = (c for c in CONTRACTS if c["name"].startswith("Pure cores"))
-    covered = tuple(f"{name}." for name in contract["source_modules"])
+    contract = CONTRACTS["importlinter:contract:pure"]
+    covered = tuple(f"{name}." for name in contract["source_modules"].split())
     says_pure = re.compile(r"\b(Pure|PURE)\b")
     pure = []
     for file in (ROOT / "kvtierd").rglob("*.py"):

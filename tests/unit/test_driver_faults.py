@@ -8,7 +8,7 @@ import typer
 from kvtierd_vllm.ascend import VllmAscendDriver
 
 from kvtierd.cli.plugins import plugins
-from kvtierd.node.assembly import installed_engines
+from kvtierd.node.planning.inputs import installed_engines
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import Settings

@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.checks import Check, ok
-from kvtierd.doctor.registry import all_checks, built_in
+from kvtierd.doctor.registry import all_checks, built_in_checks
 from kvtierd.errors import PluginError
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.hookspecs import ENTRY_POINT_GROUP, hookimpl
@@ -205,7 +205,7 @@ def test_a_plugin_may_bring_checks_alone_or_beside_drivers(plugin):
 
 
 def test_a_check_that_takes_the_id_of_ours_is_left_out(plugin):
-    ours = built_in()[0]
+    ours = built_in_checks()[0]
     found = load_plugins([with_checks(plugin, "a", [ours.id])])
     assert [c for c in all_checks(found) if c.id == ours.id] == [ours]
 

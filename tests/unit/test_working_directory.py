@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import kvtierd
-from kvtierd.node.assembly import inventory_of_this_host, plan_for, purge_script
-from kvtierd.plan.homes import without_working_directory
+from kvtierd.node.planning.inputs import inventory_of_this_host, plan_for, purge_script
+from kvtierd.plan.runner.homes import without_cwd_imports
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import Settings
 
@@ -88,8 +88,6 @@ def test_a_module_starts_as_with_dash_m(tmp_path, flags):
     argv = (sys.executable, *flags, "-m", "engine", "-m", "--port=1")
     plain = subprocess.run(argv, cwd=tmp_path, env=env, capture_output=True, timeout=30)
     mark = plant(tmp_path)
-    ours = subprocess.run(
-        without_working_directory(argv), cwd=tmp_path, env=env, capture_output=True, timeout=30
-    )
+    ours = subprocess.run(without_cwd_imports(argv), cwd=tmp_path, env=env, capture_output=True, timeout=30)
     assert (ours.returncode, ours.stdout) == (3, plain.stdout)
     assert not mark.exists()

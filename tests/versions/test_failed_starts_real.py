@@ -9,7 +9,7 @@ import pytest
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.start_errors import find_start_error
 from kvtierd.plan.inventory import AscendInstall
-from kvtierd.plan.minimums import ALLOCATING_DRIVER, predates_allocating_driver
+from kvtierd.plan.memcache.minimums import ALLOCATING_DRIVER, predates_allocating_driver
 from tests.support.demo_node import ask, kvtierctl, units
 from tests.support.mentions import Mentions
 from tests.support.nodes import RealNode

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.base.http import http_request
-from kvtierd.pool.machine import LOST_MEMBER_REMEDY
+from kvtierd.pool.state_machine import LOST_MEMBER_REMEDY
 from tests.support.demo_node import TEXT, ask, endpoint_status, kvtierctl, units
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until

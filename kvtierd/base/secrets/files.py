@@ -18,7 +18,7 @@ _LETTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz012345
 
 
 def new_secret() -> str:
-    """256 random bits as letters, digits, ``-`` and ``_``.
+    """Returns 256 random bits as letters, digits, ``-`` and ``_``.
 
     It begins with a letter: it must be mistaken neither for an option nor, in YAML, for a number.
     """
@@ -28,22 +28,22 @@ def new_secret() -> str:
 
 
 def read_secret(path: str) -> str:
-    """The secret in this file.
+    """Returns the secret in this file, which is the last word.
 
     Raises:
         OSError: it cannot be read, or is a link or no file at all.
         ValueError: it is not a private file with a secret in it; the text says what it is, never what it holds.
     """
-    words = _read(path).split()
+    words = _read_private_file(path).split()
     if not words or not _is_secret(words[-1]):
         raise ValueError("its last word is not a secret")
     return words[-1]
 
 
 def existing_secret(path: str, before: str, after: str) -> str | None:
-    """The secret of a file that consists of exactly ``before``, a secret and ``after``; else ``None``."""
+    """Returns the secret of a private file that holds exactly ``before``, a secret and ``after``; else ``None``."""
     try:
-        text = _read(path)
+        text = _read_private_file(path)
     except (OSError, ValueError):
         return None
     secret = text[len(before) : len(text) - len(after)]
@@ -51,13 +51,14 @@ def existing_secret(path: str, before: str, after: str) -> str | None:
 
 
 def _is_secret(word: str) -> bool:
+    """Returns whether the word is long enough for a secret and has only the characters of a bearer token."""
     return len(word) >= MIN_SECRET_CHARS and set(word) <= _LETTERS
 
 
-def _read(path: str) -> str:
-    """The text of a real file that only its owner can use.
+def _read_private_file(path: str) -> str:
+    """Returns the text of a real file. Raises ``ValueError`` if others can use the file or it is too long.
 
-    It belongs to the user of a unit, who might put a link to somebody else's file in its place.
+    The file belongs to the user of a unit, who might put a link to somebody else's file in its place.
     """
     with open(path, "rb", buffering=0, opener=strict_opener) as stream:
         mode = stat.S_IMODE(os.fstat(stream.fileno()).st_mode)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, TypeVar, cast
 
 from kvtierd.base.secrets.files import MASK
-from kvtierd.base.secrets.rules import SECRET_FORMS, is_harmless, means_secret
+from kvtierd.base.secrets.rules import SECRET_FORMS, is_harmless, is_secret_name
 from kvtierd.base.secrets.text import OPTION, mask_named_values
 
 MIN_KNOWN_CHARS: Final = 6
@@ -35,10 +35,13 @@ class Redactor:
         self._known = re.compile("|".join(map(re.escape, words))) if words else None
 
     def __call__(self, value: T) -> T:
-        """``value`` with ``***`` in the place of each secret. In JSON values names and command lines are understood."""
-        return cast("T", _replaced(value, "", lambda _: MASK, self._text))
+        """Returns ``value`` with ``***`` for each secret. In JSON values, names and command lines are understood.
 
-    def _text(self, text: str) -> str:
+        The result is a copy, in which tuples have become lists. The keys of mappings are never masked.
+        """
+        return cast("T", _map_strings(value, "", lambda _: MASK, self._redact_text))
+
+    def _redact_text(self, text: str) -> str:
         if "\0" in text:  # as /proc has command lines and environments
             return "\0".join(self(text.split("\0")))
         if self._known is not None:
@@ -53,57 +56,63 @@ redact: Final = Redactor()
 
 
 def secrets_in(value: Any) -> set[str]:
-    """The secrets in JSON values, recognised by their key or option names."""
+    """Returns the secrets in JSON values, recognised by their field or option names."""
     secret_values = set()
 
-    def note(secret: str) -> str:
+    def collect_and_mask(secret: str) -> str:
         secret_values.add(secret)
         return MASK
 
-    _replaced(value, "", note, str)
+    _map_strings(value, "", collect_and_mask, str)
     return secret_values
 
 
-def _replaced(value: Any, name: str, map_secret: Callable[[str], str], map_text: Callable[[str], str]) -> Any:
-    """Maps the strings in ``value``; ``name`` is the enclosing key or option if it names a secret, else ""."""
+def _map_strings(
+    value: Any, name: str, map_secret: Callable[[str], str], map_text: Callable[[str], str]
+) -> Any:
+    """Returns a copy of a JSON value with ``map_secret`` applied to secrets and ``map_text`` to other strings.
+
+    ``name`` is the enclosing field or option if that names a secret, else "".
+    """
     if isinstance(value, Mapping):
         return {
-            key: _replaced(inner, name or _if_secret(str(key)), map_secret, map_text)
+            key: _map_strings(inner, name or _secret_name_or_empty(str(key)), map_secret, map_text)
             for key, inner in value.items()
         }
     if isinstance(value, list | tuple):
-        return _replaced_items(value, name, map_secret, map_text)
+        return _map_list_items(value, name, map_secret, map_text)
     if name and isinstance(value, str | int) and not is_harmless(name, str(value)):
         return map_secret(str(value))
     return map_text(value) if isinstance(value, str) else value
 
 
-def _replaced_items(
+def _map_list_items(
     items: Iterable[Any], name: str, map_secret: Callable[[str], str], map_text: Callable[[str], str]
 ) -> list[Any]:
-    """``_replaced`` for a list, which may be a command line (``["--api-key", "A", "B"]``) or an environment."""
+    """Applies ``_map_strings`` to a list, which may be a command line (``["--api-key", "A"]``) or an environment."""
     secret_option = ""  # the option whose values are being read, if it names a secret
     replaced = []
     for item in items:
         word, equals, rest = item.partition("=") if isinstance(item, str) else ("", "", "")
         is_option = _OPTION.match(word) is not None
         is_assignment = equals and re.fullmatch(r"[\w.-]+", word)
-        if is_assignment and not name and means_secret(word):
-            replaced.append(f"{word}={_replaced(rest, word, map_secret, map_text)}")
+        if is_assignment and not name and is_secret_name(word):
+            replaced.append(f"{word}={_map_strings(rest, word, map_secret, map_text)}")
         elif name or is_option:
-            replaced.append(_replaced(item, name, map_secret, map_text))
+            replaced.append(_map_strings(item, name, map_secret, map_text))
         else:
-            replaced.append(_replaced(item, secret_option, map_secret, map_text))
+            replaced.append(_map_strings(item, secret_option, map_secret, map_text))
         if is_option:
-            secret_option = "" if equals else _if_secret(word)
+            secret_option = "" if equals else _secret_name_or_empty(word)
     return replaced
 
 
-def _if_secret(name: str) -> str:
-    return name if means_secret(name) else ""
+def _secret_name_or_empty(name: str) -> str:
+    return name if is_secret_name(name) else ""
 
 
 def _mask_group(match: re.Match[str]) -> str:
+    """Returns the matched text with ``***`` in place of the group ``secret``."""
     # Every pattern in ``SECRET_FORMS`` must have this group.
     start, end = match.span("secret")
     return match.string[match.start() : start] + MASK + match.string[end : match.end()]

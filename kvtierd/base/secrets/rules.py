@@ -75,15 +75,16 @@ SECRET_FORMS: Final = (
 """Secrets recognised by their format, whatever their name; the group ``secret`` is masked."""
 
 
-def _ending(pattern: str) -> re.Pattern[str]:
+def _compile_name_suffix(pattern: str) -> re.Pattern[str]:
+    """Compiles a pattern that matches the last words of a name, before suffixes such as ``-2`` or ``-value``."""
     # API_KEY_2 and DB_PASSWORD_B64 are what API_KEY and DB_PASSWORD are.
     more = r"(?:-(?:\d+|b|base|value|hash|raw|plain|old|new))*"
     return re.compile(rf"(?:^|-)(?:{pattern}){more}$", re.VERBOSE)
 
 
-_SECRET: Final = _ending(SECRET_NAMES)
-_ORDINARY: Final = _ending(ORDINARY_NAMES)
-_SPACED: Final = _ending(SPACED_NAMES)
+_SECRET: Final = _compile_name_suffix(SECRET_NAMES)
+_ORDINARY: Final = _compile_name_suffix(ORDINARY_NAMES)
+_SPACED: Final = _compile_name_suffix(SPACED_NAMES)
 _AS_WRITTEN: Final = re.compile(SECRET_AS_WRITTEN)
 _COUNTED: Final = re.compile(COUNTED_NAMES)
 _COUNT: Final = re.compile(COUNTS)
@@ -92,33 +93,33 @@ _HARMLESS: Final = re.compile(HARMLESS_VALUES, re.IGNORECASE | re.VERBOSE)
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+")
 
 
-def means_secret(name: str) -> bool:
-    """Whether the value of this key, variable, option or header is a secret."""
+def is_secret_name(name: str) -> bool:
+    """Returns whether the value of this field, variable, option or header is a secret."""
     # Only the end of a name counts. Cutting it bounds the matching time and the size of the cache.
-    return _means_secret(name[-100:])
+    return _is_secret_name_cached(name[-100:])
 
 
 @functools.lru_cache(maxsize=4096)
-def _means_secret(name: str) -> bool:
-    words = _words(name)
+def _is_secret_name_cached(name: str) -> bool:
+    words = _to_kebab_case(name)
     if _ORDINARY.search(words):
         return False
     return _SECRET.search(words) is not None or _AS_WRITTEN.fullmatch(name) is not None
 
 
-def _words(name: str) -> str:
+def _to_kebab_case(name: str) -> str:
     return "-".join(_WORD.findall(name)).lower()
 
 
-def is_spaced(name: str) -> bool:
-    """Whether the name's value is several words, without quotes."""
-    return _SPACED.search(_words(name)) is not None
+def has_multiword_value(name: str) -> bool:
+    """Returns whether the name's value is several words without quotes, as for ``Authorization``."""
+    return _SPACED.search(_to_kebab_case(name)) is not None
 
 
 def is_harmless(name: str, value: str) -> bool:
-    """Whether this value is no secret, although its name means one."""
+    """Returns whether the value is no secret despite its name: empty, a boolean, a version, a count or the like."""
     if not value or _HARMLESS.fullmatch(value):
         return True
     if _COUNTED.fullmatch(name) and _COUNT.fullmatch(value):
         return True
-    return value.startswith("/") and _words(name) in DIRECTORY_NAMES
+    return value.startswith("/") and _to_kebab_case(name) in DIRECTORY_NAMES

@@ -11,7 +11,7 @@ import re
 from typing import Final, NamedTuple
 
 from kvtierd.base.secrets.files import MASK
-from kvtierd.base.secrets.rules import is_harmless, is_spaced, means_secret
+from kvtierd.base.secrets.rules import has_multiword_value, is_harmless, is_secret_name
 
 # Repetitions are possessive or bounded: a line of 64 KiB must not take a minute. A group is repeated as (?>(?:...)*),
 # because (?:...)*+ matches too much before Python 3.11.5, and Debian 12 has 3.11.2.
@@ -80,21 +80,27 @@ class _Span(NamedTuple):
 
 
 def mask_named_values(text: str) -> str:
-    """``text`` with ``***`` in the place of each value after the name of a secret."""
+    """Returns ``text`` with one ``***`` in place of the values after each name of a secret.
+
+    Harmless values, such as ``true`` or a version, stay.
+    """
     parts = []
     copied_to = 0
     at = 0
     while name_match := _NAMED.search(text, at):
         at = name_match.end()
-        if means_secret((name_match["dash"] or "") + name_match["name"]):
-            end, shown = _values(text, name_match)
+        if is_secret_name((name_match["dash"] or "") + name_match["name"]):
+            end, shown = _mask_values(text, name_match)
             parts += [text[copied_to:at], shown]
             copied_to = at = end
     return "".join([*parts, text[copied_to:]])
 
 
-def _values(text: str, named: re.Match[str]) -> tuple[int, str]:
-    """Where the last value after this name ends, and what is shown in their place."""
+def _mask_values(text: str, named: re.Match[str]) -> tuple[int, str]:
+    """Returns where the last value after this name ends, and the masked text that replaces the values.
+
+    For a harmless value, returns the value's start and "".
+    """
     at = named.end()
     name = named["name"]
     line_prefix = named["first"]
@@ -102,14 +108,14 @@ def _values(text: str, named: re.Match[str]) -> tuple[int, str]:
         block = re.compile(_BLOCK % (len(line_prefix), len(line_prefix))).match(text, at)
         if block:
             return block.end(), block["before"] + MASK
-    if list_match := _list_at(text, named, at):
+    if list_match := _match_list(text, named, at):
         whole_list = list_match[0]
         if not whole_list.strip("""[](){}"'*, \t\n"""):  # empty, or masked already
             return at, ""
         return list_match.end(), f'{whole_list[0]}"{MASK}"{whole_list[-1]}'
-    start, stop, end = _value(text, named, at)
+    start, stop, end = _find_value_span(text, named, at)
     is_unquoted = start == at and not named["shut"]
-    has_several_words = is_unquoted and (line_prefix is not None or is_spaced(name))
+    has_several_words = is_unquoted and (line_prefix is not None or has_multiword_value(name))
     is_shell_option = named["dash"] and not named["item"]
     separator = _BLANKS if has_several_words or is_shell_option else _COMMA
     word = text[start:stop]
@@ -120,28 +126,28 @@ def _values(text: str, named: re.Match[str]) -> tuple[int, str]:
         return at, ""
     shown = text[at:start] + MASK + text[stop:end]
     while more := separator.match(text, end):
-        end = _value(text, named, more.end()).end
+        end = _find_value_span(text, named, more.end()).end
     return end, shown
 
 
-def _list_at(text: str, named: re.Match[str], at: int) -> re.Match[str] | None:
-    """The list at ``at``, if it is the whole value."""
+def _match_list(text: str, named: re.Match[str], at: int) -> re.Match[str] | None:
+    """Returns the match of a bracketed list at ``at`` if the list is the whole value; else ``None``."""
     list_match = _LIST.match(text, at)
     is_inside_quotes = named["outer"] and not named["shut"]
-    if list_match and is_inside_quotes and _value(text, named, at).end > list_match.end():
+    if list_match and is_inside_quotes and _find_value_span(text, named, at).end > list_match.end():
         return None  # in "NAME=[a] b" the value goes on to the closing quote
     return list_match
 
 
-def _value(text: str, named: re.Match[str], at: int) -> _Span:
-    """The start and end of the value at ``at`` without its quotes, and its end with them."""
+def _find_value_span(text: str, named: re.Match[str], at: int) -> _Span:
+    """Returns the start and end of the value at ``at`` without its quotes, and the end with them."""
     if named["outer"] and not (named["shut"] or named["item"]):
-        end = _end(_up_to(named["outer"], rf"|[ \t]{OPTION}"), text, at)
+        end = _match_end(_pattern_up_to_quote(named["outer"], rf"|[ \t]{OPTION}"), text, at)
         return _Span(at, end, end)
     if quote := _QUOTE.match(text, at):
-        stop = _end(_up_to(quote[0]), text, quote.end())
+        stop = _match_end(_pattern_up_to_quote(quote[0]), text, quote.end())
         end = stop + len(quote[0]) if text.startswith(quote[0], stop) else stop
-        glued = _end(_GLUED, text, end)
+        glued = _match_end(_GLUED, text, end)
         return _Span(quote.end(), stop, end) if glued == end else _Span(at, glued, glued)
     if named["shut"]:
         bare = _BARE_IN_JSON
@@ -149,18 +155,19 @@ def _value(text: str, named: re.Match[str], at: int) -> _Span:
         bare = _BARE_IN_ADDRESS
     else:
         bare = _BARE if named["first"] is None else _BARE_FIRST
-    end = _end(bare, text, at)
+    end = _match_end(bare, text, at)
     if bare is _BARE and not named["dash"]:
         end = at + len(text[at:end].rstrip(_CLOSING))
     return _Span(at, end, end)
 
 
-def _up_to(quote: str, or_else: str = "") -> re.Pattern[str]:
-    """All up to this quote, or to the end of the line where it is missing."""
+def _pattern_up_to_quote(quote: str, or_else: str = "") -> re.Pattern[str]:
+    """Returns a pattern that matches up to this quote or ``or_else``, or to the line's end if both are missing."""
     flags = re.DOTALL if quote in {3 * "'", 3 * '"'} else re.NOFLAG
     return re.compile(rf"(?>(?:(?!{re.escape(quote)}{or_else})\\?.)*)", flags)
 
 
-def _end(pattern: re.Pattern[str], text: str, at: int) -> int:
+def _match_end(pattern: re.Pattern[str], text: str, at: int) -> int:
+    """Returns where the pattern's match at ``at`` ends; ``at`` if there is no match."""
     match = pattern.match(text, at)
     return match.end() if match else at

@@ -14,46 +14,53 @@ from kvtierd.plan.units import engine_id
 from kvtierd.rollout.good_settings import GoodSettings, SettingsHistory, voters_of
 from kvtierd.settings import Settings
 
-LOOK_SECONDS = 10.0
+PATH_TIMEOUT_SECONDS = 10.0
 
 
-def changed_engines(history: SettingsHistory, entry: GoodSettings) -> list[str]:
-    """A sentence, with the way back, for all weights and images that are not those that the entry ran with."""
+def describe_changed_engines(history: SettingsHistory, entry: GoodSettings) -> list[str]:
+    """Returns a sentence, with the remedy, for each weights path or image that has changed since the entry.
+
+    A path or image that cannot be checked gets a sentence too. If the entry is in force, so does an engine that
+    ``history`` records with other weights at the same path.
+    """
     sentences = []
     for unit, loaded in entry.engines.items():
-        changes = [_within_deadline(path, target) for path, target in loaded.paths.items()]
+        changes = [_describe_link_with_timeout(path, target) for path, target in loaded.paths.items()]
         weights_ids = {loaded.weights_id, history.weights_ids.get(unit, "")} - {""}
         # Under other settings, other weights are no surprise.
         if entry.digest == history.in_force and len(weights_ids) > 1 and not any(changes):
             where = ", ".join(loaded.paths.values())
             changes.append(f"it was last started with other weights; see that {where} has the earlier files")
-        changes += [_moved_tag(image, earlier_id) for image, earlier_id in loaded.images.items()]
+        changes += [_describe_moved_tag(image, earlier_id) for image, earlier_id in loaded.images.items()]
         name = unit_name(unit)
         sentences += [f"{name}: {change}, then kvtierctl restart {name}" for change in changes if change]
     return sentences
 
 
 def is_moved_back(newer: GoodSettings, older: GoodSettings) -> bool:
-    """Whether a link or tag that was moved between these entries is at its older place again."""
+    """Returns whether a link or tag that was moved between these entries has the older target again."""
     for unit, old in older.engines.items():
         new = newer.engines.get(unit, old)
         for path, target in old.paths.items():
-            if new.paths.get(path, target) != target and not _within_deadline(path, target):
+            if new.paths.get(path, target) != target and not _describe_link_with_timeout(path, target):
                 return True
         for image, old_id in old.images.items():
-            if new.images.get(image, old_id) != old_id and not _moved_tag(image, old_id):
+            if new.images.get(image, old_id) != old_id and not _describe_moved_tag(image, old_id):
                 return True
     return False
 
 
 def refuse_wrong_weights_id(entry: GoodSettings, settings: Settings) -> None:
-    """Raises ``SettingsError`` if an engine would start with the entry's ``weights_id`` and other weights."""
+    """Raises ``SettingsError`` if an engine would start with the entry's ``weights_id`` and other weights.
+
+    Checks only engines that set ``weights_id``. Weights are other if their path leads elsewhere now, or hangs.
+    """
     for engine in settings.engine:
         loaded = entry.engines.get(engine_id(engine.name))
         if loaded is None or not engine.weights_id:
             continue
         for path, target in loaded.paths.items():
-            if change := _within_deadline(path, target):
+            if change := _describe_link_with_timeout(path, target):
                 raise SettingsError(
                     f"engine {engine.name} would get its earlier weights_id with other weights; nothing was changed",
                     why="it would load the blocks of the earlier weights, and answer wrongly",
@@ -62,8 +69,11 @@ def refuse_wrong_weights_id(entry: GoodSettings, settings: Settings) -> None:
                 )
 
 
-def changed_voters(history: SettingsHistory, settings: Settings) -> list[str]:
-    """A sentence if the daemon goes by other voters than those of these settings."""
+def describe_changed_voters(history: SettingsHistory, settings: Settings) -> list[str]:
+    """Returns one sentence, with the remedy, if the daemon uses other voters than these settings.
+
+    The list is empty if the voters are the same, or either side has none.
+    """
     earlier = voters_of(settings)
     if not earlier or not history.voters or earlier == history.voters:
         return []
@@ -76,16 +86,20 @@ def changed_voters(history: SettingsHistory, settings: Settings) -> list[str]:
     return [sentence]
 
 
-def _within_deadline(path: str, earlier_target: str) -> str:
+def _describe_link_with_timeout(path: str, earlier_target: str) -> str:
+    """Returns how the path's target has changed, or that the path does not answer in time; "" if unchanged."""
     answers = [f"{path} does not answer; check its mount, and that it leads to {earlier_target}"]
     # A daemon thread, because one that hangs in a dead mount must not keep kvtierctl from ending.
-    thread = threading.Thread(target=lambda: answers.append(_moved_link(path, earlier_target)), daemon=True)
+    thread = threading.Thread(
+        target=lambda: answers.append(_describe_moved_link(path, earlier_target)), daemon=True
+    )
     thread.start()
-    thread.join(LOOK_SECONDS)
+    thread.join(PATH_TIMEOUT_SECONDS)
     return answers[-1]
 
 
-def _moved_link(path: str, earlier_target: str) -> str:
+def _describe_moved_link(path: str, earlier_target: str) -> str:
+    """Returns how the path's target has changed, with the remedy; "" if unchanged."""
     target = os.path.realpath(path)
     if target == earlier_target:
         return ""
@@ -97,7 +111,8 @@ def _moved_link(path: str, earlier_target: str) -> str:
     return f"{change}; make it lead there again"
 
 
-def _moved_tag(image: str, earlier_id: str) -> str:
+def _describe_moved_tag(image: str, earlier_id: str) -> str:
+    """Returns a sentence, with the remedy, if the tag names another image or cannot be checked; else ""."""
     command = shlex.join(["docker", "tag", earlier_id, image])
     try:
         present_id = image_id(image)

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvtierd.cli.rollback.steps import OTHERS, Rollback
-from kvtierd.cli.rollback.store import HistoryStore, open_history
+from kvtierd.cli.rollback.steps import OTHER_SETTINGS_HINT, Rollback
+from kvtierd.cli.rollback.store import SettingsHistoryAccess, open_settings_history
 from kvtierd.errors import SettingsError
-from kvtierd.settings.copies import present_contents
+from kvtierd.settings.copies import read_settings_files
 
 
-class OwnChange:
-    """Call ``begin`` just before the settings are applied, and ``applied`` just after.
+class OwnChangeTracker:
+    """Tracks the change that this command applies, so that a rollback takes back no other.
+
+    Call ``record_before_apply`` just before the settings are applied, and ``record_applied`` just after.
 
     The arguments are kvtierctl's options.
     """
@@ -22,38 +24,44 @@ class OwnChange:
         self._main_file = Path()
         self._contents: dict[Path, bytes | None] = {}
         self._earlier_id: int | None = None
-        self._number: int | None = None
+        self._change_number: int | None = None
         self._were_files_edited = False
         self._is_withheld = False
 
-    def begin(self) -> None:
-        """Notes the settings that the change replaces, and the files that it is made of."""
-        with open_history(self._settings, self._socket) as store:
+    def record_before_apply(self) -> None:
+        """Remembers the id of the settings that the change replaces, and the present content of the files."""
+        with open_settings_history(self._settings, self._socket) as store:
             self._main_file = store.main_file
-            self._contents = present_contents(store.main_file)
+            self._contents = read_settings_files(store.main_file)
             last_applied = store.history.last_applied
             self._earlier_id = last_applied.id if last_applied else None
 
-    def withhold(self) -> None:
-        """Takes the place of ``begin`` and ``applied`` for a change that is only in the files, and is to leave them."""
-        self.begin()
-        self._is_withheld = True
-        with open_history(self._settings, self._socket) as store:
-            self._number = store.change_in_force()
+    def record_withheld(self) -> None:
+        """Remembers that the change is only in the files, and is to be taken back without being applied.
 
-    def applied(self, number: int | None) -> None:
-        """Takes the daemon's number for the settings in force, or ``None`` if the daemon could not say."""
-        self._number = number
+        Replaces the calls of ``record_before_apply`` and ``record_applied``.
+        """
+        self.record_before_apply()
+        self._is_withheld = True
+        with open_settings_history(self._settings, self._socket) as store:
+            self._change_number = store.fetch_change_number()
+
+    def record_applied(self, number: int | None) -> None:
+        """Remembers the daemon's number for the change (``None``: unknown), and whether the files changed meanwhile."""
+        self._change_number = number
         # Another apply may have come between this one and the question for the number. It needs other files.
-        self._were_files_edited = present_contents(self._main_file) != self._contents
+        self._were_files_edited = read_settings_files(self._main_file) != self._contents
 
     @property
     def rollback_command(self) -> str:
         """The command with which an operator takes this change back, and no earlier one."""
         return f"kvtierctl rollback --to {self._earlier_id}" if self._earlier_id else "kvtierctl rollback"
 
-    def way_back(self, store: HistoryStore) -> Rollback:
-        """Returns the rollback of this change. Raises ``KvtierError`` if there is none, or it would take back another."""
+    def plan_rollback(self, store: SettingsHistoryAccess) -> Rollback:
+        """Returns the rollback of this change. Raises ``KvtierError`` if there is none, or it would take back another.
+
+        With a daemon before 0.5, returns a rollback to the last good settings.
+        """
         history = store.history
         if not history.recent:  # a daemon before 0.5 keeps only the settings that proved good
             return Rollback(store, last_good=True)
@@ -62,7 +70,7 @@ class OwnChange:
         if earlier is None:
             raise SettingsError(
                 "nothing was rolled back: the settings from before this command are not kept",
-                hint=OTHERS,
+                hint=OTHER_SETTINGS_HINT,
                 code="rollback.no-earlier",
             )
         if earlier.digest == history.in_force and not self._is_withheld:
@@ -73,13 +81,16 @@ class OwnChange:
             )
         return Rollback(store, to=earlier.id)
 
-    def check_still_in_force(self, store: HistoryStore) -> None:
-        """Raises ``SettingsError`` unless the settings in force are known to be those that this command applied."""
+    def check_still_in_force(self, store: SettingsHistoryAccess) -> None:
+        """Raises ``SettingsError`` unless the settings in force are known to be those that this command applied.
+
+        Checks nothing if the history has no recent settings, as with a daemon before 0.5.
+        """
         if not store.history.recent:
             return
-        if self._number is None:
+        if self._change_number is None:
             why = "the daemon did not say which change this command made"
-        elif store.change_in_force() != self._number:
+        elif store.fetch_change_number() != self._change_number:
             why = "other settings were applied meanwhile, and the verdict may be about those"
         elif self._were_files_edited:
             why = "the files were edited while this command applied them"

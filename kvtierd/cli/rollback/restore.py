@@ -11,10 +11,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Literal
 
-from kvtierd.base.files import aside_name, replacing, write_atomic
+from kvtierd.base.files import open_atomic, unused_backup_path, write_atomic
 from kvtierd.base.openat import open_directory, strict_opener
 from kvtierd.errors import SettingsError, StateError
-from kvtierd.settings.copies import ACL_ATTRIBUTE, FileCopy, contents_of, present_contents
+from kvtierd.settings.copies import ACL_ATTRIBUTE, FileCopy, contents_by_path, read_settings_files
 
 LOCK_SECONDS = 30.0
 
@@ -28,10 +28,10 @@ class FileChange:
     kept_as: Path | None = None
 
 
-def file_changes(main_file: Path, copies: Sequence[FileCopy]) -> list[FileChange]:
-    """What ``restore`` would do now."""
-    present = present_contents(main_file)
-    wanted = contents_of(main_file, copies)
+def plan_file_changes(main_file: Path, copies: Sequence[FileCopy]) -> list[FileChange]:
+    """Returns the changes that ``restore`` would make now."""
+    present = read_settings_files(main_file)
+    wanted = contents_by_path(main_file, copies)
     changes = [FileChange(path, "restore") for path in wanted if present.get(path) != wanted[path]]
     return changes + [FileChange(path, "remove") for path in present if path not in wanted]
 
@@ -39,23 +39,25 @@ def file_changes(main_file: Path, copies: Sequence[FileCopy]) -> list[FileChange
 def restore(main_file: Path, copies: Sequence[FileCopy]) -> list[FileChange]:
     """Makes the settings files equal to the copies, and returns what it did. A link is replaced, never written through.
 
+    Removes drop-ins that have no copy. Every replaced or removed file stays under another name.
+
     Raises:
         SettingsError: ``rollback.not-written``.
     """
     by_path = {copy.path(main_file): copy for copy in copies}
     try:
-        with _locked(main_file.parent):
-            changes = file_changes(main_file, copies)
+        with _lock_directory(main_file.parent):
+            changes = plan_file_changes(main_file, copies)
             # All that needs space is done within this block. The new files get their names only at its end.
             with contextlib.ExitStack() as staged:
                 for change in changes:
                     if change.action == "restore":
-                        _stage(staged, change.path, by_path[change.path])
+                        _stage_replacement(staged, change.path, by_path[change.path])
                 for change in changes:
-                    change.kept_as = _keep(change.path)
+                    change.kept_as = _back_up_file(change.path)
             for change in changes:
                 if change.action == "remove":
-                    _remove(change.path)
+                    _remove_file_durably(change.path)
     except (OSError, StateError) as error:
         cause = error.__cause__ or error
         raise SettingsError(
@@ -68,8 +70,11 @@ def restore(main_file: Path, copies: Sequence[FileCopy]) -> list[FileChange]:
 
 
 @contextlib.contextmanager
-def _locked(path: Path) -> Iterator[None]:
-    """Keeps out the rollback of another node that shares these files."""
+def _lock_directory(path: Path) -> Iterator[None]:
+    """Locks the directory, creating it if needed, against a rollback on another node that shares the files.
+
+    Goes on without the lock after ``LOCK_SECONDS``, or if locking fails.
+    """
     deadline = time.monotonic() + LOCK_SECONDS
     with open_directory(str(path), make=True) as directory:
         # Any user can hold this lock, and some file systems have none. Neither may block the way back.
@@ -83,7 +88,8 @@ def _locked(path: Path) -> Iterator[None]:
         yield
 
 
-def _stage(staged: contextlib.ExitStack, path: Path, copy: FileCopy) -> None:
+def _stage_replacement(staged: contextlib.ExitStack, path: Path, copy: FileCopy) -> None:
+    """Writes the copy to a temporary file, which replaces ``path`` when ``staged`` closes."""
     mode = copy.mode
     with contextlib.suppress(OSError):
         mode &= path.stat().st_mode | 0o700  # a file that was made more private since then stays so
@@ -94,7 +100,7 @@ def _stage(staged: contextlib.ExitStack, path: Path, copy: FileCopy) -> None:
     else:
         owner = (os.geteuid(), os.getegid())
         mode &= ~0o070  # those rights were for another group
-    stream = staged.enter_context(replacing(path, mode=mode, owner=owner))
+    stream = staged.enter_context(open_atomic(path, mode=mode, owner=owner))
     if copy.acl:
         os.setxattr(stream.fileno(), ACL_ATTRIBUTE, copy.acl)
         os.fchmod(stream.fileno(), 0o600)  # the ACL has opened it before it has its group
@@ -103,11 +109,14 @@ def _stage(staged: contextlib.ExitStack, path: Path, copy: FileCopy) -> None:
     os.fsync(stream.fileno())
 
 
-def _keep(path: Path) -> Path | None:
-    """Gives the file a second name, which does not end in .toml. Its rights stay, and a link stays a link."""
+def _back_up_file(path: Path) -> Path | None:
+    """Gives the file a second name, not ending in .toml, and returns that path; ``None`` if there is no file.
+
+    The rights stay, and a link stays a link. Where a hard link is not permitted, writes a copy with mode 0600.
+    """
     if not os.path.lexists(path):
         return None
-    kept = aside_name(path, "replaced", time.time())
+    kept = unused_backup_path(path, "replaced", time.time())
     with open_directory(str(path.parent)) as directory:
         try:
             os.link(path.name, kept.name, src_dir_fd=directory, dst_dir_fd=directory, follow_symlinks=False)
@@ -118,7 +127,7 @@ def _keep(path: Path) -> Path | None:
     return kept
 
 
-def _remove(path: Path) -> None:
+def _remove_file_durably(path: Path) -> None:
     with open_directory(str(path.parent)) as directory:
         os.unlink(path.name, dir_fd=directory)
         os.fsync(directory)

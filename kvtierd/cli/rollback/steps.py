@@ -6,40 +6,46 @@ import dataclasses
 import time
 from typing import Any
 
-from kvtierd.base.wording import listed
+from kvtierd.base.wording import join_names
 from kvtierd.cli.rollback.leftovers import (
-    changed_engines,
-    changed_voters,
+    describe_changed_engines,
+    describe_changed_voters,
     is_moved_back,
     refuse_wrong_weights_id,
 )
-from kvtierd.cli.rollback.restore import file_changes, restore
-from kvtierd.cli.rollback.store import HistoryStore
+from kvtierd.cli.rollback.restore import plan_file_changes, restore
+from kvtierd.cli.rollback.store import SettingsHistoryAccess
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import DaemonUnreachableError, KvtierError, SettingsError
 from kvtierd.rollout.good_settings import GoodSettings, RecentSettings
-from kvtierd.rollout.history_file import BY_HAND
+from kvtierd.rollout.settings_history_file import EDIT_BY_HAND_HINT
 from kvtierd.settings import check_settings
-from kvtierd.settings.copies import load_copies, present_contents
-from kvtierd.settings.difference import difference_lines, differences
+from kvtierd.settings.copies import load_copies, read_settings_files
+from kvtierd.settings.difference import diff_settings, difference_lines
 from kvtierd.settings.load import InvalidSettingsError
 
-OTHERS = "kvtierctl rollback --list shows the settings that are kept, and --to ID returns to any of them"
+OTHER_SETTINGS_HINT = (
+    "kvtierctl rollback --list shows the settings that are kept, and --to ID returns to any of them"
+)
 
 
 class Rollback:
-    """Making one changes nothing. It raises ``KvtierError`` if there are no such settings, or they cannot be applied.
+    """A planned return to earlier settings. Nothing changes before ``restore_files``.
+
+    The constructor raises ``KvtierError`` if there are no such settings, or they cannot be applied.
 
     Attributes:
-        preview: What applying them costs; empty if the daemon is down.
-        leftovers: What it cannot take back.
+        preview: What applying the settings costs; empty if the daemon is down.
+        leftovers: Sentences about what the rollback cannot take back.
     """
 
-    def __init__(self, store: HistoryStore, *, to: int | None = None, last_good: bool = False) -> None:
+    def __init__(
+        self, store: SettingsHistoryAccess, *, to: int | None = None, last_good: bool = False
+    ) -> None:
         self._store = store
         self._is_chosen_by_id = to is not None
-        self._entry = entry = _choose(store, to, last_good=last_good)
-        self.leftovers = changed_engines(store.history, entry)
+        self._entry = entry = _choose_target_settings(store, to, last_good=last_good)
+        self.leftovers = describe_changed_engines(store.history, entry)
         try:
             settings = load_copies(store.main_file, entry.files)
             self.preview = (
@@ -49,17 +55,17 @@ class Rollback:
             raise
         except KvtierError as error:
             raise SettingsError(
-                f"the settings {entry.id} of {_date(entry)} can no longer be applied; nothing was changed",
+                f"the settings {entry.id} of {_format_entry_time(entry)} can no longer be applied; nothing was changed",
                 why=error.one_line(),
-                hint="; ".join([*self.leftovers, OTHERS]),
+                hint="; ".join([*self.leftovers, OTHER_SETTINGS_HINT]),
                 code="rollback.refused",
             ) from None
         if entry.digest != store.history.in_force:
             refuse_wrong_weights_id(entry, settings)
-        self.leftovers += changed_voters(store.history, settings)
-        self._files = file_changes(store.main_file, entry.files)
+        self.leftovers += describe_changed_voters(store.history, settings)
+        self._files = plan_file_changes(store.main_file, entry.files)
         written, _ = check_settings(store.main_file)
-        self._differences = None if written is None else differences(written, settings)
+        self._differences = None if written is None else diff_settings(written, settings)
 
     @property
     def settings_id(self) -> int:
@@ -67,29 +73,32 @@ class Rollback:
         return self._entry.id
 
     @property
-    def changes_settings(self) -> bool:
-        """False if these settings are both in the files and in force."""
+    def has_settings_changes(self) -> bool:
+        """Whether the chosen settings differ from the files or from the settings in force."""
         return bool(self._files) or self._entry.digest != self._store.history.in_force
 
     @property
-    def question(self) -> str:
-        """What to ask on a terminal first, or ""."""
+    def confirmation_prompt(self) -> str:
+        """The question to ask on a terminal before the rollback; "" if no confirmation is needed."""
         if self.preview.cached_blocks == "lost":
             return "Empty the pool and roll back?"
         if names := self.preview.lost_names:
-            return f"Clients use {listed(names)}. Take the last engine away and roll back?"
+            return f"Clients use {join_names(names)}. Take the last engine away and roll back?"
         in_force = self._store.history.entry_in_force
         if in_force is not None and in_force.digest != self._entry.digest:
-            return f"The settings in force proved good on {_date(in_force)}. Roll back?"
+            return f"The settings in force proved good on {_format_entry_time(in_force)}. Roll back?"
         return ""
 
-    def announcement(self, cost: list[str]) -> list[str]:
-        """What will change, followed by ``cost``. A difference that the latter names is not repeated."""
+    def announcement_lines(self, cost: list[str]) -> list[str]:
+        """Returns the lines that say what will change, followed by ``cost`` and the leftovers.
+
+        A difference that ``cost`` names is not repeated.
+        """
         when = "were applied" if isinstance(self._entry, RecentSettings) else "proved good"
-        which = f"the settings {self._entry.id}, which {when} on {_date(self._entry)}"
+        which = f"the settings {self._entry.id}, which {when} on {_format_entry_time(self._entry)}"
         leftovers = [f"not taken back: {sentence}" for sentence in self.leftovers]
-        if not self.changes_settings:
-            return [f"this node already has {which}", OTHERS, *cost, *leftovers]
+        if not self.has_settings_changes:
+            return [f"this node already has {which}", OTHER_SETTINGS_HINT, *cost, *leftovers]
         lines = [f"back to {which}:"]
         lines += [f"  {change.action:<18}{change.path}" for change in self._files]
         if not self._files:
@@ -101,14 +110,18 @@ class Rollback:
                 lines.append(f"  {'in the files':<18}{line}")
         if skipped := self._skipped_settings():
             lines.append(
-                f"  this also takes back the change of {_date(skipped)}; to keep it: kvtierctl rollback --to {skipped.id}"
+                f"  this also takes back the change of {_format_entry_time(skipped)};"
+                f" to keep it: kvtierctl rollback --to {skipped.id}"
             )
         return lines + cost + leftovers
 
     def _skipped_settings(self) -> GoodSettings | None:
-        """The newest settings that came between the chosen ones and those in force, and whose own change has worked."""
+        """Returns the newest working settings between the chosen settings and the settings in force.
+
+        Returns ``None`` if there are none, or if the target was chosen by id.
+        """
         history = self._store.history
-        for settings in reversed(history.milestones):
+        for settings in reversed(history.rollback_targets):
             if settings.digest == self._entry.digest:
                 return None
             if settings.digest != history.in_force and not self._is_chosen_by_id:
@@ -116,17 +129,21 @@ class Rollback:
         return None
 
     def restore_files(self) -> list[str]:
-        """Returns lines that say where the replaced files are."""
-        if self.changes_settings or self.leftovers:  # else the last change is still there to be taken back
-            self._store.begin_return(self._entry.id)
+        """Records the rollback's target, restores the files, and returns lines that name the replaced files' backups.
+
+        The target is not recorded if the settings do not change and there are no leftovers.
+        """
+        if (
+            self.has_settings_changes or self.leftovers
+        ):  # else the last change is still there to be taken back
+            self._store.record_rollback_target(self._entry.id)
         self._files = restore(self._store.main_file, self._entry.files)
         return [f"replaced file    kept as {change.kept_as}" for change in self._files if change.kept_as]
 
-    def report(self) -> dict[str, Any]:
-        """The fields for --json."""
+    def json_fields(self) -> dict[str, Any]:
         return {
             "to": self._entry.id,
-            "changed": self.changes_settings,
+            "changed": self.has_settings_changes,
             "settings_files": [
                 {"path": str(change.path), "action": change.action, "kept_as": str(change.kept_as or "")}
                 for change in self._files
@@ -136,25 +153,36 @@ class Rollback:
         }
 
 
-def listing(store: HistoryStore) -> tuple[dict[str, Any], list[str]]:
-    """The kept settings, newest first, as JSON and as text. Each is compared with the newest."""
+def list_kept_settings(store: SettingsHistoryAccess) -> tuple[dict[str, Any], list[str]]:
+    """Returns the settings that proved good, newest first, as JSON and as text.
+
+    Each entry is compared with the newest. Settings that were only applied recently are left out.
+    """
     history = store.history
     in_force = history.entry_in_force
     entries = []
     lines = []
     for entry in reversed(history.entries):
-        changes = _changes(store, history.entries[-1], entry)
+        changes = _describe_differences(store, history.entries[-1], entry)
         entries.append({"id": entry.id, "at": entry.at_unix_seconds, "changes": changes})
-        lines.append(f"{entry.id:<4}proved good on {_date(entry)}{', in force' if entry is in_force else ''}")
+        lines.append(
+            f"{entry.id:<4}proved good on {_format_entry_time(entry)}{', in force' if entry is in_force else ''}"
+        )
         lines += [f"      {change}" for change in changes]
     if in_force is None:
         lines.append("the settings in force have not proved good")
     return {"in_force": in_force.id if in_force else None, "entries": entries}, lines
 
 
-def _changes(store: HistoryStore, old: GoodSettings, new: GoodSettings) -> list[str]:
+def _describe_differences(store: SettingsHistoryAccess, old: GoodSettings, new: GoodSettings) -> list[str]:
+    """Returns a line for each changed setting, and for each engine with other weights or another image.
+
+    If either side is not valid for this version, returns one line that says so.
+    """
     try:
-        found = differences(load_copies(store.main_file, old.files), load_copies(store.main_file, new.files))
+        found = diff_settings(
+            load_copies(store.main_file, old.files), load_copies(store.main_file, new.files)
+        )
     except InvalidSettingsError:
         return ["they cannot be compared, because this version of kvtierd does not accept them"]
     lines = difference_lines(found)
@@ -165,24 +193,31 @@ def _changes(store: HistoryStore, old: GoodSettings, new: GoodSettings) -> list[
     return lines
 
 
-def _choose(store: HistoryStore, to: int | None, *, last_good: bool) -> GoodSettings:
+def _choose_target_settings(store: SettingsHistoryAccess, to: int | None, *, last_good: bool) -> GoodSettings:
+    """Returns the settings with the id ``to``, the newest good settings, or those before the last change.
+
+    Without ``to`` and ``last_good``, an earlier rollback's target wins, and the newest settings are returned if weights
+    or an image have changed since. Raises ``SettingsError`` if no such settings are kept.
+    """
     history = store.history
     if to is not None:
         if entry := history.entry(to):
             return entry
-        raise SettingsError(f"no settings with the id {to} are kept", hint=OTHERS, code="rollback.no-such-id")
+        raise SettingsError(
+            f"no settings with the id {to} are kept", hint=OTHER_SETTINGS_HINT, code="rollback.no-such-id"
+        )
     why = "settings are kept once every unit has been ready with them, unless their verdict was bad"
     if last_good and history.entries:
         return history.entries[-1]
     if not last_good and (returned_to := history.entry(history.returned_to)):
         return returned_to  # so a second rollback finishes the first, and goes no further
-    if not last_good and (milestones := history.milestones):
+    if not last_good and (milestones := history.rollback_targets):
         newest = milestones[-1]
-        entry = history.before_last_change(store.main_file, present_contents(store.main_file))
+        entry = history.entry_before_last_change(store.main_file, read_settings_files(store.main_file))
         if entry is not None and is_moved_back(newest, entry):
             return entry
         # If the last change was to weights or an image, the change of settings before it is not the one to take back.
-        if changed_engines(history, newest):
+        if describe_changed_engines(history, newest):
             return newest
         if entry is not None:
             return entry
@@ -190,10 +225,10 @@ def _choose(store: HistoryStore, to: int | None, *, last_good: bool) -> GoodSett
     raise SettingsError(
         "there are no earlier settings to return to; nothing was changed",
         why=why,
-        hint=BY_HAND,
+        hint=EDIT_BY_HAND_HINT,
         code="rollback.no-earlier",
     )
 
 
-def _date(entry: GoodSettings) -> str:
+def _format_entry_time(entry: GoodSettings) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(entry.at_unix_seconds))

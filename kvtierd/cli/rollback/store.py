@@ -12,12 +12,12 @@ from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.cli.common import DEFAULT_SETTINGS, DEFAULT_SOCKET, final_warnings, settings_path, socket_path
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import DaemonUnreachableError, SettingsError, StateError
-from kvtierd.rollout.history_file import find_state_directory, is_history_of, read_history
+from kvtierd.rollout.settings_history_file import find_state_directory, is_history_of, read_settings_history
 from kvtierd.settings.load import InvalidSettingsError
 
 
-class HistoryStore:
-    """The history of one node. Only its daemon writes it while that runs.
+class SettingsHistoryAccess:
+    """kvtierctl's access to a node's settings history. While the daemon runs, only the daemon writes the file.
 
     Attributes:
         main_file: The settings file, as the operator has named it.
@@ -25,10 +25,11 @@ class HistoryStore:
     """
 
     def __init__(self, main_file: Path, state: Path, client: ControlClient | None) -> None:
+        """Reads the history. Raises ``SettingsError`` if the history belongs to another settings file."""
         self.main_file = main_file
         self.client = client
         self._state = state
-        self.history = read_history(state / GOOD_SETTINGS.name)
+        self.history = read_settings_history(state / GOOD_SETTINGS.name)
         if not is_history_of(self.history, main_file):
             raise SettingsError(
                 f"this node's settings are {self.history.settings_file}, not {main_file}; nothing was changed",
@@ -36,12 +37,19 @@ class HistoryStore:
                 code="rollback.other-file",
             )
 
-    def change_in_force(self) -> int:
-        """Returns the number of the change in force now, which may be newer than ``history``."""
+    def fetch_change_number(self) -> int:
+        """Returns the number of the change in force now, which may be newer than ``history``.
+
+        A running daemon saves the settings history when asked.
+        """
         return self.client.save_history().change if self.client is not None else self.history.change
 
-    def begin_return(self, entry_id: int) -> None:
-        """Records where a rollback goes, so that the next one goes there too if this one is interrupted."""
+    def record_rollback_target(self, entry_id: int) -> None:
+        """Records where a rollback goes, so that the next one goes there too if this one is interrupted.
+
+        Without a client, writes the history file itself, and raises ``DaemonUnreachableError`` if a daemon holds the
+        state directory.
+        """
         if self.client is not None:
             self.client.save_history(returning_to=entry_id)
             return
@@ -49,7 +57,7 @@ class HistoryStore:
         lock = DirectoryLock(self._state)
         try:
             lock.acquire()
-            history = read_history(path).returning_to(entry_id)
+            history = read_settings_history(path).with_returned_to(entry_id)
             StateFile(path, GOOD_SETTINGS).write(history.model_dump(mode="json"))
         except StateError as error:
             if error.stable_code != "state.locked":
@@ -63,10 +71,14 @@ class HistoryStore:
 
 
 @contextlib.contextmanager
-def open_history(
+def open_settings_history(
     settings: Path | None, socket: Path | None, state: Path | None = None
-) -> Iterator[HistoryStore]:
-    """The arguments are kvtierctl's options. ``state`` counts only if the daemon is down."""
+) -> Iterator[SettingsHistoryAccess]:
+    """Yields access to the node's settings history, which a running daemon is first asked to save.
+
+    The arguments are kvtierctl's options. ``state`` counts only if the daemon is down. Clears ``final_warnings``.
+    Raises ``SettingsError`` if the history belongs to another settings file.
+    """
     main_file = settings_path(settings)[0].absolute()
     try:
         socket = socket_path(settings, socket)
@@ -80,4 +92,4 @@ def open_history(
                 daemon = stack.enter_context(ControlClient(socket))
                 state = Path(daemon.save_history().state_directory)
                 client = daemon
-        yield HistoryStore(main_file, state or find_state_directory(main_file), client)
+        yield SettingsHistoryAccess(main_file, state or find_state_directory(main_file), client)

@@ -6,20 +6,24 @@ import shlex
 from collections.abc import Collection
 from typing import Final
 
-from kvtierd.base.wording import listed, state_sentence
-from kvtierd.cli.rollout.verdict import CLIENTS, RolloutCheck, RolloutResult
+from kvtierd.base.wording import join_names, state_sentence
+from kvtierd.cli.rollout.verdict import CLIENTS_CHECK, RolloutCheck, RolloutResult
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.settings.difference import may_restore_key
+from kvtierd.settings.difference import could_restore_api_key
 
 MAX_STARTS: Final = 3
 
 
 def changed_units(change: pb.ReloadReply) -> set[str]:
+    """Returns the ids of the units that the change adds or alters; not of the units that the change removes."""
     return {*change.new_units, *change.stale_units, *change.changed_down_units}
 
 
 def watched_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> list[pb.Unit]:
-    """The units that must be ready: not stopped ones, nor those that were unhealthy before a change of others."""
+    """Returns the units that must become ready.
+
+    Leaves out stopped units, and units that were already unhealthy before a change of other units.
+    """
     changed = changed_units(change)
     is_about_others = bool(changed or change.removed_units)
     unhealthy = {u.id for u in before.units if u.state != "ready"} - changed if is_about_others else set()
@@ -29,9 +33,11 @@ def watched_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.Status
 def check_units(
     before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply, planned: Collection[str] = ()
 ) -> RolloutCheck:
-    """Passes when the watched units are ready with the new settings.
+    """Returns a check that passes once the watched units are ready with the new settings.
 
-    ``now`` may still show the old plan, or none. ``planned`` are the ids of the new one: ``change`` does not name those
+    The check fails if a unit does not start or keeps the old settings, and is unknown until either is decided.
+
+    ``now`` may still show the old plan, or none. ``planned`` are the new plan's unit ids: ``change`` does not name units
     that the daemon's own first plan, or another reload, added just before.
     """
     changed = changed_units(change)
@@ -60,19 +66,25 @@ def check_units(
 
 
 def _needs_restart(unit: pb.Unit, old: pb.Unit, change: pb.ReloadReply) -> bool:
+    """Returns whether the unit is stale or, unless a gateway, still has the process that the change replaces."""
     # A gateway is replaced in place and keeps its pid.
     is_old_process = unit.id in change.stale_units and unit.pid == old.pid and unit.kind != "gateway"
     return unit.stale or is_old_process
 
 
 def _has_failed_in_place(unit: pb.Unit, now: pb.StatusReply) -> bool:
-    """Whether a gateway's restart has ended while its old server goes on. Nothing tries that restart again."""
+    """Returns whether a gateway's restart has ended while the old server goes on. Nothing retries that restart."""
     is_old_server = unit.kind == "gateway" and unit.state == "degraded" and unit.stale
     return is_old_server and unit.id not in now.pending_restarts
 
 
-def halted(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck | None:
-    """An unknown check if a failed change of another engine halts a restart, so that waiting would not help."""
+def check_halted_restarts(
+    before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply
+) -> RolloutCheck | None:
+    """Returns an unknown check if another engine's failed change halts a restart, so that waiting would not help.
+
+    Returns ``None`` otherwise, and while another watched unit is starting, stopping or in backoff.
+    """
     reasons = {restart.unit: restart.why for restart in now.halted_restarts}
     watched = watched_units(before, change, now)
     others = [unit for unit in watched if unit.id not in reasons]
@@ -83,13 +95,13 @@ def halted(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) 
     return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(details)) if details else None
 
 
-def awaits_start(now: pb.StatusReply) -> bool:
-    """Whether a unit is starting, or a restart waits for its turn."""
+def is_start_pending(now: pb.StatusReply) -> bool:
+    """Returns whether a unit is starting, or a restart waits for its turn."""
     return now.awaits_turn or any(unit.state == "starting" for unit in now.units)
 
 
 def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
-    """Passes when the gateway routes to these engines of this node."""
+    """Returns a check that passes if the gateway routes to all these local engines, and is unknown otherwise."""
     workers = {w.unit: w for w in now.gateway.workers if w.node == now.node}
     missing = [
         f"{name} is not in the gateway: {workers[name].reason if name in workers else ''}".removesuffix(": ")
@@ -101,10 +113,10 @@ def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
     return RolloutCheck("gateway", RolloutResult.PASS, f"routes to {', '.join(sorted(engines))}")
 
 
-def dead_end(
+def find_dead_end(
     before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply, waits_for: RolloutCheck
 ) -> str | None:
-    """Says why ``waits_for`` cannot pass without an operator, or returns ``None``.
+    """Returns why the check ``waits_for`` cannot pass without an operator, or ``None``.
 
     A status can look like this for a moment, as when a gateway moves or a daemon starts, so see that it lasts.
     """
@@ -115,7 +127,9 @@ def dead_end(
     earlier = {u.id: u for u in before.units}
     # An older daemon may say neither which units are suspended nor which restarts are pending.
     tells_all = all(u.HasField("suspended") for u in now.units)
-    lacking = [u for u in now.units if tells_all and u.kind in {"endpoint", "meta"} and _stays_down(u)]
+    lacking = [
+        u for u in now.units if tells_all and u.kind in {"endpoint", "meta"} and _is_down_and_not_suspended(u)
+    ]
     is_quiet = not now.pending_restarts and all(u.state in {"ready", "stopped", "failed"} for u in now.units)
     for unit in watched_units(before, change, now):
         if unit.blocked:
@@ -128,12 +142,12 @@ def dead_end(
     return None
 
 
-def _stays_down(unit: pb.Unit) -> bool:
+def _is_down_and_not_suspended(unit: pb.Unit) -> bool:
     return unit.state in {"stopped", "failed"} and not unit.suspended
 
 
 def _has_lost_gateway(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> bool:
-    """Whether the change has removed this node's gateway, and no other gateway lists one of this node's engines."""
+    """Returns whether the change has removed this node's gateway, and no other gateway lists a local engine."""
     was_removed = any(unit.kind == "gateway" and unit.id in change.removed_units for unit in before.units)
     is_replaced = any(unit.kind == "gateway" and unit.id not in change.removed_units for unit in now.units)
     is_listed = any(w.node == now.node and w.state in {"in", "joining"} for w in now.gateway.workers)
@@ -141,27 +155,40 @@ def _has_lost_gateway(before: pb.StatusReply, change: pb.ReloadReply, now: pb.St
 
 
 def check_lost_names(change: pb.ReloadReply, retired_names: Collection[str]) -> RolloutCheck | None:
-    """Returns a failed check if a name in use loses its last engine unasked."""
+    """Returns a failed check if a name in use loses its last engine without being retired; else ``None``.
+
+    Also returns ``None`` if taking the change back could restore an API key.
+    """
     names = [name for name in change.lost_names if name not in retired_names]
-    if not names or may_restore_key(change.changed_settings, ""):
+    if not names or could_restore_api_key(change.changed_settings, ""):
         return None
     flags = " ".join(f"--retire {shlex.quote(name)}" for name in names)
-    detail = f"clients use {listed(names)}, and this change takes the last engine away; if that is meant, add {flags}"
-    return RolloutCheck(CLIENTS, RolloutResult.FAIL, detail)
+    detail = f"clients use {join_names(names)}, and this change takes the last engine away; if that is meant, add {flags}"
+    return RolloutCheck(CLIENTS_CHECK, RolloutResult.FAIL, detail)
 
 
-def new_outage(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> RolloutCheck | None:
-    """Returns a failed check for an outage that has begun with this node's change."""
+def check_new_outage(
+    before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply
+) -> RolloutCheck | None:
+    """Returns a failed check for an outage that has begun with this node's change; else ``None``.
+
+    An outage does not count if taking the change back could restore an API key.
+    """
     earlier = {outage.model for outage in before.outages}
     for outage in now.outages:
         is_own = now.node in outage.changed_nodes and outage.model not in earlier
-        if is_own and not may_restore_key(change.changed_settings, outage.status):
-            return RolloutCheck(CLIENTS, RolloutResult.FAIL, outage.text)
+        if is_own and not could_restore_api_key(change.changed_settings, outage.status):
+            return RolloutCheck(CLIENTS_CHECK, RolloutResult.FAIL, outage.text)
     return None
 
 
-def crashed(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:
-    """A failed check if one of the units that were ready has ended since. A MetaService may move to another node."""
+def check_crashed_units(ready: list[pb.Unit], now: pb.StatusReply) -> RolloutCheck | None:
+    """Returns a failed check if a unit in ``ready`` has another pid now, or none; else ``None``.
+
+    A stop or restart on purpose counts too, but not a unit that ``now`` no longer lists.
+
+    A stopped MetaService does not count, since it may move to another node.
+    """
     pids = {unit.id: unit.pid for unit in ready}
     for unit in now.units:
         has_ended = unit.id in pids and pids[unit.id] != unit.pid

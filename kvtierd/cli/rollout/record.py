@@ -8,27 +8,34 @@ from kvtierd.control.client import ControlClient
 from kvtierd.errors import KvtierError
 
 
-def change_number(client: ControlClient) -> int | None:
-    """Identifies the change that has just been applied; ``None`` if the daemon cannot say."""
+def fetch_change_number(client: ControlClient) -> int | None:
+    """Has the daemon save the settings history, and returns the number of the change just applied.
+
+    If the daemon cannot say, returns ``None`` and, unless the daemon is too old, queues a warning.
+    """
     try:
         return client.save_history().change
     except KvtierError as error:
-        _warn(error)
+        _queue_not_recorded_warning(error)
         return None
 
 
 def record_verdict(
     client: ControlClient, change: int, verdict: RolloutVerdict, refusing_engines: list[str]
 ) -> None:
-    """A verdict that proves nothing leaves an earlier one standing."""
+    """Tells the daemon whether the verdict is "bad"; a failure only queues a warning.
+
+    "unproven" and "unchanged" prove nothing, so they are not sent and an earlier verdict stands.
+    """
     if verdict in {RolloutVerdict.UNPROVEN, RolloutVerdict.UNCHANGED}:
         return
     try:
         client.report_verdict(change, bad=verdict == RolloutVerdict.BAD, refusing_engines=refusing_engines)
     except KvtierError as error:
-        _warn(error)
+        _queue_not_recorded_warning(error)
 
 
-def _warn(error: KvtierError) -> None:
+def _queue_not_recorded_warning(error: KvtierError) -> None:
+    """Adds to ``final_warnings``, unless the daemon is too old to keep a history."""
     if error.stable_code != "control.unsupported":  # an older daemon keeps no history
         final_warnings.add(f"the verdict was not recorded for kvtierctl rollback: {error.message}")

@@ -12,10 +12,10 @@ from kvtierd.observe.quantiles import quantile
 from kvtierd.observe.snapshot import sum_known
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
-from kvtierd.traffic.counts import REFUSALS, SERVED, Responses, count_of
+from kvtierd.traffic.counts import REFUSALS, SERVED, Responses, count_in_classes
 from kvtierd.traffic.outage import Rates, find_failure
 
-CLIENTS: Final = "clients"  # the name of the check
+CLIENTS_CHECK: Final = "clients"  # the name of the check
 MIN_FAILURES: Final = 3  # above the number expected from the rate before
 MIN_P95_REQUESTS: Final = 200  # ten above the quantile
 # A rise of the TTFT up to this always passes, whatever its ratio.
@@ -77,6 +77,7 @@ class WindowTraffic:
 
     @property
     def hit_rate(self) -> float | None:
+        """The share of queried tokens that were hits; 0 without lookups, and ``None`` if lookups are not reported."""
         if self.query_tokens is None:
             return None
         # An engine whose prefix cache is off counts no lookups.
@@ -96,27 +97,35 @@ class RolloutCheck:
 
 
 def traffic_between(first: EngineObservation, last: EngineObservation, seconds: float) -> WindowTraffic:
-    """An engine's traffic between two scrapes; none if it restarted, or kvtierd's idle probes may be all of it."""
+    """Returns an engine's traffic between two scrapes, as counts.
 
-    def increase(name: str) -> int | None:
+    Counts only failures if the engine has restarted, or if kvtierd's idle probes may be all the traffic. ``seconds``,
+    the time between the scrapes, serves only to recognise the probes.
+    """
+
+    def counter_increase(name: str) -> int | None:
         value: int | None = getattr(last, name)
         return None if value is None else max(0, value - (getattr(first, name) or 0))
 
     buckets = {b: n - (first.ttft_buckets or {}).get(b, 0) for b, n in (last.ttft_buckets or {}).items()}
     served = max(buckets.values(), default=0)  # buckets are cumulative: the largest counts every request
-    queries = [n for tier in ("l1", "l2", "l3") if (n := increase(f"{tier}_query_tokens")) is not None]
+    queries = [
+        n for tier in ("l1", "l2", "l3") if (n := counter_increase(f"{tier}_query_tokens")) is not None
+    ]
     as_rare_as_probes = served <= seconds / PROBE_SECONDS + 1
     as_short_as_probes = max(queries, default=0) <= served * MAX_PROBE_TOKENS
     restarted = any(count < 0 for count in buckets.values())
     if restarted or (as_rare_as_probes and as_short_as_probes):
-        return WindowTraffic(failed=increase("failed_requests"))
-    hits = sum_known(increase(f"{tier}_hit_tokens") for tier in ("l1", "l2", "l3"))
+        return WindowTraffic(failed=counter_increase("failed_requests"))
+    hits = sum_known(counter_increase(f"{tier}_hit_tokens") for tier in ("l1", "l2", "l3"))
     # The first tier in use is asked for every token.
-    return WindowTraffic(served, increase("failed_requests"), buckets, max(queries, default=None), hits)
+    return WindowTraffic(
+        served, counter_increase("failed_requests"), buckets, max(queries, default=None), hits
+    )
 
 
 def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> WindowTraffic:
-    """A gateway's traffic between two scrapes; rejected requests count as failed."""
+    """Returns a gateway's traffic between two scrapes; rejected requests count as failed."""
     requests = max(0, (last.requests or 0) - (first.requests or 0))
     old = sum_known((first.failed, first.rejected))
     new = sum_known((last.failed, last.rejected))
@@ -124,16 +133,16 @@ def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> Wind
     return WindowTraffic(requests - (failed or 0), failed)
 
 
-def find_turned_away(before: Responses, after: Responses, seconds: float) -> str:
-    """Returns the commonest status if clients were served before a change and nearly all are turned away since."""
+def find_rejection_status(before: Responses, after: Responses, seconds: float) -> str:
+    """Returns the commonest status if clients were served before a change and nearly all fail since; else ""."""
     if before[SERVED] < MIN_FAILURES:
         return ""
-    usual = Rates(served=before[SERVED] / seconds, refused=count_of(before, REFUSALS) / seconds)
+    usual = Rates(served=before[SERVED] / seconds, refused=count_in_classes(before, REFUSALS) / seconds)
     return find_failure(after, seconds, usual, is_after_change=True, min_failures=MIN_FAILURES)
 
 
 def sum_traffic(parts: Sequence[WindowTraffic]) -> WindowTraffic:
-    """The sum over engines or windows. The histogram keeps the bounds that all of them have."""
+    """Sums the traffic of engines or windows. The histogram keeps only the bounds that all parts have."""
     histograms = [part.ttft_buckets for part in parts if part.ttft_buckets]
     bounds = set.intersection(*map(set, histograms)) if histograms else set()
     return WindowTraffic(
@@ -148,7 +157,11 @@ def sum_traffic(parts: Sequence[WindowTraffic]) -> WindowTraffic:
 def check_failures(
     name: str, before: WindowTraffic, after: WindowTraffic, limits: Thresholds
 ) -> RolloutCheck:
-    """Compares failure rates. It can fail on few requests, and without any before."""
+    """Returns a check of the rise in the failure rate, which can fail on few requests and without a baseline.
+
+    FAIL needs a rate over the limit and ``MIN_FAILURES`` more failures than expected. Otherwise the result is UNKNOWN
+    without a rate, without a served request, or over the limit on too few requests; else PASS.
+    """
     if after.failure_rate is None:
         return RolloutCheck(
             name, RolloutResult.UNKNOWN, "not in the metrics" if after.requests else "no requests"
@@ -163,9 +176,9 @@ def check_failures(
     if is_over_limit and (after.failed or 0) >= base * after.requests + MIN_FAILURES:
         return dataclasses.replace(check, result=RolloutResult.FAIL)
     if not after.served:
-        return _unknown(check, "no request was served")
+        return _with_unknown_result(check, "no request was served")
     if is_over_limit and after.requests < limits.min_requests:
-        return _unknown(check, "too few requests to tell")
+        return _with_unknown_result(check, "too few requests to tell")
     if is_over_limit:
         return dataclasses.replace(
             check, detail=f"{detail}: a rise by fewer than {MIN_FAILURES} requests may be chance"
@@ -176,12 +189,14 @@ def check_failures(
 def judge_traffic(
     before: WindowTraffic, windows: Sequence[WindowTraffic], limits: Thresholds, *, blocks_lost: bool
 ) -> tuple[list[RolloutCheck], bool]:
-    """The checks after these consecutive windows, and whether they are final.
+    """Returns the checks after these consecutive windows, and whether the checks are final.
 
-    Failures count over all windows. TTFT and hit rate are those of the last one: caches are cold after a restart, so they
-    may pass at any time, but fail only in a window that began after the warm-up.
+    Failures count over all windows. TTFT and hit rate are those of the last one: caches are cold after a restart, so
+    they may pass at any time, but fail only in a window that began after the warm-up. Even then they are UNKNOWN
+    instead if a lowered hit rate is still rising or ``blocks_lost`` explains it. With too few requests, neither is
+    compared.
     """
-    # ``RolloutWatch._compare`` adds a window before each call, so there is at least one.
+    # ``RolloutWatch._compare_traffic`` adds a window before each call, so there is at least one.
     after = windows[-1]
     failures = check_failures("failed_requests", before, sum_traffic(windows), limits)
     warmed_up = (len(windows) - 1) * limits.window_seconds >= limits.warmup_seconds
@@ -192,7 +207,7 @@ def judge_traffic(
         "requests", RolloutResult.PASS, detail, before.served, after.served, limits.min_requests
     )
     if served < limits.min_requests:
-        checks = [_unknown(traffic, "too few to compare TTFT and hit rate"), failures]
+        checks = [_with_unknown_result(traffic, "too few to compare TTFT and hit rate"), failures]
         # Further windows cannot make up for too few requests before the change.
         return checks, final or before.served < limits.min_requests
     cache = [
@@ -202,13 +217,17 @@ def judge_traffic(
     # Decided before cold caches turn a failure into UNKNOWN below: during the warm-up, it must lead to another window.
     final = final or all(check.result != RolloutResult.FAIL for check in cache)
     if cold := _why_cold(before, windows, limits, blocks_lost=blocks_lost):
-        cache = [_unknown(check, cold) if check.result == RolloutResult.FAIL else check for check in cache]
+        cache = [
+            _with_unknown_result(check, cold) if check.result == RolloutResult.FAIL else check
+            for check in cache
+        ]
     return [traffic, failures, *cache], final
 
 
 def verdict_of(
     checks: Sequence[RolloutCheck], passed: RolloutVerdict = RolloutVerdict.GOOD
 ) -> RolloutVerdict:
+    """Returns BAD if a check has failed, else UNPROVEN if a check is unknown, else ``passed``."""
     results = {check.result for check in checks}
     if RolloutResult.FAIL in results:
         return RolloutVerdict.BAD
@@ -218,7 +237,7 @@ def verdict_of(
 def _why_cold(
     before: WindowTraffic, windows: Sequence[WindowTraffic], limits: Thresholds, *, blocks_lost: bool
 ) -> str:
-    """Why cold caches may explain the last window, or ""."""
+    """Returns why cold caches may explain the last window, or ""."""
     if (len(windows) - 1) * limits.window_seconds < limits.warmup_seconds:
         return "caches are warming up"
     rate = windows[-1].hit_rate
@@ -235,6 +254,7 @@ def _why_cold(
 def _check_ttft(
     percentile: int, before: WindowTraffic, after: WindowTraffic, limits: Thresholds
 ) -> RolloutCheck:
+    """Returns FAIL if the TTFT rose beyond both the allowed ratio and the noise, UNKNOWN without data, else PASS."""
     name = f"ttft_p{percentile}_seconds"
     old = quantile(before.ttft_buckets, percentile / 100)
     new = quantile(after.ttft_buckets, percentile / 100)
@@ -248,6 +268,7 @@ def _check_ttft(
 
 
 def _check_hit_rate(before: WindowTraffic, after: WindowTraffic, limits: Thresholds) -> RolloutCheck:
+    """Returns FAIL if the hit rate fell by more than allowed, UNKNOWN if either rate is missing, else PASS."""
     old = before.hit_rate
     new = after.hit_rate
     if old is None or new is None:
@@ -259,5 +280,6 @@ def _check_hit_rate(before: WindowTraffic, after: WindowTraffic, limits: Thresho
     )
 
 
-def _unknown(check: RolloutCheck, why: str) -> RolloutCheck:
+def _with_unknown_result(check: RolloutCheck, why: str) -> RolloutCheck:
+    """Returns a copy of the check that is UNKNOWN, with ``why`` appended to the detail."""
     return dataclasses.replace(check, result=RolloutResult.UNKNOWN, detail=f"{check.detail}: {why}")

@@ -12,26 +12,26 @@ from collections.abc import Callable, Collection, Sequence
 from kvtierd.base.deadline import Deadline, WaitLimit
 from kvtierd.base.http import fetch_text
 from kvtierd.cli.rollout.readiness import (
-    awaits_start,
     changed_units,
+    check_crashed_units,
+    check_halted_restarts,
     check_lost_names,
+    check_new_outage,
     check_routing,
     check_units,
-    crashed,
-    dead_end,
-    halted,
-    new_outage,
+    find_dead_end,
+    is_start_pending,
     watched_units,
 )
 from kvtierd.cli.rollout.verdict import (
-    CLIENTS,
+    CLIENTS_CHECK,
     RolloutCheck,
     RolloutResult,
     RolloutVerdict,
     Thresholds,
     WindowTraffic,
     check_failures,
-    find_turned_away,
+    find_rejection_status,
     gateway_traffic,
     judge_traffic,
     sum_traffic,
@@ -42,13 +42,13 @@ from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.errors import DaemonUnreachableError, KvtierError
-from kvtierd.gateway.client import GatewayError, observe
+from kvtierd.gateway.client import GatewayError, scrape_gateway
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import load_plugins
-from kvtierd.settings.difference import may_restore_key
-from kvtierd.traffic.counts import Responses, engine_responses, gateway_responses, increase
+from kvtierd.settings.difference import could_restore_api_key
+from kvtierd.traffic.counts import Responses, counter_increase, engine_responses, gateway_responses
 
 GATEWAY = "the gateway"
 POLL_SECONDS = 0.5
@@ -64,21 +64,23 @@ class _Scrape:
 
 
 class RolloutWatch:
-    """One change of one node: call ``measure_baseline``, ``apply`` and ``wait``. ``say`` receives progress messages.
+    """Applies and judges one change of one node: call ``measure_baseline``, ``apply`` and ``wait_for_verdict``.
+
+    ``show_progress`` receives progress messages.
 
     Args:
         retired_names: The served names that are meant to lose their last engine.
 
     Attributes:
         refusing_engines: The changed engines that were seen to turn nearly all clients away.
-        key_warning: Says that clients are turned away after a key has changed. No verdict follows from that.
+        key_warning: Says that clients are turned away after an API key has changed. No verdict follows from that.
     """
 
     def __init__(
         self,
         client: ControlClient,
         limits: Thresholds,
-        say: Callable[[str], None],
+        show_progress: Callable[[str], None],
         retired_names: Sequence[str] = (),
     ) -> None:
         self.refusing_engines: list[str] = []
@@ -87,49 +89,58 @@ class RolloutWatch:
         self._responses_before: dict[str, Responses] = {}
         self._client = client
         self._limits = limits
-        self._say = say
+        self._show_progress = show_progress
         self._plugins = load_plugins()
         self._scraper = EngineScraper(lambda url: fetch_text(url, timeout_seconds=SCRAPE_SECONDS))
-        self._before = client.status()
+        self._status_before = client.status()
         self._change = pb.ReloadReply()
         self._baseline: dict[str, WindowTraffic] = {}
         self._gateway_baseline = WindowTraffic()
 
     def measure_baseline(self) -> None:
-        """Measures the traffic before the change, if there is something to compare later."""
-        serving = any(u.kind in {"engine", "gateway"} and u.pid for u in self._before.units)
-        plan = self._plan_if_changing() if self._limits.window_seconds and serving else None
+        """Waits for one window, and stores the traffic before the change.
+
+        Does nothing if the window is 0, no engine or gateway runs, or apply will change nothing or be refused.
+        """
+        serving = any(u.kind in {"engine", "gateway"} and u.pid for u in self._status_before.units)
+        plan = self._fetch_plan_if_changing() if self._limits.window_seconds and serving else None
         if plan is not None:
-            self._say(f"measuring the traffic before the change for {self._limits.window_seconds:g} s")
-            first = self._scrape(plan)
+            self._show_progress(
+                f"measuring the traffic before the change for {self._limits.window_seconds:g} s"
+            )
+            first = self._scrape_metrics(plan)
             time.sleep(self._limits.window_seconds)
-            last = self._scrape(plan)
-            self._baseline = self._traffic(first, last)
+            last = self._scrape_metrics(plan)
+            self._baseline = self._traffic_by_engine(first, last)
             self._gateway_baseline = gateway_traffic(first.gateway, last.gateway)
             self._responses_before = _responses_between(first, last)
             # Taken again, so that what happened to units during the measurement is not blamed on the change.
-            self._before = self._status()
+            self._status_before = self._fetch_status()
 
     def apply(self) -> pb.ReloadReply:
-        """Applies the settings."""
+        """Has the daemon apply the settings and restart the changed units; stores and returns the reply."""
         self._change = self._client.reload(restart_changed=True, retired_names=self._retired_names)
         return self._change
 
     @property
     def has_changed(self) -> bool:
-        """Whether ``apply`` has changed anything that a verdict could be about."""
-        return _changes(self._change)
+        """Whether ``apply`` has changed a unit or a file. A changed setting alone does not count."""
+        return _has_unit_or_file_changes(self._change)
 
-    def wait(self) -> tuple[RolloutVerdict, list[RolloutCheck]]:
-        """The verdict and its checks."""
+    def wait_for_verdict(self) -> tuple[RolloutVerdict, list[RolloutCheck]]:
+        """Waits for the units, compares the traffic with the baseline, and returns the verdict and its checks.
+
+        A lost name in use is BAD at once. Ready units give UNCHANGED if nothing changed, and READY, without a
+        comparison, if the window is 0 or a name is retired. Otherwise a changed engine that is stopped gives UNPROVEN.
+        """
         if loss := check_lost_names(self._change, self._retired_names):
             return RolloutVerdict.BAD, [loss]
-        plan = self._plan()
+        plan = self._fetch_plan()
         status, checks = self._wait_ready(plan)
-        if verdict_of(checks) != RolloutVerdict.GOOD or not _changes(self._change):
+        if verdict_of(checks) != RolloutVerdict.GOOD or not _has_unit_or_file_changes(self._change):
             # The second argument is the verdict only if all checks have passed.
             return verdict_of(checks, RolloutVerdict.UNCHANGED), checks
-        if outage := new_outage(self._before, self._change, status):
+        if outage := check_new_outage(self._status_before, self._change, status):
             return RolloutVerdict.BAD, [outage]
         # The clients of a retired name are meant to fail, so the traffic before is no measure.
         if not self._limits.window_seconds or self._retired_names:
@@ -140,8 +151,8 @@ class RolloutWatch:
         ]:
             detail = f"{', '.join(stopped)} is stopped, so its change was not tried"
             return RolloutVerdict.UNPROVEN, [RolloutCheck("units", RolloutResult.UNKNOWN, detail)]
-        ready = watched_units(self._before, self._change, status)
-        traffic = self._compare(plan, ready)
+        ready = watched_units(self._status_before, self._change, status)
+        traffic = self._compare_traffic(plan, ready)
         if failure := self._find_failure(ready):
             return RolloutVerdict.BAD, [failure]
         if verdict_of(traffic) != RolloutVerdict.BAD:
@@ -151,38 +162,45 @@ class RolloutWatch:
         ), checks + traffic
 
     def _wait_ready(self, plan: NodePlan) -> tuple[pb.StatusReply, list[RolloutCheck]]:
-        """Polls until the checks are decided, or a restart is halted. Any other UNKNOWN becomes FAIL at the timeout."""
+        """Polls until the checks are decided or a restart is halted, and returns the last status and the checks.
+
+        Any other UNKNOWN becomes FAIL at the timeout, or after ``DEAD_END_SECONDS`` in a dead end.
+        """
         limit = WaitLimit(self._limits.timeout_seconds, self._limits.timeout_follows_starts)
         deadline = Deadline(limit, time.monotonic())
         workers = set(plan.gateway.workers if plan.gateway else ())
         dead_end_since: float | None = None
         while True:
-            status = self._status()
-            checks = [check_units(self._before, self._change, status, [u.id for u in plan.units])]
-            engines = workers & {u.id for u in watched_units(self._before, self._change, status)}
+            status = self._fetch_status()
+            checks = [check_units(self._status_before, self._change, status, [u.id for u in plan.units])]
+            engines = workers & {u.id for u in watched_units(self._status_before, self._change, status)}
             if engines and checks[0].result == RolloutResult.PASS:
                 checks.append(check_routing(engines, status))
             last = checks[-1]  # a check is added only when those before it have passed
             if last.result != RolloutResult.UNKNOWN:
                 return status, checks
-            if not_tried := halted(self._before, self._change, status):
+            if not_tried := check_halted_restarts(self._status_before, self._change, status):
                 return status, [not_tried]
-            if (why := dead_end(self._before, self._change, status, last)) is None:
+            if (why := find_dead_end(self._status_before, self._change, status, last)) is None:
                 dead_end_since = None
             elif dead_end_since is None:
                 dead_end_since = time.monotonic()
             elif time.monotonic() - dead_end_since >= DEAD_END_SECONDS:
                 return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, why)]
-            if awaits_start(status):
+            if is_start_pending(status):
                 deadline.extend_for_start(time.monotonic())
             if deadline.has_passed(time.monotonic()):
                 detail = f"after {limit.seconds:g} s, {last.detail}"
                 return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, detail)]
-            self._say(last.detail)
+            self._show_progress(last.detail)
             time.sleep(POLL_SECONDS)
 
-    def _compare(self, plan: NodePlan, ready: list[pb.Unit]) -> list[RolloutCheck]:
-        """Measures windows until the checks are final, or a unit has ended."""
+    def _compare_traffic(self, plan: NodePlan, ready: list[pb.Unit]) -> list[RolloutCheck]:
+        """Measures windows until the traffic checks are final, and returns the checks.
+
+        If a unit ends or an outage begins meanwhile, returns only that failed check. Returns no checks if ``ready`` has
+        neither a serving engine nor a changed gateway.
+        """
         limits = self._limits
         changed = changed_units(self._change)
         headless = {u.id for u in plan.units if u.talk and u.talk.base_url is None}
@@ -196,20 +214,20 @@ class RolloutWatch:
         windows: list[WindowTraffic] = []
         checks: list[RolloutCheck] = []
         # ``start`` stays the scrape before all windows; ``first`` and ``last`` enclose the current one.
-        start = last = self._scrape(plan)
+        start = last = self._scrape_metrics(plan)
         final = not engines and not gateway
         while not final:
             pending = "".join(f"; {c.name}: {c.detail}" for c in checks if c.result != RolloutResult.PASS)
-            self._say(f"measuring window {len(windows) + 1} after the change{pending}")
+            self._show_progress(f"measuring window {len(windows) + 1} after the change{pending}")
             if ended := self._watch_window(ready):
                 return [ended]
             first = last
-            last = self._scrape(plan)
+            last = self._scrape_metrics(plan)
             checks = []
             final = True  # one window is enough for a gateway alone
             if engines:
                 windows.append(
-                    sum_traffic([t for u, t in self._traffic(first, last).items() if u in engines])
+                    sum_traffic([t for u, t in self._traffic_by_engine(first, last).items() if u in engines])
                 )
                 lost = self._change.cached_blocks in {"lost", "partly_lost"}
                 checks, final = judge_traffic(before, windows, limits, blocks_lost=lost)
@@ -226,27 +244,33 @@ class RolloutWatch:
         return checks
 
     def _check_clients(self, responses: dict[str, Responses], units: Collection[str]) -> list[RolloutCheck]:
-        """Returns a failed check for each of these units that has served clients, and now turns nearly all away."""
+        """Returns a failed check for each of these units that has served clients, and now turns nearly all away.
+
+        Adds such engines to ``refusing_engines``. If a changed API key explains the refusals, only sets
+        ``key_warning``.
+        """
         checks = []
         for unit in sorted(responses.keys() & self._responses_before.keys() & set(units)):
-            status = find_turned_away(
+            status = find_rejection_status(
                 self._responses_before[unit], responses[unit], self._limits.window_seconds
             )
             if not status:
                 continue
             detail = f"{unit} has served clients, and now nearly all get {status}"
-            if may_restore_key(self._change.changed_settings, status):
+            if could_restore_api_key(self._change.changed_settings, status):
                 self.key_warning = f"{detail}; give them the key, or run kvtierctl rollback"
                 continue
-            checks.append(RolloutCheck(CLIENTS, RolloutResult.FAIL, detail))
+            checks.append(RolloutCheck(CLIENTS_CHECK, RolloutResult.FAIL, detail))
             if unit != GATEWAY:
                 self.refusing_engines.append(unit)
         return checks
 
     def _find_failure(self, ready: list[pb.Unit]) -> RolloutCheck | None:
         """Returns a failed check if one of these units has crashed, or the daemon puts an outage down to the change."""
-        status = self._status()
-        return crashed(ready, status) or new_outage(self._before, self._change, status)
+        status = self._fetch_status()
+        return check_crashed_units(ready, status) or check_new_outage(
+            self._status_before, self._change, status
+        )
 
     def _watch_window(self, ready: list[pb.Unit]) -> RolloutCheck | None:
         """Waits for one window. Returns early, with the failed check, if a unit crashes or an outage begins."""
@@ -257,18 +281,21 @@ class RolloutWatch:
                 return failure
         return None
 
-    def _plan_if_changing(self) -> NodePlan | None:
-        """The plan in force, unless apply will change nothing or be refused; apply itself reports a refusal."""
+    def _fetch_plan_if_changing(self) -> NodePlan | None:
+        """Returns the plan in force; ``None`` if apply will change nothing or be refused, which apply itself reports."""
         try:
-            return self._plan() if _changes(self._client.preview_apply()) else None
+            return self._fetch_plan() if _has_unit_or_file_changes(self._client.preview_apply()) else None
         except KvtierError as error:
-            return self._plan() if error.stable_code == "control.unsupported" else None
+            return self._fetch_plan() if error.stable_code == "control.unsupported" else None
 
-    def _plan(self) -> NodePlan:
+    def _fetch_plan(self) -> NodePlan:
         return NodePlan.from_stored(json.loads(self._client.get_plan().plan_json))
 
-    def _status(self) -> pb.StatusReply:
-        """Outlasts a restart of the daemon, which does not affect the units."""
+    def _fetch_status(self) -> pb.StatusReply:
+        """Returns the daemon's status, retrying through a restart of the daemon, which does not affect the units.
+
+        Raises ``DaemonUnreachableError`` after ``DAEMON_RESTART_SECONDS``.
+        """
         deadline = time.monotonic() + DAEMON_RESTART_SECONDS
         while time.monotonic() < deadline:
             with contextlib.suppress(DaemonUnreachableError):
@@ -276,7 +303,8 @@ class RolloutWatch:
             time.sleep(POLL_SECONDS)
         return self._client.status()
 
-    def _scrape(self, plan: NodePlan) -> _Scrape:
+    def _scrape_metrics(self, plan: NodePlan) -> _Scrape:
+        """Returns the engines' and the gateway's metrics, without those that cannot be scraped."""
         scraper = self._scraper
         plugins = self._plugins
         targets = {
@@ -288,12 +316,13 @@ class RolloutWatch:
         gateway = GatewayObservation()
         if plan.gateway and (driver := plugins.gateways.get(plan.gateway.driver)):
             with contextlib.suppress(GatewayError):
-                gateway = asyncio.run(observe(plan.gateway, driver, timeout_seconds=SCRAPE_SECONDS))
+                gateway = asyncio.run(scrape_gateway(plan.gateway, driver, timeout_seconds=SCRAPE_SECONDS))
         return _Scrape(
             {u: s.observation for u, s in scraper.samples.items() if u not in scraper.problems}, gateway
         )
 
-    def _traffic(self, first: _Scrape, last: _Scrape) -> dict[str, WindowTraffic]:
+    def _traffic_by_engine(self, first: _Scrape, last: _Scrape) -> dict[str, WindowTraffic]:
+        """Returns the traffic of each engine that is in both scrapes."""
         return {
             unit: traffic_between(first.engines[unit], last.engines[unit], self._limits.window_seconds)
             for unit in first.engines.keys() & last.engines.keys()
@@ -301,14 +330,14 @@ class RolloutWatch:
 
 
 def _responses_between(first: _Scrape, last: _Scrape) -> dict[str, Responses]:
-    """Returns the responses of each engine, and those of the gateway under ``GATEWAY``."""
+    """Returns the new responses of each engine that is in both scrapes, and the gateway's under ``GATEWAY``."""
     responses = {
-        unit: increase(engine_responses(first.engines[unit]), engine_responses(last.engines[unit]))
+        unit: counter_increase(engine_responses(first.engines[unit]), engine_responses(last.engines[unit]))
         for unit in first.engines.keys() & last.engines.keys()
     }
-    responses[GATEWAY] = increase(gateway_responses(first.gateway), gateway_responses(last.gateway))
+    responses[GATEWAY] = counter_increase(gateway_responses(first.gateway), gateway_responses(last.gateway))
     return responses
 
 
-def _changes(change: pb.ReloadReply) -> bool:
+def _has_unit_or_file_changes(change: pb.ReloadReply) -> bool:
     return bool(changed_units(change) or change.removed_units or change.changed_files)

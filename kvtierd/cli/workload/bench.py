@@ -15,13 +15,13 @@ from kvtierd.cli.common import (
     SettingsOption,
     SocketOption,
     connect,
-    names_a_node,
+    is_node_specified,
     print_json,
     print_text,
     was_given,
 )
 from kvtierd.cli.completion import EngineArgument, engine_names
-from kvtierd.cli.progress import progress
+from kvtierd.cli.progress import ProgressLine
 from kvtierd.errors import KvtierError, UsageError
 
 if TYPE_CHECKING:
@@ -156,7 +156,7 @@ def run(
     """
     from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
 
-    load = _load(
+    load = _build_load_settings(
         model,
         concurrency,
         max_tokens,
@@ -171,7 +171,7 @@ def run(
         timeout=timeout,
         deadline=deadline,
     )
-    display = progress(quiet=as_json)
+    display = ProgressLine(quiet=as_json)
     request = RunRequest(
         dataset=dataset,
         output=output,
@@ -183,21 +183,22 @@ def run(
         trace_block_tokens=trace_block if was_given(context, "trace_block") else None,
         time_unit=None if time_unit is None else time_unit.value,
         chars_per_token=chars_per_token,
-        extra=_fields(extra),
-        progress_seconds=0.5 if display.terminal else 10.0,
+        extra=_parse_extra_fields(extra),
+        progress_seconds=0.5 if display.is_on_terminal else 10.0,
     )
     key = read_api_key(api_key_file)
-    target = _target(url, engine, metrics_url, engine_kind, settings, socket)
+    target = _resolve_load_target(url, engine, metrics_url, engine_kind, settings, socket)
     with display as say:
         result, problem = run_load(request, target, api_key=key, say=say)
-    _show(request, result, as_json=as_json)
+    _print_run_result(request, result, as_json=as_json)
     # Raised only now, so that what was measured is still shown.
     if problem is not None:
         raise problem
-    _exit(result, max_error_share)
+    _exit_if_run_failed(result, max_error_share)
 
 
-def _exit(result: dict[str, Any], max_error_share: float) -> None:
+def _exit_if_run_failed(result: dict[str, Any], max_error_share: float) -> None:
+    """Exits with 130 if the run was interrupted; with 1 if it gave up, no request succeeded, or too many failed."""
     summary = result["summary"]
     if result["ended"] == "interrupted":
         raise typer.Exit(130)
@@ -207,7 +208,7 @@ def _exit(result: dict[str, Any], max_error_share: float) -> None:
         raise typer.Exit(1)
 
 
-def _load(
+def _build_load_settings(
     model: str,
     concurrency: int | None,
     max_tokens: int | None,
@@ -223,6 +224,13 @@ def _load(
     timeout: float = 600.0,
     deadline: float | None = None,
 ) -> LoadSettings:
+    """Returns the load for these options. The default arrival is poisson with a ``rate``, and closed without.
+
+    A closed load has a default concurrency of 1. The default warm-up is one request for each concurrent conversation,
+    and at most four.
+
+    Raises ``UsageError`` for an unknown arrival or API, and for a rate that the arrival lacks or does not take.
+    """
     from kvtierd.workload.load.runner import Arrival, LoadSettings
 
     arrival_kind = arrival or ("poisson" if rate is not None else "closed")
@@ -255,7 +263,8 @@ def _load(
     )
 
 
-def _fields(text: str) -> dict[str, Any]:
+def _parse_extra_fields(text: str) -> dict[str, Any]:
+    """Parses --extra. Raises ``UsageError`` unless the text is a JSON object without the load generator's fields."""
     try:
         value = json.loads(text)
     except ValueError as error:
@@ -268,7 +277,7 @@ def _fields(text: str) -> dict[str, Any]:
     return value
 
 
-def _target(
+def _resolve_load_target(
     url: str | None,
     engine: str | None,
     metrics_url: str | None,
@@ -276,13 +285,19 @@ def _target(
     settings: Path | None,
     socket: Path | None,
 ) -> LoadTarget:
+    """Returns the target for ``url``, or asks the daemon for ``engine``; ``UsageError`` unless just one is given.
+
+    With ``engine``, ignores ``metrics_url`` and ``kind``.
+
+    With ``url``, a daemon that the operator has named is asked whether the server is emulated; a failure is ignored.
+    """
     from kvtierd.workload.load.target import address_target, engine_target, is_emulated_at
 
     if (url is None) == (engine is None):
         raise UsageError("name the server with --url, or one of this host's engines with --engine")
     if url is not None:
         target = address_target(url, metrics_url, kind)
-        if names_a_node(settings, socket):
+        if is_node_specified(settings, socket):
             # A run against an address needs no daemon, so it goes on without an answer.
             with contextlib.suppress(KvtierError), connect(settings, socket) as client:
                 target = target._replace(emulated=is_emulated_at(client, url))
@@ -291,13 +306,14 @@ def _target(
         return engine_target(client, cast("str", engine))
 
 
-def _show(request: RunRequest, result: dict[str, Any], *, as_json: bool) -> None:
+def _print_run_result(request: RunRequest, result: dict[str, Any], *, as_json: bool) -> None:
+    """Prints the result. ``request`` only supplies the output directory that the text names."""
     if as_json:
         print_json(result)
         return
-    from kvtierd.workload.report.table import run_text
+    from kvtierd.workload.report.table import format_run
 
-    print_text(*run_text(result).splitlines())
+    print_text(*format_run(result).splitlines())
     print_text(f"results: {request.output}/")
 
 
@@ -344,8 +360,10 @@ def aisbench_config(
 
     if not model:
         raise UsageError("AISBench needs --model, the name that the server lists")
-    load = _load(model, concurrency, max_tokens, rate, api=api, stop_at_eos=stop_at_eos, warm_up=0)
-    target = _target(url, engine, None, None, settings, socket)
+    load = _build_load_settings(
+        model, concurrency, max_tokens, rate, api=api, stop_at_eos=stop_at_eos, warm_up=0
+    )
+    target = _resolve_load_target(url, engine, None, None, settings, socket)
     run_salt = secrets.token_hex(4) if salt is None else salt
     sessions, _, notes = read_sessions(RunRequest(dataset, output, load, limit=limit), run_salt, join=False)
     config = write_config(
@@ -367,7 +385,7 @@ def aisbench_config(
         print_json({"files": files, "command": config.command, "salt": run_salt, "notes": notes})
         return
     print_text(*(f"written: {f}" for f in config.files))
-    print_text(*(f"note: {n}" for n in notes), "start it with:", f"  {config.shown}")
+    print_text(*(f"note: {n}" for n in notes), "start it with:", f"  {config.shell_command}")
 
 
 @bench_app.command()
@@ -419,7 +437,7 @@ def compare(
     from kvtierd.workload.compare.sequence import Comparison
     from kvtierd.workload.compare.sequence import compare as run_all
     from kvtierd.workload.load.start import RunRequest, read_api_key, read_sessions
-    from kvtierd.workload.needs import need
+    from kvtierd.workload.optional_imports import import_optional
     from kvtierd.workload.report.write import write_report
 
     if not yes:
@@ -427,18 +445,18 @@ def compare(
             f"compare restarts the engine {engine} four times and empties the pool for all engines",
             hint="if that is meant: the same with --yes",
         )
-    need("matplotlib", "draw the report's plots")  # before the engine is restarted for nothing
-    load = _load(model, concurrency, max_tokens, rate, api=api, timeout=timeout)
-    display = progress(quiet=as_json)
+    import_optional("matplotlib", "draw the report's plots")  # before the engine is restarted for nothing
+    load = _build_load_settings(model, concurrency, max_tokens, rate, api=api, timeout=timeout)
+    display = ProgressLine(quiet=as_json)
     request = RunRequest(
-        dataset, output, load, limit=limit, progress_seconds=0.5 if display.terminal else 10.0
+        dataset, output, load, limit=limit, progress_seconds=0.5 if display.is_on_terminal else 10.0
     )
     key = read_api_key(api_key_file)
     _, _, notes = read_sessions(request, "")  # a bad dataset is refused before the first restart
     follows_starts = not was_given(context, "ready")
     comparison = Comparison(engine, settings_path(settings)[0].absolute(), request, ready, follows_starts)
     for number in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C: the settings are put back
-        signal.signal(number, _interrupt)
+        signal.signal(number, _raise_keyboard_interrupt)
     with connect(settings, socket) as client, display as say:
         outcome = run_all(comparison, client, api_key=key, say=say)
     written_report = write_report(outcome.last_passes, output)
@@ -463,7 +481,7 @@ def compare(
         raise typer.Exit(1)
 
 
-def _interrupt(number: int, _: object) -> None:
+def _raise_keyboard_interrupt(number: int, _: object) -> None:
     del number
     raise KeyboardInterrupt
 

@@ -25,8 +25,8 @@ dataset_app = typer.Typer(
 )
 
 
-class _ManyValues(TyperCommand):
-    """Lets an option take several values, ``--input a b``, as argparse does."""
+class _MultiValueCommand(TyperCommand):
+    """Lets --input and --source-fields take several values, ``--input a b``, as argparse does."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         # Rewrites "--input a b" as "--input a --input b". ``list_option`` is the option whose values are being read; it
@@ -58,7 +58,7 @@ class _YesNo(enum.StrEnum):
     FALSE = "False"
 
 
-@dataset_app.command("convert", cls=_ManyValues)
+@dataset_app.command("convert", cls=_MultiValueCommand)
 def convert(
     input_: Annotated[
         list[Path] | None,
@@ -125,7 +125,7 @@ def convert(
         rounds=rounds,
     )
     encode = load_tokenizer(tokenizer) if tokenizer else None
-    with _progress(options.inputs, quiet=as_json) as progress:
+    with _progress_bar(options.inputs, quiet=as_json) as progress:
         result = run(options, encode=encode, progress=progress)
     unit = "tokens" if tokenizer else "as the records say"
     if as_json:
@@ -143,7 +143,7 @@ def convert(
             }
         )
     else:
-        _show(result, options.output, options.repeat, unit)
+        _print_conversion_result(result, options.output, options.repeat, unit)
 
 
 @dataset_app.command("sample")
@@ -170,7 +170,7 @@ def sample(
         print_text(f"{output}: {records:,} records of {min_length:,} to {max_length:,} words")
 
 
-def _show(result: ConversionResult, output: Path, repeat: int, unit: str) -> None:
+def _print_conversion_result(result: ConversionResult, output: Path, repeat: int, unit: str) -> None:
     print_text(
         f"{result.selected:,} records chosen, lengths {result.shortest:g} to {result.longest:g} ({unit})"
     )
@@ -190,8 +190,8 @@ def _show(result: ConversionResult, output: Path, repeat: int, unit: str) -> Non
 
 
 @contextlib.contextmanager
-def _progress(inputs: tuple[Path, ...], *, quiet: bool) -> Iterator[FileProgress | None]:
-    """A progress bar over the bytes of all inputs, on a terminal only."""
+def _progress_bar(inputs: tuple[Path, ...], *, quiet: bool) -> Iterator[FileProgress | None]:
+    """Shows a bar over the bytes of all inputs, and yields its update callback; ``None`` if quiet or piped."""
     if quiet or not sys.stderr.isatty():
         yield None
         return
@@ -207,8 +207,8 @@ def _progress(inputs: tuple[Path, ...], *, quiet: bool) -> Iterator[FileProgress
         task = bar.add_task("", total=sum(sizes.values()))
         done = dict.fromkeys(inputs, 0)
 
-        def update(path: Path, size: int) -> None:
-            done[path] = size
+        def update_bar(path: Path, bytes_read: int) -> None:
+            done[path] = bytes_read
             bar.update(task, completed=sum(done.values()))
 
-        yield update
+        yield update_bar

@@ -37,42 +37,54 @@ class Form(enum.StrEnum):
 
 
 _MAX_HOST_BYTES = 4096 * TIB
-_FROM = "Bytes per token"
-_HOW = "The engine"
-_DEMAND = "Demand"
-_TRACE = "Demand by a trace"
-_POOL = "Pool"
+_SOURCE_PANEL = "Bytes per token"
+_ENGINE_PANEL = "The engine"
+_DEMAND_PANEL = "Demand"
+_TRACE_PANEL = "Demand by a trace"
+_POOL_PANEL = "Pool"
 
 
 def size(
     log: Annotated[
         Path | None,
-        typer.Option("--log", metavar="FILE", help="An engine's log, from its start.", rich_help_panel=_FROM),
+        typer.Option(
+            "--log", metavar="FILE", help="An engine's log, from its start.", rich_help_panel=_SOURCE_PANEL
+        ),
     ] = None,
     engine: Annotated[
         str | None,
         typer.Option(
-            "--engine", metavar="NAME", help="Prefix or pid of one engine in the log.", rich_help_panel=_FROM
+            "--engine",
+            metavar="NAME",
+            help="Prefix or pid of one engine in the log.",
+            rich_help_panel=_SOURCE_PANEL,
         ),
     ] = None,
     config: Annotated[
         Path | None,
-        typer.Option("--config", metavar="FILE", help="The model's config.json.", rich_help_panel=_FROM),
+        typer.Option(
+            "--config", metavar="FILE", help="The model's config.json.", rich_help_panel=_SOURCE_PANEL
+        ),
     ] = None,
     metrics: Annotated[
         str | None,
         typer.Option(
-            "--metrics", metavar="URL", help="A running engine, or a scrape of it.", rich_help_panel=_FROM
+            "--metrics",
+            metavar="URL",
+            help="A running engine, or a scrape of it.",
+            rich_help_panel=_SOURCE_PANEL,
         ),
     ] = None,
     bytes_per_token: Annotated[
         float | None,
-        typer.Option("--bytes-per-token", min=0.001, help="The value, if known.", rich_help_panel=_FROM),
+        typer.Option(
+            "--bytes-per-token", min=0.001, help="The value, if known.", rich_help_panel=_SOURCE_PANEL
+        ),
     ] = None,
     gb_per_1k: Annotated[
         float | None,
         typer.Option(
-            "--gb-per-1k", min=1e-9, help="GB for 1,000 tokens (10^9 bytes).", rich_help_panel=_FROM
+            "--gb-per-1k", min=1e-9, help="GB for 1,000 tokens (10^9 bytes).", rich_help_panel=_SOURCE_PANEL
         ),
     ] = None,
     cards: Annotated[
@@ -82,24 +94,30 @@ def size(
             min=1,
             max=4096,
             help="Cards of one engine; default: tp x pp, or the log's.",
-            rich_help_panel=_HOW,
+            rich_help_panel=_ENGINE_PANEL,
         ),
     ] = None,
     tp: Annotated[
-        int, typer.Option("--tp", min=1, max=1024, help="Tensor parallel.", rich_help_panel=_HOW)
+        int, typer.Option("--tp", min=1, max=1024, help="Tensor parallel.", rich_help_panel=_ENGINE_PANEL)
     ] = 1,
     pp: Annotated[
-        int, typer.Option("--pp", min=1, max=1024, help="Pipeline parallel.", rich_help_panel=_HOW)
+        int, typer.Option("--pp", min=1, max=1024, help="Pipeline parallel.", rich_help_panel=_ENGINE_PANEL)
     ] = 1,
     dp: Annotated[
         int,
         typer.Option(
-            "--dp", min=1, max=1024, help="Data parallel: engines on this host.", rich_help_panel=_HOW
+            "--dp",
+            min=1,
+            max=1024,
+            help="Data parallel: engines on this host.",
+            rich_help_panel=_ENGINE_PANEL,
         ),
     ] = 1,
     dtype: Annotated[
         str | None,
-        typer.Option("--dtype", help="KV cache: bf16, fp8, ...; default: the model's.", rich_help_panel=_HOW),
+        typer.Option(
+            "--dtype", help="KV cache: bf16, fp8, ...; default: the model's.", rich_help_panel=_ENGINE_PANEL
+        ),
     ] = None,
     block_size: Annotated[
         int | None,
@@ -108,13 +126,16 @@ def size(
             min=1,
             max=65536,
             help="Tokens per block; default: the log's, or 128.",
-            rich_help_panel=_HOW,
+            rich_help_panel=_ENGINE_PANEL,
         ),
     ] = None,
     plugin: Annotated[
         str | None,
         typer.Option(
-            "--plugin", metavar="NAME", help="Its driver; default: vllm-ascend.", rich_help_panel=_HOW
+            "--plugin",
+            metavar="NAME",
+            help="Its driver; default: vllm-ascend.",
+            rich_help_panel=_ENGINE_PANEL,
         ),
     ] = None,
     engine_version: Annotated[
@@ -123,34 +144,43 @@ def size(
             "--engine-version",
             metavar="X.Y",
             help="For hybrid models; default: the newest.",
-            rich_help_panel=_HOW,
+            rich_help_panel=_ENGINE_PANEL,
         ),
     ] = None,
     requests: Annotated[
         int | None,
-        typer.Option("--requests", help="Requests to keep, nothing shared.", rich_help_panel=_DEMAND),
+        typer.Option("--requests", help="Requests to keep, nothing shared.", rich_help_panel=_DEMAND_PANEL),
     ] = None,
     input_tokens: Annotated[
         int | None,
-        typer.Option("--input-tokens", "--input", help="Tokens of a prompt.", rich_help_panel=_DEMAND),
+        typer.Option("--input-tokens", "--input", help="Tokens of a prompt.", rich_help_panel=_DEMAND_PANEL),
     ] = None,
     output_tokens: Annotated[
         int | None,
-        typer.Option("--output-tokens", "--output", help="Tokens of an answer.", rich_help_panel=_DEMAND),
+        typer.Option(
+            "--output-tokens", "--output", help="Tokens of an answer.", rich_help_panel=_DEMAND_PANEL
+        ),
     ] = None,
     trace: Annotated[
         Path | None,
         typer.Option(
-            "--trace", metavar="FILE", help="Dataset, trace, or log of requests.", rich_help_panel=_TRACE
+            "--trace",
+            metavar="FILE",
+            help="Dataset, trace, or log of requests.",
+            rich_help_panel=_TRACE_PANEL,
         ),
     ] = None,
     form: Annotated[
-        Form | None, typer.Option("--form", help="Trace format; default: detected.", rich_help_panel=_TRACE)
+        Form | None,
+        typer.Option("--form", help="Trace format; default: detected.", rich_help_panel=_TRACE_PANEL),
     ] = None,
     tokenizer: Annotated[
         Path | None,
         typer.Option(
-            "--tokenizer", metavar="PATH", help="Tokenizer; default: count bytes.", rich_help_panel=_TRACE
+            "--tokenizer",
+            metavar="PATH",
+            help="Tokenizer; default: count bytes.",
+            rich_help_panel=_TRACE_PANEL,
         ),
     ] = None,
     concurrent: Annotated[
@@ -161,53 +191,66 @@ def size(
             min=1,
             max=100_000,
             help="Conversations at a time.",
-            rich_help_panel=_TRACE,
+            rich_help_panel=_TRACE_PANEL,
         ),
     ] = 1,
     sample: Annotated[
         float | None,
         typer.Option(
-            "--sample", min=1e-6, max=1.0, help="Share of blocks to sample.", rich_help_panel=_TRACE
+            "--sample", min=1e-6, max=1.0, help="Share of blocks to sample.", rich_help_panel=_TRACE_PANEL
         ),
     ] = None,
     share: Annotated[
         float,
         typer.Option(
-            "--share", min=0.01, max=1.0, help="Target share of all possible hits.", rich_help_panel=_TRACE
+            "--share",
+            min=0.01,
+            max=1.0,
+            help="Target share of all possible hits.",
+            rich_help_panel=_TRACE_PANEL,
         ),
     ] = 0.9,
     plot: Annotated[
         Path | None,
-        typer.Option("--plot", metavar="FILE", help="The curve as .png or .svg.", rich_help_panel=_TRACE),
+        typer.Option(
+            "--plot", metavar="FILE", help="The curve as .png or .svg.", rich_help_panel=_TRACE_PANEL
+        ),
     ] = None,
     dram: Annotated[
         str | None,
         typer.Option(
-            "--dram", metavar="SIZE", help="A host's DRAM: size an SSD below it.", rich_help_panel=_TRACE
+            "--dram",
+            metavar="SIZE",
+            help="A host's DRAM: size an SSD below it.",
+            rich_help_panel=_TRACE_PANEL,
         ),
     ] = None,
     ssd: Annotated[
         str | None,
         typer.Option(
-            "--ssd", metavar="SIZE", help="A host's SSD, if already chosen.", rich_help_panel=_TRACE
+            "--ssd", metavar="SIZE", help="A host's SSD, if already chosen.", rich_help_panel=_TRACE_PANEL
         ),
     ] = None,
     series: Annotated[
-        Series, typer.Option("--series", help="Hardware series.", rich_help_panel=_POOL)
+        Series, typer.Option("--series", help="Hardware series.", rich_help_panel=_POOL_PANEL)
     ] = Series.I800_A2,
     nodes: Annotated[
         int,
         typer.Option(
-            "--nodes", min=1, max=1024, help="Identical hosts sharing the pool.", rich_help_panel=_POOL
+            "--nodes", min=1, max=1024, help="Identical hosts sharing the pool.", rich_help_panel=_POOL_PANEL
         ),
     ] = 1,
     evict_high: Annotated[
         int | None,
-        typer.Option("--evict-high", help="Eviction starts at this %; default 90.", rich_help_panel=_POOL),
+        typer.Option(
+            "--evict-high", help="Eviction starts at this %; default 90.", rich_help_panel=_POOL_PANEL
+        ),
     ] = None,
     evict_low: Annotated[
         int | None,
-        typer.Option("--evict-low", help="Eviction stops at this %; default 10 less.", rich_help_panel=_POOL),
+        typer.Option(
+            "--evict-low", help="Eviction stops at this %; default 10 less.", rich_help_panel=_POOL_PANEL
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -228,19 +271,19 @@ def size(
     null is unknown. If a later step fails, the
     results so far are printed, error describes the failure, and the exit code is not 0.
     """
-    from kvtierd.cli.workload.size_tables import show
+    from kvtierd.cli.workload.size_tables import print_estimate
     from kvtierd.workload.sizing.estimate import SizeRequest, estimate
     from kvtierd.workload.sizing.figures import GB
     from kvtierd.workload.sizing.from_config import Parallelism
 
-    _check_use(trace, requests, input_tokens, output_tokens, plot)
-    setup = _ssd_setup(trace, dram, ssd, nodes, share, evict_high, evict_low)
+    _check_demand_options(trace, requests, input_tokens, output_tokens, plot)
+    setup = _parse_ssd_options(trace, dram, ssd, nodes, share, evict_high, evict_low)
     if engine is not None and log is None:
         raise UsageError("--engine chooses an engine of a log", hint="add --log FILE")
     if bytes_per_token is not None and gb_per_1k is not None:
         raise UsageError("--bytes-per-token and --gb-per-1k say the same", hint="give one of them")
     if engine_version is not None:
-        _check_version(engine_version)
+        _check_version_syntax(engine_version)
     request = SizeRequest(
         bytes_per_token=bytes_per_token if gb_per_1k is None else gb_per_1k * GB / 1000,
         log=log,
@@ -274,14 +317,15 @@ def size(
     if as_json:
         print_json(result.as_dict())
     else:
-        show(result)
+        print_estimate(result)
     if result.failure is not None:
         if as_json:  # the JSON already describes the error
             raise typer.Exit(result.failure.exit_code)
         raise result.failure
 
 
-def _check_version(text: str) -> None:
+def _check_version_syntax(text: str) -> None:
+    """Raises ``UsageError`` unless the text is a PEP 440 version."""
     from packaging.version import InvalidVersion, Version
 
     try:
@@ -290,15 +334,20 @@ def _check_version(text: str) -> None:
         raise UsageError(f"--engine-version {text} is no version", hint="write for example 0.23.0") from None
 
 
-def _ssd_setup(
+def _parse_ssd_options(
     trace: Path | None,
     dram: str | None,
     ssd: str | None,
     nodes: int,
     share: float,
-    high: int | None,
-    low: int | None,
+    evict_high: int | None,
+    evict_low: int | None,
 ) -> SsdSetup | None:
+    """Returns the setup for sizing an SSD; ``None`` if neither ``dram`` nor ``ssd`` is given.
+
+    Otherwise raises ``UsageError`` if ``trace`` or ``dram`` is missing, or a size is invalid. The trace is not read.
+    The mean of the eviction thresholds becomes the share of the DRAM that is assumed to be filled.
+    """
     if dram is None and ssd is None:
         return None
     if trace is None or dram is None:
@@ -307,23 +356,24 @@ def _ssd_setup(
             hint="kvtierctl size --log vllm.log --trace qa.jsonl --dram 256GiB --ssd 4TiB",
         )
     from kvtierd.plan.adjustments import SSD_THRESHOLDS
-    from kvtierd.plan.ssd import MIN_DISK_BYTES
-    from kvtierd.workload.sizing.demand import checked_thresholds
+    from kvtierd.plan.pool.ssd import MIN_DISK_BYTES
+    from kvtierd.workload.sizing.demand import resolve_thresholds
     from kvtierd.workload.sizing.ssd import SsdSetup
 
-    thresholds = checked_thresholds(high, low)
+    thresholds = resolve_thresholds(evict_high, evict_low)
     return SsdSetup(
-        dram_bytes=_size_option("--dram", dram, 2 * MIB),
-        ssd_bytes=None if ssd is None else _size_option("--ssd", ssd, MIN_DISK_BYTES),
+        dram_bytes=_parse_size_option("--dram", dram, 2 * MIB),
+        ssd_bytes=None if ssd is None else _parse_size_option("--ssd", ssd, MIN_DISK_BYTES),
         nodes=nodes,
         share=share,
         # Usage moves between the two thresholds. Their sum over 200 is their mean, as a share instead of in percent.
         fill_alone=sum(thresholds) / 200,
-        fill_with_ssd=sum(SSD_THRESHOLDS if high is None and low is None else thresholds) / 200,
+        fill_with_ssd=sum(SSD_THRESHOLDS if evict_high is None and evict_low is None else thresholds) / 200,
     )
 
 
-def _size_option(option: str, text: str, min_bytes: int) -> int:
+def _parse_size_option(option: str, text: str, min_bytes: int) -> int:
+    """Returns the size in bytes. Raises ``UsageError`` unless it is from ``min_bytes`` to ``_MAX_HOST_BYTES``."""
     try:
         size_bytes = parse_size(text)
         if not min_bytes <= size_bytes <= _MAX_HOST_BYTES:
@@ -333,13 +383,17 @@ def _size_option(option: str, text: str, min_bytes: int) -> int:
     return size_bytes
 
 
-def _check_use(
+def _check_demand_options(
     trace: Path | None,
     requests: int | None,
     input_tokens: int | None,
     output_tokens: int | None,
     plot: Path | None,
 ) -> None:
+    """Raises ``UsageError`` for two demands, an incomplete demand, or a plot without a trace.
+
+    Also raises if the plot could not be drawn. Giving no demand is valid.
+    """
     if trace is not None and requests is not None:
         raise UsageError("--trace and --requests are two demands", hint="size for one of them at a time")
     if (requests is None) != (input_tokens is None) or (output_tokens is not None and requests is None):

@@ -6,11 +6,11 @@ from rich import box
 from rich.table import Table
 
 from kvtierd.cli.common import print_text
-from kvtierd.cli.console import Console, styled
+from kvtierd.cli.console import Console, styled_text
 from kvtierd.quantities import format_size
 from kvtierd.workload.sizing.demand import PoolSize
-from kvtierd.workload.sizing.figures import GB, TokenFigure, per_1k
-from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, size_for
+from kvtierd.workload.sizing.figures import GB, TokenFigure, format_per_1k_tokens
+from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, blocks_for_hit_share
 from kvtierd.workload.sizing.result import Estimate, TraceResult
 from kvtierd.workload.sizing.ssd import SsdCurve
 
@@ -18,34 +18,34 @@ from kvtierd.workload.sizing.ssd import SsdCurve
 _SHOWN_SHARES = (0.25, 0.5, 0.75, 0.9, 0.95, 1.0)
 
 
-def show(result: Estimate) -> None:
+def print_estimate(result: Estimate) -> None:
     """Prints sources, disagreements, curve, pool and settings."""
     console = Console()
     traced = result.traced
     if result.figures:
-        console.print(_sources(result.figures))
+        console.print(_source_table(result.figures))
     for line in result.conditions:
-        console.print(styled(("CONDITION", "bold yellow"), f"  {line}"))
+        console.print(styled_text(("CONDITION", "bold yellow"), f"  {line}"))
     for line in result.disagreements:
-        console.print(styled(("THEY DISAGREE", "bold yellow"), f"  {line}"))
+        console.print(styled_text(("THEY DISAGREE", "bold yellow"), f"  {line}"))
     if result.best and result.bytes_per_token is not None and len(result.figures) > 1:
         console.print(f"what counts: {result.best.source}, {result.bytes_per_token:,.0f} bytes per token")
     if traced is not None:
         console.print()
-        console.print(_trace_line(traced))
+        console.print(_format_trace_summary(traced))
         for line in traced.left_out:
-            console.print(styled((line, "yellow")))
+            console.print(styled_text((line, "yellow")))
         if traced.rates.max_hit_rate:
-            console.print(_curve(traced, result.bytes_per_token))
+            console.print(_hit_rate_curve_table(traced, result.bytes_per_token))
             if traced.ssd:
                 console.print()
                 console.print(f"with {format_size(traced.ssd.dram_bytes)} of DRAM and one SSD on each host:")
-                console.print(_ssd_curve(traced.ssd))
+                console.print(_ssd_curve_table(traced.ssd))
         elif not result.figures or traced.ssd:
             console.print("no block comes twice: no pool of any size would have a hit")
     if result.pool is not None:
         console.print()
-        console.print(_pool(result.pool, result.expected_hit_rate))
+        console.print(_pool_size_table(result.pool, result.expected_hit_rate))
         console.print()
         console.print("settings (kvtierctl plan checks them against this host):")
         print_text(*result.pool.settings.splitlines())
@@ -60,7 +60,8 @@ def show(result: Estimate) -> None:
         console.print(f"drawn: {result.plot}")
 
 
-def _sources(figures: list[TokenFigure]) -> Table:
+def _source_table(figures: list[TokenFigure]) -> Table:
+    """Returns a table with a row for each figure. A figure that lists engines gets a row for each engine instead."""
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     table.add_column("SOURCE", overflow="fold")
     table.add_column("BYTES/TOKEN", justify="right")
@@ -77,13 +78,13 @@ def _sources(figures: list[TokenFigure]) -> Table:
         table.add_row(
             name,
             "unknown" if bytes_per_token is None else f"{bytes_per_token:,.0f}",
-            "unknown" if bytes_per_token is None else per_1k(bytes_per_token),
+            "unknown" if bytes_per_token is None else format_per_1k_tokens(bytes_per_token),
             figure.details,
         )
     return table
 
 
-def _trace_line(traced: TraceResult) -> str:
+def _format_trace_summary(traced: TraceResult) -> str:
     rates = traced.rates
     facts = traced.facts
     return (
@@ -92,26 +93,27 @@ def _trace_line(traced: TraceResult) -> str:
     )
 
 
-def _curve(traced: TraceResult, per_token: float | None) -> Table:
+def _hit_rate_curve_table(traced: TraceResult, bytes_per_token: float | None) -> Table:
+    """Returns a table of the pool size for each of ``_SHOWN_SHARES``; in tokens without ``bytes_per_token``."""
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     table.add_column("POOL HOLDS", justify="right")
     table.add_column("HIT RATE", justify="right")
     table.add_column("OF AN ENDLESS POOL'S HITS")
     for share in _SHOWN_SHARES:
-        blocks = size_for(traced.curve, share)
+        blocks = blocks_for_hit_share(traced.curve, share)
         rate = min(1.0, traced.hit_rate(blocks))
         tokens = blocks * traced.facts.block_tokens
         mark = "  <- knee" if share == KNEE_SHARE else ""
         table.add_row(
-            f"{tokens * per_token / GB:,.3f} GB" if per_token else f"{tokens:,} tokens",
+            f"{tokens * bytes_per_token / GB:,.3f} GB" if bytes_per_token else f"{tokens:,} tokens",
             f"{rate:.1%}",
-            # ``show`` asks for this table only if ``max_hit_rate`` is above zero.
+            # ``print_estimate`` asks for this table only if ``max_hit_rate`` is above zero.
             f"{rate / traced.rates.max_hit_rate:.0%}{mark}",
         )
     return table
 
 
-def _ssd_curve(ssd: SsdCurve) -> Table:
+def _ssd_curve_table(ssd: SsdCurve) -> Table:
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
     for name in ("SSD", "POOL HOLDS", "HIT RATE", "FROM SSD", "WRITTEN", ""):
         table.add_column(name, justify="right")
@@ -127,7 +129,7 @@ def _ssd_curve(ssd: SsdCurve) -> Table:
     return table
 
 
-def _pool(pool: PoolSize, expected: tuple[float, float] | None) -> Table:
+def _pool_size_table(pool: PoolSize, hit_rate_range: tuple[float, float] | None) -> Table:
     table = Table(box=None, pad_edge=False, show_header=False)
     table.add_column(no_wrap=True)
     table.add_column(overflow="fold")
@@ -148,9 +150,9 @@ def _pool(pool: PoolSize, expected: tuple[float, float] | None) -> Table:
         else f"none needed ({pool.plan.protocol})",
     )
     table.add_row("thresholds", f"evict from {pool.evict_high} % down to {pool.evict_low} %")
-    if expected:
+    if hit_rate_range:
         table.add_row(
             "hit rate",
-            f"{expected[0]:.1%} to {expected[1]:.1%}: MemCache evicts in batches between the thresholds",
+            f"{hit_rate_range[0]:.1%} to {hit_rate_range[1]:.1%}: MemCache evicts in batches between the thresholds",
         )
     return table

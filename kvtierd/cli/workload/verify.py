@@ -21,24 +21,24 @@ from kvtierd.cli.common import (
     SocketOption,
     connect,
     is_wait_bare,
-    load,
+    load_selected_settings,
     print_json,
     print_text,
     was_given,
 )
 from kvtierd.cli.completion import engine_names
-from kvtierd.cli.interruption import forget_interruption, if_interrupted
+from kvtierd.cli.interruption import clear_interrupt_notice, set_interrupt_notice
 from kvtierd.errors import UsageError, WorkloadError
 
 if TYPE_CHECKING:
+    from kvtierd.workload.verify.engine_under_test import EngineUnderTest
     from kvtierd.workload.verify.proof import Proof, ProofOptions
-    from kvtierd.workload.verify.subject import EngineUnderTest
 
 PLANNING_SECONDS = 300.0
 CHARACTERS_PER_TOKEN = 6  # English text has about 4, so a prompt of this length fills a block for certain
 SAVE_PAUSE_SECONDS = 30.0  # the longest wait for the pool to take saves again; one pause lasts up to 10 s
 # A label for the name of every step that ``kvtierd.workload.verify.proof`` records.
-_STEPS = {
+_STEP_LABELS = {
     "cold": "first: computed",
     "warm": "again: from L1",
     "restored": "emptied: from L3",
@@ -136,7 +136,7 @@ def verify(
     [{name, prompt, l1, l2, l3, computed, seconds, text}], remarks. With --handover: ok, model, prompt_tokens,
     computed_tokens.
     """
-    from kvtierd.workload.verify.proof import ProofOptions, prove
+    from kvtierd.workload.verify.proof import ProofOptions, verify_engine
 
     if handover and (engine_name or url):
         raise UsageError(
@@ -171,38 +171,38 @@ def verify(
     if wait and engine_name:
         _wait_for_start(engine_name, settings, socket, WaitLimit(wait, is_wait_bare(context)))
     subject = (
-        _foreign(url, engine, env or [], api_key_file)
+        _resolve_external_engine(url, engine, env or [], api_key_file)
         if url
-        else _managed(engine_name, settings, socket, options.limit)
+        else _resolve_managed_engine(engine_name, settings, socket, options.limit)
     )
     if not url and subject.spec.uses_pool and not answer_only:
         _wait_for_saves(settings, socket)
     options = _fit_defaults(options, subject, context)
     terminal = sys.stderr.isatty() and not as_json
 
-    def say(text: str) -> None:
+    def print_progress(text: str) -> None:
         if terminal:
             print_text(f"  {text} ...", error=True)
 
-    proof = asyncio.run(prove(subject, options, say))
+    proof = asyncio.run(verify_engine(subject, options, print_progress))
     if proof.l1_only and subject.detached:
         raise WorkloadError(
-            f"{proof.engine}: {_l1_result(proof)}, but it has no L3 now",
+            f"{proof.engine}: {_describe_l1_result(proof)}, but it has no L3 now",
             why=subject.detached,
             code="verify.no-l3",
         )
     if subject.emulated and not proof.answered:
         proof = dataclasses.replace(proof, remarks=(*proof.remarks, EMULATED_NOTICE))
     if as_json:
-        print_json(_as_dict(proof))
+        print_json(_proof_as_json(proof))
     else:
-        _show(proof)
+        _print_proof(proof)
     if proof.fault is not None:
         raise typer.Exit(1)
 
 
 def _fit_defaults(options: ProofOptions, subject: EngineUnderTest, context: typer.Context) -> ProofOptions:
-    """Fits the options that the operator has not given to the engine's role and to its model's blocks."""
+    """Returns the options with the defaults fitted to the engine's role and block size; given options stay."""
     spec = subject.spec
     is_prefill = spec.setup is not None and spec.setup.role == "prefill"
     if is_prefill and not was_given(context, "max_tokens"):
@@ -216,6 +216,11 @@ def _fit_defaults(options: ProofOptions, subject: EngineUnderTest, context: type
 def _verify_handover(
     options: ProofOptions, key_file: Path | None, settings: Path | None, socket: Path | None, *, as_json: bool
 ) -> None:
+    """Tests the KV handover through this node's gateway, prints the result, and exits with 1 unless proved.
+
+    Without ``key_file``, uses the gateway's API key file from the settings. Raises ``WorkloadError`` if this node has
+    no gateway, the settings have no decode engine, or the first decode engine's plugin is not installed.
+    """
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify.handover import prove_handover
@@ -227,7 +232,7 @@ def _verify_handover(
         raise WorkloadError(
             "this node runs no gateway", hint="run it on a node of [gateway] nodes", code="gateway.not-here"
         )
-    written = load(settings)
+    written = load_selected_settings(settings)
     plugin = next((engine.plugin for engine in written.engine if engine.role == "decode"), "")
     if (driver := load_plugins().drivers.get(plugin)) is None:
         raise WorkloadError(
@@ -253,16 +258,19 @@ def _verify_handover(
 
 
 def _wait_for_start(name: str, settings: Path | None, socket: Path | None, limit: WaitLimit) -> None:
-    """Returns when the engine serves, has ended or will not start, or when the time is over."""
-    from kvtierd.cli.rollout.readiness import awaits_start
-    from kvtierd.workload.verify.subject import find_engine
+    """Polls while the engine is planned or starting, or a new daemon has no units yet.
+
+    Returns without an error in any other state, for an unknown engine, and at the timeout.
+    """
+    from kvtierd.cli.rollout.readiness import is_start_pending
+    from kvtierd.workload.verify.engine_under_test import find_engine
 
     deadline = Deadline(limit, time.monotonic())
     shown_reason = ""
     with connect(settings, socket) as client:
         while not deadline.has_passed(time.monotonic()):
             status = client.status()
-            if awaits_start(status):
+            if is_start_pending(status):
                 deadline.extend_for_start(time.monotonic())
             unit = find_engine(name, status.units)
             # A daemon that has just started has no units until it has asked the images and planned.
@@ -277,25 +285,35 @@ def _wait_for_start(name: str, settings: Path | None, socket: Path | None, limit
 
 
 def _wait_for_saves(settings: Path | None, socket: Path | None) -> None:
-    """Waits out a pause of the pool's saves, in which the prompt would not reach L3."""
+    """Waits out a pause of the pool's saves, in which the prompt would not reach L3.
+
+    Returns without an error after ``SAVE_PAUSE_SECONDS``.
+    """
     deadline = time.monotonic() + SAVE_PAUSE_SECONDS
     with connect(settings, socket) as client:
         while client.status().saves_paused and time.monotonic() < deadline:
             time.sleep(0.2)
 
 
-def _managed(name: str, settings: Path | None, socket: Path | None, limit: WaitLimit) -> EngineUnderTest:
+def _resolve_managed_engine(
+    name: str, settings: Path | None, socket: Path | None, limit: WaitLimit
+) -> EngineUnderTest:
+    """Returns the named engine of this node as the test's subject. Raises ``WorkloadError`` unless it serves.
+
+    Does not wait: ``limit`` is only for a later restart through the subject.
+    """
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
-    from kvtierd.workload.verify.subject import managed
+    from kvtierd.workload.verify.engine_under_test import describe_managed_engine
 
     with connect(settings, socket) as client:
         plan = NodePlan.from_stored(json.loads(client.get_plan(all_fields=True).plan_json))
         status = client.status()
 
-    def restart(unit: str) -> None:
+    def restart_and_await_ready(unit: str) -> None:
+        """Restarts the unit, and raises ``WorkloadError`` unless the unit is ready after the wait."""
         with connect(settings, socket) as client:
-            if_interrupted(
+            set_interrupt_notice(
                 f"nothing is proved, and the restart of {unit} goes on",
                 f"kvtierctl why {unit} shows how far it is",
             )
@@ -304,7 +322,7 @@ def _managed(name: str, settings: Path | None, socket: Path | None, limit: WaitL
             after = client.control_unit(
                 unit, "ACTION_RESTART", wait_seconds, follows_starts=limit.follows_starts
             ).unit
-        forget_interruption()
+        clear_interrupt_notice()
         if after.state != "ready":
             raise WorkloadError(
                 state_sentence(f"{unit} did not come back; it", after.state),
@@ -312,7 +330,7 @@ def _managed(name: str, settings: Path | None, socket: Path | None, limit: WaitL
                 code="verify.restart",
             )
 
-    subject = managed(plan, name, load_plugins(), restart)
+    subject = describe_managed_engine(plan, name, load_plugins(), restart_and_await_ready)
     unit = next((u for u in status.units if u.id == subject.spec.id), None)
     state = "not there" if unit is None else unit.state
     if state not in {"ready", "degraded"}:
@@ -324,14 +342,20 @@ def _managed(name: str, settings: Path | None, socket: Path | None, limit: WaitL
     return dataclasses.replace(subject, detached=unit.remark if unit else "", emulated=plan.emulated)
 
 
-def _foreign(url: str, kind: str, env: list[str], api_key_file: Path | None) -> EngineUnderTest:
+def _resolve_external_engine(
+    url: str, kind: str, env: list[str], api_key_file: Path | None
+) -> EngineUnderTest:
+    """Returns the server at ``url`` as the test's subject.
+
+    ``env`` describes the server's environment. Raises ``UsageError`` for an entry that is not NAME=VALUE.
+    """
     from kvtierd.plugins import load_plugins
-    from kvtierd.workload.verify.subject import foreign
+    from kvtierd.workload.verify.engine_under_test import describe_unmanaged_engine
 
     pairs = [pair.partition("=") for pair in env]
     if wrong := [name for name, mark, _ in pairs if not (name and mark)]:
         raise UsageError(f"--env {wrong[0]!r} is not NAME=VALUE")
-    return foreign(
+    return describe_unmanaged_engine(
         url,
         kind,
         load_plugins(),
@@ -340,7 +364,7 @@ def _foreign(url: str, kind: str, env: list[str], api_key_file: Path | None) -> 
     )
 
 
-def _as_dict(proof: Proof) -> dict[str, object]:
+def _proof_as_json(proof: Proof) -> dict[str, object]:
     return {
         "engine": proof.engine,
         "seed": proof.seed,
@@ -356,12 +380,12 @@ def _as_dict(proof: Proof) -> dict[str, object]:
     }
 
 
-def _l1_result(proof: Proof) -> str:
+def _describe_l1_result(proof: Proof) -> str:
     # Called only for an ``l1_only`` proof, which ends with the step that repeats the prompt.
     return f"L1 works (it served {proof.steps[-1].tokens.l1:,} tokens of the repeated prompt)"
 
 
-def _show(proof: Proof) -> None:
+def _print_proof(proof: Proof) -> None:
     from rich.table import Table
 
     from kvtierd.cli.console import Console
@@ -375,7 +399,7 @@ def _show(proof: Proof) -> None:
             "-" if n is None else f"{n:,}"
             for n in (tokens.prompt, tokens.l1, tokens.l2, tokens.l3, tokens.computed)
         ]
-        table.add_row(_STEPS[step.name], *cells, f"{step.seconds:.3f}")
+        table.add_row(_STEP_LABELS[step.name], *cells, f"{step.seconds:.3f}")
     if not proof.answered:
         Console().print(table)
     for remark in proof.remarks:
@@ -385,7 +409,7 @@ def _show(proof: Proof) -> None:
         return
     if proof.fault is None:
         result = (
-            f"{_l1_result(proof)}; the engine has no L3"
+            f"{_describe_l1_result(proof)}; the engine has no L3"
             if proof.l1_only
             else "L3 gave back what was put into it, and the text is the same"
         )

@@ -1,7 +1,7 @@
 """A small certificate authority: creates the CA, issues node certificates and describes certificates.
 
-Only kvtierctl imports this; the daemon checks its certificate with ``identity``, which does not need
-``cryptography``. All keys are RSA 3072, the only kind that MemCache's own TLS is sure to accept.
+Only kvtierctl imports this; the daemon checks its certificate with ``validation``, which does not need
+``cryptography``. All private keys are RSA 3072, the only kind that MemCache's own TLS is sure to accept.
 """
 
 from __future__ import annotations
@@ -35,8 +35,11 @@ _ORGANIZATION = "kvtierd"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Issued:
-    """A node's new certificate and key, as PEM. ``shortened``: it ends earlier than was asked, with its authority."""
+class IssuedCertificate:
+    """A node's new certificate and private key, as PEM.
+
+    ``shortened`` is true if the certificate expires earlier than requested, together with the CA.
+    """
 
     certificate: x509.Certificate
     certificate_pem: bytes
@@ -44,16 +47,16 @@ class Issued:
     shortened: bool
 
 
-class Authority:
-    """The certificate and the key that node certificates are signed with."""
+class CertificateAuthority:
+    """The CA certificate and the private key that signs node certificates."""
 
     def __init__(self, certificate: x509.Certificate, key: rsa.RSAPrivateKey) -> None:
         self.certificate = certificate
         self._key = key
 
     @classmethod
-    def load(cls, directory: Path, *, now: datetime.datetime | None = None) -> Authority:
-        """The authority that ``make_authority`` left in this directory.
+    def load(cls, directory: Path, *, now: datetime.datetime | None = None) -> CertificateAuthority:
+        """Loads and validates the CA that ``make_authority`` wrote to this directory.
 
         Raises:
             ClusterError: ``certs.no-authority``, ``certs.unreadable``, ``certs.key-mismatch``, ``certs.expired``.
@@ -68,8 +71,8 @@ class Authority:
             )
         # ``read_certificates`` raises for a file without a certificate. Of several, the first is the one that signs.
         certificate = read_certificates(certificate_file)[0]
-        key = _read_key(key_file)
-        if key.public_key().public_numbers() != _public_numbers(certificate):
+        key = _read_private_key(key_file)
+        if key.public_key().public_numbers() != _rsa_public_numbers(certificate):
             raise ClusterError(
                 f"{key_file} is not the key of {certificate_file}",
                 hint="both are made by one kvtierctl certs init; put the pair that belongs together there",
@@ -80,7 +83,7 @@ class Authority:
                 f"{certificate_file} is not the certificate of an authority: what it signs counts nowhere",
                 code="certs.no-authority",
             )
-        if certificate.not_valid_after_utc <= (now or _now()):
+        if certificate.not_valid_after_utc <= (now or _utc_now()):
             raise ClusterError(
                 f"the authority in {directory} expired on {certificate.not_valid_after_utc:%Y-%m-%d}",
                 why="no node would accept what it signs now",
@@ -98,8 +101,10 @@ class Authority:
         *,
         days: int = NODE_DAYS,
         now: datetime.datetime | None = None,
-    ) -> Issued:
-        """A new key and a certificate for it, for one node, as a server and as a client.
+    ) -> IssuedCertificate:
+        """Returns a new private key and a server and client certificate for one node. Writes no file.
+
+        The certificate expires with the CA at the latest, whatever ``days`` says.
 
         Host names among ``addresses`` are left out: nodes check each other's names, which do not come from DNS.
 
@@ -108,17 +113,19 @@ class Authority:
             ClusterError: ``certs.days``.
         """
         _check_days(days)
-        began = now or _now()
+        began = now or _utc_now()
         asked_until = began + datetime.timedelta(days=days)
         until = min(asked_until, self.certificate.not_valid_after_utc)
         names: list[x509.GeneralName] = [x509.DNSName(name) for name in certificate_names(node, cluster)]
-        names += [x509.IPAddress(address) for address in _numbers(addresses)]
+        names += [x509.IPAddress(address) for address in _parse_ip_addresses(addresses)]
         key = rsa.generate_private_key(public_exponent=65537, key_size=KEY_BITS)
         builder = (
-            _builder(_name(node), self.certificate.subject, key, began - BACKDATE, until)
+            _make_certificate_builder(
+                _distinguished_name(node), self.certificate.subject, key, began - BACKDATE, until
+            )
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(_usage(key_encipherment=True), critical=True)
+            .add_extension(_key_usage(key_encipherment=True), critical=True)
             .add_extension(
                 x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
                 critical=False,
@@ -128,13 +135,18 @@ class Authority:
             )
         )
         certificate = builder.sign(self._key, hashes.SHA256())
-        return Issued(certificate, _pem(certificate), _key_pem(key), shortened=until < asked_until)
+        return IssuedCertificate(
+            certificate,
+            _certificate_to_pem(certificate),
+            _private_key_to_pem(key),
+            shortened=until < asked_until,
+        )
 
-    def refuse_foreign(self, file: Path, node: str, cluster: str) -> None:
-        """Raises ``ClusterError`` (``certs.exists``) when the certificate there is not this node's by this authority."""
+    def check_issued_to_node(self, file: Path, node: str, cluster: str) -> None:
+        """Raises ``ClusterError`` (``certs.exists``) unless this CA issued the file's certificate to this node."""
         # ``read_certificates`` never returns an empty list. In a chain the node's own certificate comes first.
         certificate = read_certificates(file)[0]
-        if not _signed_by(certificate, self.certificate):
+        if not _is_signed_by(certificate, self.certificate):
             what = "was signed by another authority"
         elif not matches_node(_dns_names(certificate), node, cluster):
             what = f"is not for {node} of cluster {cluster}"
@@ -149,34 +161,39 @@ class Authority:
 
 def make_authority(
     directory: Path, *, days: int = CA_DAYS, force: bool = False, now: datetime.datetime | None = None
-) -> Authority:
-    """Makes a new authority: ``ca.pem`` and ``ca.key`` (mode 0600) in this directory, which is made (0700) if missing.
+) -> CertificateAuthority:
+    """Creates a CA and writes ``ca.pem`` and ``ca.key`` (0600) to the directory, created (0700) if missing.
 
     Raises:
         ClusterError: ``certs.exists``: one is there and ``force`` is not given; ``certs.days``.
         StateError: it cannot be written.
     """
     _check_days(days)
-    refuse_existing([directory / CA_CERTIFICATE, directory / CA_KEY], force=force)
+    check_files_absent([directory / CA_CERTIFICATE, directory / CA_KEY], force=force)
     key = rsa.generate_private_key(public_exponent=65537, key_size=KEY_BITS)
-    began = now or _now()
+    began = now or _utc_now()
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     # During a rotation the old and new CA must have different names.
-    name = _name(f"kvtierd CA {identifier.digest.hex()[:8]}")
+    name = _distinguished_name(f"kvtierd CA {identifier.digest.hex()[:8]}")
     certificate = (
-        _builder(name, name, key, began - BACKDATE, began + datetime.timedelta(days=days))
+        _make_certificate_builder(name, name, key, began - BACKDATE, began + datetime.timedelta(days=days))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(signs_certificates=True), critical=True)
+        .add_extension(_key_usage(signs_certificates=True), critical=True)
         .sign(key, hashes.SHA256())
     )
     if not directory.exists():
         directory.mkdir(mode=0o700, parents=True)
-    write_pair(directory / CA_CERTIFICATE, _pem(certificate), directory / CA_KEY, _key_pem(key))
-    return Authority(certificate, key)
+    write_certificate_and_key(
+        directory / CA_CERTIFICATE,
+        _certificate_to_pem(certificate),
+        directory / CA_KEY,
+        _private_key_to_pem(key),
+    )
+    return CertificateAuthority(certificate, key)
 
 
-def refuse_existing(files: Iterable[Path], *, force: bool) -> None:
-    """Raises ``ClusterError`` (``certs.exists``) when one of the files is there, unless ``force``."""
+def check_files_absent(files: Iterable[Path], *, force: bool) -> None:
+    """Raises ``ClusterError`` (``certs.exists``) if any of the files exists, unless ``force`` is set."""
     there = [str(file) for file in files if file.exists() or file.is_symlink()]
     if there and not force:
         raise ClusterError(
@@ -186,8 +203,10 @@ def refuse_existing(files: Iterable[Path], *, force: bool) -> None:
         )
 
 
-def write_pair(certificate_file: Path, certificate_pem: bytes, key_file: Path, key_pem: bytes) -> None:
-    """Writes the key, then the certificate. A reader in between sees a mismatch and keeps its old pair.
+def write_certificate_and_key(
+    certificate_file: Path, certificate_pem: bytes, key_file: Path, key_pem: bytes
+) -> None:
+    """Writes the private key, then the certificate. A reader in between sees a mismatch and keeps its old pair.
 
     Raises:
         StateError: they cannot be written.
@@ -197,23 +216,23 @@ def write_pair(certificate_file: Path, certificate_pem: bytes, key_file: Path, k
 
 
 def read_certificates(file: Path) -> list[x509.Certificate]:
-    """All certificates of a PEM file, in its order.
+    """Returns all certificates of a PEM file, in file order.
 
     Raises:
         ClusterError: ``certs.unreadable``.
     """
-    data = _read(file)
+    data = _read_file(file)
     if b"PRIVATE KEY-----" in data and b"-----BEGIN CERTIFICATE-----" not in data:
-        raise _unreadable(file, "it holds a private key, not a certificate")
+        raise _unreadable_error(file, "it holds a private key, not a certificate")
     try:
         return x509.load_pem_x509_certificates(data)
     except ValueError:
-        raise _unreadable(file, "it is not a certificate in PEM form") from None
+        raise _unreadable_error(file, "it is not a certificate in PEM form") from None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Description:
-    """What ``kvtierctl certs show`` says of one certificate. Times are UTC, days may be negative."""
+class CertificateDescription:
+    """One certificate as ``kvtierctl certs show`` prints it. Times are UTC; ``days_left`` may be negative."""
 
     file: str
     subject: str
@@ -230,22 +249,28 @@ class Description:
     fingerprint_sha256: str
 
 
-def describe(file: Path, *, now: datetime.datetime | None = None) -> list[Description]:
-    """Every certificate in the file.
+def describe_certificates(
+    file: Path, *, now: datetime.datetime | None = None
+) -> list[CertificateDescription]:
+    """Returns a description of every certificate in the file. ``valid`` goes by the dates only.
 
     Raises:
         ClusterError: ``certs.unreadable``.
     """
-    return [_describe(file, certificate, now or _now()) for certificate in read_certificates(file)]
+    return [
+        _describe_certificate(file, certificate, now or _utc_now()) for certificate in read_certificates(file)
+    ]
 
 
-def _describe(file: Path, certificate: x509.Certificate, now: datetime.datetime) -> Description:
+def _describe_certificate(
+    file: Path, certificate: x509.Certificate, now: datetime.datetime
+) -> CertificateDescription:
     names = _alternative_names(certificate)
     begins = certificate.not_valid_before_utc
     ends = certificate.not_valid_after_utc
     public_key = certificate.public_key()
     kind = type(public_key).__name__.removeprefix("_").removesuffix("PublicKey")
-    return Description(
+    return CertificateDescription(
         file=str(file),
         subject=certificate.subject.rfc4514_string(),
         issuer=certificate.issuer.rfc4514_string(),
@@ -274,7 +299,7 @@ def _dns_names(certificate: x509.Certificate) -> tuple[str, ...]:
     return tuple(names.get_values_for_type(x509.DNSName)) if names else ()
 
 
-def _signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+def _is_signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature):
@@ -282,11 +307,12 @@ def _signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bo
     return True
 
 
-def _now() -> datetime.datetime:
+def _utc_now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC).replace(microsecond=0)
 
 
 def _check_days(days: int) -> None:
+    """Raises ``ClusterError`` (``certs.days``) unless the validity period is 1 to ``MAX_DAYS`` days."""
     if not 1 <= days <= MAX_DAYS:
         raise ClusterError(
             f"a certificate cannot be valid for {days} days",
@@ -295,7 +321,7 @@ def _check_days(days: int) -> None:
         )
 
 
-def _name(common_name: str) -> x509.Name:
+def _distinguished_name(common_name: str) -> x509.Name:
     return x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, _ORGANIZATION),
@@ -304,7 +330,7 @@ def _name(common_name: str) -> x509.Name:
     )
 
 
-def _builder(
+def _make_certificate_builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: rsa.RSAPrivateKey,
@@ -323,7 +349,7 @@ def _builder(
     )
 
 
-def _usage(*, signs_certificates: bool = False, key_encipherment: bool = False) -> x509.KeyUsage:
+def _key_usage(*, signs_certificates: bool = False, key_encipherment: bool = False) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_encipherment=key_encipherment,
@@ -337,7 +363,8 @@ def _usage(*, signs_certificates: bool = False, key_encipherment: bool = False) 
     )
 
 
-def _numbers(addresses: Iterable[str]) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+def _parse_ip_addresses(addresses: Iterable[str]) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    """Returns the distinct IP addresses, in order. Host names are skipped."""
     parsed: dict[ipaddress.IPv4Address | ipaddress.IPv6Address, None] = {}
     for address in addresses:
         try:
@@ -348,47 +375,51 @@ def _numbers(addresses: Iterable[str]) -> list[ipaddress.IPv4Address | ipaddress
 
 
 def _is_authority(certificate: x509.Certificate) -> bool:
+    """Returns whether the certificate declares itself a CA. Neither signature nor dates are checked."""
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except (x509.ExtensionNotFound, ValueError):
         return False
 
 
-def _public_numbers(certificate: x509.Certificate) -> rsa.RSAPublicNumbers | None:
+def _rsa_public_numbers(certificate: x509.Certificate) -> rsa.RSAPublicNumbers | None:
     key = certificate.public_key()
     return key.public_numbers() if isinstance(key, rsa.RSAPublicKey) else None
 
 
-def _pem(certificate: x509.Certificate) -> bytes:
+def _certificate_to_pem(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def _key_pem(key: rsa.RSAPrivateKey) -> bytes:
+def _private_key_to_pem(key: rsa.RSAPrivateKey) -> bytes:
+    """Returns the key as unencrypted PKCS #8."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
-def _read_key(file: Path) -> rsa.RSAPrivateKey:
-    data = _read(file)
+def _read_private_key(file: Path) -> rsa.RSAPrivateKey:
+    """Returns the file's unencrypted RSA key, or raises ``ClusterError`` (``certs.unreadable``)."""
+    data = _read_file(file)
     try:
         key = serialization.load_pem_private_key(data, password=None)
     except TypeError:
-        raise _unreadable(file, "it is protected by a password, which kvtierd never asks for") from None
+        raise _unreadable_error(file, "it is protected by a password, which kvtierd never asks for") from None
     except ValueError:
-        raise _unreadable(file, "it is not a private key in PEM form") from None
+        raise _unreadable_error(file, "it is not a private key in PEM form") from None
     if not isinstance(key, rsa.RSAPrivateKey):
-        raise _unreadable(file, "it is not an RSA key")
+        raise _unreadable_error(file, "it is not an RSA key")
     return key
 
 
-def _read(file: Path) -> bytes:
+def _read_file(file: Path) -> bytes:
+    """Returns at most the first MiB of the file, or raises ``ClusterError`` (``certs.unreadable``)."""
     try:
         with file.open("rb") as stream:
             return stream.read(_MAX_BYTES)
     except OSError as error:
-        raise _unreadable(file, error.strerror or str(error)) from None
+        raise _unreadable_error(file, error.strerror or str(error)) from None
 
 
-def _unreadable(file: Path, why: str) -> ClusterError:
+def _unreadable_error(file: Path, why: str) -> ClusterError:
     return ClusterError(f"{file} cannot be used", why=why, code="certs.unreadable")

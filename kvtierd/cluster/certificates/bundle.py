@@ -14,19 +14,28 @@ from pydantic import BaseModel, Field
 
 from kvtierd.base.files import write_atomic
 from kvtierd.base.state_file import StateFile, StateFormat
-from kvtierd.cluster.certificates.identity import PEER_SECONDS, check_identity, own_name, why_peer_distrusts
 from kvtierd.cluster.certificates.tls import PeerTls
+from kvtierd.cluster.certificates.validation import (
+    PEER_TIMEOUT_SECONDS,
+    find_certificate_problems,
+    probe_tls_trust,
+    resolve_node_name,
+)
 from kvtierd.errors import ClusterError, StateError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import ClusterSettings, PeerSettings, TlsSettings
 from kvtierd.settings.sources import drop_ins
 
-_MAKE_ONE = "make one with kvtierctl certs bundle, where the CA is"
-NODE_BUNDLE = StateFormat("*.bundle", holds="a node's settings, certificate and key", when_lost=_MAKE_ONE)
+_MAKE_BUNDLE_HINT = "make one with kvtierctl certs bundle, where the CA is"
+NODE_BUNDLE = StateFormat(
+    "*.bundle", holds="a node's settings, certificate and key", when_lost=_MAKE_BUNDLE_HINT
+)
 
 
 class NodeBundle(BaseModel):
-    """What one node needs. ``ca``, ``certificate`` and ``key`` are PEM; ``settings`` is ``None`` if it has none.
+    """The files that one node needs to join a cluster.
+
+    ``ca``, ``certificate`` and ``key`` are PEM; ``settings`` is ``None`` in a bundle without settings.
 
     ``private`` names the drop-ins that not everybody could read, and has "" for the settings file itself.
     """
@@ -42,7 +51,7 @@ class NodeBundle(BaseModel):
 
     @classmethod
     def read(cls, file: Path) -> NodeBundle:
-        """Raises ``ClusterError`` (``bundle.unreadable``), or ``StateError`` if the file may not be read."""
+        """Reads a bundle file. Raises ``ClusterError`` (``bundle.unreadable``), or ``StateError`` if access is denied."""
         if file.is_dir():
             hint = "name this node's file, NAME.bundle, which kvtierctl certs bundle has written"
             raise ClusterError(f"{file} is a directory", hint=hint, code="bundle.unreadable")
@@ -52,23 +61,28 @@ class NodeBundle(BaseModel):
             if error.stable_code != "state.damaged":
                 raise
             raise ClusterError(
-                f"{file} is not a node's bundle, or not all of one", hint=_MAKE_ONE, code="bundle.unreadable"
+                f"{file} is not a node's bundle, or not all of one",
+                hint=_MAKE_BUNDLE_HINT,
+                code="bundle.unreadable",
             ) from None
         if bundle is None:
-            raise ClusterError(f"there is no file {file}", hint=_MAKE_ONE, code="bundle.unreadable")
+            raise ClusterError(f"there is no file {file}", hint=_MAKE_BUNDLE_HINT, code="bundle.unreadable")
         return bundle
 
     def write(self, file: Path) -> None:
-        """Writes it with mode 0600. Raises ``StateError``."""
+        """Writes the bundle with mode 0600. Raises ``StateError``."""
         StateFile(file, NODE_BUNDLE).write(self.model_dump())
 
     def add_settings(self, file: Path, address: str, *, of_this_machine: bool) -> list[str]:
-        """Adds valid settings and their drop-ins, unless they name another node or address.
+        """Stores the text of the settings file and its drop-ins in the bundle, without validating the settings.
 
-        A drop-in with engines or ``[node]``, and without ``[cluster]``, is meant for this machine only.
+        Stores nothing, and returns an empty list, if ``[node]`` has another name or another address than ``address``.
+        Raises ``TOMLDecodeError`` for text that is not TOML.
+
+        A drop-in with engines or ``[node]``, and without ``[cluster]``, is left out unless ``of_this_machine``.
 
         Returns:
-            The drop-ins that were left out for that reason.
+            The drop-ins that were left out, because they are meant for this machine only.
         """
         # The name "" stands for the settings file. It comes first, so that the drop-ins override its ``[node]``.
         sources = {"": file} | {path.name: path for path in drop_ins(file)}
@@ -93,7 +107,9 @@ class NodeBundle(BaseModel):
         return left_out
 
     def check(self, settings: Settings, *, ask_peers: bool) -> list[str]:
-        """Checks that it is for this node and valid, and that the peers that run would trust it. Changes nothing.
+        """Raises unless the bundle is valid for this node and, with ``ask_peers``, every peer that answers trusts it.
+
+        Changes nothing.
 
         Returns:
             The peers that answered and trust it.
@@ -102,7 +118,7 @@ class NodeBundle(BaseModel):
             ClusterError: ``bundle.other-cluster``, ``bundle.other-node``, ``bundle.invalid``, ``bundle.not-trusted``.
         """
         cluster = settings.cluster
-        node = own_name(settings)
+        node = resolve_node_name(settings)
         self.check_cluster(settings)
         if node != self.node:
             raise ClusterError(
@@ -111,19 +127,21 @@ class NodeBundle(BaseModel):
                 hint="copy this host's own bundle here, or correct its address in [cluster] peers",
                 code="bundle.other-node",
             )
-        with self._staged() as tls:
+        with self._stage_tls_files() as tls:
             staged = settings.model_copy(update={"cluster": cluster.model_copy(update={"tls": tls})})
-            if wrong := [problem for problem in check_identity(staged, node=node) if problem.fatal]:
+            if wrong := [
+                problem for problem in find_certificate_problems(staged, node=node) if problem.fatal
+            ]:
                 why = wrong[0].message.replace(tls.cert, "its certificate").replace(tls.ca, "its CA")
                 raise ClusterError(
                     "the bundle cannot be used; nothing was changed",
                     why=why.replace(tls.key, "its key"),
-                    hint=_MAKE_ONE,
+                    hint=_MAKE_BUNDLE_HINT,
                     code="bundle.invalid",
                 )
             peers = [peer for peer in cluster.peers if peer.name != node and ask_peers]
             with concurrent.futures.ThreadPoolExecutor(32) as threads:
-                answers = list(threads.map(lambda peer: _ask_for_trust(staged.cluster, peer), peers))
+                answers = list(threads.map(lambda peer: _probe_peer_trust(staged.cluster, peer), peers))
         # An answer is the reason for distrust, "" for trust, or ``None`` from a peer that was not reached.
         if refusals := [f"{peer.name}: {why}" for peer, why in zip(peers, answers, strict=True) if why]:
             raise ClusterError(
@@ -147,7 +165,9 @@ class NodeBundle(BaseModel):
             )
 
     def install_certificates(self, tls: TlsSettings) -> None:
-        """Replaces the three files, which keep their owners. A reader in between keeps what it has.
+        """Replaces the CA, private key and certificate files, which keep their owners.
+
+        A daemon that reads between the writes keeps its old certificate.
 
         Raises:
             StateError: they cannot be written.
@@ -161,8 +181,11 @@ class NodeBundle(BaseModel):
             write_atomic(name, text.encode(), mode=mode, owner=old and (old.st_uid, old.st_gid))
 
     @contextlib.contextmanager
-    def _staged(self) -> Iterator[TlsSettings]:
-        """The three files in a private directory, since OpenSSL reads only files."""
+    def _stage_tls_files(self) -> Iterator[TlsSettings]:
+        """Writes the three PEM files to a private temporary directory and yields their paths.
+
+        OpenSSL reads only files.
+        """
         with tempfile.TemporaryDirectory(prefix="kvtierd-bundle-") as directory:
             tls = TlsSettings(
                 ca=f"{directory}/ca.pem", cert=f"{directory}/node.pem", key=f"{directory}/node.key"
@@ -171,8 +194,11 @@ class NodeBundle(BaseModel):
             yield tls
 
 
-def _ask_for_trust(cluster: ClusterSettings, peer: PeerSettings) -> str | None:
-    """Answers as ``why_peer_distrusts``, whose bare handshake is needed only to explain a failure."""
-    if not cluster.insecure and PeerTls(cluster).answers(peer.name, PEER_SECONDS):
+def _probe_peer_trust(cluster: ClusterSettings, peer: PeerSettings) -> str | None:
+    """Connects to the peer and returns "" for mutual trust, the reason for distrust, or ``None`` for no answer.
+
+    A health check comes first; the bare handshake of ``probe_tls_trust`` is needed only to explain a failure.
+    """
+    if not cluster.insecure and PeerTls(cluster).probe_health(peer.name, PEER_TIMEOUT_SECONDS):
         return ""
-    return why_peer_distrusts(cluster, peer)
+    return probe_tls_trust(cluster, peer)

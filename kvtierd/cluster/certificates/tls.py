@@ -17,10 +17,10 @@ import structlog
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
-from kvtierd.cluster.certificates.identity import (
-    IdentityProblem,
+from kvtierd.cluster.certificates.validation import (
+    CertificateProblem,
     OwnCertificate,
-    read_identity,
+    read_own_certificate,
     validity_problems,
 )
 from kvtierd.endpoint.peers.names import certificate_names, matches_node
@@ -51,7 +51,7 @@ class PeerTls:
     """
 
     def __init__(self, cluster: ClusterSettings, grpc_api: GrpcApi = grpc.aio) -> None:
-        """Reads nothing yet.
+        """Stores the settings; the certificate files are read on first use.
 
         Args:
             cluster: May be replaced (``self.cluster``) when the settings are read again.
@@ -62,30 +62,30 @@ class PeerTls:
         self.problem = ""
         self._generation = 0
         self.handshakes = 0
-        self._files: _Files | None = None
+        self._files: _TlsFiles | None = None
         self._checked_at = float("-inf")
         self._lock = threading.Lock()  # gRPC asks for certificates in a thread of its own
 
     @property
     def generation(self) -> int:
-        """The number of reloads. Checks the files at most once a second."""
+        """The number of certificate loads so far. Reading it reloads changed files, at most once a second."""
         if not self.cluster.insecure:
-            self._poll()
+            self._reload_if_changed()
         return self._generation
 
     @property
-    def own(self) -> OwnCertificate | None:
-        """The certificate in use; ``None`` without TLS or peers, or while there is no usable one."""
+    def own_certificate(self) -> OwnCertificate | None:
+        """The certificate in use, reloaded if changed; ``None`` without TLS, peers or a usable certificate."""
         # Reading ``generation`` loads the files, so it must come before the test of ``_files``.
         return self._files.own if self.cluster.peers and self.generation and self._files is not None else None
 
-    def validity_problems(self) -> list[IdentityProblem]:
-        """Says whether the certificate in use or its CA is not valid now, or expires soon."""
-        identity = self.own
+    def validity_problems(self) -> list[CertificateProblem]:
+        """Returns a problem each for the certificate in use and its CA if not valid now or expiring soon."""
+        identity = self.own_certificate
         return [] if identity is None else validity_problems(self.cluster.tls, identity, unix_seconds())
 
     def add_port(self, server: grpc.aio.Server, address: str) -> int:
-        """Lets the server listen at ``host:port``; the port, when that was 0.
+        """Binds the server to ``host:port``, with mutual TLS unless insecure, and returns the bound port.
 
         Raises:
             ClusterError: a certificate cannot be used (``certs.*``); ``cluster.listen``: the port is unavailable.
@@ -94,17 +94,17 @@ class PeerTls:
             if self.cluster.insecure:
                 port = server.add_insecure_port(address)
             else:
-                port = server.add_secure_port(address, self._server_credentials())
+                port = server.add_secure_port(address, self._make_server_credentials())
         except RuntimeError as error:
-            raise _cannot_listen(address, str(error)) from None
+            raise _cannot_listen_error(address, str(error)) from None
         if port == 0:
-            raise _cannot_listen(address, "")
+            raise _cannot_listen_error(address, "")
         return port
 
     def channel(
         self, peer: str, *, port: int | None = None, options: Sequence[tuple[str, Any]] = ()
     ) -> grpc.aio.Channel:
-        """An authenticated channel to a configured peer.
+        """Opens an authenticated channel to a configured peer.
 
         Args:
             peer: Its name.
@@ -116,14 +116,14 @@ class PeerTls:
         """
         return cast("grpc.aio.Channel", self._open_channel(self._grpc_api, peer, port, options))
 
-    def answers(self, peer: str, timeout_seconds: float) -> bool:
-        """Whether the peer's daemon answers a health check, so that each trusts the other. It blocks.
+    def probe_health(self, peer: str, timeout_seconds: float) -> bool:
+        """Sends a blocking health check and returns whether it succeeded, which with TLS proves mutual trust.
 
-        Try this before a bare connection, which that daemon logs as a failed handshake.
+        Try this before a bare connection, which the peer logs as a failed handshake.
         """
         try:
             if not self.cluster.insecure:
-                read_identity(self.cluster.tls)  # fails without the warning that a reload would log
+                read_own_certificate(self.cluster.tls)  # fails without the warning that a reload would log
             with self._open_channel(grpc, peer, None, [("grpc.use_local_subchannel_pool", 1)]) as channel:
                 health = health_pb2_grpc.HealthStub(channel)
                 health.Check(health_pb2.HealthCheckRequest(), timeout=timeout_seconds)
@@ -132,7 +132,10 @@ class PeerTls:
         return True
 
     def _open_channel(self, api: Any, peer: str, port: int | None, options: Sequence[tuple[str, Any]]) -> Any:
-        """``api`` is ``grpc.aio``, or ``grpc`` for a channel whose calls block."""
+        """Opens a channel to a configured peer, with mutual TLS unless insecure. Raises ``ClusterError``.
+
+        ``api`` is ``grpc.aio``, or ``grpc`` for a channel whose calls block.
+        """
         listed = next((p for p in self.cluster.peers if p.name == peer), None)
         if listed is None:
             raise ClusterError(f"{peer} is not among the peers", code="cluster.no-such-node")
@@ -141,13 +144,13 @@ class PeerTls:
         arguments: list[tuple[str, Any]] = [("grpc.enable_http_proxy", 0), *options]
         if self.cluster.insecure:
             return api.insecure_channel(target, options=arguments)
-        files = self._usable()
-        arguments.append(("grpc.ssl_target_name_override", files.name_of(peer, self.cluster.name)))
+        files = self._require_files()
+        arguments.append(("grpc.ssl_target_name_override", files.expected_peer_name(peer, self.cluster.name)))
         credentials = grpc.ssl_channel_credentials(files.ca, files.key, files.certificate)
         return api.secure_channel(target, credentials, options=arguments)
 
     def identify(self, auth_context: Mapping[str, Iterable[bytes]], claimed: str = "") -> str:
-        """Authenticates a caller and returns its peer name.
+        """Authenticates a caller and returns its peer name. With ``insecure``, any listed name is believed.
 
         Args:
             auth_context: Of the call.
@@ -159,15 +162,15 @@ class PeerTls:
         """
         listed = [peer.name for peer in self.cluster.peers]
         if claimed and claimed not in listed:
-            raise _not_listed(claimed)
+            raise _not_listed_error(claimed)
         if self.cluster.insecure:
             if not claimed:
                 raise ClusterError("the caller does not say who it is", code="cluster.no-certificate")
             return claimed
-        names = _texts(auth_context.get("peer_dns", ()))
+        names = _decode_ascii(auth_context.get("peer_dns", ()))
         # A resumed session does not verify the certificate again.
-        resumed = "true" in _texts(auth_context.get("ssl_session_reused", ()))
-        has_certificate = bool(_texts(auth_context.get("x509_pem_cert", ())))
+        resumed = "true" in _decode_ascii(auth_context.get("ssl_session_reused", ()))
+        has_certificate = bool(_decode_ascii(auth_context.get("x509_pem_cert", ())))
         if resumed or not has_certificate:
             raise ClusterError("the caller has shown no certificate", code="cluster.no-certificate")
         if claimed and matches_node(names, claimed, self.cluster.name):
@@ -181,24 +184,25 @@ class PeerTls:
                 code="cluster.not-that-node",
             )
         if len(known_by) != 1:
-            raise _not_listed(shown)
+            raise _not_listed_error(shown)
         return known_by[0]
 
     # -- internals
 
-    def _server_credentials(self) -> grpc.ServerCredentials:
-        served = self._usable()
+    def _make_server_credentials(self) -> grpc.ServerCredentials:
+        """Returns credentials that require a client certificate and pick up renewed files at a handshake."""
+        served = self._require_files()
 
-        def renewed() -> grpc.ServerCertificateConfiguration | None:
-            """Called for every handshake; ``None`` keeps the current certificate."""
+        def on_handshake() -> grpc.ServerCertificateConfiguration | None:
+            """Counts the handshake and returns the reloaded certificate, or ``None`` to keep the current one."""
             nonlocal served
             self.handshakes += 1
             try:
-                self._poll()
+                self._reload_if_changed()
                 files = self._files
                 if files is None or files is served:
                     return None
-                configuration = files.configuration()
+                configuration = files.server_configuration()
             except (OSError, ValueError, KvtierError) as error:
                 _log.warning("certificates cannot be used", error=str(error))
                 return None
@@ -206,30 +210,32 @@ class PeerTls:
             return configuration
 
         return grpc.dynamic_ssl_server_credentials(
-            served.configuration(),
-            renewed,  # type: ignore[arg-type]  # the stubs do not know of None
+            served.server_configuration(),
+            on_handshake,  # type: ignore[arg-type]  # the stubs do not know of None
             require_client_authentication=True,
         )
 
-    def _usable(self) -> _Files:
-        self._poll()
+    def _require_files(self) -> _TlsFiles:
+        """Returns the TLS files, reloaded if changed. Raises ``ClusterError`` if none have ever been usable."""
+        self._reload_if_changed()
         if self._files is None:
-            self._files = _Files.read(self.cluster.tls)  # says what is wrong
+            self._files = _TlsFiles.read(self.cluster.tls)  # says what is wrong
             self._generation += 1
         return self._files
 
-    def _poll(self) -> None:
+    def _reload_if_changed(self) -> None:
+        """Reloads changed TLS files, at most once a second. A failure sets ``problem`` and keeps the old files."""
         with self._lock:
             now = monotonic_seconds()
             if now - self._checked_at < RELOAD_INTERVAL_SECONDS:
                 return
             self._checked_at = now
             tls = self.cluster.tls
-            if self._files is not None and self._files.stamp == _stamp(tls):
+            if self._files is not None and self._files.stamp == _stat_tls_files(tls):
                 self.problem = ""
                 return
             try:
-                files = _Files.read(tls)
+                files = _TlsFiles.read(tls)
             except ClusterError as error:
                 if error.message != self.problem:
                     _log.warning("certificates cannot be read", error=error.message)
@@ -242,7 +248,7 @@ class PeerTls:
             self._generation += 1
 
 
-class _Files:
+class _TlsFiles:
     """A consistent snapshot of the CA, certificate and key files."""
 
     def __init__(self, stamp: object, ca: bytes, certificate: bytes, key: bytes, own: OwnCertificate) -> None:
@@ -251,30 +257,32 @@ class _Files:
         self.certificate = certificate
         self.key = key
         self.own = own
-        self._ours = any(name.endswith(NAME_SUFFIX) for name in own.dns_names)
+        self._issued_by_kvtierd = any(name.endswith(NAME_SUFFIX) for name in own.dns_names)
 
     @classmethod
-    def read(cls, tls: TlsSettings) -> _Files:
-        """Raises ``ClusterError`` (``certs.*``) when they cannot be used, or are just being replaced."""
-        stamp = _stamp(tls)
-        identity = read_identity(tls)
+    def read(cls, tls: TlsSettings) -> _TlsFiles:
+        """Reads and validates the files. Raises ``ClusterError`` (``certs.*``) if they are unusable or being replaced."""
+        stamp = _stat_tls_files(tls)
+        identity = read_own_certificate(tls)
         try:
             ca, certificate, key = (Path(path).read_bytes() for path in (tls.ca, tls.cert, tls.key))
         except OSError as error:
             raise ClusterError(f"{error.filename}: {error.strerror}", code="certs.unreadable") from None
         # The files were read twice, to validate them and to keep them. Only an unchanged stamp shows that the bytes
         # kept are the ones that were validated.
-        if stamp is None or _stamp(tls) != stamp:
+        if stamp is None or _stat_tls_files(tls) != stamp:
             raise ClusterError("the certificate files are just being replaced", code="certs.unreadable")
         return cls(stamp, ca, certificate, key, identity)
 
-    def configuration(self) -> grpc.ServerCertificateConfiguration:
+    def server_configuration(self) -> grpc.ServerCertificateConfiguration:
         return grpc.ssl_server_certificate_configuration(
             [(self.key, self.certificate)], root_certificates=self.ca
         )
 
-    def name_of(self, peer: str, cluster: str) -> str:
-        """The name that a peer's certificate must carry.
+    def expected_peer_name(self, peer: str, cluster: str) -> str:
+        """Returns the name that a peer's certificate must carry.
+
+        Raises ``ClusterError`` (``cluster.names``) if the names cannot be in a certificate.
 
         With kvtierd's certificates it includes the cluster, since clusters that share a CA may have nodes of the
         same name. Externally issued certificates have only the plain name.
@@ -283,10 +291,11 @@ class _Files:
             plain, full = certificate_names(peer, cluster)
         except EndpointError as error:
             raise ClusterError(error.message, hint=error.hint, code="cluster.names") from None
-        return full if self._ours else plain
+        return full if self._issued_by_kvtierd else plain
 
 
-def _stamp(tls: TlsSettings) -> object:
+def _stat_tls_files(tls: TlsSettings) -> object:
+    """Returns the path, mtime, size and inode of each file, to detect changes; ``None`` if a stat fails."""
     try:
         return [
             (path, stat.st_mtime_ns, stat.st_size, stat.st_ino)
@@ -297,11 +306,11 @@ def _stamp(tls: TlsSettings) -> object:
         return None
 
 
-def _texts(values: Iterable[bytes]) -> list[str]:
+def _decode_ascii(values: Iterable[bytes]) -> list[str]:
     return [value.decode("ascii", "replace") for value in values]
 
 
-def _not_listed(who: str) -> ClusterError:
+def _not_listed_error(who: str) -> ClusterError:
     return ClusterError(
         f"the caller is not among the peers: {who}",
         hint="all nodes need the same [cluster] name and peers",
@@ -309,7 +318,7 @@ def _not_listed(who: str) -> ClusterError:
     )
 
 
-def _cannot_listen(address: str, why: str) -> ClusterError:
+def _cannot_listen_error(address: str, why: str) -> ClusterError:
     return ClusterError(
         f"cannot listen at {address}",
         why=why,

@@ -18,11 +18,11 @@ from typing import Any, TypeVar
 import structlog
 
 from kvtierd.base.clock import boottime_seconds, unix_seconds
-from kvtierd.base.tasks import Background
-from kvtierd.cluster.coordinators.following import Following
+from kvtierd.base.tasks import BackgroundTasks
+from kvtierd.cluster.coordinators.master_tracker import MasterTracker
 from kvtierd.cluster.coordinators.observer import cannot_promote_error
 from kvtierd.cluster.coordinators.outbox import Outbox
-from kvtierd.cluster.coordinators.successor import check_successor, wait_until_old_enough
+from kvtierd.cluster.coordinators.successor import check_successor, wait_for_minimum_uptime
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.elector import Elector
 from kvtierd.cluster.election.epoch_store import EpochStore
@@ -38,7 +38,7 @@ from kvtierd.cluster.election.messages import (
     Persist,
     Send,
 )
-from kvtierd.cluster.election.view import Role
+from kvtierd.cluster.election.view import ElectionRole
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError, KvtierError
@@ -64,16 +64,16 @@ class _Envelope:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Resign:
-    """An operator's switchover."""
+class _ResignRequest:
+    """A queued request to release the lease for an operator's switchover."""
 
     to: str
     done: asyncio.Future[None]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Term:
-    """A lease that is held."""
+class _LeaseTerm:
+    """The epoch and the times of the lease that this node holds."""
 
     epoch: int
     until_seconds: float
@@ -81,14 +81,14 @@ class _Term:
 
 
 class LeaseCoordinator:
-    """Mode lease, for voters.
+    """The coordinator of a voter in mode lease.
 
     Args:
         config: What all voters agree on; ``elector_config`` makes it from the settings.
-        network: This node's; the caller runs it.
+        network: This node's peer network; the caller runs it.
         store: The voter's file.
-        following: Whom to follow while somebody else is the master, and the fence.
-        witness: It votes and never becomes the master.
+        following: Tracks the master while another node has that role, and applies the epoch fence.
+        witness: This node votes and never becomes the master.
         held: A lease that the guard of this boot still enforces for a MetaService that runs on.
         random_source: Numbers from 0 to 1, for tests.
     """
@@ -100,7 +100,7 @@ class LeaseCoordinator:
         config: ElectorConfig,
         network: PeerNetwork,
         store: EpochStore,
-        following: Following,
+        following: MasterTracker,
         *,
         witness: bool = False,
         held: HeldLease | None = None,
@@ -110,7 +110,7 @@ class LeaseCoordinator:
         self._config = config
         self._network = network
         self._store = store
-        self._following = following
+        self._master_tracker = following
         self._witness = witness
         self._held = held
         self._now = now
@@ -120,25 +120,25 @@ class LeaseCoordinator:
         self._why_ineligible = "a witness only votes" if witness else ""
         self._elector: Elector | None = None
         self._problem = "this voter has not started yet"
-        # After a failure, ``_begin`` proves that the disk is writable before it creates an elector.
+        # After a failure, ``_create_elector`` proves that the disk is writable before it creates an elector.
         self._failed = False
         # Set by a tick, so that a waiting message goes next even if another tick is due.
         self._ticked = False
         self._extension_due = False
         # ``_term`` is the lease that ``leadership`` reports; it outlasts a discarded elector. ``_held`` only carries
-        # a lease to the next elector: ``_drop`` sets it, and ``_begin`` uses it up.
-        self._term: _Term | None = None
+        # a lease to the next elector: ``_drop_elector`` sets it, and ``_create_elector`` uses it up.
+        self._term: _LeaseTerm | None = None
         self._why_lost = ""
-        # A queued item's future is settled by ``_do``, or by ``_drop`` if the elector goes first.
-        self._inbox: asyncio.Queue[_Envelope | _Resign] = asyncio.Queue(MAX_INBOX)
+        # A queued item's future is settled by ``_process_input``, or by ``_drop_elector`` if the elector goes first.
+        self._inbox: asyncio.Queue[_Envelope | _ResignRequest] = asyncio.Queue(MAX_INBOX)
         self._outbox = Outbox(
-            network, max(0.5, config.lease_seconds / 3), lambda answer: self._post(_Envelope(answer))
+            network, max(0.5, config.lease_seconds / 3), lambda answer: self._enqueue(_Envelope(answer))
         )
-        self._heartbeats = Background()
+        self._heartbeats = BackgroundTasks()
         # One thread only: a write outlives a cancelled ``run``, and must end before the next elector reads the file.
-        self._disk = concurrent.futures.ThreadPoolExecutor(1, "epoch file")
-        self._changed: Callable[[LeadershipState], None] = lambda leadership: None
-        self._notified: LeadershipState | None = None
+        self._disk_executor = concurrent.futures.ThreadPoolExecutor(1, "epoch file")
+        self._on_change: Callable[[LeadershipState], None] = lambda leadership: None
+        self._last_notified: LeadershipState | None = None
         self._expiry_timer: asyncio.TimerHandle | None = None
         network.handlers.elect = self.receive
 
@@ -163,10 +163,10 @@ class LeaseCoordinator:
         if term is not None:  # always report the expiry, whatever else is wrong
             why = "the lease has run out" + (f"; {problem}" if problem else "")
             return LeadershipState(NodeRole.FOLLOWER, term.epoch, "", why)
-        problem = problem or self._following.problem
+        problem = problem or self._master_tracker.problem
         if problem or self._elector is None:
             return LeadershipState(NodeRole.UNKNOWN, why=problem)
-        view = self._following.view
+        view = self._master_tracker.view
         if view is not None and view.master != self._config.node:
             return LeadershipState(
                 NodeRole.FOLLOWER, view.epoch, view.master, f"{view.master} is the master: {view.why}"
@@ -175,11 +175,12 @@ class LeaseCoordinator:
         return LeadershipState(NodeRole.FOLLOWER, view.epoch if view is not None else 0, "", why)
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        self._changed = changed
+        """Takes part in elections and follows the master until cancelled; calls ``changed`` with each new state."""
+        self._on_change = changed
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._drive())
-                tasks.create_task(self._following.run(self._notify))
+                tasks.create_task(self._run_elector())
+                tasks.create_task(self._master_tracker.run(self._notify_if_changed))
         finally:
             if self._expiry_timer is not None:
                 self._expiry_timer.cancel()
@@ -197,6 +198,7 @@ class LeaseCoordinator:
             self._elector.set_eligible(eligible, why)
 
     def peers(self) -> tuple[PeerContact, ...]:
+        """Returns the last contact with each other voter; while no master is known, a refusal counts as a problem."""
         refusals: dict[str, str] = {}
         if (
             self._elector is not None and not self.leadership.master
@@ -209,7 +211,9 @@ class LeaseCoordinator:
         )
 
     async def hand_over(self, to: str) -> None:
-        """Releases the lease in favour of another voter; returns when the voters have been told.
+        """Releases the lease in favour of another voter, and waits up to ``HAND_OVER_SECONDS`` to tell the voters.
+
+        Does not wait for that voter's election.
 
         Raises:
             ClusterError: ``cluster.not-master``, ``cluster.no-such-node``, ``cluster.unreachable``; nothing was given up.
@@ -220,18 +224,21 @@ class LeaseCoordinator:
                 code="cluster.not-master",
             )
         await check_successor(self._network, self._config.others, to, self._config.promise_seconds)
-        resign = _Resign(to, asyncio.get_running_loop().create_future())
-        self._post(resign)
+        resign = _ResignRequest(to, asyncio.get_running_loop().create_future())
+        self._enqueue(resign)
         await resign.done
-        await self._outbox.settle(HAND_OVER_SECONDS)
+        await self._outbox.flush(HAND_OVER_SECONDS)
 
     async def wait_for_successor(self, to: str) -> None:
-        """Returns when ``hand_over`` would accept this voter, or raises the ``ClusterError`` of its refusal."""
-        await wait_until_old_enough(self._network, to, self._config.promise_seconds)
+        """Checks that ``hand_over`` would accept this voter, and raises the ``ClusterError`` of a refusal.
+
+        Waits only for a voter whose minimum uptime is a few seconds away.
+        """
+        await wait_for_minimum_uptime(self._network, to, self._config.promise_seconds)
         await check_successor(self._network, self._config.others, to, self._config.promise_seconds)
 
     def seconds_until_electable(self, master: str) -> float:
-        """How long it takes until ``master`` can hand over to this node; 0 if it can now.
+        """Returns the time until ``master`` can hand over to this node; 0 if that is possible now.
 
         A voter that has just started stays silent for as long as its last promise may run. That is up to a minute if
         a master had extended its lease. And only a voter that backs ``master`` acts on the release of its lease.
@@ -248,7 +255,10 @@ class LeaseCoordinator:
         return silent_seconds + config.renew_seconds
 
     def extend_lease(self) -> None:
-        """Asks for the longest lease, before a planned stop; the leadership state shows when a majority has granted it."""
+        """Schedules a request for the longest lease, before a planned stop.
+
+        The leadership state shows when a majority has granted the request.
+        """
         self._extension_due = True
 
     async def promote(self) -> None:
@@ -257,44 +267,54 @@ class LeaseCoordinator:
 
     async def close(self) -> None:
         """Stops the disk thread. Cancel ``run`` first."""
-        self._disk.shutdown(wait=False, cancel_futures=True)
+        self._disk_executor.shutdown(wait=False, cancel_futures=True)
         await asyncio.sleep(0)
 
     async def receive(self, message: AnyMessage) -> Sequence[AnyMessage]:
-        """Handles a peer's message and returns the replies.
+        """Queues a peer's message for the elector, and returns the replies once any vote is on disk.
 
         Raises:
             ClusterError: This node does not vote at present.
         """
         answers: asyncio.Future[Sequence[AnyMessage]] = asyncio.get_running_loop().create_future()
-        self._post(_Envelope(message, answers))
+        self._enqueue(_Envelope(message, answers))
         return await answers
 
     # -- the task
 
-    async def _drive(self) -> None:
-        """Ends only when it is cancelled: whatever keeps this node from voting is in the leadership state."""
+    async def _run_elector(self) -> None:
+        """Feeds the elector messages and ticks until cancelled, and replaces the elector after a ``KvtierError``.
+
+        Any other exception discards the elector and is raised.
+
+        Whatever keeps this node from voting is reported in the leadership state.
+        """
         while True:
             if self._elector is None:
-                await self._begin()
+                await self._create_elector()
                 continue
-            item = await self._next(self._elector)
+            item = await self._wait_for_input(self._elector)
             try:
-                await self._do(self._elector, item)
+                await self._process_input(self._elector, item)
             except KvtierError as error:
-                self._discard_elector(error)
+                self._on_elector_failure(error)
             except asyncio.CancelledError:
                 # The effects may be partly applied, so the next run creates a new elector.
-                self._drop("it has been stopped")
+                self._drop_elector("it has been stopped")
                 raise
             except Exception as error:
-                self._discard_elector(ClusterError(f"internal error: {type(error).__name__}: {error}"))
+                self._on_elector_failure(ClusterError(f"internal error: {type(error).__name__}: {error}"))
                 raise
 
-    async def _begin(self) -> None:
-        """Creates an elector from the persisted state, or waits before the next attempt."""
+    async def _create_elector(self) -> None:
+        """Creates an elector from the persisted state, and resumes and announces a lease that is still held.
+
+        If the epoch file is unusable, reports the problem and sleeps before the next attempt.
+        """
         try:
-            state = await self._on_disk(self._read_back if self._failed else self._store.load)
+            state = await self._run_in_disk_thread(
+                self._load_and_rewrite_state if self._failed else self._store.load
+            )
         except KvtierError as error:
             self._report_problem(f"this voter does not vote: {error.one_line()}")
             await asyncio.sleep(RETRY_SECONDS)
@@ -309,24 +329,24 @@ class LeaseCoordinator:
         self._elector = elector
         self._failed = False
         self._problem = ""
-        if held is not None and elector.view(now).role == Role.MASTER:
+        if held is not None and elector.view(now).role == ElectionRole.MASTER:
             # The MetaService is already running, unless this process is still waiting out the kill margin.
             serve_after = self._term.serve_after_seconds if self._term is not None else 0.0
-            self._term = _Term(held.epoch, held.until_seconds, serve_after)
-            self._arm()
-            self._notify()
-            self._publish("it resumed its lease after a restart of kvtierd")
-        self._notify()
+            self._term = _LeaseTerm(held.epoch, held.until_seconds, serve_after)
+            self._arm_expiry_timer()
+            self._notify_if_changed()
+            self._announce_term("it resumed its lease after a restart of kvtierd")
+        self._notify_if_changed()
 
-    def _read_back(self) -> EpochState | None:
-        """Loads and rewrites the state: a readable disk may still not be writable."""
+    def _load_and_rewrite_state(self) -> EpochState | None:
+        """Loads, rewrites and returns the state (``None``: no file), since a readable disk may not be writable."""
         state = self._store.load()
         if state is not None:
             self._store.save(state)
         return state
 
-    async def _next(self, elector: Elector) -> _Envelope | _Resign | None:
-        """The next message, or ``None`` for a tick. They alternate so that neither starves."""
+    async def _wait_for_input(self, elector: Elector) -> _Envelope | _ResignRequest | None:
+        """Returns the next inbox item, or ``None`` when it is time for a tick. They alternate so that neither starves."""
         wait_seconds = min(elector.next_wake_seconds() - self._now(), MAX_WAIT_SECONDS)
         if not self._inbox.empty() and (wait_seconds > 0 or self._ticked):
             self._ticked = False
@@ -338,38 +358,45 @@ class LeaseCoordinator:
         self._ticked = True
         return None
 
-    async def _do(self, elector: Elector, item: _Envelope | _Resign | None) -> None:
+    async def _process_input(self, elector: Elector, item: _Envelope | _ResignRequest | None) -> None:
+        """Feeds one item (``None``: a tick) to the elector, executes the effects and resolves the item's future.
+
+        Then requests a scheduled lease extension and tells the network the likely master.
+        """
         now = self._now()
         if item is None:
-            await self._execute(elector.tick(now))
-        elif isinstance(item, _Resign):
+            await self._execute_effects(elector.tick(now))
+        elif isinstance(item, _ResignRequest):
             try:
                 effects = elector.resign(now, item.to)
             except ClusterError as error:
-                _settle(item.done, error)
+                _resolve_future(item.done, error)
             else:
                 try:
-                    await self._execute(effects)
+                    await self._execute_effects(effects)
                 finally:
-                    _settle(item.done, None)
+                    _resolve_future(item.done, None)
         elif item.answers is None:
-            await self._execute(elector.step(item.message, now))
+            await self._execute_effects(elector.step(item.message, now))
         else:
             answers: list[AnyMessage] = []
             try:
-                await self._execute(elector.step(item.message, now), item.message.sender, answers)
+                await self._execute_effects(elector.step(item.message, now), item.message.sender, answers)
             finally:
                 # After a failed write the list lacks the vote, because ``Persist`` precedes its ``Send``.
-                _settle(item.answers, answers)
+                _resolve_future(item.answers, answers)
         if self._extension_due:
             self._extension_due = False
-            await self._execute(elector.extend_lease(self._now()))
-        self._network.set_hint(elector.view(self._now()).master)
+            await self._execute_effects(elector.extend_lease(self._now()))
+        self._network.set_master_hint(elector.view(self._now()).master)
 
-    async def _execute(
+    async def _execute_effects(
         self, effects: Sequence[Effect], sender: str = "", answers: list[AnyMessage] | None = None
     ) -> None:
-        """Executes the effects in order. Messages to the waiting ``sender`` are appended to ``answers``."""
+        """Sends messages, writes the epoch file, and records a gained or lost lease, in the order of the effects.
+
+        Messages to the waiting ``sender`` are appended to ``answers`` instead.
+        """
         for effect in effects:
             if isinstance(effect, Send):
                 if answers is not None and effect.to == sender:
@@ -377,81 +404,93 @@ class LeaseCoordinator:
                 else:
                     self._outbox.send(effect.to, effect.message)
             elif isinstance(effect, Persist):
-                await self._on_disk(lambda state=effect.state: self._store.save(state))  # type: ignore[misc]
+                await self._run_in_disk_thread(lambda state=effect.state: self._store.save(state))  # type: ignore[misc]
             elif isinstance(effect, LeaseLost):
-                self._lost(effect)
+                self._on_lease_lost(effect)
             else:
                 self._record_lease(effect)
 
     def _record_lease(self, effect: LeaseGained | LeaseRenewed | EpochRaised) -> None:
+        """Stores the term, arms its expiry and notifies the daemon; a new epoch is also announced to the voters."""
         before = self._term
         if isinstance(effect, LeaseGained):
-            self._term = _Term(effect.epoch, effect.until_seconds, effect.serve_after_seconds)
+            self._term = _LeaseTerm(effect.epoch, effect.until_seconds, effect.serve_after_seconds)
         else:
             serve_after = before.serve_after_seconds if before is not None else 0.0
-            self._term = _Term(effect.epoch, effect.until_seconds, serve_after)
+            self._term = _LeaseTerm(effect.epoch, effect.until_seconds, serve_after)
         self._why_lost = ""
-        self._arm()
+        self._arm_expiry_timer()
         # The daemon, which arms the guard, hears of the lease before the peers do.
-        self._notify()
+        self._notify_if_changed()
         if not isinstance(effect, LeaseRenewed) and self._now() < effect.until_seconds:
             raised = isinstance(effect, EpochRaised)
-            self._publish("elected" if not raised else "elected; it has moved on to a later epoch")
+            self._announce_term("elected" if not raised else "elected; it has moved on to a later epoch")
 
-    def _lost(self, effect: LeaseLost) -> None:
+    def _on_lease_lost(self, effect: LeaseLost) -> None:
+        """Clears the term, withdraws this node's view and notifies the daemon."""
         self._term = None
         self._why_lost = f"its term has ended: {effect.why}"
         self._network.leader_cache.withdraw()
-        self._notify()
+        self._notify_if_changed()
 
-    def _arm(self) -> None:
+    def _arm_expiry_timer(self) -> None:
         """Sets the lease expiry timer, and limits the validity of this node's published view to the lease."""
         if self._term is not None:
-            self._network.leader_cache.mine_until_seconds = self._term.until_seconds
+            self._network.leader_cache.own_view_until_seconds = self._term.until_seconds
         if self._expiry_timer is None and self._term is not None:
             left_seconds = max(0.0, self._term.until_seconds - self._now())
             self._expiry_timer = asyncio.get_running_loop().call_later(left_seconds, self._on_expiry_timer)
 
     def _on_expiry_timer(self) -> None:
-        """Detects expiry even while the main task waits for the disk; re-arms after a renewal."""
+        """Withdraws this node's view and notifies the daemon if the lease has expired; re-arms after a renewal.
+
+        The timer detects expiry even while the main task waits for the disk.
+        """
         self._expiry_timer = None
         if self._term is None:
             return
         if self._now() < self._term.until_seconds:
-            self._arm()
+            self._arm_expiry_timer()
             return
         self._network.leader_cache.withdraw()
-        self._notify()
+        self._notify_if_changed()
 
-    def _discard_elector(self, error: KvtierError) -> None:
-        """Discards an elector whose state was not persisted. A held lease runs out without renewal."""
+    def _on_elector_failure(self, error: KvtierError) -> None:
+        """Discards an elector whose state was not persisted, and logs and reports the error.
+
+        A held lease runs out without renewal.
+        """
         _log.error("this voter stops voting", why=str(error))
-        self._drop(error.one_line())
+        self._drop_elector(error.one_line())
         self._failed = True
         self._report_problem(f"this voter does not vote: {error.one_line()}")
 
-    def _drop(self, why: str) -> None:
+    def _drop_elector(self, why: str) -> None:
+        """Discards the elector, fails all queued requests and keeps a held lease for the next elector."""
         self._elector = None
-        # Without an elector ``_post`` refuses, so nobody is left waiting once the inbox is emptied.
+        # Without an elector ``_enqueue`` refuses, so nobody is left waiting once the inbox is emptied.
         while not self._inbox.empty():
             item = self._inbox.get_nowait()
-            _settle(item.done if isinstance(item, _Resign) else item.answers, _no_vote(why))
+            _resolve_future(
+                item.done if isinstance(item, _ResignRequest) else item.answers, _no_vote_error(why)
+            )
         if self._term is not None:
             self._held = HeldLease(self._term.epoch, self._term.until_seconds)
 
     # -- helpers
 
-    def _post(self, item: _Envelope | _Resign) -> None:
+    def _enqueue(self, item: _Envelope | _ResignRequest) -> None:
+        """Puts the item into the inbox. Raises ``cluster.no-vote`` if there is no elector or the inbox is full."""
         if self._elector is None:
-            raise _no_vote(self._problem)
+            raise _no_vote_error(self._problem)
         try:
             self._inbox.put_nowait(item)
         except asyncio.QueueFull:
-            raise _no_vote("its disk is too slow for what it is asked") from None
+            raise _no_vote_error("its disk is too slow for what it is asked") from None
 
-    async def _on_disk(self, work: Callable[[], T]) -> T:
-        """Runs ``work`` in the single disk thread."""
-        working = asyncio.get_running_loop().run_in_executor(self._disk, work)
+    async def _run_in_disk_thread(self, work: Callable[[], T]) -> T:
+        """Runs ``work`` in the single disk thread and returns its result; reports a problem while the disk is slow."""
+        working = asyncio.get_running_loop().run_in_executor(self._disk_executor, work)
         started = self._now()
         while not working.done():
             await asyncio.wait((working,), timeout=SLOW_DISK_SECONDS)
@@ -464,15 +503,15 @@ class LeaseCoordinator:
             self._problem = ""
         return working.result()
 
-    def _publish(self, why: str) -> None:
-        """Announces epoch and master at once; the daemon publishes the full view when it serves."""
+    def _announce_term(self, why: str) -> None:
+        """Announces epoch and master to the voters at once; the daemon publishes the full view when it serves."""
         term = self._term
         network = self._network
         # Both callers have just set the term, with no await since.
         assert term is not None
         view = ClusterView(term.epoch, self._config.node, since_unix_seconds=unix_seconds(), why=why)
         current = network.leader_cache.newest
-        if current is not None and network.leader_cache.mine:
+        if current is not None and network.leader_cache.is_own_view:
             view = dataclasses.replace(current, epoch=term.epoch)
         published = network.leader_cache.publish(view)
         if not published:
@@ -480,17 +519,20 @@ class LeaseCoordinator:
         self._heartbeats.start("announcing the new master", network.send_heartbeats(self._config.others))
 
     def _report_problem(self, problem: str) -> None:
+        """Puts the problem into the leadership state and notifies the daemon."""
         self._problem = problem
-        self._notify()
+        self._notify_if_changed()
 
-    def _notify(self) -> None:
+    def _notify_if_changed(self) -> None:
+        """Passes the leadership state to the network and to the daemon's callback, if it has changed."""
         leadership = self.leadership
-        if leadership != self._notified:
-            self._notified = self._network.leadership = leadership
-            self._changed(leadership)
+        if leadership != self._last_notified:
+            self._last_notified = self._network.leadership = leadership
+            self._on_change(leadership)
 
 
-def _settle(future: asyncio.Future[Any] | None, result: object) -> None:
+def _resolve_future(future: asyncio.Future[Any] | None, result: object) -> None:
+    """Completes a pending future with ``result``, or fails it if ``result`` is an exception."""
     # A future is done already if the caller that waited for it was cancelled.
     if future is None or future.done():
         return
@@ -500,12 +542,12 @@ def _settle(future: asyncio.Future[Any] | None, result: object) -> None:
         future.set_result(result)
 
 
-def _no_vote(why: str) -> ClusterError:
+def _no_vote_error(why: str) -> ClusterError:
     return ClusterError(f"this voter does not vote at present: {why}", code="cluster.no-vote")
 
 
 def elector_config(settings: ClusterSettings, node: str) -> ElectorConfig:
-    """What the settings say about elections.
+    """Returns this node's election parameters from the settings.
 
     Raises:
         ClusterError: They are not safe, or this node is no voter.

@@ -16,8 +16,8 @@ class MasterRecord:
     """The latest master that this node knows of.
 
     Attributes:
-        master: Its node; "" when the settings name another one now that has not been heard of as the master yet.
-        named: Whom the settings named when this was written; another name there later counts as a promotion.
+        master: The master's name; "" if the settings now name another node, which has not announced itself yet.
+        named: The master in the settings when this was written; another name there later counts as a promotion.
     """
 
     epoch: int
@@ -39,7 +39,7 @@ class MasterStore:
         self._cluster = cluster
 
     def load(self) -> MasterRecord | None:
-        """What was written last, ``None`` when there is no file: then the settings' master in epoch 1 counts.
+        """Returns the stored record, or ``None`` without a file: then the settings name the master, in epoch 1.
 
         Raises:
             ClusterError: ``cluster.epoch-damaged``, ``cluster.epoch-foreign``.
@@ -62,7 +62,7 @@ class MasterStore:
         return MasterRecord(content["epoch"], content["master"], content["named"])
 
     def save(self, record: MasterRecord) -> None:
-        """Writes and syncs. When it returns the record is on disk; when it raises the old one is.
+        """Writes and syncs the record. After an error the old record is still on disk.
 
         Raises:
             StateError: It cannot be written.

@@ -5,31 +5,31 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvtierd.cluster.coordinators.following import Following
+from kvtierd.cluster.coordinators.master_tracker import MasterTracker
 from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 
 
 class ObserverCoordinator:
-    """Mode lease, for nodes that are no voters.
+    """The coordinator of a non-voting node in mode lease.
 
     Args:
-        network: This node's; the caller runs it.
-        following: What is followed, and the fence.
+        network: This node's peer network; the caller runs it.
+        following: Tracks the master and applies the epoch fence.
     """
 
     mode = "lease"
 
-    def __init__(self, network: PeerNetwork, following: Following) -> None:
+    def __init__(self, network: PeerNetwork, following: MasterTracker) -> None:
         self._network = network
-        self._following = following
+        self._master_tracker = following
 
     @property
     def leadership(self) -> LeadershipState:
-        """Follows the newest view, regardless of its age."""
-        view = self._following.view
-        problem = self._following.problem
+        """The state of a follower of the newest view, however old; role unknown without a usable view."""
+        view = self._master_tracker.view
+        problem = self._master_tracker.problem
         if problem:
             return LeadershipState(NodeRole.UNKNOWN, why=problem)
         if view is None:
@@ -46,18 +46,20 @@ class ObserverCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
+        """Follows the master until cancelled; calls ``changed`` at the start and after each change."""
 
-        def notify() -> None:
+        def publish_leadership() -> None:
             self._network.leadership = self.leadership
             changed(self.leadership)
 
-        notify()
-        await self._following.run(notify)
+        publish_leadership()
+        await self._master_tracker.run(publish_leadership)
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
-        """It never becomes the master."""
+        """Does nothing: a non-voting node never becomes the master."""
 
     def peers(self) -> tuple[PeerContact, ...]:
+        """Returns the last contact with each voter."""
         voters = self._network.settings.voters
         return tuple(self._network.contact(name) for name in voters if name != self._network.node)
 
@@ -73,11 +75,12 @@ class ObserverCoordinator:
         raise cannot_promote_error()
 
     async def close(self) -> None:
+        """Does nothing: the network owns the connections."""
         await asyncio.sleep(0)
 
 
 def cannot_promote_error() -> ClusterError:
-    """Why nobody can be promoted in this mode."""
+    """Returns the ``cluster.elects`` error, with which mode lease refuses a promotion."""
     return ClusterError(
         "the voters of this cluster elect its master; nobody can be promoted",
         hint="kvtierctl switchover NODE moves mastership; if no master is elected, kvtierctl peers says what is missing",

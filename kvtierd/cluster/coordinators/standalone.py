@@ -11,7 +11,10 @@ from kvtierd.settings import ClusterSettings
 
 
 class StandaloneCoordinator:
-    """Every node starts with this one. While the settings name a cluster that it has not joined, there is no master."""
+    """The coordinator with which every node starts.
+
+    While the settings name a cluster that the node has not joined, there is no master.
+    """
 
     mode = "standalone"
 
@@ -20,22 +23,26 @@ class StandaloneCoordinator:
 
     @property
     def leadership(self) -> LeadershipState:
+        """Role master if the settings say standalone, else role unknown."""
         return LeadershipState(NodeRole.MASTER if self._settings().mode == self.mode else NodeRole.UNKNOWN)
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
+        """Waits until cancelled, and never calls ``changed``."""
         await asyncio.Event().wait()
 
-    def set_eligible(self, fit: bool, why: str = "") -> None:
-        """Ignored: there is no other candidate."""
+    def set_eligible(self, eligible: bool, why: str = "") -> None:
+        """Does nothing: there is no other candidate."""
 
     def peers(self) -> tuple[PeerContact, ...]:
         return ()
 
     async def hand_over(self, to: str) -> None:
+        """Raises ``cluster.no-such-node``."""
         raise ClusterError(f"{to} is not a peer of this node", code="cluster.no-such-node")
 
     async def promote(self) -> None:
+        """Raises ``cluster.none``."""
         raise ClusterError("this node has not joined a cluster", code="cluster.none")
 
     async def close(self) -> None:
-        """There are no connections to close."""
+        """Does nothing: there are no connections to close."""

@@ -31,10 +31,10 @@ _log = structlog.get_logger(__name__)
 
 
 class StaticCoordinator:
-    """One node of a cluster whose master is named.
+    """The coordinator of mode static, in which the settings or an operator name the master.
 
     Args:
-        network: This node's; the caller runs it.
+        network: This node's peer network; the caller runs it.
         store: The durable record.
         ask_seconds: How long a master that starts waits for the others' answers.
     """
@@ -53,9 +53,9 @@ class StaticCoordinator:
         assert network.settings.master is not None
         self._network = network
         self._node = network.node
-        # ``_named`` is the master in the settings, and ``record.named`` was that when the record was written.
+        # ``_configured_master`` is the settings' master now, ``record.named`` that when the record was written.
         # ``record.master`` is the actual master, which differs after a promotion or a switchover.
-        self._named = network.settings.master
+        self._configured_master = network.settings.master
         self._store = store
         self._ask_seconds = ask_seconds
         self._now = now
@@ -71,10 +71,10 @@ class StaticCoordinator:
         self._problem = "it has not started yet"
         self._wake = asyncio.Event()
         self._lock = asyncio.Lock()  # serializes changes of master
-        self._announcing: asyncio.Task[None] | None = None
-        self._settling = Job("resolving two promotions")
-        self._changed: Callable[[LeadershipState], None] = lambda leadership: None
-        self._notified: LeadershipState | None = None
+        self._announce_task: asyncio.Task[None] | None = None
+        self._conflict_job = Job("resolving two promotions")
+        self._on_change: Callable[[LeadershipState], None] = lambda leadership: None
+        self._last_notified: LeadershipState | None = None
         network.handlers.take_over = self.take_over
         network.leader_cache.listeners.append(self._wake.set)
         network.leader_cache.on_conflict = self._on_conflict
@@ -99,7 +99,7 @@ class StaticCoordinator:
         if record.master == self._node:
             return LeadershipState(NodeRole.UNKNOWN, record.epoch, "", self._problem or self._why_ineligible)
         if not record.master:
-            why = f"the settings name {self._named} now, which has not announced itself yet"
+            why = f"the settings name {self._configured_master} now, which has not announced itself yet"
             return LeadershipState(NodeRole.FOLLOWER, record.epoch, "", why)
         view = self._network.leader_cache.newest
         why = view.why if view is not None and view.epoch == record.epoch else ""
@@ -109,31 +109,33 @@ class StaticCoordinator:
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
-        self._changed = changed
+        """Loads the master record and keeps it reconciled until cancelled; calls ``changed`` with each new state."""
+        self._on_change = changed
         try:
             # From here on ``_record`` is never ``None``. Calls from outside can come earlier, and must test it or
             # call ``_check_may_serve``.
-            await self._load()
+            await self._load_record()
             while True:
                 # Cleared before the work, so that a change during it causes another round.
                 self._wake.clear()
                 await self._reconcile()
-                self._notify()
+                self._notify_if_changed()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(RETRY_SECONDS if self._problem else None):
                         await self._wake.wait()
         finally:
-            for task in (self._announcing, self._settling):
+            for task in (self._announce_task, self._conflict_job):
                 if task is not None:
                     task.cancel()
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
-        """Whether this node may become the master; one that is the master stays it."""
+        """Sets whether this node may become the master, and wakes the loop. A current master keeps its role."""
         self._eligible = eligible
         self._why_ineligible = why
         self._wake.set()
 
     def peers(self) -> tuple[PeerContact, ...]:
+        """Returns the last contact with each other node."""
         return tuple(self._network.contact(name) for name in self._network.links)
 
     async def hand_over(self, to: str) -> None:
@@ -158,14 +160,16 @@ class StaticCoordinator:
                     code="cluster.no-such-node",
                 )
             epoch = await self._ask_to_take_over(to, record.epoch)
-            # Before ``_note``, which would otherwise report this node as the master of the new epoch.
+            # Before ``_adopt_record``, which would otherwise report this node as the master of the new epoch.
             self._serving = False
             self._network.leader_cache.withdraw()
             self._network.leader_cache.seed(epoch, to, f"{self._node} handed over to it")
-            await self._note(MasterRecord(epoch, to, self._named))
+            await self._adopt_record(MasterRecord(epoch, to, self._configured_master))
 
     async def promote(self) -> None:
         """Makes this node the master, by an epoch higher than any that this node and those it can reach have seen.
+
+        Does nothing if this node is the master already.
 
         Raises:
             ClusterError: ``cluster.unfit``, ``cluster.superseded``.
@@ -187,9 +191,10 @@ class StaticCoordinator:
             why = "promoted by an operator"
             if unreached:
                 why += f"; not reached at that time: {', '.join(unreached)}"
-            await self._become(epoch, why, REPLACED_STOPS_SECONDS if stops else 0.0)
+            await self._become_master(epoch, why, REPLACED_STOPS_SECONDS if stops else 0.0)
 
     async def close(self) -> None:
+        """Does nothing: the network owns the connections."""
         await asyncio.sleep(0)
 
     async def take_over(self, sender: str, epoch: int) -> int:
@@ -212,40 +217,40 @@ class StaticCoordinator:
                     f"{sender} cannot hand over: the master is {record.master or 'not known'} in epoch {record.epoch}",
                     code="cluster.not-master",
                 )
-            await self._become(epoch + 1, f"{sender} handed over to it", 0.0)
+            await self._become_master(epoch + 1, f"{sender} handed over to it", 0.0)
             return epoch + 1
 
     # -- internals
 
-    async def _load(self) -> None:
+    async def _load_record(self) -> None:
         """Loads the record, or creates it from the settings. Retries, without serving, while the file is unreadable."""
         while True:
             try:
                 record = await asyncio.to_thread(self._store.load)
                 if record is None:
-                    record = MasterRecord(1, self._named, self._named)
+                    record = MasterRecord(1, self._configured_master, self._configured_master)
                     await write_in_thread(self._store.save, record)
             except KvtierError as error:
                 if self._problem != error.one_line():
                     _log.error(error.message, why=error.why, hint=error.hint)
                 self._problem = error.one_line()
-                self._notify()
+                self._notify_if_changed()
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 break
         self._problem = ""
         self._record = record
-        if record.master and record.named == self._named:
+        if record.master and record.named == self._configured_master:
             self._network.leader_cache.seed(record.epoch, record.master, "as last known before a restart")
 
     async def _reconcile(self) -> None:
-        """Reconciles the record with the settings and the leader cache."""
+        """Updates the record from the settings and the leader cache, and steps down or resumes as master to match."""
         async with self._lock:
             assert self._record is not None
             if self._unsaved:
-                await self._note(self._record)
-            if self._record.named != self._named:
-                await self._renamed()
+                await self._adopt_record(self._record)
+            if self._record.named != self._configured_master:
+                await self._apply_configured_master()
             view = self._network.leader_cache.newest
             record = self._record
             if view is not None and (
@@ -253,59 +258,65 @@ class StaticCoordinator:
             ):
                 if self._serving:
                     _log.warning("replaced as the master", by=view.master, epoch=view.epoch, why=view.why)
-                # Before ``_note``, which would otherwise report this node as the master of the new epoch.
+                # Before ``_adopt_record``, which would otherwise report this node as the master of the new epoch.
                 self._serving = False
-                await self._note(MasterRecord(view.epoch, view.master, self._named))
+                await self._adopt_record(MasterRecord(view.epoch, view.master, self._configured_master))
             if self._record.master == self._node and not self._serving and self._eligible:
-                await self._begin()
+                await self._resume_as_master()
 
-    async def _begin(self) -> None:
-        """Resumes as the master unless a peer knows of a later one."""
+    async def _resume_as_master(self) -> None:
+        """Asks the peers for a later master and follows it; resumes as the master if there is none."""
         assert self._record is not None
         self._problem = "asks the other nodes whether there is a later master"
-        self._notify()
+        self._notify_if_changed()
         reached = await self._network.send_heartbeats(self._network.links, self._ask_seconds)
         self._problem = ""
         newest = self._network.leader_cache.newest
         if newest is not None and newest.epoch >= self._record.epoch and newest.master != self._node:
-            await self._note(MasterRecord(newest.epoch, newest.master, self._named))
+            await self._adopt_record(MasterRecord(newest.epoch, newest.master, self._configured_master))
             return
         self._why = "named in the settings" if self._record.epoch == 1 else "it was the master before"
         if not reached and self._network.links:
             self._why += "; no other node could be asked whether there is a later master"
-        self._serve(0.0)
+        self._start_serving(0.0)
 
-    async def _renamed(self) -> None:
-        """Treats a changed ``master`` in the settings as a promotion."""
+    async def _apply_configured_master(self) -> None:
+        """Treats a changed ``master`` in the settings as a promotion.
+
+        The named node, if eligible, becomes the master in a new epoch. Any other node records that no master is known.
+        """
         record = self._record
         assert record is not None
-        if self._named != self._node:
-            await self._note(MasterRecord(record.epoch, "", self._named))
+        if self._configured_master != self._node:
+            await self._adopt_record(MasterRecord(record.epoch, "", self._configured_master))
             return
         if not self._eligible:
             return
         self._problem = "newly named in the settings: asks the other nodes for the highest epoch"
-        self._notify()
+        self._notify_if_changed()
         await self._network.send_heartbeats(self._network.links, self._ask_seconds)
         # ``order[0]`` is the cached view's epoch, which now takes the peers' replies into account.
         epoch = max(record.epoch, self._network.leader_cache.entry.order[0]) + 1
         self._problem = ""
         try:
-            await self._become(epoch, "newly named in the settings", REPLACED_STOPS_SECONDS)
+            await self._become_master(epoch, "newly named in the settings", REPLACED_STOPS_SECONDS)
         except KvtierError as error:
             self._problem = error.one_line()
 
-    async def _become(self, epoch: int, why: str, wait_seconds: float) -> None:
-        """Persists the new epoch, then serves and announces it."""
-        record = MasterRecord(epoch, self._node, self._named)
+    async def _become_master(self, epoch: int, why: str, wait_seconds: float) -> None:
+        """Persists the new epoch, then serves and announces it. Raises ``cluster.superseded`` if a rival was faster.
+
+        ``wait_seconds`` delays the MetaService's start, not this call.
+        """
+        record = MasterRecord(epoch, self._node, self._configured_master)
         await write_in_thread(self._store.save, record)
         self._record = record
         self._unsaved = False
         self._problem = ""
         self._why = why
-        self._serve(wait_seconds)
+        self._start_serving(wait_seconds)
         # The lock does not cover the leader cache: another master's view may have arrived during the write.
-        if not self._network.leader_cache.mine:
+        if not self._network.leader_cache.is_own_view:
             raise ClusterError(
                 "a later master has been named at the same time",
                 why=f"epoch {self._network.leader_cache.entry.order[0]} is known now, and this was to be {epoch}",
@@ -313,22 +324,29 @@ class StaticCoordinator:
                 code="cluster.superseded",
             )
 
-    def _serve(self, wait_seconds: float) -> None:
+    def _start_serving(self, wait_seconds: float) -> None:
+        """Publishes this node as the master and starts announcing that, unless the leader cache rejects the view.
+
+        The MetaService may start after ``wait_seconds``.
+        """
         record = self._record
         assert record is not None
         view = ClusterView(record.epoch, self._node, since_unix_seconds=unix_seconds(), why=self._why)
         self._serve_after_seconds = self._now() + wait_seconds if wait_seconds else 0.0
         self._serving = self._network.leader_cache.publish(view)
-        self._notify()
+        self._notify_if_changed()
         if self._serving:
-            if self._announcing is not None:
-                self._announcing.cancel()
-            self._announcing = spawn("announcing the new master", self._announce(record.epoch))
+            if self._announce_task is not None:
+                self._announce_task.cancel()
+            self._announce_task = spawn("announcing the new master", self._announce_epoch(record.epoch))
         else:
             self._wake.set()
 
-    async def _announce(self, epoch: int) -> None:
-        """Announces the epoch until every peer has received it, including a replaced master that returns later."""
+    async def _announce_epoch(self, epoch: int) -> None:
+        """Announces the epoch until every peer has received it, including a replaced master that returns later.
+
+        Ends early once this node is no longer the master of that epoch.
+        """
         pending = set(self._network.links)
         pause = MIN_ANNOUNCE_SECONDS
         while pending and self._serving and self._record is not None and self._record.epoch == epoch:
@@ -339,7 +357,10 @@ class StaticCoordinator:
             pause = min(2 * pause, MAX_ANNOUNCE_SECONDS)
 
     async def _ask_to_take_over(self, to: str, epoch: int) -> int:
-        """Requests the transfer. The reply may be lost, so it retries once and checks the peer's view."""
+        """Asks the peer to succeed this master of ``epoch``, and returns the new epoch or raises ``ClusterError``.
+
+        The reply may be lost, so this checks the peer's view and retries once.
+        """
         network = self._network
         for last in (False, True):
             try:
@@ -355,11 +376,14 @@ class StaticCoordinator:
                     raise
         raise AssertionError
 
-    async def _note(self, record: MasterRecord) -> None:
-        """Applies the record before persisting it: a replaced master must step down even if the write fails."""
+    async def _adopt_record(self, record: MasterRecord) -> None:
+        """Applies the record, notifies the daemon and then persists the record. A write error becomes the problem.
+
+        The order matters: a replaced master must step down even if the write fails.
+        """
         self._record = record
         self._unsaved = True
-        self._notify()
+        self._notify_if_changed()
         try:
             await write_in_thread(self._store.save, record)
         except KvtierError as error:
@@ -369,6 +393,7 @@ class StaticCoordinator:
             self._problem = ""
 
     def _check_may_serve(self) -> None:
+        """Raises ``cluster.unfit`` if the record is not loaded yet or this node is ineligible."""
         if self._record is None:
             raise ClusterError(
                 f"{self._node} cannot become the master", why=self._problem, code="cluster.unfit"
@@ -386,9 +411,10 @@ class StaticCoordinator:
         record = self._record
         if record is None or not self._serving or view.epoch != record.epoch or view.master < self._node:
             return
-        self._settling.start(self._settle, view)
+        self._conflict_job.start(self._supersede_rival, view)
 
-    async def _settle(self, rival: ClusterView) -> None:
+    async def _supersede_rival(self, rival: ClusterView) -> None:
+        """Moves this master to the next epoch if it still serves in the same epoch as ``rival``."""
         async with self._lock:
             record = self._record
             # Checked again, because the master or the epoch may have changed while this waited for the lock.
@@ -397,12 +423,13 @@ class StaticCoordinator:
             why = f"{self._node} and {rival.master} were both promoted under epoch {rival.epoch}; {self._node} goes on"
             _log.warning(why)
             try:
-                await self._become(record.epoch + 1, why, 0.0)
+                await self._become_master(record.epoch + 1, why, 0.0)
             except KvtierError as error:
                 self._problem = error.one_line()
 
-    def _notify(self) -> None:
+    def _notify_if_changed(self) -> None:
+        """Passes the leadership state to the network and to the daemon's callback, if it has changed."""
         leadership = self.leadership
-        if leadership != self._notified:
-            self._notified = self._network.leadership = leadership
-            self._changed(leadership)
+        if leadership != self._last_notified:
+            self._last_notified = self._network.leadership = leadership
+            self._on_change(leadership)

@@ -1,4 +1,4 @@
-"""Whether a voter can take the master's lease over, checked before the lease is released."""
+"""Checks that a voter can take over the master's lease, before the lease is released."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ MAX_ELECTABLE_WAIT_SECONDS = 10.0  # enough after a start with the default lease
 async def check_successor(
     network: PeerNetwork, others: tuple[str, ...], to: str, promise_seconds: float
 ) -> None:
-    """Checks that a voter can become the master now, before the lease is released.
+    """Raises unless ``to`` is another voter, no witness, reachable, and up for ``promise_seconds``.
+
+    Call it before the lease is released. Sends a heartbeat if the voter's facts are not fresh.
 
     Args:
-        network: This node's.
+        network: This node's peer network.
         others: The other voters.
-        to: The one that is to become the master.
+        to: The voter that is to become the master.
         promise_seconds: For so long a voter that has just started stays silent.
 
     Raises:
@@ -34,7 +36,7 @@ async def check_successor(
             hint=f"choose one of {', '.join(candidates)}",
             code="cluster.no-such-node",
         )
-    if not network.just_heard(to):
+    if not network.has_fresh_facts(to):
         await _reach_successor(network, to)
     # The uptime comes from the last heartbeat, which the check above has shown to be fresh.
     up_seconds = network.uptime_seconds(to)
@@ -47,7 +49,7 @@ async def check_successor(
         )
 
 
-async def wait_until_old_enough(network: PeerNetwork, to: str, promise_seconds: float) -> None:
+async def wait_for_minimum_uptime(network: PeerNetwork, to: str, promise_seconds: float) -> None:
     """Waits until a voter has run for as long as ``check_successor`` demands, if that is only seconds away.
 
     Raises:
@@ -61,6 +63,7 @@ async def wait_until_old_enough(network: PeerNetwork, to: str, promise_seconds: 
 
 
 async def _reach_successor(network: PeerNetwork, to: str) -> None:
+    """Exchanges a heartbeat with the successor, or raises ``cluster.unreachable``."""
     if not await network.reach(to, REACH_SECONDS):
         raise ClusterError(
             f"{to} cannot be reached, so it cannot become the master",

@@ -23,13 +23,13 @@ from kvtierd.cluster.election.messages import (
     LeaseRenewed,
     LeaseRequest,
     Persist,
+    PreVoteGranted,
     Probe,
-    Reason,
     Release,
     Send,
-    Willing,
+    VoteRefusalReason,
 )
-from kvtierd.cluster.election.view import Role, describe_refusal
+from kvtierd.cluster.election.view import ElectionRole, describe_refusal
 from kvtierd.cluster.election.voter import Voter
 
 MAX_ROUNDS = 8  # pending renewal rounds that a master tracks
@@ -37,7 +37,7 @@ MAX_BACKOFF_STEPS = 4  # failed attempts after which the back-off stops growing
 PROBING = -1  # the epoch of a pre-vote round
 
 
-class Round:
+class VoteRound:
     """One request to all voters, and their replies."""
 
     __slots__ = ("epoch", "idle_seconds", "lease_seconds", "no", "sent_at_seconds", "yes")
@@ -58,7 +58,7 @@ class Candidate:
 
     Attributes:
         epoch: The term of the lease that is held or asked for; 0 when neither.
-        number: Of the latest request.
+        number: The number of the latest request.
         campaign_at_seconds: A follower begins to campaign then.
         refusals: By voter, the last refusal.
     """
@@ -68,7 +68,7 @@ class Candidate:
     ) -> None:
         self.config = config
         self.voter = voter
-        self.role = Role.FOLLOWER
+        self.role = ElectionRole.FOLLOWER
         self.epoch = 0
         # Request numbers start at random: a reply to an earlier process, mistaken for a current one, would start
         # the lease too late.
@@ -78,13 +78,13 @@ class Candidate:
         self.refusals: dict[str, LeaseRefusal] = {}
         self._random_source = random_source
         # The epoch in the next request. It exceeds ``epoch`` only while a master moves to a later one.
-        self._asking_epoch = 0
+        self._requested_epoch = 0
         self._extending = False
-        self._highest = 0  # the highest epoch reported by any voter
+        self._highest_epoch = 0  # the highest epoch reported by any voter
         # Something may run, or may still have to be killed, under epochs up to this one: they are never released.
-        self._may_run = voter.state.epoch if voter.state is not None else 0
+        self._max_used_epoch = voter.state.epoch if voter.state is not None else 0
         # By request number, oldest first. A campaign has exactly one round; only a master has several.
-        self._rounds: dict[int, Round] = {}
+        self._rounds: dict[int, VoteRound] = {}
         self._due_at_seconds = 0.0  # the next renewal, or when a candidate stops waiting
         self._attempts = 0
         self._jitter = next(random_source)
@@ -92,12 +92,14 @@ class Candidate:
         # Until then this node is the target of a switchover, and retries without back-off.
         self._chosen_until_seconds = booted_at_seconds
         self._deferred = False
-        self._waits_for: set[str] = set()  # holders of the promises that blocked the last attempt
+        self._blocking_rivals: set[str] = set()  # holders of the promises that blocked the last attempt
 
     def resume(self, held: HeldLease, now_seconds: float) -> bool:
         """Resumes the previous process's lease, so that a daemon restart causes no failover.
 
-        This is safe because the epoch file shows that this node was granted that epoch, and no node a later one.
+        Returns false, and changes nothing, if the lease has expired or does not match the epoch file.
+
+        Resuming is safe because the file shows that this node was granted that epoch, and no node a later one.
         """
         state = self.voter.state
         if state is None or now_seconds >= held.until_seconds:
@@ -105,8 +107,8 @@ class Candidate:
         granted = (state.epoch, state.granted_to, state.granted_incarnation)
         if granted != (held.epoch, self.config.node, state.incarnation):
             return False
-        self.role = Role.MASTER
-        self.epoch = self._asking_epoch = held.epoch
+        self.role = ElectionRole.MASTER
+        self.epoch = self._requested_epoch = held.epoch
         self.until_seconds = held.until_seconds
         self._due_at_seconds = now_seconds
         return True
@@ -114,38 +116,41 @@ class Candidate:
     # -- time
 
     def next_wake_seconds(self) -> float:
-        """The time of the next ``tick``. The elector schedules a follower's campaign."""
+        """Returns the time of the next ``tick``. The elector schedules a follower's campaign."""
         return (
             min(self.until_seconds, self._due_at_seconds)
-            if self.role == Role.MASTER
+            if self.role == ElectionRole.MASTER
             else self._due_at_seconds
         )
 
     def expire(self, now_seconds: float, effects: list[Effect]) -> None:
-        """Expires the lease. Runs before any input: a frozen process may wake to replies for an expired lease."""
-        if self.role != Role.MASTER or now_seconds < self.until_seconds:
+        """Steps down, appends ``LeaseLost`` and schedules a campaign if this master's lease has run out.
+
+        Runs before any input: a frozen process may wake to replies for an expired lease.
+        """
+        if self.role != ElectionRole.MASTER or now_seconds < self.until_seconds:
             return
-        effects.append(LeaseLost(self.epoch, self._why_lost(now_seconds)))
-        self._may_run = max(self._may_run, self._asking_epoch)
+        effects.append(LeaseLost(self.epoch, self._explain_lease_loss(now_seconds)))
+        self._max_used_epoch = max(self._max_used_epoch, self._requested_epoch)
         self.become_follower()
-        self.voter.own_lease_ended(self.until_seconds)
-        self._campaign_soon(now_seconds)
+        self.voter.on_own_lease_ended(self.until_seconds)
+        self._schedule_campaign(now_seconds)
 
     def tick(self, now_seconds: float, effects: list[Effect]) -> None:
-        """A master renews; a candidate that has waited long enough gives up."""
+        """Requests a master's renewal when it is due, or abandons a campaign whose round has timed out."""
         if now_seconds < self._due_at_seconds:
             return
-        if self.role == Role.MASTER:
+        if self.role == ElectionRole.MASTER:
             self._ask_for_lease(now_seconds, effects)
             while len(self._rounds) > MAX_ROUNDS:
                 del self._rounds[next(iter(self._rounds))]
             self._due_at_seconds = now_seconds + self.config.retry_seconds
         else:
-            self._give_up(now_seconds, effects)
+            self._abandon_campaign(now_seconds, effects)
 
     def extend_lease(self, now_seconds: float, effects: list[Effect]) -> None:
-        """A master renews now, for the longest lease that voters accept; so do its retries."""
-        if self.role == Role.MASTER:
+        """Makes a master renew now, and from then on, for the longest lease that voters accept."""
+        if self.role == ElectionRole.MASTER:
             self._extending = True
             self._due_at_seconds = now_seconds
             self.tick(now_seconds, effects)
@@ -153,7 +158,7 @@ class Candidate:
     # -- what others do
 
     def on_vote_granted(self, *, new_term: bool) -> None:
-        """Postpones this node's campaign after it voted for another node."""
+        """Postpones this node's campaign after it voted for another node. A new term also makes it a follower."""
         if new_term:
             self.become_follower()
             self._jitter = next(self._random_source)
@@ -170,9 +175,9 @@ class Candidate:
         Of two simultaneous candidates the one whose name sorts first continues; with the third voter down they
         would otherwise split the vote.
         """
-        if self._deferred or self.role not in {Role.FOLLOWER, Role.PROBING}:
+        if self._deferred or self.role not in {ElectionRole.FOLLOWER, ElectionRole.PROBING}:
             return
-        if self.role == Role.PROBING:
+        if self.role == ElectionRole.PROBING:
             if sender > self.config.node:
                 return
             self.become_follower()
@@ -182,27 +187,34 @@ class Candidate:
         self.campaign_at_seconds = max(self.campaign_at_seconds, first_seconds)
 
     def on_release(self, successor: str, now_seconds: float) -> None:
-        """Schedules a campaign after this node's voter was released from its promise."""
-        if self.role == Role.PROBING:
+        """Schedules a campaign after this node's voter was released from its promise, and ends a pre-vote.
+
+        The named successor campaigns at once, and other nodes later. Does nothing while this node requests or holds the
+        lease.
+        """
+        if self.role == ElectionRole.PROBING:
             self.become_follower()
-        if self.role != Role.FOLLOWER:
+        if self.role != ElectionRole.FOLLOWER:
             return
-        self._campaign_soon(now_seconds)
+        self._schedule_campaign(now_seconds)
         if successor == self.config.node:
             self.campaign_at_seconds = now_seconds
             self._chosen_until_seconds = now_seconds + self.config.head_start_seconds
         elif successor:
             self.campaign_at_seconds += self.config.head_start_seconds
 
-    def rival_gave_up(self, rival: str, now_seconds: float) -> None:
-        """Campaigns early when the rival that blocked the last attempt releases its votes."""
-        if self.role == Role.FOLLOWER and rival in self._waits_for:
-            self._campaign_soon(now_seconds)
+    def on_rival_gave_up(self, rival: str, now_seconds: float) -> None:
+        """Schedules an early campaign if the rival that has released its votes blocked the last attempt."""
+        if self.role == ElectionRole.FOLLOWER and rival in self._blocking_rivals:
+            self._schedule_campaign(now_seconds)
 
     # -- becoming the master
 
     def campaign(self, now_seconds: float, effects: list[Effect]) -> None:
-        """Starts a pre-vote, so that a candidate that cannot win does not raise the epoch."""
+        """Starts a pre-vote, or postpones the campaign while this node may not vote for itself.
+
+        The pre-vote keeps a candidate that cannot win from raising the epoch.
+        """
         config = self.config
         state = self.voter.state
         # ``Elector.tick`` starts no campaign without a state, and a voter never loses its state again.
@@ -211,10 +223,10 @@ class Candidate:
         if now_seconds < free_at_seconds:
             self.campaign_at_seconds = free_at_seconds + self._jitter * config.spread_seconds
             return
-        self.role = Role.PROBING
-        self._highest = state.epoch
+        self.role = ElectionRole.PROBING
+        self._highest_epoch = state.epoch
         self._start_round(PROBING, now_seconds, math.inf, 0.0)
-        self._send_all(
+        self._send_to_other_voters(
             Probe(
                 config.cluster,
                 config.digest,
@@ -227,19 +239,19 @@ class Candidate:
             effects,
         )
 
-    def on_willing(self, answer: Willing, now_seconds: float, effects: list[Effect]) -> None:
+    def on_pre_vote_granted(self, answer: PreVoteGranted, now_seconds: float, effects: list[Effect]) -> None:
         """Counts a pre-vote; with a majority, requests the lease."""
         vote_round = self._rounds.get(answer.number)
-        if self.role != Role.PROBING or vote_round is None or answer.sender not in self.config.others:
+        if self.role != ElectionRole.PROBING or vote_round is None or answer.sender not in self.config.others:
             return
         vote_round.yes.add(answer.sender)
-        self._highest = max(self._highest, answer.epoch)
+        self._highest_epoch = max(self._highest_epoch, answer.epoch)
         if len(vote_round.yes) < self.config.quorum:
             return
         state = self.voter.state
         assert state is not None
-        self.role = Role.REQUESTING
-        self.epoch = self._asking_epoch = max(self._highest, state.epoch) + 1
+        self.role = ElectionRole.REQUESTING
+        self.epoch = self._requested_epoch = max(self._highest_epoch, state.epoch) + 1
         self._rounds.clear()
         self._ask_for_lease(now_seconds, effects)
 
@@ -252,7 +264,7 @@ class Candidate:
             config.cluster,
             config.digest,
             config.node,
-            self._asking_epoch,
+            self._requested_epoch,
             # The number that ``_start_round`` gives this round below.
             self.number + 1,
             state.incarnation,
@@ -261,35 +273,45 @@ class Candidate:
         own_vote, changed = self.voter.grant(request, now_seconds)
         if changed is not None:
             effects.append(Persist(changed))
-        self._start_round(self._asking_epoch, now_seconds, own_vote.idle_seconds, request.lease_seconds)
-        self._send_all(request, effects)
+        self._start_round(self._requested_epoch, now_seconds, own_vote.idle_seconds, request.lease_seconds)
+        self._send_to_other_voters(request, effects)
 
     def _lease_to_request_seconds(self) -> float:
+        """Returns the configured lease length, or a longer one while an extension is requested or may still run."""
         config = self.config
         state = self.voter.state
         assert state is not None
         if self._extending:
             return MAX_LEASE_SECONDS
-        if self._asking_epoch > self.epoch and state.promise_seconds > config.promise_seconds:
+        if self._requested_epoch > self.epoch and state.promise_seconds > config.promise_seconds:
             # A later epoch replaces the promise length in a voter's file. While a longer lease may be running it must
             # not get shorter, or the voter would vote too early after a restart.
             return min(MAX_LEASE_SECONDS, state.promise_seconds / config.stretch)
         return config.lease_seconds
 
     def _start_round(self, epoch: int, now_seconds: float, idle_seconds: float, lease_seconds: float) -> None:
+        """Registers a round under the next request number, with a timeout that grows with failed attempts.
+
+        Sends nothing. ``idle_seconds`` comes from this node's own vote, which the round counts from the start.
+        """
         self.number += 1
-        self._rounds[self.number] = Round(epoch, now_seconds, self.config.node, idle_seconds, lease_seconds)
-        patience = 1 + min(self._attempts, MAX_BACKOFF_STEPS)
-        self._due_at_seconds = now_seconds + self.config.round_seconds * patience
+        self._rounds[self.number] = VoteRound(
+            epoch, now_seconds, self.config.node, idle_seconds, lease_seconds
+        )
+        timeout_factor = 1 + min(self._attempts, MAX_BACKOFF_STEPS)
+        self._due_at_seconds = now_seconds + self.config.round_seconds * timeout_factor
 
     def on_grant(self, grant: Grant, now_seconds: float, effects: list[Effect]) -> None:
-        """Counts a vote for the round that it answers; a majority acquires or renews the lease."""
+        """Counts a vote for the round that it answers; a majority acquires or renews the lease.
+
+        A late vote for an abandoned campaign is answered with a release.
+        """
         config = self.config
         vote_round = self._rounds.get(grant.number)
         if vote_round is None or vote_round.epoch != grant.epoch:
-            if grant.epoch > self._may_run and grant.epoch not in {self.epoch, self._asking_epoch}:
+            if grant.epoch > self._max_used_epoch and grant.epoch not in {self.epoch, self._requested_epoch}:
                 # A late vote for an abandoned campaign: release it.
-                effects += self._release_to((grant.sender,), grant.epoch, "")
+                effects += self._make_release_sends((grant.sender,), grant.epoch, "")
             return
         if grant.sender not in config.others:
             return
@@ -300,59 +322,64 @@ class Candidate:
         if len(vote_round.yes) != config.quorum:
             return
         until_seconds = vote_round.sent_at_seconds + vote_round.lease_seconds
-        if self.role == Role.MASTER:
-            self._renewed(grant.number, vote_round, until_seconds, effects)
+        if self.role == ElectionRole.MASTER:
+            self._apply_renewal(grant.number, vote_round, until_seconds, effects)
         elif now_seconds < until_seconds:
-            self._gained(vote_round, until_seconds, now_seconds, effects)
+            self._start_term(vote_round, until_seconds, now_seconds, effects)
 
-    def _gained(
-        self, vote_round: Round, until_seconds: float, now_seconds: float, effects: list[Effect]
+    def _start_term(
+        self, vote_round: VoteRound, until_seconds: float, now_seconds: float, effects: list[Effect]
     ) -> None:
-        """Starts a term. Every earlier lease has ended, but its MetaService may live for the kill margin.
+        """Becomes the master and appends ``LeaseGained``, with the time at which the MetaService may start.
+
+        Every earlier lease has ended, but its MetaService may live for the kill margin.
 
         The margin runs on the old master's clock, which may be slower than this one. At least one voter of this
         majority also backed the old master, and reports how long ago that promise ended.
         """
         config = self.config
-        self.role = Role.MASTER
+        self.role = ElectionRole.MASTER
         self._attempts = 0
-        self._may_run = self.epoch
+        self._max_used_epoch = self.epoch
         self.until_seconds = until_seconds
         self._due_at_seconds = vote_round.sent_at_seconds + config.renew_seconds
         wait_seconds = max(0.0, config.kill_margin_seconds * config.stretch - vote_round.idle_seconds)
         effects.append(LeaseGained(self.epoch, until_seconds, now_seconds + wait_seconds))
 
     def on_refusal(self, refusal: LeaseRefusal, now_seconds: float, effects: list[Effect]) -> None:
-        """Records the refusal; gives up when a majority is no longer possible."""
+        """Records the refusal, and abandons a campaign that can no longer win a majority.
+
+        A master that is refused for a stale epoch requests a higher epoch at its next renewal.
+        """
         vote_round = self._rounds.get(refusal.number)
         if vote_round is None or refusal.sender not in self.config.others:
             return
         self.refusals[refusal.sender] = refusal
-        self._highest = max(self._highest, refusal.epoch)
+        self._highest_epoch = max(self._highest_epoch, refusal.epoch)
         vote_round.no[refusal.sender] = refusal
-        if self.role != Role.MASTER:
+        if self.role != ElectionRole.MASTER:
             if len(vote_round.no) > len(self.config.voters) - self.config.quorum:
-                self._give_up(now_seconds, effects)
-        elif refusal.reason == Reason.STALE_EPOCH and refusal.epoch >= self._asking_epoch:
+                self._abandon_campaign(now_seconds, effects)
+        elif refusal.reason == VoteRefusalReason.STALE_EPOCH and refusal.epoch >= self._requested_epoch:
             # The voter took part in a failed campaign. Only a higher epoch can get its vote again.
-            self._asking_epoch = refusal.epoch + 1
+            self._requested_epoch = refusal.epoch + 1
 
-    def _give_up(self, now_seconds: float, effects: list[Effect]) -> None:
+    def _abandon_campaign(self, now_seconds: float, effects: list[Effect]) -> None:
         """Ends a failed campaign: releases the votes and backs off until a majority is possible."""
         config = self.config
         epoch = self.epoch
         role = self.role
-        # A campaign has one round: ``become_follower`` and ``on_willing`` clear the earlier ones.
+        # A campaign has one round: ``become_follower`` and ``on_pre_vote_granted`` clear the earlier ones.
         (vote_round,) = self._rounds.values()
         self.become_follower()
-        if role == Role.REQUESTING:
-            self._release(epoch, "", now_seconds, effects)
+        if role == ElectionRole.REQUESTING:
+            self._release_votes(epoch, "", now_seconds, effects)
         self._attempts += 1
         if now_seconds < self._chosen_until_seconds:
             # The target of a switchover: the others may just not have heard of it yet.
             self.campaign_at_seconds = now_seconds + next(self._random_source) * config.spread_seconds / 4
             return
-        self._waits_for = {refusal.holder for refusal in vote_round.no.values()}
+        self._blocking_rivals = {refusal.holder for refusal in vote_round.no.values()}
         retry_delays = sorted(refusal.remaining_seconds for refusal in vote_round.no.values())
         missing = config.quorum - len(vote_round.yes)
         wait_seconds = 0.0
@@ -364,15 +391,20 @@ class Candidate:
 
     # -- being the master, and no longer
 
-    def _renewed(self, number: int, vote_round: Round, until_seconds: float, effects: list[Effect]) -> None:
-        """Extends the lease. If the round used a higher epoch, moves to it without a gap."""
+    def _apply_renewal(
+        self, number: int, vote_round: VoteRound, until_seconds: float, effects: list[Effect]
+    ) -> None:
+        """Extends the lease and appends ``LeaseRenewed``, or ``EpochRaised`` if the round used a higher epoch.
+
+        The move to a higher epoch leaves no gap.
+        """
         for earlier in [n for n in self._rounds if n < number]:
             del self._rounds[earlier]
         self.until_seconds = max(self.until_seconds, until_seconds)
         if number == self.number:
             self._due_at_seconds = vote_round.sent_at_seconds + self.config.renew_seconds
         if vote_round.epoch > self.epoch:
-            self.epoch = self._may_run = vote_round.epoch
+            self.epoch = self._max_used_epoch = vote_round.epoch
             effects.append(EpochRaised(self.epoch, self.until_seconds))
         else:
             effects.append(LeaseRenewed(self.epoch, self.until_seconds))
@@ -380,38 +412,41 @@ class Candidate:
     def resign(self, successor: str, now_seconds: float, effects: list[Effect]) -> None:
         """Releases the lease, and delays this node's next campaign so that the others go first."""
         epoch = self.epoch
-        asking_epoch = self._asking_epoch
+        asking_epoch = self._requested_epoch
         self.become_follower()
         effects.append(LeaseLost(epoch, f"handed over to {successor}" if successor else "given up"))
         for released in sorted({epoch, asking_epoch}):  # a voter may already have the later one
-            self._release(released, successor, now_seconds, effects)
+            self._release_votes(released, successor, now_seconds, effects)
         self.campaign_at_seconds = now_seconds + self.config.head_start_seconds + self.config.lease_seconds
 
     def become_follower(self) -> None:
-        """Steps down and discards all pending rounds."""
-        self.role = Role.FOLLOWER
-        self.epoch = self._asking_epoch = 0
+        """Steps down and discards all pending rounds. Releases no votes and reports no lost lease."""
+        self.role = ElectionRole.FOLLOWER
+        self.epoch = self._requested_epoch = 0
         self._extending = False
         self._rounds.clear()
 
-    def learned(self, epoch: int, now_seconds: float) -> None:
-        """Schedules a campaign after the voter has recovered its epoch."""
-        self._may_run = max(self._may_run, epoch)
-        self._campaign_soon(now_seconds)
+    def on_epoch_recovered(self, epoch: int, now_seconds: float) -> None:
+        """Marks the recovered epoch as possibly used, and schedules a campaign."""
+        self._max_used_epoch = max(self._max_used_epoch, epoch)
+        self._schedule_campaign(now_seconds)
 
-    def _campaign_soon(self, now_seconds: float) -> None:
-        self._waits_for.clear()
+    def _schedule_campaign(self, now_seconds: float) -> None:
+        """Schedules a campaign after a short random delay, and forgets the rivals that blocked the last attempt."""
+        self._blocking_rivals.clear()
         self.campaign_at_seconds = now_seconds + next(self._random_source) * self.config.spread_seconds
 
-    def _release(self, epoch: int, successor: str, now_seconds: float, effects: list[Effect]) -> None:
-        sends = self._release_to(self.config.others, epoch, successor)
+    def _release_votes(self, epoch: int, successor: str, now_seconds: float, effects: list[Effect]) -> None:
+        """Releases the epoch at this node's own voter, and appends a ``Release`` for every other voter."""
+        sends = self._make_release_sends(self.config.others, epoch, successor)
         # All sends carry the same message, which this node's own voter needs once too.
         for send in sends[:1]:
             assert isinstance(send.message, Release)
             self.voter.release(send.message, now_seconds)
         effects += sends
 
-    def _release_to(self, voters: tuple[str, ...], epoch: int, successor: str) -> list[Send]:
+    def _make_release_sends(self, voters: tuple[str, ...], epoch: int, successor: str) -> list[Send]:
+        """Returns a ``Send`` of the epoch's ``Release`` for each voter; none while this node has no epoch file."""
         config = self.config
         state = self.voter.state
         if state is None:
@@ -421,10 +456,11 @@ class Candidate:
         )
         return [Send(voter, release) for voter in voters]
 
-    def _send_all(self, message: AnyMessage, effects: list[Effect]) -> None:
+    def _send_to_other_voters(self, message: AnyMessage, effects: list[Effect]) -> None:
         effects += [Send(voter, message) for voter in self.config.others]
 
-    def _why_lost(self, now_seconds: float) -> str:
+    def _explain_lease_loss(self, now_seconds: float) -> str:
+        """Returns why the lease ran out: this process was stalled, or certain voters refused or did not answer."""
         newest = self._rounds[max(self._rounds)] if self._rounds else None
         late_seconds = now_seconds - self.until_seconds
         if (

@@ -18,7 +18,7 @@ MAX_DRIFT = 0.2
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ElectorConfig:
-    """What every voter of a cluster must agree on, and who this one is.
+    """The election parameters that all voters must agree on, and this voter's name.
 
     Attributes:
         cluster: Name of the cluster; requests of another one are refused.
@@ -49,23 +49,24 @@ class ElectorConfig:
     promise_seconds: float = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
+        """Validates the parameters and fills in the derived fields."""
         self.check()
-        follows = {
+        derived = {
             "others": tuple(voter for voter in self.voters if voter != self.node),
             "quorum": self.majority(),
-            "digest": self._digest(),
+            "digest": self._compute_digest(),
             "stretch": (1.0 + self.drift) / (1.0 - self.drift),
         }
-        follows["promise_seconds"] = self.lease_seconds * follows["stretch"]  # type: ignore[operator]
-        for name, value in follows.items():
+        derived["promise_seconds"] = self.lease_seconds * derived["stretch"]  # type: ignore[operator]
+        for name, value in derived.items():
             object.__setattr__(self, name, value)
 
     def majority(self) -> int:
-        """The quorum size: any two quorums share a voter."""
+        """Returns the quorum size: any two quorums share a voter."""
         return len(self.voters) // 2 + 1
 
     def check(self) -> None:
-        """Refuses voters and times with which an election would not be safe, or not work."""
+        """Raises ``ClusterError`` for voters or times with which an election would be unsafe or impossible."""
         self._check_voters()
         if not MIN_LEASE_SECONDS <= self.lease_seconds <= MAX_LEASE_SECONDS:
             raise ClusterError(
@@ -88,6 +89,7 @@ class ElectorConfig:
             )
 
     def _check_voters(self) -> None:
+        """Raises ``cluster.voters`` unless there are 3 or 5 distinct voters, including this node."""
         count = len(self.voters)
         listed = ", ".join(self.voters) or "none"
         if len(set(self.voters)) != count:
@@ -123,8 +125,8 @@ class ElectorConfig:
                 code="cluster.voters",
             )
 
-    def _digest(self) -> str:
-        """A hash of the settings that all voters must share. Voter order and lease length may differ."""
+    def _compute_digest(self) -> str:
+        """Returns a hash of the settings that all voters must share. Voter order and lease length may differ."""
         # Epoch files store the digest and every message carries it. With another formula, or another default for
         # drift or kill margin, an upgraded voter would refuse its own file and all older voters.
         agreed = [self.cluster, f"{self.drift:g}", f"{self.kill_margin_seconds:g}", *sorted(self.voters)]
@@ -134,17 +136,17 @@ class ElectorConfig:
 
     @property
     def renew_seconds(self) -> float:
-        """A master renews this long after it sent the request that was granted last."""
+        """The time from sending the last granted request to a master's next renewal."""
         return self.lease_seconds / 3
 
     @property
     def retry_seconds(self) -> float:
-        """A master that got no majority sends again after this."""
+        """The time after which a master repeats a renewal that got no majority."""
         return self.lease_seconds / 6
 
     @property
     def round_seconds(self) -> float:
-        """A candidate waits this long for answers, longer with every attempt that failed; a voter's fsync is in it."""
+        """The time that a candidate waits for answers, including a voter's fsync. Failed attempts multiply it."""
         return self.lease_seconds / 12
 
     @property
@@ -154,5 +156,5 @@ class ElectorConfig:
 
     @property
     def head_start_seconds(self) -> float:
-        """After a switchover only its target may campaign for this long."""
+        """The time after a switchover in which only the successor may campaign."""
         return self.lease_seconds / 3

@@ -29,13 +29,13 @@ from kvtierd.cluster.election.messages import (
     LeaseRefusal,
     LeaseRequest,
     Persist,
+    PreVoteGranted,
     Probe,
-    Reason,
     Release,
     Send,
-    Willing,
+    VoteRefusalReason,
 )
-from kvtierd.cluster.election.view import ElectorView, Role, describe_refusal
+from kvtierd.cluster.election.view import ElectionRole, ElectorView, describe_refusal
 from kvtierd.cluster.election.voter import Voter
 from kvtierd.errors import ClusterError
 
@@ -74,58 +74,63 @@ class Elector:
         # Epoch queries take their numbers from the candidate's counter. Only answers above this number count.
         self._first_number = self.candidate.number
         self._query_at_seconds = booted_at_seconds
-        self._first_effects: list[Effect] = []
+        self._startup_effects: list[Effect] = []
         if held is not None and not self.candidate.resume(held, booted_at_seconds):
             why = (
                 "the restarted kvtierd cannot go on with it: it has run out, or the epoch file says otherwise"
             )
-            self._first_effects.append(LeaseLost(held.epoch, why))
+            self._startup_effects.append(LeaseLost(held.epoch, why))
 
     # -- what the driver calls
 
     def next_wake_seconds(self) -> float:
-        """When ``tick`` has something to do, if no message comes before; infinity for never."""
-        if self._first_effects:
+        """Returns the time at which ``tick`` is next due, unless a message comes first; infinity for never."""
+        if self._startup_effects:
             return -math.inf
-        if self.candidate.role != Role.FOLLOWER:
+        if self.candidate.role != ElectionRole.FOLLOWER:
             return self.candidate.next_wake_seconds()
-        if self._must_ask():
+        if self._needs_epoch_query():
             return self._query_at_seconds
         return self.candidate.campaign_at_seconds if self._eligible else math.inf
 
     def tick(self, now_seconds: float) -> list[Effect]:
-        effects = self._begin(now_seconds)
-        if self.candidate.role != Role.FOLLOWER:
+        """Does the timed work that is due (expiry, renewal, epoch query or campaign) and returns the effects."""
+        effects = self._collect_pending_effects(now_seconds)
+        if self.candidate.role != ElectionRole.FOLLOWER:
             self.candidate.tick(now_seconds, effects)
-        elif self._must_ask():
+        elif self._needs_epoch_query():
             self._ask_for_epoch(now_seconds, effects)
         elif self._eligible and now_seconds >= self.candidate.campaign_at_seconds:
             self.candidate.campaign(now_seconds, effects)
         return effects
 
     def step(self, message: AnyMessage, now_seconds: float) -> list[Effect]:
-        """Handles a message, which may be late, duplicated or meant for another cluster."""
-        effects = self._begin(now_seconds)
+        """Answers a request, counts an answer or takes a release, and returns the effects.
+
+        A lease that has run out ends first. The message may be late or duplicated. A request with another configuration
+        is refused, and this node's own messages are ignored.
+        """
+        effects = self._collect_pending_effects(now_seconds)
         config = self.config
         if message.sender == config.node:
             pass
         elif message.digest != config.digest or message.cluster != config.cluster:
-            self._mismatch(message, effects)
+            self._on_config_mismatch(message, effects)
         elif isinstance(message, LeaseRequest):
-            self._on_request(message, now_seconds, effects)
+            self._on_lease_request(message, now_seconds, effects)
         elif isinstance(message, Grant):
             self.candidate.on_grant(message, now_seconds, effects)
         elif isinstance(message, Probe):
             self._on_probe(message, now_seconds, effects)
-        elif isinstance(message, Willing):
-            self.candidate.on_willing(message, now_seconds, effects)
+        elif isinstance(message, PreVoteGranted):
+            self.candidate.on_pre_vote_granted(message, now_seconds, effects)
         elif isinstance(message, LeaseRefusal):
             self.candidate.on_refusal(message, now_seconds, effects)
         elif isinstance(message, Release):
             if self.voter.release(message, now_seconds):
                 self.candidate.on_release(message.successor, now_seconds)
             else:
-                self.candidate.rival_gave_up(message.sender, now_seconds)
+                self.candidate.on_rival_gave_up(message.sender, now_seconds)
         elif isinstance(message, EpochQuery):
             effects.append(Send(message.sender, self.voter.answer_epoch_query(message)))
         else:
@@ -142,7 +147,7 @@ class Elector:
             ClusterError: ``cluster.not-master``, ``cluster.switchover-target``; nothing was given up.
         """
         config = self.config
-        if self.candidate.role != Role.MASTER or now_seconds >= self.candidate.until_seconds:
+        if self.candidate.role != ElectionRole.MASTER or now_seconds >= self.candidate.until_seconds:
             raise ClusterError(
                 f"{config.node} is not the master, so it has nothing to hand over", code="cluster.not-master"
             )
@@ -153,31 +158,38 @@ class Elector:
                 hint=f"choose one of {', '.join(config.others)}",
                 code="cluster.switchover-target",
             )
-        effects = self._begin(now_seconds)
+        effects = self._collect_pending_effects(now_seconds)
         self.candidate.resign(to or "", now_seconds, effects)
         return effects
 
     def extend_lease(self, now_seconds: float) -> list[Effect]:
-        """Before a planned stop: a master asks for the longest lease, so that the next process has time to start."""
-        effects = self._begin(now_seconds)
+        """Makes a master request the longest lease, and returns the effects.
+
+        Call it before a planned stop, so that the next process has time to start.
+        """
+        effects = self._collect_pending_effects(now_seconds)
         self.candidate.extend_lease(now_seconds, effects)
         return effects
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
-        """An ineligible node (a witness, a paused cluster) votes but never campaigns. A held lease is kept."""
+        """Sets whether this node may campaign.
+
+        An ineligible node (a witness, a paused cluster) still votes, and keeps a lease that it holds.
+        """
         self._eligible = eligible
         self._why_ineligible = why
 
     def view(self, now_seconds: float) -> ElectorView:
+        """Returns a snapshot of the role, epoch, known master and refusals, for status output."""
         candidate = self.candidate
         state = self.voter.state
-        if candidate.role == Role.MASTER and now_seconds < candidate.until_seconds:
+        if candidate.role == ElectionRole.MASTER and now_seconds < candidate.until_seconds:
             epoch = candidate.epoch
             master = self.config.node
             remaining_seconds = candidate.until_seconds - now_seconds
         else:
             epoch = state.epoch if state is not None else 0
-            master, remaining_seconds = self.voter.master(now_seconds)
+            master, remaining_seconds = self.voter.current_promise(now_seconds)
             if master == self.config.node:  # its own vote does not make it the master
                 master = ""
                 remaining_seconds = 0.0
@@ -193,16 +205,18 @@ class Elector:
 
     # -- internals
 
-    def _begin(self, now_seconds: float) -> list[Effect]:
+    def _collect_pending_effects(self, now_seconds: float) -> list[Effect]:
+        """Takes the effects left from start-up, ends a lease that has run out, and returns the effects of both."""
         effects: list[Effect] = []
-        if self._first_effects:
-            effects = self._first_effects
-            self._first_effects = []
+        if self._startup_effects:
+            effects = self._startup_effects
+            self._startup_effects = []
         # Every call that returns effects passes here first, so that no input acts on an expired lease.
         self.candidate.expire(now_seconds, effects)
         return effects
 
-    def _on_request(self, request: LeaseRequest, now_seconds: float, effects: list[Effect]) -> None:
+    def _on_lease_request(self, request: LeaseRequest, now_seconds: float, effects: list[Effect]) -> None:
+        """Appends a refusal, or grants the vote (persisting any change first) and postpones this node's campaign."""
         refusal = self.voter.refusal(request, now_seconds)
         if refusal is not None:
             effects.append(Send(request.sender, refusal))
@@ -215,17 +229,25 @@ class Elector:
         self.candidate.on_vote_granted(new_term=changed is not None)
 
     def _on_probe(self, probe: Probe, now_seconds: float, effects: list[Effect]) -> None:
+        """Appends a refusal, or grants the pre-vote and defers this node's campaign to the sender's."""
         refusal = self.voter.refusal(probe, now_seconds)
         if refusal is not None:
             effects.append(Send(probe.sender, refusal))
             return
-        effects.append(Send(probe.sender, self.voter.willing(probe)))
+        effects.append(Send(probe.sender, self.voter.make_pre_vote(probe)))
         self.candidate.defer_to(probe.sender, now_seconds)
 
-    def _mismatch(self, message: AnyMessage, effects: list[Effect]) -> None:
-        """Rejects a peer with a different configuration, since its majority may not overlap with ours."""
+    def _on_config_mismatch(self, message: AnyMessage, effects: list[Effect]) -> None:
+        """Refuses a request from a peer with another configuration; records a voter's other messages as refusals.
+
+        Such a peer's majority may not overlap with this node's.
+        """
         config = self.config
-        reason = Reason.DIGEST_DIFFERS if message.cluster == config.cluster else Reason.CLUSTER_DIFFERS
+        reason = (
+            VoteRefusalReason.DIGEST_DIFFERS
+            if message.cluster == config.cluster
+            else VoteRefusalReason.CLUSTER_DIFFERS
+        )
         if isinstance(message, Probe | LeaseRequest | EpochQuery):
             refusal = LeaseRefusal(config.cluster, config.digest, config.node, 0, message.number, reason)
             effects.append(Send(message.sender, refusal))
@@ -235,12 +257,13 @@ class Elector:
 
     # -- epoch recovery
 
-    def _must_ask(self) -> bool:
-        """Whether to query epochs: the file is missing, or a new cluster still waits for all voters' files."""
+    def _needs_epoch_query(self) -> bool:
+        """Returns whether the epoch file is missing, or a new cluster still waits for all voters' files."""
         state = self.voter.state
-        return state is None or (state.epoch == 0 and not self._epoch_recovery.everybody_has_a_file())
+        return state is None or (state.epoch == 0 and not self._epoch_recovery.are_all_files_present())
 
     def _ask_for_epoch(self, now_seconds: float, effects: list[Effect]) -> None:
+        """Appends an ``EpochQuery`` for every other voter if a query is due, and schedules the next."""
         if now_seconds < self._query_at_seconds:
             return
         config = self.config
@@ -250,10 +273,11 @@ class Elector:
         effects += [Send(voter, query) for voter in config.others]
 
     def _on_epoch_answer(self, answer: EpochAnswer, now_seconds: float, effects: list[Effect]) -> None:
+        """Records the answer. A voter without a file adopts and persists the epoch once that is safely known."""
         # Ignore replies to queries from before the wait, and to those of an earlier process.
         if not self._first_number < answer.number <= self.candidate.number:
             return
-        self._epoch_recovery.note(answer)
+        self._epoch_recovery.record_answer(answer)
         if self.voter.state is not None:
             return
         epoch = self._epoch_recovery.epoch()
@@ -264,28 +288,34 @@ class Elector:
         self._answered_at_seconds = min(self._answered_at_seconds, now_seconds)
         silent_until_seconds = self._answered_at_seconds + self._epoch_recovery.promise_seconds
         if now_seconds < silent_until_seconds:
-            self._epoch_recovery.forget()
+            self._epoch_recovery.discard_answers()
             self._first_number = self.candidate.number
             self._query_at_seconds = self.voter.promise_until_seconds = silent_until_seconds
             return
         if epoch is None:
             return
         # The new incarnation takes all 53 random bits of a float.
-        effects.append(Persist(self.voter.learn(epoch, int(next(self._random_source) * 2**53), now_seconds)))
-        self.candidate.learned(epoch, now_seconds)
+        effects.append(
+            Persist(self.voter.adopt_epoch(epoch, int(next(self._random_source) * 2**53), now_seconds))
+        )
+        self.candidate.on_epoch_recovered(epoch, now_seconds)
 
     def _why_not_campaigning(self, now_seconds: float) -> str | None:
-        if self.candidate.role == Role.MASTER:
+        """Returns a reason for a missing epoch file, a new cluster's wait for voters, or an ineligible node.
+
+        Returns ``None`` otherwise: also for the master, and for a follower of a working master.
+        """
+        if self.candidate.role == ElectionRole.MASTER:
             return None
         state = self.voter.state
-        missing = ", ".join(self._epoch_recovery.waits_for())
+        missing = ", ".join(self._epoch_recovery.missing_voters())
         if state is None and now_seconds < self.voter.promise_until_seconds:
             return "the epoch file is missing: silent for one promise, then it asks the other voters"
         if state is None:
             return (
                 f"the epoch file is missing: waiting to learn the epoch; no answer that helps from {missing}"
             )
-        if self._must_ask():
+        if self._needs_epoch_query():
             return (
                 f"a new cluster elects its first master when all voters have been up; not yet seen: {missing}"
             )

@@ -33,18 +33,21 @@ class EpochRecovery:
         self._epochs: dict[str, int | None] = {}
         self.promise_seconds = config.promise_seconds  # the longest that any voter reported
 
-    def note(self, answer: EpochAnswer) -> None:
-        """Records a reply to one of this process's queries, replacing the sender's previous one."""
+    def record_answer(self, answer: EpochAnswer) -> None:
+        """Records a reply to one of this process's queries, replacing the sender's previous one.
+
+        May increase ``promise_seconds``. A sender that is not another voter is ignored.
+        """
         if answer.sender in self._config.others:
             self._epochs[answer.sender] = answer.epoch if answer.remembers else None
             self.promise_seconds = max(self.promise_seconds, answer.promise_seconds)
 
-    def forget(self) -> None:
-        """Discards the replies so far, which came too early."""
+    def discard_answers(self) -> None:
+        """Discards the replies so far, which came too early. ``promise_seconds`` stays."""
         self._epochs.clear()
 
     def epoch(self) -> int | None:
-        """The epoch that is certainly not below any that was ever used, or ``None`` while that is not known."""
+        """Returns an epoch at least as high as any ever used, or ``None`` while the answers do not suffice."""
         stored_epochs = [epoch for epoch in self._epochs.values() if epoch is not None]
         if len(stored_epochs) >= self._config.quorum:
             return max(stored_epochs)
@@ -52,10 +55,10 @@ class EpochRecovery:
             return 0
         return None
 
-    def everybody_has_a_file(self) -> bool:
-        """All others have answered that they have one."""
+    def are_all_files_present(self) -> bool:
+        """Returns whether all other voters have answered that they have an epoch file."""
         return len(self._epochs) == len(self._config.others) and None not in self._epochs.values()
 
-    def waits_for(self) -> tuple[str, ...]:
-        """The voters that have not answered, or that have no file either."""
+    def missing_voters(self) -> tuple[str, ...]:
+        """Returns the other voters that have not answered or have no epoch file."""
         return tuple(voter for voter in self._config.others if self._epochs.get(voter) is None)

@@ -25,7 +25,7 @@ from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import SEEN_EPOCH, VOTER_EPOCH
 from kvtierd.cluster.election.config import MAX_LEASE_SECONDS, ElectorConfig
 from kvtierd.cluster.election.messages import EpochState
-from kvtierd.cluster.election.voter_change import former_config, why_epochs_are_lost
+from kvtierd.cluster.election.voter_change import find_former_config, why_epochs_are_lost
 from kvtierd.errors import ClusterError, StateError
 
 VOTER_FILE = "epoch.json"
@@ -50,13 +50,13 @@ class EpochStore:
         self._epoch = 0
 
     def load(self) -> EpochState | None:
-        """What was granted last, or ``None`` when there is no file (see above for what that means).
+        """Returns the stored voter state, or ``None`` without a file, as after a first start or a lost disk.
 
         Raises:
             ClusterError: ``cluster.epoch-damaged``, ``cluster.epoch-foreign``, ``cluster.voters-changed``.
             StateError: The file cannot be read.
         """
-        content = self._content()
+        content = self._read_content()
         if content is None:
             return None
         if content["digest"] != self._config.digest:
@@ -67,10 +67,10 @@ class EpochStore:
                 " or write the old list again",
                 code="cluster.voters-changed",
             )
-        return self._state(content)
+        return self._parse_state(content)
 
     def save(self, state: EpochState) -> None:
-        """Writes and syncs. When it returns the state is on disk; when it raises the old one is.
+        """Writes and syncs the state. After an error the old state is still on disk.
 
         Raises:
             StateError: It cannot be written. The elector that asked for it must be discarded.
@@ -83,22 +83,24 @@ class EpochStore:
                 hint="this is a fault of kvtierd: restart it, and please report it",
                 code="cluster.epoch-backwards",
             )
-        self._file.write({"kind": "voter", **self._whose(), **dataclasses.asdict(state)})
+        self._file.write({"kind": "voter", **self._owner_fields(), **dataclasses.asdict(state)})
         self._epoch = state.epoch
 
     def granted_epoch(self) -> int:
-        """The highest epoch granted, under whichever voters; 0 without a file. Raises as ``load`` does."""
-        content = self._content()
+        """Reads the highest epoch granted, under any list of voters; 0 without a file. Raises for an unusable file."""
+        content = self._read_content()
         return 0 if content is None else int(content["epoch"])
 
     def recover(self, epoch: int) -> EpochState:
-        """Begins anew at an epoch; the operator asserts that no higher one was ever used.
+        """Saves and returns a fresh state at ``epoch``; the operator asserts that no higher epoch was ever used.
+
+        On a former voter the file is removed instead.
 
         Too high an epoch is harmless, too low a one is unsafe. Promises may have been lost too, so the voter
         is silent for the longest possible one after its start.
 
         Raises:
-            ClusterError: ``cluster.epoch-exists``; the file is damaged or another node's.
+            ClusterError: ``cluster.epoch-exists``: the file has a higher epoch; or it is damaged or another node's.
         """
         granted = self.granted_epoch()
         if epoch < granted:
@@ -114,7 +116,10 @@ class EpochStore:
         return state
 
     def accept_voters(self, names: Collection[str] = ()) -> tuple[str, ...]:
-        """Adopts a changed list of voters and keeps the epoch. All old and new voters must be stopped.
+        """Rewrites the epoch file for a changed list of voters. All old and new voters must be stopped.
+
+        The epoch is kept. On a former voter the file is removed instead. A missing file raises
+        ``cluster.epoch-missing``.
 
         Args:
             names: Nodes that may have been voters, beside those that are now.
@@ -125,7 +130,7 @@ class EpochStore:
         Raises:
             ClusterError: ``cluster.voters-unknown``, ``cluster.voters-unsafe``; or the file cannot be used.
         """
-        content = self._content()
+        content = self._read_content()
         if content is None:
             raise ClusterError(
                 f"{self.path} is missing, so there is nothing to accept",
@@ -134,7 +139,7 @@ class EpochStore:
             )
         if content["digest"] == self._config.digest:
             return ()
-        former = former_config(self._config, self._node, content["digest"], names)
+        former = find_former_config(self._config, self._node, content["digest"], names)
         if former is None:
             raise ClusterError(
                 "one of the former voters is not in the settings any more",
@@ -151,17 +156,21 @@ class EpochStore:
                 f" If this node has missed a change that the others have made, only remove {self.path}",
                 code="cluster.voters-unsafe",
             )
-        self._save_if_voter(self._state(content))
+        self._save_if_voter(self._parse_state(content))
         return tuple(sorted(former.voters))
 
     def _save_if_voter(self, state: EpochState) -> None:
-        """A former voter forgets its votes: they would be out of date if it became a voter again."""
+        """Saves the state, or removes the epoch file if this node is no longer a voter.
+
+        A former voter's votes would be out of date if it became a voter again.
+        """
         if self._node in self._config.voters:
             self.save(state)
         else:
             self._file.remove()
 
-    def _content(self) -> dict[str, Any] | None:
+    def _read_content(self) -> dict[str, Any] | None:
+        """Returns the file's content (``None``: no file) and remembers its epoch. Raises if it is damaged or foreign."""
         content = read_verified(
             self._file,
             "voter",
@@ -183,12 +192,13 @@ class EpochStore:
         self._epoch = content["epoch"]
         return content
 
-    def _whose(self) -> dict[str, Any]:
+    def _owner_fields(self) -> dict[str, Any]:
+        """Returns the cluster, node and digest that mark the epoch file as this voter's."""
         config = self._config
         return {"cluster": config.cluster, "node": self._node, "digest": config.digest}
 
     @staticmethod
-    def _state(content: dict[str, Any]) -> EpochState:
+    def _parse_state(content: dict[str, Any]) -> EpochState:
         # The field names of ``EpochState`` are the file's keys: a new or renamed field is missing in existing files.
         return EpochState(**{field.name: content[field.name] for field in dataclasses.fields(EpochState)})
 
@@ -207,7 +217,7 @@ class SeenEpochStore:
         self._cluster = cluster
 
     def load(self) -> int:
-        """The highest epoch followed, 0 when none.
+        """Loads ``epoch`` and ``master`` from the file and returns that epoch, the highest followed; 0 without a file.
 
         Raises:
             ClusterError: ``cluster.epoch-damaged``, ``cluster.epoch-foreign``.
@@ -232,8 +242,10 @@ class SeenEpochStore:
         self.master = master
         return self.epoch
 
-    def admit(self, epoch: int, master: str) -> bool:
-        """Whether this master may be followed. A later epoch is on disk before the answer is yes.
+    def try_follow(self, epoch: int, master: str) -> bool:
+        """Returns whether the fence lets this node follow the master, and first persists a higher epoch.
+
+        The fence refuses a lower epoch, and another master in the same epoch.
 
         Call ``load`` first: this compares with the epoch in memory, not with the file.
 
@@ -250,16 +262,20 @@ class SeenEpochStore:
 
 
 def read_verified(file: StateFile, kind: str, *, remedy: str) -> dict[str, Any] | None:
-    """The content, or ``None`` when there is no file. One that is not exactly what was written is refused."""
+    """Returns the file's content without its ``kind``, or ``None`` if there is no file.
 
-    def of_this_kind(content: dict[str, Any]) -> dict[str, Any]:
+    Raises ``cluster.epoch-damaged`` unless the file is exactly as written and of this kind. Also deletes the temporary
+    files of interrupted writes.
+    """
+
+    def check_and_strip_kind(content: dict[str, Any]) -> dict[str, Any]:
         if content.pop("kind", None) != kind:
             raise ValueError(f"it does not hold what a file of kind {kind!r} holds")
         return content
 
-    _clear_leftovers(Path(file.path))
+    _remove_temporary_files(Path(file.path))
     try:
-        return file.read(of_this_kind)
+        return file.read(check_and_strip_kind)
     except StateError as error:
         if error.stable_code != "state.damaged":
             raise
@@ -271,8 +287,8 @@ def read_verified(file: StateFile, kind: str, *, remedy: str) -> dict[str, Any] 
         ) from error
 
 
-def _clear_leftovers(path: Path) -> None:
-    """Temporary files of writes that were cut off; only one kvtierd works on a state directory."""
+def _remove_temporary_files(path: Path) -> None:
+    """Deletes the leftovers of interrupted writes to ``path``; only one kvtierd works on a state directory."""
     with contextlib.suppress(OSError):
         # The pattern must match the temporary names that ``kvtierd.base.files`` uses.
         for leftover in path.parent.glob(f".{path.name}.*"):

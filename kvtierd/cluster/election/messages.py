@@ -13,7 +13,7 @@ import enum
 from typing import TypeAlias
 
 
-class Reason(enum.StrEnum):
+class VoteRefusalReason(enum.StrEnum):
     """Why a voter refuses. The values are sent to other nodes."""
 
     PROMISED = "promised"  # to the holder, for the remaining seconds
@@ -88,7 +88,7 @@ class Probe(Message):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Willing(Message):
+class PreVoteGranted(Message):
     """A granted pre-vote. ``epoch`` is the voter's highest."""
 
 
@@ -115,7 +115,7 @@ class Grant(Message):
 class LeaseRefusal(Message):
     """A rejected vote. ``epoch`` is the voter's highest; ``remaining_seconds`` is the delay before a retry."""
 
-    reason: Reason
+    reason: VoteRefusalReason
     holder: str = ""
     remaining_seconds: float = 0.0
 
@@ -145,7 +145,7 @@ class EpochAnswer(Message):
 
 
 AnyMessage: TypeAlias = (
-    Probe | Willing | LeaseRequest | Grant | LeaseRefusal | Release | EpochQuery | EpochAnswer
+    Probe | PreVoteGranted | LeaseRequest | Grant | LeaseRefusal | Release | EpochQuery | EpochAnswer
 )
 
 
@@ -154,7 +154,7 @@ AnyMessage: TypeAlias = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Send:
-    """Send it to that voter; it may get lost."""
+    """An effect: send the message to a voter. The message may get lost."""
 
     to: str
     message: AnyMessage
@@ -162,7 +162,7 @@ class Send:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Persist:
-    """Write and sync this before anything that follows in the list.
+    """An effect: write and sync the state before any later effect in the list.
 
     If that fails, nothing that follows may be done and the elector must be discarded: it assumes that the write succeeded.
     """
@@ -172,7 +172,7 @@ class Persist:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LeaseGained:
-    """This node is the master.
+    """An effect: this node has become the master.
 
     Arm the guard for ``until_seconds`` first; the MetaService may start at ``serve_after_seconds``, when whatever the
     one before ran has certainly been killed.
@@ -185,7 +185,7 @@ class LeaseGained:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LeaseRenewed:
-    """The guard may be set to this later end. It is a point in time, so that carrying it out late is harmless."""
+    """An effect: the guard may be set to this later end. The end is absolute, so a late execution is harmless."""
 
     epoch: int
     until_seconds: float
@@ -193,7 +193,7 @@ class LeaseRenewed:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EpochRaised:
-    """Still the master, without a gap, now under a later epoch: the guard's end as with ``LeaseRenewed``.
+    """An effect: the master continues under a later epoch, without a gap. Set the guard as for ``LeaseRenewed``.
 
     It happens when some voter has a later epoch from a candidate that did not make it: such a voter cannot grant the
     earlier one any more, and its vote may be needed one day.
@@ -205,7 +205,7 @@ class EpochRaised:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LeaseLost:
-    """Kill the MetaService now; if this comes late, the guard has done it."""
+    """An effect: the lease has ended, so kill the MetaService now. If this comes late, the guard has done so."""
 
     epoch: int
     why: str

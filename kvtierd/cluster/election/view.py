@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 import enum
 
-from kvtierd.cluster.election.messages import LeaseRefusal, Reason
+from kvtierd.cluster.election.messages import LeaseRefusal, VoteRefusalReason
 
 
-class Role(enum.StrEnum):
+class ElectionRole(enum.StrEnum):
     """How far a candidate has come in an election."""
 
     FOLLOWER = "follower"
@@ -29,7 +29,7 @@ class ElectorView:
         refusals: By voter: why it last refused this node, in words. Gone for a voter that has granted since.
     """
 
-    role: Role
+    role: ElectionRole
     epoch: int
     master: str
     remaining_seconds: float
@@ -38,16 +38,16 @@ class ElectorView:
 
 
 def describe_refusal(refusal: LeaseRefusal) -> str:
-    """A refusal as an operator reads it."""
+    """Returns the reason for the refusal, in words for an operator."""
     seconds = f"for {refusal.remaining_seconds:.1f} s"
     return {
-        Reason.PROMISED: f"it has promised its vote to {refusal.holder} {seconds}",
-        Reason.RESERVED: f"a switchover to {refusal.holder} is under way, {seconds}",
-        Reason.SILENT_AFTER_BOOT: f"it has just started and does not vote {seconds}",
-        Reason.STALE_EPOCH: f"it has taken part in term {refusal.epoch} already",
-        Reason.NO_MEMORY: "its epoch file is missing and it has not learned the epoch from the others yet",
-        Reason.DIGEST_DIFFERS: "its list of voters, clock drift or kill margin is not the same as here",
-        Reason.CLUSTER_DIFFERS: "it belongs to a cluster of another name",
-        Reason.NOT_A_VOTER: "this node is not one of its voters",
-        Reason.LEASE: "the length of the lease is out of range",
+        VoteRefusalReason.PROMISED: f"it has promised its vote to {refusal.holder} {seconds}",
+        VoteRefusalReason.RESERVED: f"a switchover to {refusal.holder} is under way, {seconds}",
+        VoteRefusalReason.SILENT_AFTER_BOOT: f"it has just started and does not vote {seconds}",
+        VoteRefusalReason.STALE_EPOCH: f"it has taken part in term {refusal.epoch} already",
+        VoteRefusalReason.NO_MEMORY: "its epoch file is missing and it has not learned the epoch from the others yet",
+        VoteRefusalReason.DIGEST_DIFFERS: "its list of voters, clock drift or kill margin is not the same as here",
+        VoteRefusalReason.CLUSTER_DIFFERS: "it belongs to a cluster of another name",
+        VoteRefusalReason.NOT_A_VOTER: "this node is not one of its voters",
+        VoteRefusalReason.LEASE: "the length of the lease is out of range",
     }[refusal.reason]

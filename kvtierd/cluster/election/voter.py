@@ -17,10 +17,10 @@ from kvtierd.cluster.election.messages import (
     Grant,
     LeaseRefusal,
     LeaseRequest,
+    PreVoteGranted,
     Probe,
-    Reason,
     Release,
-    Willing,
+    VoteRefusalReason,
 )
 
 
@@ -47,41 +47,56 @@ class Voter:
         self.released = False
         self.reserved_for = ""
         self.reserved_until_seconds = booted_at_seconds
-        self._assumed = True  # the promise is assumed, not known
+        self._promise_is_assumed = True  # the promise is assumed, not known
         # The running promises of this epoch: for each length, when the last one of that length ends.
         self._promise_ends = {state.promise_seconds: self.promise_until_seconds} if state else {}
 
     # -- queries
 
     def refusal(self, message: Probe | LeaseRequest, now_seconds: float) -> LeaseRefusal | None:
-        """Why this cannot be granted, or ``None`` when it can. The caller has compared cluster and digest."""
+        """Returns the refusal of a request, or ``None`` if it can be granted.
+
+        Reasons are a missing epoch file, a sender that is no voter, a lease out of range, a vote promised to or
+        reserved for another node and, except for a probe, a used epoch. The caller has compared cluster and digest.
+        """
         state = self.state
         sender = message.sender
         if state is None:
-            return self._refuse(
-                message, Reason.NO_MEMORY, remaining=max(0.0, self.promise_until_seconds - now_seconds)
+            return self._make_refusal(
+                message,
+                VoteRefusalReason.NO_MEMORY,
+                remaining=max(0.0, self.promise_until_seconds - now_seconds),
             )
         if sender not in self.config.voters:
-            return self._refuse(message, Reason.NOT_A_VOTER)
+            return self._make_refusal(message, VoteRefusalReason.NOT_A_VOTER)
         if not 0.0 < message.lease_seconds <= MAX_LEASE_SECONDS:
-            return self._refuse(message, Reason.LEASE)
+            return self._make_refusal(message, VoteRefusalReason.LEASE)
         is_holder = sender == state.granted_to and message.incarnation == state.granted_incarnation
         if now_seconds < self.promise_until_seconds and not is_holder:
-            reason = Reason.SILENT_AFTER_BOOT if self._assumed else Reason.PROMISED
-            return self._refuse(message, reason, state.granted_to, self.promise_until_seconds - now_seconds)
+            reason = (
+                VoteRefusalReason.SILENT_AFTER_BOOT
+                if self._promise_is_assumed
+                else VoteRefusalReason.PROMISED
+            )
+            return self._make_refusal(
+                message, reason, state.granted_to, self.promise_until_seconds - now_seconds
+            )
         if now_seconds < self.reserved_until_seconds and sender != self.reserved_for:
-            return self._refuse(
-                message, Reason.RESERVED, self.reserved_for, self.reserved_until_seconds - now_seconds
+            return self._make_refusal(
+                message,
+                VoteRefusalReason.RESERVED,
+                self.reserved_for,
+                self.reserved_until_seconds - now_seconds,
             )
         # An epoch is granted to one node only, and never again after its release.
         may_renew = is_holder and not self.released
         epoch_is_used = message.epoch < state.epoch or (message.epoch == state.epoch and not may_renew)
         if type(message) is LeaseRequest and epoch_is_used:
-            return self._refuse(message, Reason.STALE_EPOCH, state.granted_to)
+            return self._make_refusal(message, VoteRefusalReason.STALE_EPOCH, state.granted_to)
         return None
 
     def free_at_seconds(self) -> float:
-        """The earliest time at which this node may vote for itself.
+        """Returns the earliest time at which this node may vote for itself.
 
         A promise to itself does not block that, unless it predates the restart: its lease may still be in use, and
         releasing a failed campaign must not end the promise that protects it.
@@ -92,20 +107,23 @@ class Voter:
             node,
             state.incarnation,
         )
-        free = 0.0 if promised_to_itself and not self._assumed else self.promise_until_seconds
+        free = 0.0 if promised_to_itself and not self._promise_is_assumed else self.promise_until_seconds
         return free if self.reserved_for == node else max(free, self.reserved_until_seconds)
 
-    def master(self, now_seconds: float) -> tuple[str, float]:
-        """To whom a promise is known to be running, and for how long; ("", 0) when there is none."""
+    def current_promise(self, now_seconds: float) -> tuple[str, float]:
+        """Returns the node that has this voter's promise and the seconds left; ("", 0) if none is known."""
         remaining = self.promise_until_seconds - now_seconds
-        if self.state is None or remaining <= 0 or (self._assumed and not self.state.granted_to):
+        if self.state is None or remaining <= 0 or (self._promise_is_assumed and not self.state.granted_to):
             return "", 0.0
         return self.state.granted_to, remaining
 
     # -- answers
 
     def grant(self, request: LeaseRequest, now_seconds: float) -> tuple[Grant, EpochState | None]:
-        """Grants a request that ``refusal`` passed. A returned state must be persisted before the reply is sent."""
+        """Promises the vote for a request that ``refusal`` passed, and returns the reply and the changed state.
+
+        The state is ``None`` if unchanged; otherwise it must be persisted before the reply is sent.
+        """
         state = self.state
         config = self.config
         assert state is not None
@@ -128,7 +146,7 @@ class Voter:
             self.state = changed
         self.promise_until_seconds = max(self.promise_until_seconds, now_seconds + promise_seconds)
         self.reserved_until_seconds = now_seconds
-        self._assumed = False
+        self._promise_is_assumed = False
         idle_seconds = max(0.0, now_seconds - self.idle_since_seconds)
         return (
             Grant(config.cluster, config.digest, config.node, request.epoch, request.number, idle_seconds),
@@ -136,20 +154,23 @@ class Voter:
         )
 
     def _record_promise(self, promise_seconds: float, now_seconds: float) -> float:
-        """The length of the longest running promise: one that has ended need not keep a restarted voter silent."""
+        """Records a promise, forgets expired promises and returns the length of the longest that still runs.
+
+        A promise that has ended need not keep a restarted voter silent.
+        """
         self._promise_ends = {length: end for length, end in self._promise_ends.items() if end > now_seconds}
         self._promise_ends[promise_seconds] = now_seconds + promise_seconds
         return max(self._promise_ends)
 
-    def willing(self, probe: Probe) -> Willing:
-        """The answer to a probe that is not refused."""
+    def make_pre_vote(self, probe: Probe) -> PreVoteGranted:
+        """Returns the answer to a probe that is not refused."""
         # ``refusal`` refuses every probe while there is no state.
         assert self.state is not None
         config = self.config
-        return Willing(config.cluster, config.digest, config.node, self.state.epoch, probe.number)
+        return PreVoteGranted(config.cluster, config.digest, config.node, self.state.epoch, probe.number)
 
     def answer_epoch_query(self, query: EpochQuery) -> EpochAnswer:
-        """Replies to an epoch query, also during the start-up wait."""
+        """Returns this voter's highest epoch and promise length as an answer, also during the start-up wait."""
         config = self.config
         state = self.state
         remembers = state is not None
@@ -167,7 +188,9 @@ class Voter:
     # -- ending promises
 
     def release(self, message: Release, now_seconds: float) -> bool:
-        """Ends the promise that the sender releases. False if the epoch or incarnation does not match.
+        """Ends the promise that the sender releases, and briefly reserves the vote for a named successor.
+
+        Returns false if the promise is released already, or if sender, epoch or incarnation do not match.
 
         Nothing runs under a released epoch, so the idle time still counts from before it.
         """
@@ -181,7 +204,7 @@ class Voter:
         ):
             return False
         self.released = True
-        self._assumed = False
+        self._promise_is_assumed = False
         self.promise_until_seconds = now_seconds
         self.reserved_for = message.successor
         self.reserved_until_seconds = now_seconds + (
@@ -189,19 +212,23 @@ class Voter:
         )
         return True
 
-    def own_lease_ended(self, ended_at_seconds: float) -> None:
+    def on_own_lease_ended(self, ended_at_seconds: float) -> None:
         """Ends this node's promise to itself at the lease's expiry, so that the next master still waits for the guard."""
         self.promise_until_seconds = ended_at_seconds
 
-    def learn(self, epoch: int, incarnation: int, now_seconds: float) -> EpochState:
-        """Adopts a recovered epoch. Earlier promises have expired during the wait for it."""
+    def adopt_epoch(self, epoch: int, incarnation: int, now_seconds: float) -> EpochState:
+        """Adopts a recovered epoch and returns the state to persist. Earlier promises expired during the wait."""
         self.state = EpochState(epoch, "", 0, self.config.promise_seconds, incarnation)
         self.promise_until_seconds = self.idle_since_seconds = now_seconds
-        self._assumed = False
+        self._promise_is_assumed = False
         return self.state
 
-    def _refuse(
-        self, message: Probe | LeaseRequest, reason: Reason, holder: str = "", remaining: float = 0.0
+    def _make_refusal(
+        self,
+        message: Probe | LeaseRequest,
+        reason: VoteRefusalReason,
+        holder: str = "",
+        remaining: float = 0.0,
     ) -> LeaseRefusal:
         config = self.config
         epoch = self.state.epoch if self.state is not None else 0

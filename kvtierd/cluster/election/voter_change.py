@@ -15,10 +15,13 @@ from collections.abc import Collection
 from kvtierd.cluster.election.config import ElectorConfig
 
 
-def former_config(
+def find_former_config(
     config: ElectorConfig, node: str, digest: str, names: Collection[str]
 ) -> ElectorConfig | None:
-    """Finds the list of voters, ``node`` and some of ``names``, that has this digest. An epoch file holds no list."""
+    """Returns the config whose list of voters has this digest, or ``None`` if no list matches.
+
+    An epoch file holds no list, so this tries ``node`` with each combination of the current voters and ``names``.
+    """
     others = sorted({*config.voters, *names} - {node})
     for count in (2, 4):
         for chosen in itertools.combinations(others, count):
@@ -29,7 +32,7 @@ def former_config(
 
 
 def why_epochs_are_lost(old: ElectorConfig, new: ElectorConfig) -> str | None:
-    """Says why the new voters might not know the highest epoch of the old ones, or returns ``None``."""
+    """Returns why the new voters might not know the old voters' highest epoch, or ``None`` if they will."""
     staying = set(old.voters) & set(new.voters)
     if len(staying) < new.quorum:
         return f"{len(staying)} of the {len(new.voters)} new voters voted before, which is no majority"

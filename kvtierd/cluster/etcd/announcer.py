@@ -9,32 +9,33 @@ from __future__ import annotations
 import structlog
 
 from kvtierd.base.clock import unix_seconds
-from kvtierd.base.tasks import Background
+from kvtierd.base.tasks import BackgroundTasks
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, NodeRole
 from kvtierd.cluster.peers.network import PeerNetwork
 
 _log = structlog.get_logger(__name__)
 
 
-class Announcer:
+class MasterAnnouncer:
     """Forwards a coordinator's leadership changes to the peer network."""
 
     def __init__(self, network: PeerNetwork) -> None:
         self._network = network
         self._announced_epoch = 0
-        self._heartbeats = Background()
+        self._heartbeats = BackgroundTasks()
 
     def on_leadership(self, leadership: LeadershipState) -> None:
+        """Passes the state to the network: a master announces each new epoch, any other node withdraws its view."""
         network = self._network
         network.leadership = leadership
         if leadership.role != NodeRole.MASTER:
             network.leader_cache.withdraw()
             self._announced_epoch = 0
             if leadership.master:
-                network.set_hint(leadership.master)
+                network.set_master_hint(leadership.master)
             return
         # This node's published view is valid only until the lease ends, even if it is withdrawn late.
-        network.leader_cache.mine_until_seconds = leadership.until_seconds
+        network.leader_cache.own_view_until_seconds = leadership.until_seconds
         if leadership.epoch == self._announced_epoch:
             return
         self._announced_epoch = leadership.epoch

@@ -18,14 +18,14 @@ MIN_TTL_SECONDS = 2  # etcd's minimum with its default election timeout
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EtcdConfig:
-    """What all nodes must agree on, and who this one is.
+    """The parameters of mode etcd that all nodes must agree on, and this node's name.
 
     Attributes:
         cluster: Name of the cluster.
         node: This node, one of ``nodes``.
         nodes: All that may become the master.
         endpoints: ``host:port`` of etcd's members.
-        prefix: Its keys are under ``<prefix>/<cluster>/``.
+        prefix: The cluster's etcd keys are under ``<prefix>/<cluster>/``.
         lease_seconds: For how long at most a master may be out of touch.
         drift: How far a clock's rate may be off, as a fraction (the same as between voters, mode lease).
         kill_margin_seconds: By then after the end of its term the guard has killed the MetaService.
@@ -58,21 +58,24 @@ class EtcdConfig:
 
     @property
     def ttl_seconds(self) -> int:
-        """What etcd is asked for."""
+        """The TTL requested for an etcd lease: the configured lease stretched for clock drift, in whole seconds."""
         return max(MIN_TTL_SECONDS, math.floor(self.lease_seconds * self.stretch))
 
     def term_seconds(self, ttl_seconds: int) -> float:
-        """How long a master may go on after it sent the request that etcd granted this TTL for."""
+        """Returns how long a master may serve after sending the request for which etcd granted this TTL."""
         return min(self.lease_seconds, ttl_seconds / self.stretch)
 
     @property
     def kill_wait_seconds(self) -> float:
-        """A new master waits this long after its predecessor's key has gone: the guard kills by a clock of its own."""
+        """A new master's wait after its predecessor's etcd key has gone: the kill margin, stretched for clock drift.
+
+        The predecessor's guard kills by its own clock.
+        """
         return self.kill_margin_seconds * self.stretch
 
     @property
     def blind_wait_seconds(self) -> float:
-        """It waits this long when etcd does not know whether there was a predecessor."""
+        """A new master's wait if etcd does not know whether there was a predecessor: a lease plus the kill wait."""
         return self.lease_seconds * self.stretch + self.kill_wait_seconds
 
     # -- timings that affect liveness, not safety
@@ -84,15 +87,15 @@ class EtcdConfig:
 
     @property
     def attempt_seconds(self) -> float:
-        """One request to one member may take this long."""
+        """The timeout of one request to one member."""
         return max(0.3, self.lease_seconds / 6)
 
     @property
     def head_start_seconds(self) -> int:
-        """After a switchover only its target may become the master for this long."""
+        """The time after a switchover in which only the successor may become the master."""
         return max(MIN_TTL_SECONDS, math.ceil(self.lease_seconds / 2))
 
     @property
     def max_pause_seconds(self) -> float:
-        """Between two rounds of all members when none answers."""
+        """The longest pause between two rounds of all members when none answers."""
         return min(2.0, self.renew_seconds)

@@ -34,8 +34,8 @@ class LastTerm(enum.StrEnum):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class KeyHolder:
-    """Who holds the leader key.
+class LeaderKeyHolder:
+    """The node that holds the etcd key ``leader``.
 
     ``create_revision`` stays the same for a whole term, while ``mod_revision`` changes with each new lease.
     ``lease`` is etcd's id of that lease, not a duration.
@@ -50,8 +50,8 @@ class KeyHolder:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class KeyState:
-    """All keys of the cluster at one revision.
+class EtcdSnapshot:
+    """All etcd keys of the cluster at one revision.
 
     Attributes:
         revision: etcd's, of all its keys.
@@ -64,7 +64,7 @@ class KeyState:
 
     revision: int
     raft_term: int
-    holder: KeyHolder | None
+    holder: LeaderKeyHolder | None
     last: str
     successor: str
     base: int
@@ -73,37 +73,39 @@ class KeyState:
     base_mod: int
 
 
-class Keys:
-    """The keys of one cluster."""
+class EtcdKeys:
+    """The etcd keys of one cluster, and builders of the requests that read and change them."""
 
     def __init__(self, prefix: str, cluster: str) -> None:
         root = f"{prefix.rstrip('/')}/{cluster}/".encode()
-        self.first = root
+        self.range_start = root
         # etcd's form of "all keys with this prefix": the range ends before the prefix with its last byte raised.
-        self.end = root[:-1] + bytes([root[-1] + 1])
+        self.range_end = root[:-1] + bytes([root[-1] + 1])
         self.leader = root + b"leader"
         self.boot = root + b"boot"
         self.last = root + b"last"
         self.next = root + b"next"
         self.base = root + b"epoch-base"
 
-    def read(self) -> pb.RangeRequest:
-        """A linearizable read of all keys."""
-        return pb.RangeRequest(key=self.first, range_end=self.end)
+    def read_request(self) -> pb.RangeRequest:
+        """Returns the request for a linearizable read of all the cluster's etcd keys."""
+        return pb.RangeRequest(key=self.range_start, range_end=self.range_end)
 
-    def watch(self) -> pb.WatchRequest:
-        """Asks to be told of changes."""
-        return pb.WatchRequest(create_request=pb.WatchCreateRequest(key=self.first, range_end=self.end))
+    def watch_request(self) -> pb.WatchRequest:
+        """Returns the request to watch all the cluster's etcd keys."""
+        return pb.WatchRequest(
+            create_request=pb.WatchCreateRequest(key=self.range_start, range_end=self.range_end)
+        )
 
-    def snapshot(self, header: pb.ResponseHeader, found: pb.RangeResponse) -> KeyState:
-        """What an answer to ``read`` says.
+    def parse_snapshot(self, header: pb.ResponseHeader, found: pb.RangeResponse) -> EtcdSnapshot:
+        """Parses the response to ``read_request``.
 
         Raises:
-            ClusterError: ``cluster.etcd-damaged``: somebody else wrote there.
+            ClusterError: ``cluster.etcd-damaged``: ``epoch-base`` is no number, so somebody else wrote there.
         """
-        at = {pair.key: pair for pair in found.kvs}
+        pairs = {pair.key: pair for pair in found.kvs}
         nothing = pb.KeyValue()
-        last, following, base = (at.get(key, nothing) for key in (self.last, self.next, self.base))
+        last, successor, base = (pairs.get(key, nothing) for key in (self.last, self.next, self.base))
         try:
             base_epoch = int(base.value or b"0")
         except ValueError:
@@ -113,93 +115,101 @@ class Keys:
                 code="cluster.etcd-damaged",
             ) from None
         holder = None
-        if (leader := at.get(self.leader)) is not None:
-            holder = KeyHolder(
-                node=_text(leader.value),
-                boot=_text(at.get(self.boot, nothing).value),
+        if (leader := pairs.get(self.leader)) is not None:
+            holder = LeaderKeyHolder(
+                node=_decode_utf8(leader.value),
+                boot=_decode_utf8(pairs.get(self.boot, nothing).value),
                 create_revision=leader.create_revision,
                 mod_revision=leader.mod_revision,
                 lease=leader.lease,
                 epoch=base_epoch + leader.create_revision,
             )
-        return KeyState(
+        return EtcdSnapshot(
             revision=header.revision,
             raft_term=header.raft_term,
             holder=holder,
-            last=_text(last.value),
-            successor=_text(following.value),
+            last=_decode_utf8(last.value),
+            successor=_decode_utf8(successor.value),
             base=base_epoch,
             last_mod=last.mod_revision,
-            successor_mod=following.mod_revision,
+            successor_mod=successor.mod_revision,
             base_mod=base.mod_revision,
         )
 
-    def gain(
-        self, seen: KeyState, node: str, boot: str, lease: int, *, base: int, last: LastTerm
+    def acquire_txn(
+        self, seen: EtcdSnapshot, node: str, boot: str, lease: int, *, base: int, last: LastTerm
     ) -> pb.TxnRequest:
-        """Makes this node the master if nobody is and nothing else has changed since ``seen``."""
+        """Returns a transaction that makes ``node`` the master if there is none and nothing changed since ``seen``.
+
+        The transaction also stores ``last`` and ``base``, and deletes the target of a switchover.
+        """
         changes = [
-            _put(self.leader, node, lease),
-            _put(self.boot, boot, lease),
-            _put(self.last, last),
-            _delete(self.next),
+            _put_op(self.leader, node, lease),
+            _put_op(self.boot, boot, lease),
+            _put_op(self.last, last),
+            _delete_op(self.next),
         ]
         if base != seen.base:
-            changes.append(_put(self.base, str(base)))
+            changes.append(_put_op(self.base, str(base)))
         conditions = [
             # A create revision of 0 means that the key does not exist.
             pb.Compare(target=pb.Compare.CREATE, key=self.leader, create_revision=0),
-            _unchanged(self.last, seen.last_mod),
-            _unchanged(self.next, seen.successor_mod),
-            _unchanged(self.base, seen.base_mod),
+            _unchanged_condition(self.last, seen.last_mod),
+            _unchanged_condition(self.next, seen.successor_mod),
+            _unchanged_condition(self.base, seen.base_mod),
         ]
-        return self._transaction(conditions, changes)
+        return self._make_txn(conditions, changes)
 
-    def attach(self, holder: KeyHolder, lease: int) -> pb.TxnRequest:
-        """Attaches a new lease to the holder's key, keeping its create revision.
+    def attach_lease_txn(self, holder: LeaderKeyHolder, lease: int) -> pb.TxnRequest:
+        """Returns a transaction that attaches a new lease to the holder's etcd keys, keeping the create revision.
 
         It is conditional on the mod revision, so that a delayed earlier attempt cannot restore an older lease.
         """
-        changes = [_put(self.leader, holder.node, lease), _put(self.boot, holder.boot, lease)]
-        return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
+        changes = [_put_op(self.leader, holder.node, lease), _put_op(self.boot, holder.boot, lease)]
+        return self._make_txn([_unchanged_condition(self.leader, holder.mod_revision)], changes)
 
-    def settle(self, holder: KeyHolder) -> pb.TxnRequest:
-        """Records that the holder has waited out any unknown predecessor."""
-        return self._transaction(
-            [_unchanged(self.leader, holder.mod_revision)], [_put(self.last, LastTerm.HELD)]
+    def confirm_held_txn(self, holder: LeaderKeyHolder) -> pb.TxnRequest:
+        """Returns a transaction that sets ``last`` to ``held``: the holder has waited out any unknown predecessor."""
+        return self._make_txn(
+            [_unchanged_condition(self.leader, holder.mod_revision)], [_put_op(self.last, LastTerm.HELD)]
         )
 
-    def release(self, holder: KeyHolder, to: str, lease: int, *, served: bool) -> pb.TxnRequest:
-        """Ends the holder's term, whose MetaService has been stopped; the other node has a head start of that lease.
+    def release_txn(self, holder: LeaderKeyHolder, to: str, lease: int, *, served: bool) -> pb.TxnRequest:
+        """Returns a transaction that ends the holder's term and gives ``to`` a head start while ``lease`` lasts.
 
-        ``served`` false: it has not begun to serve, so its successor must wait for what it had to wait for.
+        The holder's MetaService must have been stopped. If ``served`` is false, the holder had not begun to serve, so
+        the successor must wait for what the holder had to wait for.
         """
-        changes = [_delete(self.leader), _delete(self.boot), _put(self.next, to, lease)]
+        changes = [_delete_op(self.leader), _delete_op(self.boot), _put_op(self.next, to, lease)]
         if served:
-            changes.append(_put(self.last, LastTerm.RELEASED))
-        return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
+            changes.append(_put_op(self.last, LastTerm.RELEASED))
+        return self._make_txn([_unchanged_condition(self.leader, holder.mod_revision)], changes)
 
-    def depose(self, holder: KeyHolder) -> pb.TxnRequest:
-        """Ends a term of an epoch that nobody may follow. Its holder may not know yet, and serve for a while."""
-        changes = [_delete(self.leader), _delete(self.boot), _put(self.last, LastTerm.UNSURE)]
-        return self._transaction([_unchanged(self.leader, holder.mod_revision)], changes)
+    def depose_txn(self, holder: LeaderKeyHolder) -> pb.TxnRequest:
+        """Returns a transaction that ends a term whose epoch no node may follow, and sets ``last`` to ``unsure``.
 
-    def _transaction(self, conditions: list[pb.Compare], changes: list[pb.RequestOp]) -> pb.TxnRequest:
-        otherwise = pb.RequestOp(request_range=self.read())
+        The holder may not know yet, and serve for a while.
+        """
+        changes = [_delete_op(self.leader), _delete_op(self.boot), _put_op(self.last, LastTerm.UNSURE)]
+        return self._make_txn([_unchanged_condition(self.leader, holder.mod_revision)], changes)
+
+    def _make_txn(self, conditions: list[pb.Compare], changes: list[pb.RequestOp]) -> pb.TxnRequest:
+        """Returns a transaction that applies the changes if all conditions hold, and otherwise reads the etcd keys."""
+        otherwise = pb.RequestOp(request_range=self.read_request())
         return pb.TxnRequest(compare=conditions, success=changes, failure=[otherwise])
 
 
-def _text(value: bytes) -> str:
+def _decode_utf8(value: bytes) -> str:
     return value.decode("utf-8", "replace")
 
 
-def _unchanged(key: bytes, mod_revision: int) -> pb.Compare:
+def _unchanged_condition(key: bytes, mod_revision: int) -> pb.Compare:
     return pb.Compare(target=pb.Compare.MOD, key=key, mod_revision=mod_revision)
 
 
-def _put(key: bytes, value: str, lease: int = 0) -> pb.RequestOp:
+def _put_op(key: bytes, value: str, lease: int = 0) -> pb.RequestOp:
     return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value.encode(), lease=lease))
 
 
-def _delete(key: bytes) -> pb.RequestOp:
+def _delete_op(key: bytes) -> pb.RequestOp:
     return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))

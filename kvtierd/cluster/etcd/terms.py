@@ -16,10 +16,10 @@ from collections.abc import Callable
 
 import structlog
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
-from kvtierd.cluster.etcd.keys import KeyHolder, Keys, KeyState, LastTerm
+from kvtierd.cluster.etcd.keys import EtcdKeys, EtcdSnapshot, LastTerm, LeaderKeyHolder
 
 _log = structlog.get_logger(__name__)
 
@@ -29,15 +29,15 @@ class Term:
     """A term held by this node.
 
     Attributes:
-        holder: Its key in etcd, as this node knows it.
-        raft_term: Of etcd, when the key got its lease.
-        until_seconds: It has ended then, whatever comes in later.
-        serve_after_seconds: Its MetaService may start then; 0: at once.
-        why: How it began.
+        holder: The leader key in etcd, as this node knows it.
+        raft_term: etcd's raft term when the leader key got its lease.
+        until_seconds: When the term expires. A renewal that arrives later cannot revive it.
+        serve_after_seconds: When the MetaService may start; 0: at once.
+        why: How the term began.
         unsure: etcd says that there may have been a master it knows nothing of.
     """
 
-    holder: KeyHolder
+    holder: LeaderKeyHolder
     raft_term: int
     until_seconds: float
     serve_after_seconds: float
@@ -46,7 +46,7 @@ class Term:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class TermProof:
+class TermRenewal:
     """A confirmed renewal, valid until ``until_seconds``."""
 
     until_seconds: float
@@ -56,7 +56,7 @@ class TermOverError(Exception):
     """etcd says that the term has ended; the text says why."""
 
 
-class Terms:
+class TermOperations:
     """Operations on a term. All methods may raise ``EtcdError``, which leaves the outcome unknown."""
 
     def __init__(self, config: EtcdConfig, client: EtcdClient, boot: str, clock: Callable[[], float]) -> None:
@@ -64,19 +64,19 @@ class Terms:
         self._client = client
         self._boot = boot
         self._clock = clock
-        self._keys = Keys(config.prefix, config.cluster)
+        self._keys = EtcdKeys(config.prefix, config.cluster)
 
-    async def read(self) -> KeyState:
-        """What a majority of etcd's members agree on now. Raises ``ClusterError`` when it makes no sense."""
-        response = await self._client.read(self._keys.read())
-        return self._keys.snapshot(response.header, response)
+    async def read_snapshot(self) -> EtcdSnapshot:
+        """Reads the cluster's etcd keys as a majority of the members has them. Raises ``ClusterError`` if damaged."""
+        response = await self._client.read(self._keys.read_request())
+        return self._keys.parse_snapshot(response.header, response)
 
-    def is_own(self, holder: KeyHolder) -> bool:
-        """Whether it is this node, since it was booted."""
+    def is_own(self, holder: LeaderKeyHolder) -> bool:
+        """Returns whether the holder is this node in its current boot."""
         return (holder.node, holder.boot) == (self._config.node, self._boot)
 
-    async def campaign(self, key_state: KeyState, highest_epoch: int) -> Term | None:
-        """A new term, if nothing has changed since ``key_state``. Its epoch is above ``highest_epoch``."""
+    async def campaign(self, key_state: EtcdSnapshot, highest_epoch: int) -> Term | None:
+        """Acquires a term with an epoch above ``highest_epoch``; ``None`` if etcd has changed since ``key_state``."""
         config = self._config
         # The new epoch is ``base`` plus a revision above the present one. If etcd was emptied or restored, that could
         # repeat an epoch, so the base is raised.
@@ -97,15 +97,15 @@ class Terms:
         # Taken before the request, so that the term ends here before the lease can end in etcd.
         sent = self._clock()
         lease = await self._client.grant(config.ttl_seconds)
-        request = self._keys.gain(key_state, config.node, self._boot, lease.ID, base=base, last=last)
-        answer = await self._client.change(request)
+        request = self._keys.acquire_txn(key_state, config.node, self._boot, lease.ID, base=base, last=last)
+        answer = await self._client.transact(request)
         if not answer.succeeded:  # somebody was quicker
             await self._client.revoke(lease.ID)
             return None
         # The transaction has created the key, so this is both its create revision and its mod revision.
         revision = answer.header.revision
         return Term(
-            holder=KeyHolder(config.node, self._boot, revision, revision, lease.ID, base + revision),
+            holder=LeaderKeyHolder(config.node, self._boot, revision, revision, lease.ID, base + revision),
             raft_term=answer.header.raft_term,
             until_seconds=sent + config.term_seconds(lease.TTL),
             serve_after_seconds=self._clock() + wait_seconds if wait_seconds else 0.0,
@@ -113,12 +113,14 @@ class Terms:
             unsure=last == LastTerm.UNSURE,
         )
 
-    async def resume(self, holder: KeyHolder, last: str, serve_after_seconds: float | None) -> Term | None:
-        """Resumes a term of this boot that nobody has ended. ``None``: somebody has, just now.
+    async def resume(
+        self, holder: LeaderKeyHolder, last: str, serve_after_seconds: float | None
+    ) -> Term | None:
+        """Resumes a term of this boot with a new lease. Returns ``None`` if the leader key has changed meanwhile.
 
         Args:
-            holder: The key.
-            last: As the snapshot has it.
+            holder: The leader key as last read.
+            last: The value of the etcd key ``last`` in the same snapshot.
             serve_after_seconds: ``None`` when it is not known: the process before this one may have been still waiting.
         """
         wait_seconds = (
@@ -126,36 +128,38 @@ class Terms:
         )
         term = Term(
             holder=holder,
-            # ``_attach`` fills in the raft term and the end.
+            # ``_attach_new_lease`` fills in the raft term and the end.
             raft_term=0,
             until_seconds=float("-inf"),
             serve_after_seconds=0.0,
             why="its lease in etcd was still there",
             unsure=last == LastTerm.UNSURE,
         )
-        if not await self._attach(term):
+        if not await self._attach_new_lease(term):
             return None
         term.serve_after_seconds = (
             self._clock() + wait_seconds if serve_after_seconds is None else serve_after_seconds
         )
         return term
 
-    async def prove(self, term: Term, sent_seconds: float) -> TermProof:
-        """Renews the lease and verifies the renewal.
+    async def renew(self, term: Term, sent_seconds: float) -> TermRenewal:
+        """Renews the lease, verifies the renewal and returns the term's new end. May update ``term``'s lease.
+
+        The new end counts from ``sent_seconds``, which the caller takes before the call.
 
         After a leader change in etcd a new lease is needed, because the old leader may revoke the old one at any
         time. A full etcd grants no leases to anyone; the old lease is then kept.
 
         Raises:
-            TermOverError: It has ended.
-            EtcdError: It may or may not have been renewed.
+            TermOverError: The term has ended.
+            EtcdError: The lease may or may not have been renewed.
         """
         renewal = await self._client.keep_alive(term.holder.lease)
         if renewal.TTL <= 0:
             raise TermOverError("its lease has ended in etcd")
         # A replaced etcd leader may still answer a keep-alive. This read needs a majority, so it must come second:
         # the same raft term in both replies shows that the current leader has renewed the lease.
-        key_state = await self.read()
+        key_state = await self.read_snapshot()
         holder = key_state.holder
         if holder is None:
             raise TermOverError("its key in etcd is gone")
@@ -169,7 +173,7 @@ class Terms:
             raise EtcdError(f"etcd changes its leader, or a proxy is in between: raft terms {terms}")
         if key_state.raft_term != term.raft_term:
             try:
-                attached = await self._attach(term)
+                attached = await self._attach_new_lease(term)
             except EtcdError as error:
                 if not error.refused:
                     raise
@@ -177,43 +181,58 @@ class Terms:
             else:
                 if not attached:
                     raise EtcdError("the key in etcd has changed meanwhile")
-        return TermProof(sent_seconds + self._config.term_seconds(renewal.TTL))
+        return TermRenewal(sent_seconds + self._config.term_seconds(renewal.TTL))
 
     async def confirm_held(self, term: Term) -> None:
-        """Changes ``last`` from ``unsure`` to ``held`` after the wait. A failure is harmless and is retried."""
+        """Changes ``last`` from ``unsure`` to ``held`` once the wait is over; does nothing before.
+
+        A failure may raise ``EtcdError``, but is harmless: the next renewal calls this again.
+        """
         if term.unsure and self._clock() >= term.serve_after_seconds:
-            settled = await self._client.change(self._keys.settle(term.holder))
+            settled = await self._client.transact(self._keys.confirm_held_txn(term.holder))
             term.unsure = not settled.succeeded
 
     async def prepare_release(self) -> int:
-        """Grants the lease for a successor's head start.
+        """Requests the lease for a successor's head start and returns its id.
 
         Tries every member, and the first one twice, since its connection may predate its restart.
         """
         for _ in self._config.endpoints:
-            with suppressed("preparing a switchover in etcd", EtcdError):
+            with suppress_and_log("preparing a switchover in etcd", EtcdError):
                 return (await self._client.grant(self._config.head_start_seconds)).ID
         return (await self._client.grant(self._config.head_start_seconds)).ID
 
     async def release(self, term: Term, to: str, lease: int) -> bool:
-        """Ends the term for a switchover. False: it had changed, and nothing was done."""
+        """Ends the term for a switchover. Returns false, with nothing done, if the leader key has changed.
+
+        ``lease`` is not the term's: it comes from ``prepare_release``, and bounds the head start of ``to``.
+        """
         served = self._clock() >= term.serve_after_seconds
-        answer = await self._client.change(self._keys.release(term.holder, to, lease, served=served))
+        answer = await self._client.transact(self._keys.release_txn(term.holder, to, lease, served=served))
         return answer.succeeded
 
-    async def depose(self, holder: KeyHolder) -> None:
-        """Ends somebody else's term whose epoch is older than one that was followed already."""
-        await self._client.change(self._keys.depose(holder))
+    async def depose(self, holder: LeaderKeyHolder) -> None:
+        """Deletes the holder's leader key, unless it has changed, and sets ``last`` to ``unsure``.
 
-    async def _attach(self, term: Term) -> bool:
-        """A new lease for the term's key; its end moves. False: the key has changed."""
+        This is for a term whose epoch is older than one that was followed already.
+        """
+        await self._client.transact(self._keys.depose_txn(holder))
+
+    async def _attach_new_lease(self, term: Term) -> bool:
+        """Attaches a new lease to the leader key, and updates ``term`` in place. An expired term is not extended.
+
+        Returns false, and revokes the new lease, if the leader key has changed.
+        """
         sent = self._clock()
         lease = await self._client.grant(self._config.ttl_seconds)
-        answer = await self._client.change(self._keys.attach(term.holder, lease.ID))
+        answer = await self._client.transact(self._keys.attach_lease_txn(term.holder, lease.ID))
         if not answer.succeeded:
             await self._client.revoke(lease.ID)
             return False
         term.holder = dataclasses.replace(term.holder, mod_revision=answer.header.revision, lease=lease.ID)
         term.raft_term = answer.header.raft_term
-        term.until_seconds = max(term.until_seconds, sent + self._config.term_seconds(lease.TTL))
+        is_resuming = term.until_seconds == float("-inf")
+        # A frozen process may get the reply after the term's end, and before its expiry timer fires.
+        if is_resuming or self._clock() < term.until_seconds:
+            term.until_seconds = max(term.until_seconds, sent + self._config.term_seconds(lease.TTL))
         return True

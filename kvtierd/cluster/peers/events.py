@@ -5,8 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvtierd.base.events import Event, Severity
-from kvtierd.base.readable import readable
-from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, MAX_TEXT_CHARS, malformed, seconds, text
+from kvtierd.base.sanitize import sanitize
+from kvtierd.cluster.peers.wire import (
+    MAX_MESSAGE_BYTES,
+    MAX_TEXT_CHARS,
+    malformed_error,
+    validate_seconds,
+    validate_text,
+)
 from kvtierd.cluster.v1 import peers_pb2 as pb
 
 MAX_EVENTS = 200  # of one node in one answer
@@ -15,7 +21,12 @@ _SEVERITIES: dict[str, Severity] = {"info": "info", "warning": "warning", "error
 
 
 def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.PeerEventsReply:
-    """The newest of them that fit into one message."""
+    """Returns a reply with the newest events after ``after_id`` that fit into one message, oldest first.
+
+    Each event's text is escaped and cut to ``MAX_TEXT_CHARS``.
+
+    The reply has at most ``MAX_EVENTS``, and at most ``last`` unless that is 0.
+    """
     limit = min(last or MAX_EVENTS, MAX_EVENTS)
     taken: list[pb.PeerEvent] = []
     free_bytes = _MAX_PAYLOAD_BYTES
@@ -26,7 +37,7 @@ def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.Peer
             severity=event.severity,
             kind=event.kind,
             unit=event.unit,
-            message=one_line(event.message),
+            message=sanitize_line(event.message),
         )
         free_bytes -= wire.ByteSize() + 8
         if free_bytes < 0:
@@ -36,27 +47,30 @@ def events_to_wire(events: Sequence[Event], last: int, after_id: int) -> pb.Peer
 
 
 def events_from_wire(reply: pb.PeerEventsReply) -> list[Event]:
-    """Oldest first. Raises ``ClusterError`` ``cluster.malformed``."""
+    """Returns the reply's events, oldest first. Raises ``ClusterError`` (``cluster.malformed``)."""
     if len(reply.events) > MAX_EVENTS:
-        raise malformed(f"{len(reply.events)} events")
+        raise malformed_error(f"{len(reply.events)} events")
     events = []
     for wire in reply.events:
         if (severity := _SEVERITIES.get(wire.severity)) is None:
-            raise malformed(f"a severity {wire.severity[:40]!r}")
+            raise malformed_error(f"a severity {wire.severity[:40]!r}")
         events.append(
             Event(
                 wire.id,
-                seconds("at", wire.at_unix_seconds),
+                validate_seconds("at", wire.at_unix_seconds),
                 severity,
-                text("kind", wire.kind),
-                text("unit", wire.unit),
-                text("message", wire.message),
+                validate_text("kind", wire.kind),
+                validate_text("unit", wire.unit),
+                validate_text("message", wire.message),
             )
         )
     return events
 
 
-def one_line(message: str) -> str:
-    """Removes control characters and truncates, as the receiver requires."""
-    shown = "".join(c if c.isprintable() else " " for c in readable(message))
+def sanitize_line(message: str) -> str:
+    """Returns the text as one printable line, cut to ``MAX_TEXT_CHARS``, as the receiver requires.
+
+    Colours are dropped, control characters are escaped, and a tab becomes a space.
+    """
+    shown = "".join(c if c.isprintable() else " " for c in sanitize(message))
     return shown if len(shown) <= MAX_TEXT_CHARS else shown[: MAX_TEXT_CHARS - 1] + "…"

@@ -13,13 +13,13 @@ from kvtierd.plan.shares import EngineShare
 # ``EngineKeys.running`` of an engine whose keys do not identify its weights. The value is sent to peers.
 OLD_KEYS = "old"
 DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
-# The pool's limits, by the names that they have in the table of ``differences``.
+# The pool's limits, by the names that they have in the table of ``describe_mismatches``.
 CEILINGS = ("world_size", "max_rank_bytes")
 MAX_INCIDENTS = 32
 MAX_FAILED_VALUES = 32  # of an attempt
 MAX_DISPROVED = 64  # attempts
 MAX_SAMPLES = 8
-STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
+CLOCK_STEP_SECONDS = 0.5  # two samples that differ by more indicate a clock step
 WRONG_CLOCK_SECONDS = 2.0  # harmless for leases, but confusing when comparing logs
 
 
@@ -105,14 +105,16 @@ class EngineKeys(NamedTuple):
 
     @property
     def runs_with_version_1(self) -> bool:
+        """Whether the engine runs with an identity of version 1 in its keys."""
         return self.version in {"", "1"} and self.running not in {"", OLD_KEYS}
 
     @property
-    def in_use(self) -> str:
-        """The id of the weights in its keys. Engines with different ones share no blocks."""
+    def id_in_use(self) -> str:
+        """The id of the weights in the engine's keys. Engines with different ids share no blocks."""
         return self.running if self.runs_with_version_1 else self.running_v2 or self.running
 
-    def ids(self, version: int) -> WeightIds:
+    def weight_ids(self, version: int) -> WeightIds:
+        """Returns the ids of the running, loaded and on-disk weights in this version of identities."""
         if version != 1:
             return WeightIds(self.running_v2, self.loaded_v2, self.on_disk_v2)
         if not self.version and self.runs_with_version_1:  # kvtierd 0.3 reports only what it has last read
@@ -120,7 +122,7 @@ class EngineKeys(NamedTuple):
         return WeightIds(self.running, self.loaded, self.on_disk)
 
     def common_version(self, other: EngineKeys) -> int:
-        """The newest version in which both running engines can have ids."""
+        """Returns the newest version of identities in which both running engines can have ids."""
         return 2 if self.running_v2 and other.running_v2 else 1
 
 
@@ -139,11 +141,12 @@ class Incident:
 
     @property
     def keys(self) -> tuple[str, str]:
+        """The pair (plugin, weights), which selects the affected keys."""
         return (self.plugin, self.weights)
 
     @property
     def id(self) -> tuple[int, str]:
-        """Is unique in the cluster. Of two incidents with the same keys, that with the higher id counts."""
+        """The pair (number, opened_by), unique in the cluster. Of two incidents on the same keys the higher id wins."""
         return (self.number, self.opened_by)
 
 
@@ -181,8 +184,8 @@ class Replica(NamedTuple):
     runs_old: bool = False
 
 
-class Farewell(enum.StrEnum):
-    """What is stopped on purpose, as a kvtierd says in its last heartbeat. One that crashes says nothing."""
+class ShutdownNotice(enum.StrEnum):
+    """The scope of a planned stop, which a daemon sends in its last heartbeat. A crashing daemon sends none."""
 
     HOST = "host"  # no unit runs on
     DAEMON = "daemon"
@@ -197,7 +200,7 @@ class OwnRank(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EngineFacts:
-    """What an engine makes its keys from; what is not known is ``None`` or ""."""
+    """The inputs from which an engine derives its keys; an unknown value is ``None`` or ""."""
 
     unit: str
     group: str = ""
@@ -214,8 +217,8 @@ class NodeFacts:
         hash_seed: PYTHONHASHSEED that its engines get. With another one the same prompt has other keys.
         world_size: How many ranks it expects in the pool.
         max_rank_bytes: How much memory it allows a rank; 0 from a node before 0.3.
-        members_run, meta_runs: Whether a member of the pool runs there, and whether a MetaService does.
-        farewell: A ``Farewell`` once its kvtierd has been told to stop, else "".
+        members_run, meta_runs: Whether a member of the pool is running there now, and whether a MetaService is.
+        farewell: A ``ShutdownNotice`` once its kvtierd has been told to stop, else "".
         settings_digest: Of the settings that must agree.
         shared_settings: Their values as JSON, by ``[section] key``; empty from a node before 0.3.
         role, epoch, master: Its leadership state.
@@ -270,8 +273,10 @@ class NodeFacts:
     follower_halts: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
-def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:
-    """Describes the mismatches between two nodes, worst first. Unknown values are not compared.
+def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:
+    """Returns a line for each mismatch between two nodes, worst first. Unknown values are not compared.
+
+    The pool's ceilings count only if neither node can still adopt the other's.
 
     ``in_version``: whether different versions of kvtierd count as one.
     """
@@ -290,21 +295,25 @@ def differences(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) 
         ),
         ("version", in_version and mine.version, theirs.version, "fine during an upgrade, not for long"),
     ):
-        if name in CEILINGS and not (_holds_ceilings(mine) and _holds_ceilings(theirs)):
+        if name in CEILINGS and not (_has_fixed_ceilings(mine) and _has_fixed_ceilings(theirs)):
             continue
         if mine_is and theirs_is and mine_is != theirs_is:
-            by_key = _differing_keys(mine, theirs) if name == "settings_digest" else []
+            by_key = _describe_differing_settings(mine, theirs) if name == "settings_digest" else []
             mismatches += by_key or [f"{name} is {theirs_is} there and {mine_is} here: {matters}"]
     return tuple(mismatches)
 
 
-def _holds_ceilings(facts: NodeFacts) -> bool:
-    """A node on which no member runs takes on the others' ceilings, unless it is older than 0.3."""
+def _has_fixed_ceilings(facts: NodeFacts) -> bool:
+    """Returns whether a pool member is running on the node now, or the node is older than 0.3.
+
+    Any other node adopts its peers' ceilings.
+    """
     # Only releases from 0.3 on report ``max_rank_bytes``.
     return facts.members_run or not facts.max_rank_bytes
 
 
-def _differing_keys(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
+def _describe_differing_settings(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
+    """Returns a line for each shared setting that differs. A setting that only one node reports is skipped."""
     mismatches = []
     for key, here in mine.shared_settings.items():
         # A key that the peer does not report counts as equal.
@@ -318,7 +327,10 @@ def _differing_keys(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
 
 
 def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
-    """Names the engines that share no blocks, and those whose keys may clash. Each comes with its node."""
+    """Returns notes on engines whose keys have a problem, that share no blocks, or whose keys may clash.
+
+    ``engines`` pairs each engine's node name with its keys.
+    """
     keys_by_engine = {f"{keys.unit} on {node}": keys for node, keys in engines}
     notes = [f"{name} {keys.problem}" for name, keys in keys_by_engine.items() if keys.problem]
     has_version_2 = any(keys.running_v2 and not keys.runs_with_version_1 for keys in keys_by_engine.values())
@@ -341,7 +353,7 @@ def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
     return notes
 
 
-class _Sample(NamedTuple):
+class _ClockSample(NamedTuple):
     offset_seconds: float
     delay_seconds: float
 
@@ -354,10 +366,12 @@ class ClockOffset:
     """
 
     def __init__(self) -> None:
-        self._samples: deque[_Sample] = deque(maxlen=MAX_SAMPLES)
+        self._samples: deque[_ClockSample] = deque(maxlen=MAX_SAMPLES)
 
-    def add(self, asked: float, received: float, sent: float, elapsed_seconds: float) -> None:
-        """Takes an exchange into account.
+    def add_sample(self, asked: float, received: float, sent: float, elapsed_seconds: float) -> None:
+        """Records the offset measured by one exchange.
+
+        An implausible sample is ignored, and a clock step discards the earlier samples.
 
         Args:
             asked: Wall clock here when the request was sent.
@@ -371,24 +385,27 @@ class ClockOffset:
         offset = ((received - asked) + (sent - (asked + elapsed_seconds))) / 2
         estimate = self.seconds
         # The sample may be wrong by half its delay, and the estimate by its own error. Only the rest is a step.
-        if estimate is not None and abs(offset - estimate) > delay / 2 + self.error_seconds + STEP_SECONDS:
+        if (
+            estimate is not None
+            and abs(offset - estimate) > delay / 2 + self.error_seconds + CLOCK_STEP_SECONDS
+        ):
             self._samples.clear()  # a clock was set since: what was measured before says nothing any more
-        self._samples.append(_Sample(offset, delay))
+        self._samples.append(_ClockSample(offset, delay))
 
     @property
     def seconds(self) -> float | None:
-        """Positive: the peer's clock is ahead. ``None``: not known."""
+        """The estimated offset, positive if the peer's clock is ahead; ``None`` without samples."""
         if not self._samples:
             return None
         return min(self._samples, key=lambda sample: sample.delay_seconds).offset_seconds
 
     @property
     def error_seconds(self) -> float:
-        """By so much ``seconds`` may be wrong."""
+        """The error bound of the estimate: half the shortest round trip, or 0 without samples."""
         return min((sample.delay_seconds for sample in self._samples), default=0.0) / 2
 
     def problem(self) -> str:
-        """A warning if the offset is too large, else ""."""
+        """Returns a warning if the offset is too large, else ""."""
         offset = self.seconds
         if offset is None or abs(offset) - self.error_seconds <= WRONG_CLOCK_SECONDS:
             return ""

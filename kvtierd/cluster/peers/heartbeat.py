@@ -11,7 +11,7 @@ import contextlib
 import random
 from collections.abc import Callable, Iterable, Mapping
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import HeartbeatReply, PeerLink
@@ -28,11 +28,11 @@ MAX_CONCURRENT = 32
 
 
 def round_seconds(nodes: int) -> float:
-    """Time between a node's rounds in a cluster of so many."""
+    """Returns the interval between a node's heartbeat rounds, which grows in a large cluster."""
     return max(ROUND_SECONDS, nodes / MAX_HEARTBEATS_PER_SECOND)
 
 
-class Heartbeat:
+class HeartbeatSender:
     """Sends this node's heartbeats.
 
     Args:
@@ -55,37 +55,41 @@ class Heartbeat:
         self._facts = facts
         self.round_seconds = round_seconds
         # In a large cluster, the peers that have not had their turn yet, in random order.
-        self._turn: list[str] = []
+        self._rotation: list[str] = []
 
     async def run(self) -> None:
+        """Sends a round of heartbeats about every ``round_seconds``, until cancelled."""
         while True:
-            await self.send_heartbeats(self._next())
+            await self.send_heartbeats(self._take_next_peers())
             await asyncio.sleep(self.round_seconds * random.uniform(0.75, 1.25))
 
     async def send_heartbeats(self, names: Iterable[str], timeout_seconds: float = HELLO_SECONDS) -> set[str]:
         """Sends a heartbeat to these peers and caches their views. Returns those that replied."""
-        return set(await self._exchange(names, timeout_seconds))
+        return set(await self._exchange_heartbeats(names, timeout_seconds))
 
     async def ask_facts(self) -> dict[str, NodeFacts]:
-        """Sends a heartbeat to all peers. Each answer was made after that peer had got this node's facts."""
-        replies = await self._exchange(list(self._links), HELLO_SECONDS)
+        """Sends a heartbeat to all peers and returns the facts in their replies, by name.
+
+        Each reply was made after that peer had received this node's facts.
+        """
+        replies = await self._exchange_heartbeats(list(self._links), HELLO_SECONDS)
         return {name: reply.facts for name, reply in replies.items()}
 
     async def ask_summaries(self, total_seconds: float) -> dict[str, pb.NodeSummary | None]:
         """Asks all peers for their summaries, and returns those that came in time. ``None``: the peer is too old."""
-        replies = await self._exchange(
-            self._lost_ones_last(), HELLO_SECONDS, total_seconds, wants_summary=True
+        replies = await self._exchange_heartbeats(
+            self._peers_reachable_first(), HELLO_SECONDS, total_seconds, wants_summary=True
         )
         return {name: reply.summary for name, reply in replies.items()}
 
     async def send_to_all(self, total_seconds: float) -> None:
         """Sends a heartbeat to as many peers as the time allows."""
-        await self._exchange(self._lost_ones_last(), HELLO_SECONDS, total_seconds)
+        await self._exchange_heartbeats(self._peers_reachable_first(), HELLO_SECONDS, total_seconds)
 
-    def _lost_ones_last(self) -> list[str]:
+    def _peers_reachable_first(self) -> list[str]:
         return sorted(self._links, key=lambda name: bool(self._links[name].problem))
 
-    async def _exchange(
+    async def _exchange_heartbeats(
         self,
         names: Iterable[str],
         timeout_seconds: float,
@@ -93,23 +97,35 @@ class Heartbeat:
         *,
         wants_summary: bool = False,
     ) -> dict[str, HeartbeatReply]:
-        gate = asyncio.Semaphore(MAX_CONCURRENT)
+        """Sends heartbeats concurrently and returns the replies by peer; failed and late calls are left out.
+
+        Each reply also updates the link's facts and the leader cache.
+        """
+        semaphore = asyncio.Semaphore(MAX_CONCURRENT)
         replies: dict[str, HeartbeatReply] = {}
 
-        async def greet(name: str) -> None:
-            async with gate:
+        async def collect_reply(name: str) -> None:
+            """Sends the peer a heartbeat and stores the reply. A removed peer or a failed call is skipped."""
+            async with semaphore:
                 # A reload changes ``_links`` in place, and may have removed the peer since its name was chosen.
                 if name in self._links:
-                    with suppressed(f"sending a heartbeat to {name}", ClusterError):  # the link says why
-                        replies[name] = await self._hello(name, timeout_seconds, wants_summary=wants_summary)
+                    with suppress_and_log(
+                        f"sending a heartbeat to {name}", ClusterError
+                    ):  # the link says why
+                        replies[name] = await self._send_heartbeat(
+                            name, timeout_seconds, wants_summary=wants_summary
+                        )
 
         # The timeout cancels the calls that are still open; the replies so far are kept.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(total_seconds):
-                await asyncio.gather(*map(greet, names))
+                await asyncio.gather(*map(collect_reply, names))
         return replies
 
-    async def _hello(self, name: str, timeout_seconds: float, *, wants_summary: bool) -> HeartbeatReply:
+    async def _send_heartbeat(
+        self, name: str, timeout_seconds: float, *, wants_summary: bool
+    ) -> HeartbeatReply:
+        """Sends this node's facts and view to the peer, offers the peer's view to the cache and returns the reply."""
         leader_cache = self._leader_cache
         request = pb.HelloRequest(
             cluster=self._cluster,
@@ -124,14 +140,14 @@ class Heartbeat:
         leader_cache.offer(offer.view, offer.revision, offer.age_seconds, name)
         return heartbeat
 
-    def _next(self) -> list[str]:
-        """The peers to contact in this round."""
+    def _take_next_peers(self) -> list[str]:
+        """Returns this round's peers: all in a small cluster, else the master and the next few of the rotation."""
         if len(self._links) <= SMALL_CLUSTER:
             return list(self._links)
-        if len(self._turn) < OTHERS_PER_ROUND:
-            self._turn = random.sample(list(self._links), len(self._links))
-        chosen = self._turn[:OTHERS_PER_ROUND]
-        self._turn = self._turn[OTHERS_PER_ROUND:]
+        if len(self._rotation) < OTHERS_PER_ROUND:
+            self._rotation = random.sample(list(self._links), len(self._links))
+        chosen = self._rotation[:OTHERS_PER_ROUND]
+        self._rotation = self._rotation[OTHERS_PER_ROUND:]
         newest = self._leader_cache.newest
         if newest is not None and newest.master in self._links and newest.master not in chosen:
             chosen.append(newest.master)

@@ -17,23 +17,23 @@ from kvtierd.base.events import Event
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
-from kvtierd.cluster.peers.facts import ClockOffset, Farewell, NodeFacts, PoolDrain
+from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts, PoolDrain, ShutdownNotice
 from kvtierd.cluster.peers.logs import line_from_wire
-from kvtierd.cluster.peers.refusals import Refusals
+from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.wire import (
     KEEPALIVE_SECONDS,
     MAX_TEXT_CHARS,
     SENDER_KEY,
     channel_options,
-    checked_summary,
     election_from_wire,
     election_to_wire,
-    epoch,
     facts_from_wire,
-    malformed,
-    seconds,
-    text,
+    malformed_error,
+    validate_epoch,
+    validate_seconds,
+    validate_summary,
+    validate_text,
     view_from_wire,
 )
 from kvtierd.cluster.v1 import peers_pb2 as pb
@@ -41,19 +41,19 @@ from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError
 
 MAX_ANSWERS = 16  # to one election message
-GREETING_SECONDS = 3600.0  # a call that fails later begins a new greeting
+HEALTH_CHECK_SECONDS = 3600.0  # a call that fails later queues a new health check
 Reply = TypeVar("Reply")
 
-_FAREWELLS: dict[str, str] = {
-    Farewell.HOST: "it was stopped on purpose, with its kvtierd",
-    Farewell.DAEMON: "its kvtierd was stopped on purpose, and its units run without supervision",
+_SHUTDOWN_TEXTS: dict[str, str] = {
+    ShutdownNotice.HOST: "it was stopped on purpose, with its kvtierd",
+    ShutdownNotice.DAEMON: "its kvtierd was stopped on purpose, and its units run without supervision",
 }
-# The causes of ``explain`` that show, or may show, a daemon that runs. A farewell does not explain them.
+# The causes of ``classify_rpc_error`` that may show a running daemon. A shutdown notice does not explain them.
 _SIGNS_OF_LIFE = frozenset({"refused", "tls", "hung-up"})
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Offer:
+class OfferedView:
     """A view as a peer sent it; ``view`` is ``None`` when it knows of no master."""
 
     view: ClusterView | None
@@ -66,7 +66,7 @@ class HeartbeatReply:
     """A peer's answer to a hello."""
 
     facts: NodeFacts
-    offer: Offer
+    offer: OfferedView
     summary: pb.NodeSummary | None
 
 
@@ -86,8 +86,8 @@ class PeerLink:
         problem: Why the last call failed, in words; "" when it did not.
         last_contact_seconds: When it last answered or called, of CLOCK_BOOTTIME; ``None``: never.
         answered_seconds: When a call to it last succeeded.
-        facts_at_seconds: When it last said what it is.
-        facts: What it last said of itself.
+        facts_at_seconds: When the peer last sent its facts.
+        facts: The facts that the peer last sent.
         calls: How many calls went out, and came back well or not, by method.
     """
 
@@ -97,7 +97,7 @@ class PeerLink:
         cluster: str,
         name: str,
         security: PeerSecurity,
-        refusals: Refusals,
+        refusals: RefusalCounter,
         *,
         max_backoff_seconds: float = 5.0,
         keepalive_seconds: float = KEEPALIVE_SECONDS,
@@ -120,7 +120,7 @@ class PeerLink:
         self._wall = wall
         self._channel: grpc.aio.Channel | None = None
         self._methods: Any = None
-        self._greeting: grpc.aio.Call | None = None
+        self._pending_health_check: grpc.aio.Call | None = None
         # The reload count of the certificates that the channel was opened with; -1 before the first channel.
         self._generation = -1
         self._max_backoff_seconds = max_backoff_seconds
@@ -130,10 +130,10 @@ class PeerLink:
     @property
     def is_stopped(self) -> bool:
         """Whether calls fail because the peer was stopped on purpose, with all its units."""
-        return self.problem == _FAREWELLS[Farewell.HOST]
+        return self.problem == _SHUTDOWN_TEXTS[ShutdownNotice.HOST]
 
     def record_contact(self, facts: NodeFacts | None = None) -> None:
-        """Records a reply or a call from the peer."""
+        """Records the time of a reply or a call from the peer, and the peer's facts if given."""
         self.last_contact_seconds = self._now()
         if facts is not None:
             self.facts = facts
@@ -142,49 +142,68 @@ class PeerLink:
     # -- calls; all raise ClusterError: cluster.unreachable, cluster.refused, cluster.malformed
 
     async def elect(self, message: AnyMessage, timeout_seconds: float) -> list[AnyMessage]:
-        """Sends an election message; the answers, all from this peer."""
+        """Sends an election message and returns the peer's validated answers.
+
+        Raises ``ClusterError`` if the call fails, or the answers are malformed, too many or from another sender.
+        """
         reply = await self._call("Elect", election_to_wire(message), pb.ElectionReply, timeout_seconds)
         if len(reply.answers) > MAX_ANSWERS:
-            raise self._bad(malformed(f"{len(reply.answers)} answers"))
-        answers = [self._read(election_from_wire, answer) for answer in reply.answers]
+            raise self._record_malformed(malformed_error(f"{len(reply.answers)} answers"))
+        answers = [self._parse_reply(election_from_wire, answer) for answer in reply.answers]
         for answer in answers:
             if answer.sender != self.name:
-                raise self._bad(malformed(f"an answer that says it is from {answer.sender}"))
+                raise self._record_malformed(
+                    malformed_error(f"an answer that says it is from {answer.sender}")
+                )
         return answers
 
     async def hello(self, request: pb.HelloRequest, timeout_seconds: float) -> HeartbeatReply:
-        """Tells the peer about this node and learns about it, its clock included."""
+        """Sends a heartbeat, records the peer's facts and clock offset, and returns the reply.
+
+        Raises ``ClusterError`` if the call fails, or the reply is malformed or names another node.
+        """
         asked_unix_seconds = self._wall()
         started = monotonic_seconds()
         reply = await self._call("Hello", request, pb.HelloReply, timeout_seconds)
         elapsed = monotonic_seconds() - started
-        heartbeat = self._read(_heartbeat_reply, reply)
+        heartbeat = self._parse_reply(_heartbeat_reply_from_wire, reply)
         if heartbeat.facts.node != self.name:
-            raise self._bad(malformed(f"it says it is {heartbeat.facts.node}"))
+            raise self._record_malformed(malformed_error(f"it says it is {heartbeat.facts.node}"))
         self.record_contact(heartbeat.facts)
-        self.clock.add(asked_unix_seconds, reply.received_unix_seconds, reply.sent_unix_seconds, elapsed)
+        self.clock.add_sample(
+            asked_unix_seconds, reply.received_unix_seconds, reply.sent_unix_seconds, elapsed
+        )
         return heartbeat
 
     async def take_over(self, under_epoch: int, timeout_seconds: float) -> int:
-        """Makes the peer the master after this node; the new epoch, which it has on disk."""
+        """Asks the peer to succeed this node as the master, and returns the new epoch, which the peer has on disk.
+
+        Raises ``ClusterError`` if the call fails or the peer refuses.
+        """
         request = pb.TakeOverRequest(cluster=self._cluster, sender=self._node, epoch=under_epoch)
         reply = await self._call("TakeOver", request, pb.TakeOverReply, timeout_seconds)
         # Epochs begin at 1. A refusal leaves the field unset.
         if reply.epoch == 0:
-            raise _refused(reply)
-        return self._read(lambda r: epoch("epoch", r.epoch), reply)
+            raise _error_from_reply(reply)
+        return self._parse_reply(lambda r: validate_epoch("epoch", r.epoch), reply)
 
     async def prepare(self, under_epoch: int, seconds: float, timeout_seconds: float) -> None:
-        """Asks the peer to start a standby MetaService; returns when that answers."""
+        """Asks the peer to start a standby MetaService, which may run for ``seconds``; returns when that answers.
+
+        Raises ``ClusterError`` if the call fails or the peer reports an error.
+        """
         request = pb.PrepareRequest(
             cluster=self._cluster, sender=self._node, epoch=under_epoch, seconds=seconds
         )
         reply = await self._call("Prepare", request, pb.PrepareReply, timeout_seconds)
         if reply.code:
-            raise _refused(reply)
+            raise _error_from_reply(reply)
 
     async def switchover_step(self, under_epoch: int, step: str, to: str, timeout_seconds: float) -> None:
-        """Has the peer take one step of a switchover; returns when it is complete."""
+        """Has the peer take one step of a switchover; returns when it is complete.
+
+        Raises the peer's ``ClusterError``, or ``cluster.not-fit`` if the peer is too old for the call.
+        """
         request = pb.SwitchoverStepRequest(
             cluster=self._cluster, sender=self._node, epoch=under_epoch, step=step, successor=to
         )
@@ -193,10 +212,13 @@ class PeerLink:
             "SwitchoverStep", request, pb.SwitchoverStepReply, timeout_seconds, if_unimplemented=older
         )
         if reply.code:
-            raise _refused(reply)
+            raise _error_from_reply(reply)
 
     async def drain_pool(self, step: str, drain: PoolDrain, timeout_seconds: float) -> None:
-        """Has the peer take one step of a drain; returns when it is complete."""
+        """Has the peer take one step of a drain; returns when it is complete.
+
+        Raises the peer's ``ClusterError``, or ``cluster.not-fit`` if the peer is too old for the call.
+        """
         request = pb.DrainPoolRequest(
             cluster=self._cluster,
             sender=self._node,
@@ -210,7 +232,7 @@ class PeerLink:
             "DrainPool", request, pb.DrainPoolReply, timeout_seconds, if_unimplemented=older
         )
         if reply.code:
-            raise _refused(reply)
+            raise _error_from_reply(reply)
 
     async def change_holders(
         self,
@@ -223,7 +245,11 @@ class PeerLink:
         remove_unit: str = "",
         resize_unit: str = "",
     ) -> tuple[str, int]:
-        """Sends a ``HolderChange``. Returns the unit and its memory in bytes, when that is done."""
+        """Has the peer add or remove a pool holder, or resize an engine; then returns the unit and its memory in bytes.
+
+        ``add_bytes`` is the engine's new total with ``resize_unit``, and is ignored with ``remove_unit``. ``token``
+        identifies a repeated request. Raises ``ClusterError`` if the call fails or the peer reports an error.
+        """
         request = pb.ChangeHoldersRequest(
             cluster=self._cluster,
             sender=self._node,
@@ -238,30 +264,35 @@ class PeerLink:
             request.add_bytes = add_bytes
         reply = await self._call("ChangeHolders", request, pb.ChangeHoldersReply, timeout_seconds)
         if reply.code:
-            raise _refused(reply)
-        return self._read(lambda r: (text("unit", r.unit), int(r.memory_bytes)), reply)
+            raise _error_from_reply(reply)
+        return self._parse_reply(lambda r: (validate_text("unit", r.unit), int(r.memory_bytes)), reply)
 
-    async def events(self, last: int, after_id: int, timeout_seconds: float) -> list[Event]:
-        """What happened there, oldest first."""
+    async def fetch_events(self, last: int, after_id: int, timeout_seconds: float) -> list[Event]:
+        """Returns the peer's newest events after ``after_id``, oldest first; at most ``last`` unless that is 0."""
         request = pb.PeerEventsRequest(cluster=self._cluster, sender=self._node, last=last, after_id=after_id)
         reply = await self._call("Events", request, pb.PeerEventsReply, timeout_seconds)
-        return self._read(events_from_wire, reply)
+        return self._parse_reply(events_from_wire, reply)
 
-    async def logs(
+    async def stream_logs(
         self, unit: str, lines: int, timeout_seconds: float, *, follow: bool
     ) -> AsyncGenerator[str]:
-        """The output of a unit there. With ``follow`` there is no time limit: close it (``aclosing``) to disconnect."""
+        """Yields the output lines of a unit on the peer.
+
+        Raises ``ClusterError`` if the call fails, the peer reports an error, or is too old (``cluster.no-logs``).
+
+        With ``follow`` there is no time limit: close the generator (``aclosing``) to disconnect.
+        """
         request = pb.PeerLogsRequest(
             cluster=self._cluster, sender=self._node, unit=unit, lines=lines, follow=follow
         )
-        methods = await self._stub()
+        methods = await self._ensure_stub()
         call = methods.Logs(request, timeout=None if follow else timeout_seconds, metadata=self._metadata)
         self.calls["Logs"] += 1
         try:
             async for line in call:
                 if line.code:
-                    raise _refused(line)
-                yield self._read(line_from_wire, line)
+                    raise _error_from_reply(line)
+                yield self._parse_reply(line_from_wire, line)
         except grpc.aio.AioRpcError as error:
             if error.code() == grpc.StatusCode.UNIMPLEMENTED:
                 raise ClusterError(
@@ -269,17 +300,10 @@ class PeerLink:
                     hint=f"run kvtierctl logs {unit} there",
                     code="cluster.no-logs",
                 ) from None
-            raise self._failed("Logs", error, timeout_seconds) from None
+            raise self._record_failure("Logs", error, timeout_seconds) from None
         except asyncio.CancelledError:
-            # gRPC raises this too when the channel is closed under the call, as for a renewed certificate.
-            task = asyncio.current_task()
-            if task is None or task.cancelling():
-                raise
-            raise ClusterError(
-                f"the link to {self.name} was closed",
-                hint="run the command again",
-                code="cluster.unreachable",
-            ) from None
+            self._raise_if_link_closed()
+            raise
         finally:
             call.cancel()
 
@@ -291,7 +315,8 @@ class PeerLink:
     ) -> Reply:
         """Reports this node's engines, and returns what ``read`` makes of the reply.
 
-        A kvtierd that lacks the call runs no gateway.
+        Sets the cluster and the sender in ``request``. A kvtierd that lacks the call runs no gateway, so ``read`` then
+        gets a reply with ``running=False``.
         """
         request.cluster = self._cluster
         request.sender = self._node
@@ -299,10 +324,14 @@ class PeerLink:
         reply = await self._call(
             "ReportWorkers", request, pb.ReportWorkersReply, timeout_seconds, if_unimplemented=no_gateway
         )
-        return self._read(read, reply)
+        return self._parse_reply(read, reply)
 
     async def report_accesses(self, request: pb.ReportAccessesRequest, timeout_seconds: float) -> int:
-        """Delivers a sample to the master; the level for the next. A kvtierd that lacks the call wants no keys."""
+        """Sends a sample of accesses to the master and returns the sampling level for the next sample.
+
+        Sets the cluster and the sender in ``request``. A kvtierd that lacks the call wants no keys, which gives level
+        64.
+        """
         request.cluster = self._cluster
         request.sender = self._node
         # A sample has one key in 2**level. The caller lowers the level to its own maximum.
@@ -312,23 +341,28 @@ class PeerLink:
         )
         return reply.level
 
-    async def watch(self, timeout_seconds: float) -> AsyncGenerator[Offer]:
-        """The peer's views, newest first and then each change; ends with an error when the time is up at the latest.
+    async def watch(self, timeout_seconds: float) -> AsyncGenerator[OfferedView]:
+        """Yields the peer's current view and then each update; raises ``ClusterError`` on failure or timeout.
 
-        Close it (``aclosing``) to disconnect.
+        Close the generator (``aclosing``) to disconnect.
         """
         request = pb.WatchRequest(cluster=self._cluster, sender=self._node)
-        call = (await self._stub()).WatchView(request, timeout=timeout_seconds, metadata=self._metadata)
+        call = (await self._ensure_stub()).WatchView(
+            request, timeout=timeout_seconds, metadata=self._metadata
+        )
         self.calls["WatchView"] += 1
         try:
             async for view in call:
                 self.record_contact()
                 self.problem = ""
                 if view.cluster != self._cluster:
-                    raise self._bad(malformed(f"a view of cluster {view.cluster[:40]!r}"))
-                yield self._read(_offer, view)
+                    raise self._record_malformed(malformed_error(f"a view of cluster {view.cluster[:40]!r}"))
+                yield self._parse_reply(_offer_from_wire, view)
         except grpc.aio.AioRpcError as error:
-            raise self._failed("WatchView", error, timeout_seconds) from None
+            raise self._record_failure("WatchView", error, timeout_seconds) from None
+        except asyncio.CancelledError:
+            self._raise_if_link_closed()
+            raise
         finally:
             call.cancel()
 
@@ -338,14 +372,18 @@ class PeerLink:
         channel = self._channel
         self._channel = None
         self._methods = None
-        if self._greeting is not None:
-            self._greeting.cancel()
+        if self._pending_health_check is not None:
+            self._pending_health_check.cancel()
         if channel is not None:
             await channel.close(None)
 
     # -- internals
 
-    async def _stub(self) -> Any:
+    async def _ensure_stub(self) -> Any:
+        """Returns the gRPC stub, on a new channel if none is open or the certificates have been reloaded.
+
+        If no channel can be opened, records the ``ClusterError`` as the link's problem and raises that error.
+        """
         generation = self._security.generation
         if self._methods is None or generation != self._generation:
             await self.close()  # a channel keeps the certificate that it began with
@@ -357,7 +395,7 @@ class PeerLink:
                 self._channel = self._security.channel(self.name, options=options)
             except ClusterError as error:
                 self.problem = error.message
-                self._refusals.note(self.name, "own-certificate", error.message, what="peer not called")
+                self._refusals.record(self.name, "own-certificate", error.message, what="peer not called")
                 raise
             self._methods = peers_pb2_grpc.PeersStub(self._channel)  # type: ignore[no-untyped-call]
             self._generation = generation
@@ -372,56 +410,84 @@ class PeerLink:
         *,
         if_unimplemented: Reply | None = None,
     ) -> Reply:
+        """Makes a unary call, records the outcome on the link, and returns the reply or raises ``ClusterError``.
+
+        ``if_unimplemented`` stands in for the reply of a peer that lacks the method.
+        """
         self.calls[method] += 1
-        methods = await self._stub()
+        methods = await self._ensure_stub()
         try:
             answer = await getattr(methods, method)(request, timeout=timeout_seconds, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
             if if_unimplemented is None or error.code() != grpc.StatusCode.UNIMPLEMENTED:
-                raise self._failed(method, error, timeout_seconds) from None
+                raise self._record_failure(method, error, timeout_seconds) from None
             answer = if_unimplemented
+        except asyncio.CancelledError:
+            self._raise_if_link_closed()
+            raise
         self.record_contact()
         self.problem = ""
         self.answered_seconds = self._now()
         return cast("Reply", answer)
 
-    def _read(self, read: Callable[[Any], Reply], wire: Any) -> Reply:
+    def _raise_if_link_closed(self) -> None:
+        """Raises ``ClusterError`` in place of a caught ``CancelledError``, unless the current task is being cancelled.
+
+        gRPC also raises ``CancelledError`` when the channel is closed under a call, as for a renewed certificate.
+        """
+        task = asyncio.current_task()
+        if task is not None and not task.cancelling():
+            raise ClusterError(
+                f"the link to {self.name} was closed",
+                hint="run the command again",
+                code="cluster.unreachable",
+            ) from None
+
+    def _parse_reply(self, read: Callable[[Any], Reply], wire: Any) -> Reply:
+        """Returns ``read(wire)``; a ``ClusterError`` is recorded as a malformed reply and raised again."""
         try:
             return read(wire)
         except ClusterError as error:
-            raise self._bad(error) from None
+            raise self._record_malformed(error) from None
 
-    def _bad(self, error: ClusterError) -> ClusterError:
+    def _record_malformed(self, error: ClusterError) -> ClusterError:
+        """Records a malformed reply as the link's problem and as a refusal, and returns ``error`` to be raised."""
         self.problem = error.message
         self.calls["malformed"] += 1
-        self._refusals.note(self.name, "malformed-answer", error.message, what="answer refused")
+        self._refusals.record(self.name, "malformed-answer", error.message, what="answer refused")
         return error
 
-    def _greet_when_connected(self) -> None:
-        """Leaves a health check waiting for the connection. Its answer is of no interest.
+    def _queue_health_check(self) -> None:
+        """Starts a health check that waits for the connection, unless one is waiting. The answer is ignored.
 
         After a failure gRPC connects again by itself, which may be long before the next heartbeat. The peer would
         take that connection without a call for a failed handshake.
         """
-        is_waiting = self._greeting is not None and not self._greeting.done()
+        is_waiting = self._pending_health_check is not None and not self._pending_health_check.done()
         if self._channel is None or is_waiting:
             return
         health = health_pb2_grpc.HealthStub(self._channel)
         request = health_pb2.HealthCheckRequest()
-        self._greeting = health.Check(request, timeout=GREETING_SECONDS, wait_for_ready=True)
+        self._pending_health_check = health.Check(request, timeout=HEALTH_CHECK_SECONDS, wait_for_ready=True)
 
-    def _failed(self, method: str, error: grpc.aio.AioRpcError, timeout_seconds: float) -> ClusterError:
-        code, cause, why = explain(error, timeout_seconds)
+    def _record_failure(
+        self, method: str, error: grpc.aio.AioRpcError, timeout_seconds: float
+    ) -> ClusterError:
+        """Records a failed call as the link's problem and as a refusal, and returns the error to raise.
+
+        A view stream's timeout is only counted. Unless the peer refused the call, a health check is queued.
+        """
+        code, cause, why = classify_rpc_error(error, timeout_seconds)
         self.calls[f"{method} failed"] += 1
         if code == "cluster.refused":
             self.record_contact()
         else:
-            self._greet_when_connected()
+            self._queue_health_check()
         if self.facts is not None and cause not in _SIGNS_OF_LIFE:
-            why = _FAREWELLS.get(self.facts.farewell, why)
+            why = _SHUTDOWN_TEXTS.get(self.facts.farewell, why)
         if not (method == "WatchView" and cause == "timeout"):  # streams are reopened from time to time
             self.problem = why
-            self._refusals.note(self.name, f"call-{cause}", why, what="call to a peer failed")
+            self._refusals.record(self.name, f"call-{cause}", why, what="call to a peer failed")
         return ClusterError(
             f"{self.name} " + ("refuses the call" if code == "cluster.refused" else "cannot be reached"),
             why=why,
@@ -430,7 +496,7 @@ class PeerLink:
         )
 
 
-_REFUSED = {
+_REFUSAL_CODES = {
     grpc.StatusCode.PERMISSION_DENIED,
     grpc.StatusCode.FAILED_PRECONDITION,
     grpc.StatusCode.INVALID_ARGUMENT,
@@ -439,25 +505,28 @@ _REFUSED = {
 }
 
 
-def explain(error: grpc.aio.AioRpcError, timeout_seconds: float) -> tuple[str, str, str]:
-    """Classifies a failed call as (error code, short cause, explanation)."""
+def classify_rpc_error(error: grpc.aio.AioRpcError, timeout_seconds: float) -> tuple[str, str, str]:
+    """Classifies a failed call as (error code, short cause, explanation).
+
+    ``timeout_seconds`` is only quoted in the explanation of a timeout.
+    """
     status = error.code()
     details = (error.details() or "").strip()
     if status == grpc.StatusCode.DEADLINE_EXCEEDED:
         return "cluster.unreachable", "timeout", f"no answer within {timeout_seconds:g} s"
-    if status in _REFUSED:
+    if status in _REFUSAL_CODES:
         return "cluster.refused", "refused", details or status.name
     low = details.lower()
     if status == grpc.StatusCode.CANCELLED:
         return "cluster.unreachable", "down", "it has ended the call"
-    for sign, cause, why in _SIGNS:
+    for sign, cause, why in _ERROR_PATTERNS:
         if sign in low:
             return "cluster.unreachable", cause, why
     return "cluster.unreachable", "failed", details.rsplit("last error:", 1)[-1].strip() or status.name
 
 
 # gRPC gives what went wrong as text only. A row is (text in lower case, cause, explanation); the first match counts.
-_SIGNS: Sequence[tuple[str, str, str]] = (
+_ERROR_PATTERNS: Sequence[tuple[str, str, str]] = (
     ("certificate has expired", "tls", "its certificate has expired, or the clock here is wrong"),
     ("certificate is not yet valid", "tls", "its certificate is not valid yet, or the clock here is wrong"),
     ("hostname verification", "tls", "its certificate is another node's"),
@@ -477,7 +546,7 @@ _SIGNS: Sequence[tuple[str, str, str]] = (
 )
 
 
-def _refused(
+def _error_from_reply(
     reply: pb.TakeOverReply
     | pb.PrepareReply
     | pb.SwitchoverStepReply
@@ -485,29 +554,31 @@ def _refused(
     | pb.DrainPoolReply
     | pb.PeerLogLine,
 ) -> ClusterError:
-    """The error in a peer's reply."""
+    """Returns the peer's error, by default as ``cluster.refused``. Raises ``cluster.malformed`` for invalid text."""
     return ClusterError(
-        text("problem", reply.problem),
-        why=text("why", reply.why),
-        hint=text("hint", reply.hint),
-        code=text("code", reply.code or "cluster.refused"),
+        validate_text("problem", reply.problem),
+        why=validate_text("why", reply.why),
+        hint=validate_text("hint", reply.hint),
+        code=validate_text("code", reply.code or "cluster.refused"),
     )
 
 
-def _offer(wire: pb.View) -> Offer:
-    return Offer(view_from_wire(wire), wire.revision, wire.age_seconds)
+def _offer_from_wire(wire: pb.View) -> OfferedView:
+    """Validates and decodes a view with its revision and age. Raises ``cluster.malformed``."""
+    return OfferedView(view_from_wire(wire), wire.revision, wire.age_seconds)
 
 
-def _heartbeat_reply(wire: pb.HelloReply) -> HeartbeatReply:
+def _heartbeat_reply_from_wire(wire: pb.HelloReply) -> HeartbeatReply:
+    """Decodes a reply to a hello; the two clock times are validated and left out. Raises ``cluster.malformed``."""
     # Called only to validate: ``hello`` takes both times from the reply itself.
-    seconds("received", wire.received_unix_seconds)
-    seconds("sent", wire.sent_unix_seconds)
-    summary = checked_summary(wire.summary) if wire.HasField("summary") else None
-    return HeartbeatReply(facts_from_wire(wire.facts), _offer(wire.view), summary)
+    validate_seconds("received", wire.received_unix_seconds)
+    validate_seconds("sent", wire.sent_unix_seconds)
+    summary = validate_summary(wire.summary) if wire.HasField("summary") else None
+    return HeartbeatReply(facts_from_wire(wire.facts), _offer_from_wire(wire.view), summary)
 
 
-async def close_all(links: Sequence[PeerLink]) -> None:
-    """Closes all channels; one that will not close is left."""
+async def close_links(links: Sequence[PeerLink]) -> None:
+    """Closes the channels of all links, ignoring a channel that gRPC cannot close."""
     for link in links:
         with contextlib.suppress(grpc.aio.UsageError):
             await link.close()

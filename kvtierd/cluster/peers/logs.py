@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from typing import Protocol
 
-from kvtierd.cluster.peers.events import one_line
-from kvtierd.cluster.peers.wire import text
+from kvtierd.cluster.peers.events import sanitize_line
+from kvtierd.cluster.peers.wire import validate_text
 from kvtierd.cluster.v1 import peers_pb2 as pb
 
 MAX_LINES = 10_000  # past lines of one call
@@ -20,9 +20,10 @@ class ReadLogs(Protocol):
 
 
 def line_to_wire(line: str) -> pb.PeerLogLine:
-    return pb.PeerLogLine(text=one_line(line))
+    """Returns the protobuf form of a line, without colours, escaped and cut to ``MAX_TEXT_CHARS``."""
+    return pb.PeerLogLine(text=sanitize_line(line))
 
 
 def line_from_wire(wire: pb.PeerLogLine) -> str:
-    """Raises ``ClusterError`` ``cluster.malformed``."""
-    return text("a line", wire.text)
+    """Returns the line's validated text. Raises ``ClusterError`` (``cluster.malformed``)."""
+    return validate_text("a line", wire.text)

@@ -13,11 +13,11 @@ import structlog
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
-from kvtierd.cluster.peers.facts import Farewell, NodeFacts, differences
-from kvtierd.cluster.peers.heartbeat import HELLO_SECONDS, Heartbeat, round_seconds
+from kvtierd.cluster.peers.facts import NodeFacts, ShutdownNotice, describe_mismatches
+from kvtierd.cluster.peers.heartbeat import HELLO_SECONDS, HeartbeatSender, round_seconds
 from kvtierd.cluster.peers.leader_cache import LeaderCache
-from kvtierd.cluster.peers.link import PeerLink, close_all
-from kvtierd.cluster.peers.refusals import Refusals
+from kvtierd.cluster.peers.link import PeerLink, close_links
+from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.server import PeerServer, RpcHandlers
 from kvtierd.cluster.peers.view_stream import ViewStream
@@ -28,15 +28,15 @@ from kvtierd.settings import ClusterSettings
 VOTER_BACKOFF_SECONDS = 1.0
 MAX_BACKOFF_SECONDS = 5.0
 LISTEN_AGAIN_SECONDS = 2.0
-JUST_HEARD_SECONDS = 0.05
+FRESH_FACTS_SECONDS = 0.05
 REACH_AGAIN_SECONDS = 0.2
-FAREWELL_SECONDS = 1.0  # for all peers together; it delays a restart of the daemon
+SHUTDOWN_NOTICE_SECONDS = 1.0  # for all peers together; it delays a restart of the daemon
 
 _log = structlog.get_logger(__name__)
 
 
 class PeerNetwork:
-    """What a coordinator and the daemon use to talk with the other nodes. All calls come from one asyncio loop.
+    """The connections of the coordinator and the daemon to other nodes. All calls come from one asyncio loop.
 
     Args:
         settings: ``[cluster]``; its peers contain this node.
@@ -67,9 +67,9 @@ class PeerNetwork:
         self.node = node
         self.leadership = LeadershipState(NodeRole.UNKNOWN)
         self.problem = ""
-        self.refusals = Refusals(now)
+        self.refusals = RefusalCounter(now)
         self._listening = False
-        self._farewell = ""
+        self._shutdown_notice = ""
         self._started_seconds = monotonic_seconds()
         self._facts = facts or (lambda: NodeFacts(node))
         self._now = now
@@ -77,7 +77,7 @@ class PeerNetwork:
         self._voters = frozenset(voters)
         self._security = security
         # Links to removed or moved peers, still open. The next ``change_peers`` or ``close`` closes them.
-        self._retired: list[PeerLink] = []
+        self._retired_links: list[PeerLink] = []
         # Other objects keep these two collections, so they are changed in place and never replaced.
         self.links = {peer.name: self._make_link(peer.name) for peer in settings.peers if peer.name != node}
         self._may_be_master = {peer.name for peer in settings.nodes}
@@ -87,7 +87,7 @@ class PeerNetwork:
             node, self.links, self.leader_cache, first=voters, hint=lambda: self.hint, now=now
         )
         self.hint = ""
-        self.heartbeat = Heartbeat(
+        self.heartbeat = HeartbeatSender(
             settings.name,
             self.links,
             self.leader_cache,
@@ -124,35 +124,35 @@ class PeerNetwork:
         )
 
     async def change_peers(self, settings: ClusterSettings) -> None:
-        """Follows another list of peers, with the same voters. Links to peers that have not changed stay as they are.
+        """Applies a new list of peers with the same voters. Links to unchanged peers are kept.
 
         The link to a removed peer is closed at the next change, since a call may still be under way on it.
         """
-        earlier = self._retired
-        self._retired = []
+        earlier = self._retired_links
+        self._retired_links = []
         before = {peer.name: peer.address for peer in self.settings.peers}
         wanted = {peer.name: peer.address for peer in settings.peers if peer.name != self.node}
         self.settings = settings
         # ``links`` was built from the previous settings, so each of its names is in ``before``.
         for name in [name for name in self.links if wanted.get(name) != before[name]]:
-            self._retired.append(self.links.pop(name))
+            self._retired_links.append(self.links.pop(name))
         self.links.update({name: self._make_link(name) for name in wanted if name not in self.links})
         self._may_be_master.clear()
         self._may_be_master.update(peer.name for peer in settings.nodes)
         self.heartbeat.round_seconds = round_seconds(len(settings.peers))
         self.stream.wake()
         # The only await comes last, so that no task sees settings and links that disagree.
-        await close_all(earlier)
+        await close_links(earlier)
 
     def link(self, name: str) -> PeerLink:
-        """The link to a peer. Raises ``ClusterError`` if the peer has been removed."""
+        """Returns the link to a peer. Raises ``ClusterError`` if the peer has been removed."""
         if name not in self.links:
             raise ClusterError(f"{name} is not among the peers", code="cluster.no-such-node")
         return self.links[name]
 
     @functools.cached_property
     def server(self) -> PeerServer:
-        """Made on first use: a standalone node never listens."""
+        """The peer server, created on first use because a standalone node never listens."""
         return self._make_server()
 
     async def run(self) -> None:
@@ -162,21 +162,21 @@ class PeerNetwork:
             tasks.create_task(self.stream.run())
             tasks.create_task(self.heartbeat.run())
 
-    async def say_farewell(self, farewell: Farewell) -> None:
-        """Tells the peers that can be reached that this node's silence will be no crash."""
-        self._farewell = farewell
-        await self.heartbeat.send_to_all(FAREWELL_SECONDS)
+    async def announce_shutdown(self, notice: ShutdownNotice) -> None:
+        """Adds the notice to this node's facts and sends them to reachable peers, so that silence is no crash to them."""
+        self._shutdown_notice = notice
+        await self.heartbeat.send_to_all(SHUTDOWN_NOTICE_SECONDS)
 
     async def close(self) -> None:
         """Stops listening and disconnects. ``run`` has been cancelled before."""
         if "server" in vars(self):  # or closing would make one
             await self.server.close()
-        await close_all([*self.links.values(), *self._retired])
+        await close_links([*self.links.values(), *self._retired_links])
 
     # -- what coordinators use
 
     async def elect(self, to: str, message: AnyMessage, timeout_seconds: float) -> list[AnyMessage]:
-        """Sends a message to a voter; its answers.
+        """Sends an election message to a voter and returns the answers.
 
         Raises:
             ClusterError: they do not come; the link says why.
@@ -188,7 +188,10 @@ class PeerNetwork:
         return await self.heartbeat.send_heartbeats(names, timeout_seconds)
 
     async def reach(self, name: str, seconds: float) -> bool:
-        """Whether this peer answers within that time; one that has just come up may need a second attempt."""
+        """Sends heartbeats until the peer answers or the time is up, and returns whether the peer answered.
+
+        A peer that has just come up may need a second attempt.
+        """
         end = monotonic_seconds() + seconds
         while name not in await self.send_heartbeats([name], seconds):
             if monotonic_seconds() >= end:
@@ -196,18 +199,18 @@ class PeerNetwork:
             await asyncio.sleep(REACH_AGAIN_SECONDS)
         return True
 
-    def just_heard(self, name: str) -> bool:
-        """Whether this peer's last heartbeat is as good as a new one."""
+    def has_fresh_facts(self, name: str) -> bool:
+        """Returns whether the peer's last heartbeat is so recent that a new one would add nothing."""
         heard_seconds = self.link(name).facts_at_seconds
-        return heard_seconds is not None and self._now() - heard_seconds < JUST_HEARD_SECONDS
+        return heard_seconds is not None and self._now() - heard_seconds < FRESH_FACTS_SECONDS
 
     def uptime_seconds(self, name: str) -> float:
-        """For how long this peer's kvtierd has run, as it last said; 0 when it never did."""
+        """Returns the uptime of the peer's daemon in its last heartbeat; 0 without a heartbeat."""
         facts = self.link(name).facts
         return facts.uptime_seconds if facts is not None else 0.0
 
     async def take_over(self, to: str, epoch: int, timeout_seconds: float) -> int:
-        """Makes a peer the master after this one; the new epoch.
+        """Asks a peer to succeed this node as the master, and returns the new epoch.
 
         Raises:
             ClusterError: it refuses, or cannot be reached.
@@ -216,6 +219,8 @@ class PeerNetwork:
 
     async def prepare(self, to: str, epoch: int, seconds: float, timeout_seconds: float) -> None:
         """Has a peer start the MetaService that it will need as the next master; returns when it answers.
+
+        ``seconds`` is how long that standby MetaService may run.
 
         Raises:
             ClusterError: it refuses, cannot be reached, or its MetaService does not come up.
@@ -236,8 +241,13 @@ class PeerNetwork:
     ) -> tuple[str, int]:
         """Has a peer add or remove a pool holder, or resize an engine; returns the unit and its memory in bytes.
 
+        ``add_bytes`` is the engine's new total with ``resize_unit``, and is ignored with ``remove_unit``. ``token``
+        identifies a repeated request.
+
+        After a timeout or a lost connection, the peer may still complete the change.
+
         Raises:
-            ClusterError: it refuses, cannot be reached, or it did not work out there; then nothing has changed.
+            ClusterError: it cannot be reached; or it refuses or fails, and then nothing has changed.
         """
         return await self.link(to).change_holders(
             epoch,
@@ -249,14 +259,14 @@ class PeerNetwork:
             resize_unit=resize_unit,
         )
 
-    def set_hint(self, master: str) -> None:
-        """Who is probably the master, before any view says so."""
+    def set_master_hint(self, master: str) -> None:
+        """Records the likely master before any view names it, and wakes the view stream on a change."""
         if master != self.hint:
             self.hint = master
             self.stream.wake()
 
     def contact(self, name: str) -> PeerContact:
-        """The last contact with a peer, and its problem if any."""
+        """Returns the time since the last contact with a peer, and the problem of its link or clock, if any."""
         link = self.link(name)
         contact, answer = (
             None if at_seconds is None else max(0.0, self._now() - at_seconds)
@@ -267,6 +277,7 @@ class PeerNetwork:
     # -- what the daemon shows
 
     def facts(self) -> NodeFacts:
+        """Returns this node's facts, completed with its name, leadership state, shutdown notice and uptime."""
         leadership = self.leadership
         return dataclasses.replace(
             self._facts(),
@@ -274,20 +285,25 @@ class PeerNetwork:
             role=leadership.role,
             epoch=leadership.epoch,
             master=leadership.master,
-            farewell=self._farewell,
+            farewell=self._shutdown_notice,
             uptime_seconds=monotonic_seconds() - self._started_seconds,
         )
 
-    def differences(self) -> dict[str, tuple[str, ...]]:
-        """By peer: where it does not fit together with this node."""
+    def mismatches_by_peer(self) -> dict[str, tuple[str, ...]]:
+        """Returns descriptions of how each peer's facts conflict with this node's; matching peers are left out."""
         mine = self.facts()
         by_peer = {
-            name: differences(mine, link.facts) for name, link in self.links.items() if link.facts is not None
+            name: describe_mismatches(mine, link.facts)
+            for name, link in self.links.items()
+            if link.facts is not None
         }
         return {name: texts for name, texts in by_peer.items() if texts}
 
     async def _serve(self) -> None:
-        """Starts the server, retrying while the node's address is not up yet."""
+        """Starts the server, retrying while it cannot listen, then counts failed handshakes until cancelled.
+
+        The node's address may not be up yet.
+        """
         # The server outlives ``run``, which is called again after a failure. Only ``close`` stops it.
         while not self._listening:
             try:

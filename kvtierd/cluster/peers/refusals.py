@@ -18,8 +18,8 @@ OTHERS = "(others)"
 _log = structlog.get_logger(__name__)
 
 
-class Refusals:
-    """The counters of one node."""
+class RefusalCounter:
+    """One node's counts of refused and failed calls, by peer and cause."""
 
     def __init__(self, now: Callable[[], float] = boottime_seconds) -> None:
         self._now = now
@@ -28,11 +28,14 @@ class Refusals:
 
     @property
     def counts(self) -> Mapping[tuple[str, str], int]:
-        """Counts by peer (or address, for an unauthenticated caller) and cause."""
+        """The live counts, not a copy, by peer (or address, for an unauthenticated caller) and cause."""
         return self._counts
 
-    def note(self, peer: str, cause: str, why: str = "", *, what: str = "refused") -> None:
-        """Counts a refusal (or another trouble, if ``what`` says so) and logs it unless that was done lately."""
+    def record(self, peer: str, cause: str, why: str = "", *, what: str = "refused") -> None:
+        """Counts a refusal, or the failure that ``what`` names, and logs it unless it also occurred recently.
+
+        Beyond ``MAX_PAIRS`` pairs of peer and cause, a new pair is counted under the peer ``OTHERS``.
+        """
         key = (peer, cause)
         if key not in self._counts and len(self._counts) >= MAX_PAIRS:
             key = (OTHERS, cause)

@@ -9,26 +9,29 @@ import grpc
 
 
 class PeerSecurity(Protocol):
-    """How this node proves who it is, and knows who calls. The methods raise ``ClusterError``."""
+    """The authentication of this node and of its callers. The methods raise ``ClusterError``."""
 
     @property
     def generation(self) -> int:
-        """Grows when the certificate files have changed; a channel keeps what it began with."""
+        """A counter that rises when the certificate files are reloaded; an open channel keeps its old certificate."""
         ...
 
     @property
     def handshakes(self) -> int:
-        """How many have begun at the server's port; 0 without TLS."""
+        """The number of TLS handshakes begun at the server's port; 0 without TLS."""
         ...
 
     def add_port(self, server: grpc.aio.Server, address: str) -> int:
-        """Lets the server listen at ``host:port``; the port, when that was 0."""
+        """Binds the server to ``host:port`` and returns the bound port."""
         ...
 
     def channel(self, peer: str, *, options: Sequence[tuple[str, Any]] = ()) -> grpc.aio.Channel:
-        """An authenticated channel to a configured peer."""
+        """Opens an authenticated channel to a configured peer."""
         ...
 
     def identify(self, auth_context: Mapping[str, Iterable[bytes]], claimed: str = "") -> str:
-        """Which listed peer a caller is. ``claimed`` is who its message says it is from; raises if it is not."""
+        """Authenticates a caller and returns its peer name.
+
+        Raises unless it is listed and matches any ``claimed`` name.
+        """
         ...

@@ -21,14 +21,14 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from kvtierd.base.clock import boottime_seconds, unix_seconds
 from kvtierd.base.events import Event
 from kvtierd.base.tasks import run_shielded
-from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal, Reason
+from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal, VoteRefusalReason
 from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts, PoolDrain
-from kvtierd.cluster.peers.handshakes import Handshakes
+from kvtierd.cluster.peers.handshakes import HandshakeMonitor
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.logs import MAX_LINES, MAX_LOG_STREAMS, ReadLogs, line_to_wire
-from kvtierd.cluster.peers.refusals import Refusals
+from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.wire import (
     HEARTBEAT_SECONDS,
@@ -38,11 +38,11 @@ from kvtierd.cluster.peers.wire import (
     SERVICE,
     election_from_wire,
     election_to_wire,
-    epoch,
     facts_from_wire,
     facts_to_wire,
-    permitted,
-    text,
+    validate_epoch,
+    validate_permit_seconds,
+    validate_text,
     view_from_wire,
     view_to_wire,
 )
@@ -50,7 +50,7 @@ from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError, KvtierError
 
-SLOW_SECONDS = 5.0  # a watcher that has not taken a view by then is dropped
+SLOW_WATCHER_SECONDS = 5.0  # a watcher that has not taken a view by then is dropped
 MAX_ADDED_PEERS = 64  # while the server runs; its limit on calls leaves room for them
 STREAMS_PER_PEER = (
     2  # the newest ones count: of a peer that connects again the old one may not have ended yet
@@ -117,25 +117,27 @@ class _TokenBucket:
     """Limits one peer's call rate."""
 
     def __init__(self, now: float) -> None:
-        self._left = BURST_CALLS
-        self._at = now
+        self._tokens = BURST_CALLS
+        self._refilled_at = now
 
     def take(self, now: float) -> bool:
-        self._left = min(BURST_CALLS, self._left + (now - self._at) * CALLS_PER_SECOND)
-        self._at = now
-        if self._left < 1.0:
+        """Refills the bucket and takes one token. Returns false if none is left."""
+        self._tokens = min(BURST_CALLS, self._tokens + (now - self._refilled_at) * CALLS_PER_SECOND)
+        self._refilled_at = now
+        if self._tokens < 1.0:
             return False
-        self._left -= 1.0
+        self._tokens -= 1.0
         return True
 
 
 class _UnreadCallDetector(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # not subscriptable when it runs
     """Counts calls whose request never arrives; gRPC rejects oversized messages without reporting them."""
 
-    def __init__(self, refusals: Refusals) -> None:
+    def __init__(self, refusals: RefusalCounter) -> None:
         self._refusals = refusals
 
     async def intercept_service(self, continuation: Any, details: grpc.HandlerCallDetails) -> Any:
+        """Returns the call's handler; for a peer RPC, starts a timer that records a refusal if no request arrives."""
         handler = await continuation(details)
         if handler is None or not details.method.startswith(f"/{SERVICE}/"):
             return handler
@@ -143,19 +145,19 @@ class _UnreadCallDetector(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         who = senders[0][:64] if senders else "(unknown)"
         why = f"no message within {UNREAD_SECONDS:g} s: larger than {MAX_MESSAGE_BYTES} bytes, or cut off"
         waiting = asyncio.get_running_loop().call_later(
-            UNREAD_SECONDS, self._refusals.note, who, "unreadable", why
+            UNREAD_SECONDS, self._refusals.record, who, "unreadable", why
         )
         read = handler.request_deserializer
 
-        def arrived(data: bytes) -> Any:
+        def cancel_timer_and_deserialize(data: bytes) -> Any:
             waiting.cancel()
             return read(data)
 
-        return handler._replace(request_deserializer=arrived)
+        return handler._replace(request_deserializer=cancel_timer_and_deserialize)
 
 
-class _Servicer(peers_pb2_grpc.PeersServicer):
-    """Translates between protobuf and the node."""
+class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
+    """The peer RPCs. Each authenticates its caller, then translates between protobuf and ``RpcHandlers``."""
 
     def __init__(
         self,
@@ -164,8 +166,8 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         leader_cache: LeaderCache,
         links: Mapping[str, PeerLink],
         security: PeerSecurity,
-        refusals: Refusals,
-        handshakes: Handshakes,
+        refusals: RefusalCounter,
+        handshakes: HandshakeMonitor,
         now: Callable[[], float],
     ) -> None:
         self._cluster = cluster
@@ -182,103 +184,116 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         self.streams: dict[str, list[asyncio.Event]] = {}
 
     async def Elect(self, request: pb.ElectionMessage, context: Context) -> pb.ElectionReply:  # noqa: N802
+        """Passes the message to the elector and returns the answers; records refusals that show wrong settings."""
         # The cluster's name and the digest are checked by the elector: it answers why it does not count this vote.
-        peer = await self._admit(context, request.sender)
+        peer = await self._admit_caller(context, request.sender)
         if self._handlers.elect is None:
-            await self._refuse(context, peer, "no-elections", "this node takes no part in elections")
+            await self._refuse_call(context, peer, "no-elections", "this node takes no part in elections")
         try:
             answers = await self._handlers.elect(election_from_wire(request))
         except ClusterError as error:
-            await self._abort(context, peer, error)
+            await self._abort_with_error(context, peer, error)
         for answer in answers:
-            if isinstance(answer, LeaseRefusal) and answer.reason in _WRONG:
-                self._refusals.note(peer, answer.reason.value, _WRONG[answer.reason])
+            if isinstance(answer, LeaseRefusal) and answer.reason in _MISCONFIGURATION_TEXTS:
+                self._refusals.record(peer, answer.reason.value, _MISCONFIGURATION_TEXTS[answer.reason])
         return pb.ElectionReply(answers=[election_to_wire(answer) for answer in answers])
 
     async def Hello(self, request: pb.HelloRequest, context: Context) -> pb.HelloReply:  # noqa: N802
+        """Records the caller's facts and view, and returns this node's facts, view, clock and requested summary."""
         received = unix_seconds()
-        peer = await self._admit(context, request.facts.node, request.cluster)
+        peer = await self._admit_caller(context, request.facts.node, request.cluster)
         try:
             facts = facts_from_wire(request.facts)
             view = view_from_wire(request.view)
         except ClusterError as error:
-            await self._abort(context, peer, error)
-        # ``_admit`` has found the link, and suspends only to refuse, so no reload can have removed it since.
+            await self._abort_with_error(context, peer, error)
+        # ``_admit_caller`` has found the link, and suspends only to refuse, so no reload can have removed it since.
         self._links[peer].record_contact(facts)
         self._leader_cache.offer(view, request.view.revision, request.view.age_seconds, peer)
         return pb.HelloReply(
             facts=facts_to_wire(self._handlers.facts()),
-            view=self._view(),
+            view=self._cached_view_to_wire(),
             summary=self._handlers.summary() if request.wants_summary else None,
             received_unix_seconds=received,
             sent_unix_seconds=unix_seconds(),
         )
 
     async def TakeOver(self, request: pb.TakeOverRequest, context: Context) -> pb.TakeOverReply:  # noqa: N802
-        peer = await self._admit(context, request.sender, request.cluster)
+        """Makes this node the master after the caller (mode static); the reply has the new epoch or the error."""
+        peer = await self._admit_caller(context, request.sender, request.cluster)
         if self._handlers.take_over is None:
-            await self._refuse(context, peer, "no-take-over", "this cluster's master is not named by hand")
+            await self._refuse_call(
+                context, peer, "no-take-over", "this cluster's master is not named by hand"
+            )
         try:
             # Shielded: gRPC cancels this call when the peer gives up, but an epoch that is written must take effect.
             epoch = await run_shielded("taking over as master", self._handlers.take_over(peer, request.epoch))
         except KvtierError as error:
-            return _refusal(pb.TakeOverReply, error)
+            return _error_reply(pb.TakeOverReply, error)
         return pb.TakeOverReply(epoch=epoch)
 
     async def Prepare(self, request: pb.PrepareRequest, context: Context) -> pb.PrepareReply:  # noqa: N802
-        peer = await self._admit(context, request.sender, request.cluster)
+        """Has this node start a standby MetaService; the reply is empty or carries the error."""
+        peer = await self._admit_caller(context, request.sender, request.cluster)
         if self._handlers.prepare is None:
-            await self._refuse(context, peer, "no-prepare", "this node cannot become the master")
+            await self._refuse_call(context, peer, "no-prepare", "this node cannot become the master")
         try:
-            seconds = permitted("seconds", request.seconds)
+            seconds = validate_permit_seconds("seconds", request.seconds)
         except ClusterError as error:
-            await self._abort(context, peer, error)
+            await self._abort_with_error(context, peer, error)
         try:
             await self._handlers.prepare(peer, request.epoch, seconds)
         except KvtierError as error:
-            return _refusal(pb.PrepareReply, error)
+            return _error_reply(pb.PrepareReply, error)
         return pb.PrepareReply()
 
     async def SwitchoverStep(  # noqa: N802
         self, request: pb.SwitchoverStepRequest, context: Context
     ) -> pb.SwitchoverStepReply:
-        peer = await self._admit(context, request.sender, request.cluster)
+        """Runs one step of a switchover on this node; the reply is empty or carries the error."""
+        peer = await self._admit_caller(context, request.sender, request.cluster)
         if self._handlers.switchover_step is None:
-            await self._refuse(context, peer, "no-switchover", "this node has no clients to move")
+            await self._refuse_call(context, peer, "no-switchover", "this node has no clients to move")
         try:
             await self._handlers.switchover_step(peer, request.epoch, request.step, request.successor)
         except KvtierError as error:
-            return _refusal(pb.SwitchoverStepReply, error)
+            return _error_reply(pb.SwitchoverStepReply, error)
         return pb.SwitchoverStepReply()
 
     async def DrainPool(self, request: pb.DrainPoolRequest, context: Context) -> pb.DrainPoolReply:  # noqa: N802
-        peer = await self._admit(context, request.sender, request.cluster)
+        """Runs one step of a pool drain on this node; the reply is empty or carries the error."""
+        peer = await self._admit_caller(context, request.sender, request.cluster)
         if self._handlers.drain_pool is None:
-            await self._refuse(context, peer, "no-drain", "this node has no clients to drain")
+            await self._refuse_call(context, peer, "no-drain", "this node has no clients to drain")
         drain = PoolDrain(request.name, request.seconds, tuple(request.ranks))
         try:
             await self._handlers.drain_pool(request.step, drain)
         except KvtierError as error:
-            return _refusal(pb.DrainPoolReply, error)
+            return _error_reply(pb.DrainPoolReply, error)
         return pb.DrainPoolReply()
 
     async def Events(self, request: pb.PeerEventsRequest, context: Context) -> pb.PeerEventsReply:  # noqa: N802
-        await self._admit(context, request.sender, request.cluster)
+        await self._admit_caller(context, request.sender, request.cluster)
         return events_to_wire(self._handlers.events(), request.last, request.after_id)
 
     async def Logs(self, request: pb.PeerLogsRequest, context: Context) -> None:  # noqa: N802
-        peer = await self._admit(context, request.sender, request.cluster)
+        """Streams a unit's output to the caller; an error is sent as the last message."""
+        peer = await self._admit_caller(context, request.sender, request.cluster)
         link = self._links[peer]
         try:
-            async with contextlib.aclosing(self._log_lines(request)) as lines:
+            async with contextlib.aclosing(self._stream_log_lines(request)) as lines:
                 async for line in lines:
                     if self._links.get(peer) is not link:  # a reload has removed the peer
                         return
                     await context.write(line_to_wire(line))
         except KvtierError as error:
-            await context.write(_refusal(pb.PeerLogLine, error))
+            await context.write(_error_reply(pb.PeerLogLine, error))
 
-    async def _log_lines(self, request: pb.PeerLogsRequest) -> AsyncGenerator[str]:
+    async def _stream_log_lines(self, request: pb.PeerLogsRequest) -> AsyncGenerator[str]:
+        """Yields the unit's output lines, of which at most ``MAX_LINES`` are past ones.
+
+        Raises ``ClusterError`` if the node has no units or too many readers.
+        """
         if self._handlers.logs is None:
             raise ClusterError("that node has no units", code="cluster.no-logs")
         if self._log_streams >= MAX_LOG_STREAMS:
@@ -287,7 +302,7 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
                 hint="end one of them, or run kvtierctl logs there",
                 code="cluster.logs-busy",
             )
-        unit = text("unit", request.unit)
+        unit = validate_text("unit", request.unit)
         output = self._handlers.logs(unit, min(request.lines, MAX_LINES), follow=request.follow)
         self._log_streams += 1
         try:
@@ -300,80 +315,92 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
     async def ChangeHolders(  # noqa: N802
         self, request: pb.ChangeHoldersRequest, context: Context
     ) -> pb.ChangeHoldersReply:
-        peer = await self._admit(context, request.sender, request.cluster)
+        """Adds or removes a pool holder, or resizes an engine; the reply has the unit and its memory, or the error.
+
+        The change goes on if the caller disconnects.
+        """
+        peer = await self._admit_caller(context, request.sender, request.cluster)
         if self._handlers.change_holders is None:
-            await self._refuse(context, peer, "no-holders", "this node holds nothing of the pool")
+            await self._refuse_call(context, peer, "no-holders", "this node holds nothing of the pool")
         try:
             change = HolderChange(
                 peer,
-                epoch("epoch", request.epoch),
-                text("token", request.token),
-                text("reason", request.reason),
+                validate_epoch("epoch", request.epoch),
+                validate_text("token", request.token),
+                validate_text("reason", request.reason),
                 request.add_bytes,
-                text("remove_unit", request.remove_unit),
-                text("resize_unit", request.resize_unit),
+                validate_text("remove_unit", request.remove_unit),
+                validate_text("resize_unit", request.resize_unit),
             )
         except ClusterError as error:
-            await self._abort(context, peer, error)
+            await self._abort_with_error(context, peer, error)
         try:
             # Shielded, so that a master that disconnects or times out does not leave the change half done.
             unit, memory_bytes = await run_shielded(
                 "changing pool holders", self._handlers.change_holders(change)
             )
         except KvtierError as error:
-            return _refusal(pb.ChangeHoldersReply, error)
+            return _error_reply(pb.ChangeHoldersReply, error)
         return pb.ChangeHoldersReply(unit=unit, memory_bytes=memory_bytes)
 
     async def ReportWorkers(  # noqa: N802
         self, request: pb.ReportWorkersRequest, context: Context
     ) -> pb.ReportWorkersReply:
-        peer = await self._admit(context, request.sender, request.cluster)
+        """Passes the caller's engines to the gateway's handler; replies ``running=False`` without a handler."""
+        peer = await self._admit_caller(context, request.sender, request.cluster)
         if self._handlers.report_workers is None:
             return pb.ReportWorkersReply(running=False)
         try:
             return await self._handlers.report_workers(peer, request)
         except ClusterError as error:
-            await self._abort(context, peer, error)
+            await self._abort_with_error(context, peer, error)
 
     async def ReportAccesses(  # noqa: N802
         self, request: pb.ReportAccessesRequest, context: Context
     ) -> pb.ReportAccessesReply:
-        peer = await self._admit(context, request.sender, request.cluster)
+        """Passes the caller's sample of accesses to the handler, and returns the sampling level for the next."""
+        peer = await self._admit_caller(context, request.sender, request.cluster)
         try:
             return pb.ReportAccessesReply(level=self._handlers.report_accesses(request))
         except ClusterError as error:
-            await self._abort(context, peer, error)
+            await self._abort_with_error(context, peer, error)
 
     async def WatchView(self, request: pb.WatchRequest, context: Context) -> None:  # noqa: N802
-        peer = await self._admit(context, request.sender, request.cluster)
+        """Streams the cached view at once, after each change and periodically.
+
+        The stream ends if the caller reads too slowly, is removed from the peers or opens too many newer streams.
+        """
+        peer = await self._admit_caller(context, request.sender, request.cluster)
         # Streams are limited per peer, so one peer cannot displace another's.
-        over = asyncio.Event()
+        superseded = asyncio.Event()
         peer_streams = self.streams.setdefault(peer, [])
-        peer_streams.append(over)
+        peer_streams.append(superseded)
         for older in peer_streams[:-STREAMS_PER_PEER]:
             older.set()
         link = self._links[peer]
         try:
             # A reload that removes the peer, or gives its name to another address, takes its link away.
-            while not over.is_set() and self._links.get(peer) is link:
-                # Read before the write, so that ``changed`` returns at once for a view that comes during it.
+            while not superseded.is_set() and self._links.get(peer) is link:
+                # Read before the write, so that ``wait_for_change`` returns at once for a view that comes meanwhile.
                 entry = self._leader_cache.entry
                 try:
-                    async with asyncio.timeout(SLOW_SECONDS):
-                        await context.write(self._view())
+                    async with asyncio.timeout(SLOW_WATCHER_SECONDS):
+                        await context.write(self._cached_view_to_wire())
                 except TimeoutError:
-                    self._refusals.note(
-                        peer, "slow", f"it has not taken a view for {SLOW_SECONDS:g} s; its stream is ended"
+                    self._refusals.record(
+                        peer,
+                        "slow",
+                        f"it has not taken a view for {SLOW_WATCHER_SECONDS:g} s; its stream is ended",
                     )
                     return
                 # Jitter, so that watchers that connected together are not served in bursts.
-                await self._leader_cache.changed(entry, HEARTBEAT_SECONDS * random.uniform(0.8, 1.0))
+                await self._leader_cache.wait_for_change(entry, HEARTBEAT_SECONDS * random.uniform(0.8, 1.0))
         finally:
-            peer_streams.remove(over)
+            peer_streams.remove(superseded)
             if not peer_streams:
                 self.streams.pop(peer, None)
 
-    def _view(self) -> pb.View:
+    def _cached_view_to_wire(self) -> pb.View:
         leader_cache = self._leader_cache
         return view_to_wire(
             self._cluster, leader_cache.newest, leader_cache.entry.revision, leader_cache.age_seconds()
@@ -381,33 +408,39 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
 
     # -- admission
 
-    async def _admit(self, context: Context, claimed: str, cluster: str | None = None) -> str:
-        """Authenticates and rate-limits the caller. Returns its name or aborts the call."""
-        self._handshakes.arrived(context.peer())
+    async def _admit_caller(self, context: Context, claimed: str, cluster: str | None = None) -> str:
+        """Records the contact, and returns the caller's peer name.
+
+        Records a refusal and aborts the call if the caller is not authenticated, is no other listed node, names another
+        cluster or calls too often.
+        """
+        self._handshakes.record_call(context.peer())
         try:
             peer = self._security.identify(context.auth_context(), claimed)
         except ClusterError as error:
             # Not under the name that it claims, which may be an honest peer's.
-            await self._refuse(
-                context, _host(context.peer()), error.stable_code.split(".")[-1], error.message
+            await self._refuse_call(
+                context, _strip_port(context.peer()), error.stable_code.split(".")[-1], error.message
             )
         if peer not in self._links:  # this node itself, for one
-            await self._refuse(context, peer, "not-listed", f"{peer} is not another node of this cluster")
+            await self._refuse_call(
+                context, peer, "not-listed", f"{peer} is not another node of this cluster"
+            )
         if cluster is not None and cluster != self._cluster:
-            await self._refuse(
+            await self._refuse_call(
                 context, peer, "cluster-differs", f"this node belongs to cluster {self._cluster}"
             )
         now = self._now()
         bucket = self._buckets.setdefault(peer, _TokenBucket(now))
         within_rate = bucket.take(now)
         if not within_rate:
-            await self._refuse(
+            await self._refuse_call(
                 context, peer, "too-many-calls", "too many calls", grpc.StatusCode.RESOURCE_EXHAUSTED
             )
         self._links[peer].record_contact()
         return peer
 
-    async def _refuse(
+    async def _refuse_call(
         self,
         context: Context,
         peer: str,
@@ -415,50 +448,54 @@ class _Servicer(peers_pb2_grpc.PeersServicer):
         why: str,
         status: grpc.StatusCode = grpc.StatusCode.PERMISSION_DENIED,
     ) -> NoReturn:
-        self._refusals.note(peer, cause, why)
+        """Records the refusal and aborts the call with ``status``."""
+        self._refusals.record(peer, cause, why)
         await context.abort(status, why)
         raise AssertionError  # abort always raises
 
-    async def _abort(self, context: Context, peer: str, error: ClusterError) -> NoReturn:
-        """What the call asked for is malformed, or not possible now."""
+    async def _abort_with_error(self, context: Context, peer: str, error: ClusterError) -> NoReturn:
+        """Aborts the call: as a recorded INVALID_ARGUMENT for a malformed request, else as FAILED_PRECONDITION."""
         if error.stable_code == "cluster.malformed":
-            await self._refuse(context, peer, "malformed", error.message, grpc.StatusCode.INVALID_ARGUMENT)
+            await self._refuse_call(
+                context, peer, "malformed", error.message, grpc.StatusCode.INVALID_ARGUMENT
+            )
         await context.abort(grpc.StatusCode.FAILED_PRECONDITION, error.message)
         raise AssertionError  # abort always raises
 
 
 # The refusals that show a mistake in the settings, and are logged. The others are normal in an election.
-_WRONG = {
-    Reason.DIGEST_DIFFERS: "its list of voters, clock drift or kill margin is not the same as here",
-    Reason.CLUSTER_DIFFERS: "it belongs to a cluster of another name",
-    Reason.NOT_A_VOTER: "it takes part in elections, but is not one of the voters here",
-    Reason.LEASE: "the length of its lease is out of range",
+_MISCONFIGURATION_TEXTS = {
+    VoteRefusalReason.DIGEST_DIFFERS: "its list of voters, clock drift or kill margin is not the same as here",
+    VoteRefusalReason.CLUSTER_DIFFERS: "it belongs to a cluster of another name",
+    VoteRefusalReason.NOT_A_VOTER: "it takes part in elections, but is not one of the voters here",
+    VoteRefusalReason.LEASE: "the length of its lease is out of range",
 }
 
 
-class _Health(health_async.HealthServicer):  # type: ignore[misc]  # it has no types
+class _PeerHealthServicer(health_async.HealthServicer):  # type: ignore[misc]  # it has no types
     """The standard health service; its callers count as successful handshakes."""
 
-    def __init__(self, handshakes: Handshakes) -> None:
+    def __init__(self, handshakes: HandshakeMonitor) -> None:
         super().__init__()
         self._handshakes = handshakes
 
     async def Check(self, request: Any, context: Context) -> Any:  # noqa: N802
-        self._handshakes.arrived(context.peer())
+        """Answers a health check, and counts the caller as a successful handshake."""
+        self._handshakes.record_call(context.peer())
         return await super().Check(request, context)
 
     async def Watch(self, request: Any, context: Context) -> None:  # noqa: N802
-        self._handshakes.arrived(context.peer())
+        """Streams the health status, and counts the caller as a successful handshake."""
+        self._handshakes.record_call(context.peer())
         await super().Watch(request, context)
 
 
-def _refusal(reply_type: type[_Reply], error: KvtierError) -> _Reply:
-    """A reply that carries the error with its code and hint. Unlike with ``_refuse``, the gRPC call succeeds."""
+def _error_reply(reply_type: type[_Reply], error: KvtierError) -> _Reply:
+    """Returns a reply that carries the error with its code and hint, so that the gRPC call itself succeeds."""
     return reply_type(code=error.stable_code, problem=error.message, why=error.why, hint=error.hint)
 
 
-def _host(address: str) -> str:
-    """A gRPC peer address without its port."""
+def _strip_port(address: str) -> str:
     return address.rpartition(":")[0] or address
 
 
@@ -480,14 +517,14 @@ class PeerServer:
         leader_cache: LeaderCache,
         links: Mapping[str, PeerLink],
         security: PeerSecurity,
-        refusals: Refusals,
+        refusals: RefusalCounter,
         now: Callable[[], float] = boottime_seconds,
         new_server: Callable[..., grpc.aio.Server] = grpc.aio.server,
     ) -> None:
         self._address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._security = security
-        self.handshakes = Handshakes(lambda: security.handshakes, refusals)
-        self._servicer = _Servicer(
+        self.handshakes = HandshakeMonitor(lambda: security.handshakes, refusals)
+        self._servicer = _PeerRpcServicer(
             cluster, handlers, leader_cache, links, security, refusals, self.handshakes, now
         )
         self._server = new_server(
@@ -497,18 +534,18 @@ class PeerServer:
             # ``Membership`` asks for a restart when more than ``MAX_ADDED_PEERS`` are added.
             maximum_concurrent_rpcs=64 + (STREAMS_PER_PEER + 2) * (len(links) + MAX_ADDED_PEERS),
         )
-        self._health = _Health(self.handshakes)
+        self._health = _PeerHealthServicer(self.handshakes)
         self.port = port
         peers_pb2_grpc.add_PeersServicer_to_server(self._servicer, self._server)  # type: ignore[no-untyped-call]
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
 
     @property
     def streams(self) -> int:
-        """How many peers' streams are open."""
+        """The number of open view streams."""
         return sum(len(streams) for streams in self._servicer.streams.values())
 
     async def start(self) -> None:
-        """Listens.
+        """Binds the port, starts the server and marks the health service as serving.
 
         Raises:
             ClusterError: ``cluster.listen``, ``certs.*``.

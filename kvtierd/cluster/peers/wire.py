@@ -16,10 +16,10 @@ from kvtierd.cluster.election.messages import (
     Grant,
     LeaseRefusal,
     LeaseRequest,
+    PreVoteGranted,
     Probe,
-    Reason,
     Release,
-    Willing,
+    VoteRefusalReason,
 )
 from kvtierd.cluster.leadership import ClusterView, PoolRank
 from kvtierd.cluster.peers.facts import (
@@ -51,7 +51,7 @@ MAX_SETTINGS = 128
 MAX_RANKS = 1024  # the largest world_size
 MAX_HOLDERS = 64  # added ones, of a node
 MAX_ENGINES = 64  # of a node
-MAX_ATTEMPTS = 512  # of a node; above what ``rollout.history`` keeps for that many engines
+MAX_ATTEMPTS = 512  # of a node; above what ``rollout.records`` keeps for that many engines
 MAX_SERVICES = 16
 MAX_PROBLEMS = 8  # in a node's summary, which has at most as many notes
 MAX_TIERS = 8
@@ -81,13 +81,13 @@ def _milliseconds(seconds: float) -> int:
     return int(seconds * 1000)
 
 
-_BOTH: tuple[tuple[str, Any], ...] = (
+_COMMON_OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_metadata_size", 8 * 1024),
 )
 SERVER_OPTIONS: tuple[tuple[str, Any], ...] = (
-    *_BOTH,
+    *_COMMON_OPTIONS,
     ("grpc.so_reuseport", 0),  # or two daemons could share the port and each get half of the calls
     ("grpc.max_concurrent_streams", 16),  # a connection
     ("grpc.server_handshake_timeout_ms", 5000),
@@ -103,9 +103,12 @@ SERVER_OPTIONS: tuple[tuple[str, Any], ...] = (
 
 
 def channel_options(*, max_backoff_seconds: float, keepalive_seconds: float) -> tuple[tuple[str, Any], ...]:
-    """For a channel to a peer; gRPC connects again by itself, after a time with jitter that grows up to the longest."""
+    """Returns the gRPC options of a channel to a peer.
+
+    gRPC reconnects by itself, with a jittered back-off of up to ``max_backoff_seconds``.
+    """
     return (
-        *_BOTH,
+        *_COMMON_OPTIONS,
         ("grpc.enable_http_proxy", 0),
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.keepalive_time_ms", _milliseconds(keepalive_seconds)),
@@ -120,8 +123,8 @@ def channel_options(*, max_backoff_seconds: float, keepalive_seconds: float) -> 
     )
 
 
-def malformed(what: str) -> ClusterError:
-    """A message that no kvtierd would send."""
+def malformed_error(what: str) -> ClusterError:
+    """Returns the ``cluster.malformed`` error, for a message that no kvtierd would send."""
     return ClusterError(f"a message from a peer is malformed: {what}", code="cluster.malformed")
 
 
@@ -129,7 +132,7 @@ def malformed(what: str) -> ClusterError:
 
 
 def election_to_wire(message: AnyMessage) -> pb.ElectionMessage:
-    """The protobuf form of a voter's message."""
+    """Returns the protobuf form of an election message."""
     wire = pb.ElectionMessage(
         cluster=message.cluster,
         digest=message.digest,
@@ -156,13 +159,13 @@ def election_to_wire(message: AnyMessage) -> pb.ElectionMessage:
         wire.epoch_answer.remembers = message.remembers
         wire.epoch_answer.promise_seconds = message.promise_seconds
     # A message that is all defaults would otherwise not say what it is.
-    getattr(wire, _BODIES[type(message)]).SetInParent()
+    getattr(wire, _BODY_FIELDS[type(message)]).SetInParent()
     return wire
 
 
-_BODIES: dict[type, str] = {
+_BODY_FIELDS: dict[type, str] = {
     Probe: "probe",
-    Willing: "willing",
+    PreVoteGranted: "willing",
     LeaseRequest: "request",
     Grant: "grant",
     LeaseRefusal: "refusal",
@@ -173,53 +176,58 @@ _BODIES: dict[type, str] = {
 
 
 def election_from_wire(wire: pb.ElectionMessage) -> AnyMessage:
-    """A voter's message.
+    """Validates and decodes an election message.
 
     Raises:
         ClusterError: ``cluster.malformed``.
     """
     # In the order of the fields of ``Message``, with which every message class begins.
     base = (
-        text("cluster", wire.cluster),
-        text("digest", wire.digest),
-        text("sender", wire.sender),
-        epoch("epoch", wire.epoch),
+        validate_text("cluster", wire.cluster),
+        validate_text("digest", wire.digest),
+        validate_text("sender", wire.sender),
+        validate_epoch("epoch", wire.epoch),
         wire.number,
     )
     body = wire.WhichOneof("body")
     if body == "probe":
-        return Probe(*base, wire.probe.incarnation, seconds("lease", wire.probe.lease_seconds))
+        return Probe(*base, wire.probe.incarnation, validate_seconds("lease", wire.probe.lease_seconds))
     if body == "willing":
-        return Willing(*base)
+        return PreVoteGranted(*base)
     if body == "request":
-        return LeaseRequest(*base, wire.request.incarnation, seconds("lease", wire.request.lease_seconds))
+        return LeaseRequest(
+            *base, wire.request.incarnation, validate_seconds("lease", wire.request.lease_seconds)
+        )
     if body == "grant":
-        return Grant(*base, seconds("idle", wire.grant.idle_seconds))
+        return Grant(*base, validate_seconds("idle", wire.grant.idle_seconds))
     if body == "refusal":
         refusal = wire.refusal
-        if refusal.reason not in tuple(Reason):
-            raise malformed(f"{refusal.reason[:40]!r} is no reason")
+        if refusal.reason not in tuple(VoteRefusalReason):
+            raise malformed_error(f"{refusal.reason[:40]!r} is no reason")
         return LeaseRefusal(
             *base,
-            Reason(refusal.reason),
-            text("holder", refusal.holder),
-            seconds("remaining", refusal.remaining_seconds),
+            VoteRefusalReason(refusal.reason),
+            validate_text("holder", refusal.holder),
+            validate_seconds("remaining", refusal.remaining_seconds),
         )
     if body == "release":
-        return Release(*base, wire.release.incarnation, text("successor", wire.release.successor))
+        return Release(*base, wire.release.incarnation, validate_text("successor", wire.release.successor))
     if body == "epoch_query":
         return EpochQuery(*base)
     if body == "epoch_answer":
         answer = wire.epoch_answer
-        return EpochAnswer(*base, answer.remembers, seconds("promise", answer.promise_seconds))
-    raise malformed("it says nothing")
+        return EpochAnswer(*base, answer.remembers, validate_seconds("promise", answer.promise_seconds))
+    raise malformed_error("it says nothing")
 
 
 # -- views
 
 
 def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seconds: float) -> pb.View:
-    """The protobuf form of a view; without one, of "I know of no master"."""
+    """Returns the protobuf form of a view. ``None`` gives epoch 0, which means that no master is known.
+
+    ``why`` and the pool's ranks are cut to the protocol's limits.
+    """
     if view is None:
         return pb.View(cluster=cluster)
     return pb.View(
@@ -247,37 +255,39 @@ def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seco
 
 
 def view_from_wire(wire: pb.View) -> ClusterView | None:
-    """The view; ``None`` when the sender knows of no master. Its revision and age stay where they are.
+    """Validates and decodes a view, without its revision and age; ``None`` if the sender knows of no master.
+
+    Endpoint problems beyond ``MAX_PROBLEMS`` are dropped.
 
     Raises:
         ClusterError: ``cluster.malformed``.
     """
     if wire.epoch == 0:
         return None
-    seconds("age", wire.age_seconds)
+    validate_seconds("age", wire.age_seconds)
     if len(wire.pool_ranks) > MAX_RANKS:
-        raise malformed(f"a view with {len(wire.pool_ranks)} ranks")
+        raise malformed_error(f"a view with {len(wire.pool_ranks)} ranks")
     # A master may count on from a revision that it receives, so the bound leaves room in the uint64.
     if not wire.master or wire.revision > 2**62:
-        raise malformed("a view without a master, or with an impossible revision")
+        raise malformed_error("a view without a master, or with an impossible revision")
     return ClusterView(
-        epoch=epoch("epoch", wire.epoch),
-        master=text("master", wire.master),
-        address=text("address", wire.address),
-        meta_service_url=text("meta_service_url", wire.meta_service_url),
-        config_store_url=text("config_store_url", wire.config_store_url),
-        since_unix_seconds=seconds("since", wire.since_unix_seconds),
-        why=text("why", wire.why),
-        tier_state=text("tier_state", wire.tier_state),
-        tier_progress=text("tier_progress", wire.tier_progress),
-        tier_reason=text("tier_reason", wire.tier_reason),
+        epoch=validate_epoch("epoch", wire.epoch),
+        master=validate_text("master", wire.master),
+        address=validate_text("address", wire.address),
+        meta_service_url=validate_text("meta_service_url", wire.meta_service_url),
+        config_store_url=validate_text("config_store_url", wire.config_store_url),
+        since_unix_seconds=validate_seconds("since", wire.since_unix_seconds),
+        why=validate_text("why", wire.why),
+        tier_state=validate_text("tier_state", wire.tier_state),
+        tier_progress=validate_text("tier_progress", wire.tier_progress),
+        tier_reason=validate_text("tier_reason", wire.tier_reason),
         endpoint_problems=tuple(
-            text("problem", problem) for problem in wire.endpoint_problems[:MAX_PROBLEMS]
+            validate_text("problem", problem) for problem in wire.endpoint_problems[:MAX_PROBLEMS]
         ),
         saves_paused=wire.saves_paused,
-        served_life=text("served_life", wire.served_life),
+        served_life=validate_text("served_life", wire.served_life),
         pool_ranks=tuple(
-            PoolRank(r.rank, text("role", r.role), r.active, r.memory_bytes) for r in wire.pool_ranks
+            PoolRank(r.rank, validate_text("role", r.role), r.active, r.memory_bytes) for r in wire.pool_ranks
         ),
     )
 
@@ -286,7 +296,7 @@ def view_from_wire(wire: pb.View) -> ClusterView | None:
 
 
 def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
-    """The protobuf form of what a node says of itself."""
+    """Returns the protobuf form of a node's facts, with lists of ranks and engines cut to the protocol's limits."""
     return pb.NodeFacts(
         node=facts.node,
         version=facts.version,
@@ -317,7 +327,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         busy_groups=facts.busy_groups[:MAX_ENGINES],
         engine_parts=[_part_to_wire(part) for part in facts.engine_parts[:MAX_ENGINES]],
         engine_keys=[_keys_to_wire(keys) for keys in facts.engine_keys[:MAX_ENGINES]],
-        part_runs=[_run_to_wire(run) for run in facts.part_runs[:MAX_ENGINES]],
+        part_runs=[_part_run_to_wire(run) for run in facts.part_runs[:MAX_ENGINES]],
         shared_settings=facts.shared_settings,
         max_rank_bytes=facts.max_rank_bytes,
         members_run=facts.members_run,
@@ -337,6 +347,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
 
 
 def _attempt_to_wire(attempt: Attempt) -> pb.Attempt:
+    """Returns the protobuf form without ``node``, which the receiver takes from the sender's facts."""
     return pb.Attempt(
         id=attempt.id,
         unit=attempt.unit,
@@ -360,7 +371,7 @@ def _keys_to_wire(keys: EngineKeys) -> pb.EngineKeys:
     return pb.EngineKeys(**keys._asdict())
 
 
-def _run_to_wire(run: PartRun) -> pb.PartRun:
+def _part_run_to_wire(run: PartRun) -> pb.PartRun:
     return pb.PartRun(
         unit=run.unit,
         instance=run.instance,
@@ -377,6 +388,7 @@ def _run_to_wire(run: PartRun) -> pb.PartRun:
 
 
 def _incident_to_wire(incident: Incident) -> pb.Incident:
+    """Returns the protobuf form, with only the first ``MAX_ENGINES`` suspects."""
     return pb.Incident(
         plugin=incident.plugin,
         weights=incident.weights,
@@ -404,6 +416,10 @@ def _share_to_wire(share: EngineShare) -> pb.EngineShare:
 
 
 def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
+    """Returns the protobuf form, with holders and shares cut to the protocol's limits.
+
+    With shares, the room goes into ``shares_room_bytes`` (0 if unknown), and ``room_bytes`` is 0.
+    """
     return pb.HostMemory(
         available_bytes=memory.available_bytes,
         total_bytes=memory.total_bytes,
@@ -417,99 +433,112 @@ def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
 
 
 def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
-    """The facts that a node reports about itself.
+    """Validates and decodes the facts that a node reports about itself.
 
     Raises:
         ClusterError: ``cluster.malformed``.
     """
     return NodeFacts(
-        node=text("node", wire.node),
-        version=text("version", wire.version),
-        memcache_version=text("memcache_version", wire.memcache_version),
-        hash_seed=text("hash_seed", wire.hash_seed),
+        node=validate_text("node", wire.node),
+        version=validate_text("version", wire.version),
+        memcache_version=validate_text("memcache_version", wire.memcache_version),
+        hash_seed=validate_text("hash_seed", wire.hash_seed),
         world_size=wire.world_size,
-        protocol=text("protocol", wire.protocol),
-        settings_digest=text("settings_digest", wire.settings_digest),
-        role=text("role", wire.role),
-        epoch=epoch("epoch", wire.epoch),
-        master=text("master", wire.master),
-        uptime_seconds=seconds("uptime", wire.uptime_seconds),
-        endpoint_life=text("endpoint_life", wire.endpoint_life),
+        protocol=validate_text("protocol", wire.protocol),
+        settings_digest=validate_text("settings_digest", wire.settings_digest),
+        role=validate_text("role", wire.role),
+        epoch=validate_epoch("epoch", wire.epoch),
+        master=validate_text("master", wire.master),
+        uptime_seconds=validate_seconds("uptime", wire.uptime_seconds),
+        endpoint_life=validate_text("endpoint_life", wire.endpoint_life),
         survivors_missing=wire.survivors_missing,
-        clean_epoch=epoch("clean_epoch", wire.clean_epoch),
+        clean_epoch=validate_epoch("clean_epoch", wire.clean_epoch),
         memory=_memory_from_wire(wire.memory) if wire.HasField("memory") else None,
-        ranks=tuple(OwnRank(r.rank, text("unit", r.unit)) for r in bounded("ranks", wire.ranks, MAX_RANKS)),
+        ranks=tuple(
+            OwnRank(r.rank, validate_text("unit", r.unit))
+            for r in validate_count("ranks", wire.ranks, MAX_RANKS)
+        ),
         engines=tuple(
             EngineFacts(
-                text("unit", e.unit),
-                text("group", e.group),
-                text("hash_seed", e.hash_seed) if e.HasField("hash_seed") else None,
-                text("model", e.model),
+                validate_text("unit", e.unit),
+                validate_text("group", e.group),
+                validate_text("hash_seed", e.hash_seed) if e.HasField("hash_seed") else None,
+                validate_text("model", e.model),
                 e.block_tokens if e.HasField("block_tokens") else None,
             )
-            for e in bounded("engines", wire.engines, MAX_ENGINES)
+            for e in validate_count("engines", wire.engines, MAX_ENGINES)
         ),
-        busy_groups=tuple(text("group", g) for g in bounded("busy groups", wire.busy_groups, MAX_ENGINES)),
+        busy_groups=tuple(
+            validate_text("group", g) for g in validate_count("busy groups", wire.busy_groups, MAX_ENGINES)
+        ),
         engine_parts=tuple(
-            EnginePart(text("unit", p.unit), text("state", p.state), p.pool_ready)
-            for p in bounded("engine parts", wire.engine_parts, MAX_ENGINES)
+            EnginePart(validate_text("unit", p.unit), validate_text("state", p.state), p.pool_ready)
+            for p in validate_count("engine parts", wire.engine_parts, MAX_ENGINES)
         ),
         engine_keys=tuple(
-            EngineKeys(*(text(name, getattr(keys, name)) for name in EngineKeys._fields))
-            for keys in bounded("engine keys", wire.engine_keys, MAX_ENGINES)
+            EngineKeys(*(validate_text(name, getattr(keys, name)) for name in EngineKeys._fields))
+            for keys in validate_count("engine keys", wire.engine_keys, MAX_ENGINES)
         ),
-        part_runs=tuple(map(_run_from_wire, bounded("runs of parts", wire.part_runs, MAX_ENGINES))),
+        part_runs=tuple(
+            map(_part_run_from_wire, validate_count("runs of parts", wire.part_runs, MAX_ENGINES))
+        ),
         shared_settings={
-            text("key", key): text("value", value)
-            for key, value in bounded("shared settings", list(wire.shared_settings.items()), MAX_SETTINGS)
+            validate_text("key", key): validate_text("value", value)
+            for key, value in validate_count(
+                "shared settings", list(wire.shared_settings.items()), MAX_SETTINGS
+            )
         },
         max_rank_bytes=wire.max_rank_bytes,
         members_run=wire.members_run,
         meta_runs=wire.meta_runs,
-        farewell=text("farewell", wire.farewell),
-        why_crash_purges=text("why_crash_purges", wire.why_crash_purges)
+        farewell=validate_text("farewell", wire.farewell),
+        why_crash_purges=validate_text("why_crash_purges", wire.why_crash_purges)
         if wire.HasField("why_crash_purges")
         else None,
         attempts=tuple(
             _attempt_from_wire(wire.node, attempt)
-            for attempt in bounded("attempts", wire.attempts, MAX_ATTEMPTS)
+            for attempt in validate_count("attempts", wire.attempts, MAX_ATTEMPTS)
         ),
         takes_turns=wire.takes_turns,
         disproved_attempts=tuple(
-            text("id", name) for name in bounded("disproved attempts", wire.disproved_attempts, MAX_DISPROVED)
+            validate_text("id", name)
+            for name in validate_count("disproved attempts", wire.disproved_attempts, MAX_DISPROVED)
         ),
-        linked_ranks=tuple(bounded("linked ranks", wire.linked_ranks, MAX_RANKS)),
+        linked_ranks=tuple(validate_count("linked ranks", wire.linked_ranks, MAX_RANKS)),
         follower_halts={
-            text("unit", unit): text("halt", why)
-            for unit, why in bounded("halted followers", list(wire.follower_halts.items()), MAX_ENGINES)
+            validate_text("unit", unit): validate_text("halt", why)
+            for unit, why in validate_count(
+                "halted followers", list(wire.follower_halts.items()), MAX_ENGINES
+            )
         },
         replicas=tuple(
             Replica(
-                text("unit", replica.unit),
+                validate_text("unit", replica.unit),
                 _services_from_wire(replica.services),
                 replica.serving,
-                text("name", replica.served_name),
-                text("role", replica.role),
+                validate_text("name", replica.served_name),
+                validate_text("role", replica.role),
                 replica.has_process,
                 replica.runs_old,
             )
-            for replica in bounded("replicas", wire.replicas, MAX_ENGINES)
+            for replica in validate_count("replicas", wire.replicas, MAX_ENGINES)
         ),
-        incidents=tuple(map(_incident_from_wire, bounded("incidents", wire.incidents, MAX_INCIDENTS))),
+        incidents=tuple(map(_incident_from_wire, validate_count("incidents", wire.incidents, MAX_INCIDENTS))),
     )
 
 
 def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:
+    """Decodes an attempt of the sender ``node``. Raises ``cluster.malformed`` for invalid text or too many items."""
     return Attempt(
-        id=text("id", wire.id),
+        id=validate_text("id", wire.id),
         node=node,
-        unit=text("unit", wire.unit),
-        stage=text("stage", wire.stage),
+        unit=validate_text("unit", wire.unit),
+        stage=validate_text("stage", wire.stage),
         services=_services_from_wire(wire.services),
-        revision=text("revision", wire.revision),
-        change=text("change", wire.change),
-        cause=text("cause", wire.cause),
-        serves_with=text("serves_with", wire.serves_with),
+        revision=validate_text("revision", wire.revision),
+        change=validate_text("change", wire.change),
+        cause=validate_text("cause", wire.cause),
+        serves_with=validate_text("serves_with", wire.serves_with),
         turns_clients_away=wire.turns_clients_away,
         values=_values_from_wire(wire.values),
         earlier_values=_values_from_wire(wire.earlier_values),
@@ -517,140 +546,155 @@ def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:
 
 
 def _values_from_wire(values: Mapping[str, str]) -> dict[str, str]:
-    pairs = bounded("values", list(values.items()), MAX_FAILED_VALUES)
-    return {text("key", key): text("value", value) for key, value in pairs}
+    """Returns a copy of an attempt's values. Raises ``cluster.malformed`` for invalid text or too many values."""
+    pairs = validate_count("values", list(values.items()), MAX_FAILED_VALUES)
+    return {validate_text("key", key): validate_text("value", value) for key, value in pairs}
 
 
 def _services_from_wire(services: Sequence[str]) -> tuple[str, ...]:
-    return tuple(text("service", name) for name in bounded("services", services, MAX_SERVICES))
+    """Returns the names. Raises ``cluster.malformed`` for invalid text or more than ``MAX_SERVICES`` names."""
+    return tuple(
+        validate_text("service", name) for name in validate_count("services", services, MAX_SERVICES)
+    )
 
 
 def _incident_from_wire(wire: pb.Incident) -> Incident:
-    suspects = bounded("suspects", list(wire.suspects.items()), MAX_ENGINES)
+    """Validates and decodes an incident. Raises ``cluster.malformed``."""
+    suspects = validate_count("suspects", list(wire.suspects.items()), MAX_ENGINES)
     return Incident(
-        plugin=text("plugin", wire.plugin),
-        weights=text("weights", wire.weights),
-        cause=text("cause", wire.cause),
-        number=epoch("number", wire.number),
-        opened_by=text("opened_by", wire.opened_by),
+        plugin=validate_text("plugin", wire.plugin),
+        weights=validate_text("weights", wire.weights),
+        cause=validate_text("cause", wire.cause),
+        number=validate_epoch("number", wire.number),
+        opened_by=validate_text("opened_by", wire.opened_by),
         healed=wire.healed,
-        suspects={text("unit", unit): text("instance", instance) for unit, instance in suspects},
+        suspects={
+            validate_text("unit", unit): validate_text("instance", instance) for unit, instance in suspects
+        },
         hands_over=wire.hands_over,
     )
 
 
-def _run_from_wire(wire: pb.PartRun) -> PartRun:
+def _part_run_from_wire(wire: pb.PartRun) -> PartRun:
+    """Validates and decodes a part's run, with ``order_number`` capped at 2**62. Raises ``cluster.malformed``."""
     texts = ("unit", "instance", "state", "reason", "options", "weights", "asks", "order")
-    partners = bounded("partners", list(wire.partners.items()), MAX_RANKS)
+    partners = validate_count("partners", list(wire.partners.items()), MAX_RANKS)
     return PartRun(
         running=wire.running,
-        partners={text("node", name): text("instance", instance) for name, instance in partners},
+        partners={
+            validate_text("node", name): validate_text("instance", instance) for name, instance in partners
+        },
         # The bound leaves room in the uint64 for later orders.
         order_number=min(wire.order_number, 2**62),
-        **{name: text(name, getattr(wire, name)) for name in texts},
+        **{name: validate_text(name, getattr(wire, name)) for name in texts},
     )
 
 
 def _memory_from_wire(wire: pb.HostMemory) -> HostMemory:
+    """Validates and decodes a host's memory. Raises ``cluster.malformed``.
+
+    The room is the sum of both room fields, or ``None`` if ``room_bytes`` is unset.
+    """
     return HostMemory(
         wire.available_bytes,
         wire.total_bytes,
         wire.headroom_bytes,
         # ``_memory_to_wire`` puts the room in one of the two fields, and 0 in the other.
         wire.room_bytes + wire.shares_room_bytes if wire.HasField("room_bytes") else None,
-        tuple(text("holder", h) for h in bounded("holders", wire.holders, MAX_HOLDERS)),
-        tuple(map(_share_from_wire, bounded("shares", wire.shares, MAX_ENGINES))),
+        tuple(validate_text("holder", h) for h in validate_count("holders", wire.holders, MAX_HOLDERS)),
+        tuple(map(_share_from_wire, validate_count("shares", wire.shares, MAX_ENGINES))),
     )
 
 
 def _share_from_wire(wire: pb.EngineShare) -> EngineShare:
+    """Decodes a share; a ``ranks`` or ``step_bytes`` of 0 becomes 1. Raises ``cluster.malformed`` for invalid text."""
     return EngineShare(
-        text("unit", wire.unit),
+        validate_text("unit", wire.unit),
         max(1, wire.ranks),
         wire.dram_bytes,
         wire.min_bytes,
         wire.max_bytes,
         wire.ceiling_bytes,
         max(1, wire.step_bytes),
-        text("group", wire.group),
+        validate_text("group", wire.group),
         wire.serving,
     )
 
 
-def checked_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
-    """Validates a node's summary. Raises ``ClusterError`` ``cluster.malformed``."""
-    for problem in bounded("problems", wire.problems, MAX_PROBLEMS):
-        text("problem", problem)
-    for note in bounded("notes", wire.notes, MAX_PROBLEMS):
-        text("note", note)
-    for engine in bounded("engines", wire.engines, MAX_ENGINES):
+def validate_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
+    """Returns a node's summary unchanged, or raises ``ClusterError`` (``cluster.malformed``)."""
+    for problem in validate_count("problems", wire.problems, MAX_PROBLEMS):
+        validate_text("problem", problem)
+    for note in validate_count("notes", wire.notes, MAX_PROBLEMS):
+        validate_text("note", note)
+    for engine in validate_count("engines", wire.engines, MAX_ENGINES):
         for name in ("unit", "model", "role", "weights", "weights_digest", "image", "image_digest"):
-            text(name, getattr(engine, name))
+            validate_text(name, getattr(engine, name))
         for option, digest in engine.options.items():
-            text("option", option)
+            validate_text("option", option)
             if not digest:
-                raise malformed("an option without a digest")
-    for tier in bounded("tiers", wire.tiers, MAX_TIERS):
+                raise malformed_error("an option without a digest")
+    for tier in validate_count("tiers", wire.tiers, MAX_TIERS):
         if max(tier.query_tokens, tier.hit_tokens) > MAX_TOKENS:
-            raise malformed("an impossible number of tokens")
-    checked_traffic(wire.gateway_traffic)
-    checked_traffic(wire.engine_traffic)
+            raise malformed_error("an impossible number of tokens")
+    validate_traffic(wire.gateway_traffic)
+    validate_traffic(wire.engine_traffic)
     return wire
 
 
-def checked_traffic(wire: pb.Traffic) -> pb.Traffic:
-    """Validates a node's figures of its clients. Raises ``ClusterError`` ``cluster.malformed``."""
-    for row in bounded("models", wire.models, MAX_MODELS):
-        text("model", row.model)
-        bounded("classes", list(row.responses), MAX_CLASSES)
-        bounded("buckets", row.ttft_counts, MAX_BUCKETS)
+def validate_traffic(wire: pb.Traffic) -> pb.Traffic:
+    """Returns a node's client traffic figures unchanged, or raises ``ClusterError`` (``cluster.malformed``)."""
+    for row in validate_count("models", wire.models, MAX_MODELS):
+        validate_text("model", row.model)
+        validate_count("classes", list(row.responses), MAX_CLASSES)
+        validate_count("buckets", row.ttft_counts, MAX_BUCKETS)
         is_too_many = max((0, *row.responses.values(), *row.ttft_counts)) > MAX_REQUESTS
         if is_too_many or len(row.ttft_counts) != len(row.ttft_bounds_seconds):
-            raise malformed("an impossible number of requests")
+            raise malformed_error("an impossible number of requests")
         if max(row.engines, row.ready_engines) > MAX_RANKS * MAX_ENGINES:
-            raise malformed("an impossible number of engines")
-    for outage in bounded("outages", wire.outages, MAX_MODELS):
-        seconds("the age of a change", outage.change_age_seconds)
+            raise malformed_error("an impossible number of engines")
+    for outage in validate_count("outages", wire.outages, MAX_MODELS):
+        validate_seconds("the age of a change", outage.change_age_seconds)
         for line in (outage.model, outage.failure, outage.text):
-            text("outage", line)
-        for name in bounded("nodes", outage.changed_nodes, MAX_CHANGED_NODES):
-            text("node", name)
+            validate_text("outage", line)
+        for name in validate_count("nodes", outage.changed_nodes, MAX_CHANGED_NODES):
+            validate_text("node", name)
     return wire
 
 
 # -- checks
 
 
-def text(what: str, value: str) -> str:
-    """A text of sensible length that has no control characters in it: it may end up on a terminal."""
+def validate_text(what: str, value: str) -> str:
+    """Returns ``value``, or raises ``cluster.malformed`` if it is too long or unprintable: it may reach a terminal."""
     if len(value) > MAX_TEXT_CHARS or not value.isprintable():
-        raise malformed(f"{what} is too long, or not printable")
+        raise malformed_error(f"{what} is too long, or not printable")
     return value
 
 
-def bounded(what: str, values: Sequence[_T], limit: int) -> Sequence[_T]:
-    """Validates the length of a repeated field."""
+def validate_count(what: str, values: Sequence[_T], limit: int) -> Sequence[_T]:
+    """Returns ``values``, or raises ``cluster.malformed`` if there are more than ``limit``."""
     if len(values) > limit:
-        raise malformed(f"{len(values)} {what}")
+        raise malformed_error(f"{len(values)} {what}")
     return values
 
 
-def seconds(what: str, value: float) -> float:
-    """A time that is a number, and not negative."""
+def validate_seconds(what: str, value: float) -> float:
+    """Returns ``value``, or raises ``cluster.malformed`` if it is negative or not finite."""
     if not math.isfinite(value) or value < 0:
-        raise malformed(f"{what} of {value} seconds")
+        raise malformed_error(f"{what} of {value} seconds")
     return value
 
 
-def epoch(what: str, value: int) -> int:
-    """An epoch that leaves room for later ones."""
+def validate_epoch(what: str, value: int) -> int:
+    """Returns ``value``, or raises ``cluster.malformed`` above ``MAX_EPOCH``, which leaves room for later epochs."""
     if value > MAX_EPOCH:
-        raise malformed(f"{what} {value}")
+        raise malformed_error(f"{what} {value}")
     return value
 
 
-def permitted(what: str, value: float) -> float:
-    """Validates the duration of a permit from another node."""
-    if not 0.0 < seconds(what, value) <= MAX_PERMIT_SECONDS:
-        raise malformed(f"{what} = {value}")
+def validate_permit_seconds(what: str, value: float) -> float:
+    """Returns ``value``, or raises ``cluster.malformed`` unless it is above 0 and at most ``MAX_PERMIT_SECONDS``."""
+    if not 0.0 < validate_seconds(what, value) <= MAX_PERMIT_SECONDS:
+        raise malformed_error(f"{what} = {value}")
     return value

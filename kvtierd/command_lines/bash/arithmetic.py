@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvtierd.command_lines.bash.state import ShellState
-from kvtierd.command_lines.words import as_written, first_mark
+from kvtierd.command_lines.unknown_parts import as_written, first_mark
 
 _MAX_CHARS: Final = 200
 _NAME: Final = re.compile(r"\b[A-Za-z_]\w*")
@@ -20,7 +20,7 @@ _ASSIGNED: Final = re.compile(
 
 
 def _divide(dividend: int, divisor: int) -> int:
-    """Rounds towards zero, unlike Python."""
+    """Returns the quotient rounded towards zero, as in bash and unlike Python."""
     quotient = abs(dividend) // abs(divisor)
     return quotient if (dividend < 0) == (divisor < 0) else -quotient
 
@@ -41,38 +41,48 @@ _OPERATORS: Final[Mapping[type, Callable[[int, int], int]]] = {
 
 
 def assigned_names(expression: str) -> list[str]:
-    """The variables that the expression changes."""
+    """Returns the names of the variables that the expression assigns, increments or decrements."""
     return [before or after for before, after in _ASSIGNED.findall(as_written(expression))]
 
 
-def calculate(expression: str, state: ShellState) -> str | None:
-    """Returns the result, or the mark of a variable in it; ``None`` for any other reason why it is not known."""
+def evaluate_arithmetic(expression: str, state: ShellState) -> str | None:
+    """Returns the result as text, or the mark of an unknown part; ``None`` if it is unknown for another reason.
+
+    Only ``+ - * / %`` and comparisons are calculated. An assignment, an unset variable or a division by zero gives
+    ``None``.
+    """
     if mark := first_mark(expression):
         return mark
     if len(expression) > _MAX_CHARS or assigned_names(expression):
         return None
     # A variable without a value leaves "()", which is no number.
     numbers = _NAME.sub(
-        lambda name: f"({first_mark(state.text(name[0])) or state.text(name[0])[:_MAX_CHARS]})", expression
+        lambda name: f"({first_mark(state.get_text(name[0])) or state.get_text(name[0])[:_MAX_CHARS]})",
+        expression,
     )
     if len(numbers) > _MAX_CHARS or not re.fullmatch(r"[-+*/%()<>=!0-9 \t\n]+", numbers):
         return first_mark(numbers) or None
     try:
-        return str(_value(ast.parse(numbers, mode="eval").body))
+        return str(_evaluate_node(ast.parse(numbers, mode="eval").body))
     except (SyntaxError, ValueError, KeyError, ZeroDivisionError):
         return None
 
 
-def _value(node: ast.expr) -> int:
+def _evaluate_node(node: ast.expr) -> int:
+    """Returns the value of an integer expression; a comparison gives 0 or 1.
+
+    Raises ``ValueError`` for unsupported syntax or overflow, ``KeyError`` for an unsupported binary operator, and
+    ``ZeroDivisionError``.
+    """
     match node:
         case ast.Constant(int(number)):
             result = number
         case ast.UnaryOp(ast.USub(), operand):
-            result = -_value(operand)
+            result = -_evaluate_node(operand)
         case ast.BinOp(left, operation, right):
-            result = _OPERATORS[type(operation)](_value(left), _value(right))
+            result = _OPERATORS[type(operation)](_evaluate_node(left), _evaluate_node(right))
         case ast.Compare(left, [comparison], [right]):
-            result = int(_OPERATORS[type(comparison)](_value(left), _value(right)))
+            result = int(_OPERATORS[type(comparison)](_evaluate_node(left), _evaluate_node(right)))
         case _:
             raise ValueError("the expression is not simple arithmetic")
     if abs(result) >= 2**63:

@@ -11,7 +11,7 @@ from typing import Final
 from kvtierd.command_lines.bash.expansion import WordExpander
 from kvtierd.command_lines.bash.state import IGNORE_CASE
 from kvtierd.command_lines.bash.tree import ShellWord
-from kvtierd.command_lines.words import is_known
+from kvtierd.command_lines.unknown_parts import is_known
 
 _MAX_MATCHED_CHARS: Final = 1000
 _NUMBER: Final = re.compile(r"0|-?[1-9][0-9]{0,17}")
@@ -25,8 +25,8 @@ _COMPARISONS: Final = {
 }
 
 
-def decide_test(arguments: Sequence[str]) -> bool | None:
-    """The result of ``test`` or ``[ ... ]``."""
+def evaluate_test(arguments: Sequence[str]) -> bool | None:
+    """Returns the result of ``test`` or ``[ ... ]`` on known texts or numbers; ``None`` for any other test."""
     if not is_known(*arguments):
         return None
     match arguments:
@@ -44,48 +44,50 @@ def decide_test(arguments: Sequence[str]) -> bool | None:
             if _NUMBER.fullmatch(left) and _NUMBER.fullmatch(right):
                 return bool(_COMPARISONS[comparison](int(left), int(right)))
         case ["!", *rest] if len(rest) <= 3:
-            return _negated(decide_test(rest))
+            return _three_valued_not(evaluate_test(rest))
     return None
 
 
-def decide_brackets(words: Sequence[ShellWord], expander: WordExpander) -> bool | None:
-    """The result of ``[[ ... ]]``."""
+def evaluate_double_brackets(words: Sequence[ShellWord], expander: WordExpander) -> bool | None:
+    """Returns the result of ``[[ ... ]]``; ``None`` if it cannot be decided, or has ``=~`` or parentheses."""
     expander.budget.spend(words[0].line if words else 1, steps=len(words))
     if any(word.written in {"(", "=~"} for word in words):
         return None
-    return _any_holds(
-        _all_hold(_comparison(term, expander) for term in _split_at("&&", alternative))
+    return _three_valued_or(
+        _three_valued_and(_evaluate_term(term, expander) for term in _split_at("&&", alternative))
         for alternative in _split_at("||", words)
     )
 
 
 def matches_any(text: str, patterns: Iterable[ShellWord], expander: WordExpander) -> bool | None:
-    """Whether a branch of ``case`` is taken."""
-    return _any_holds(_matches(text, pattern, expander) for pattern in patterns)
+    """Returns whether the text matches a pattern of a ``case`` branch; ``None`` if that cannot be decided."""
+    return _three_valued_or(_match_pattern(text, pattern, expander) for pattern in patterns)
 
 
-def _matches(text: str, word: ShellWord, expander: WordExpander) -> bool | None:
+def _match_pattern(text: str, word: ShellWord, expander: WordExpander) -> bool | None:
+    """Returns whether the text matches the word as a glob pattern; ``None`` if that cannot be decided."""
     expander.budget.spend(word.line)
-    pattern = expander.pattern(word)
+    pattern = expander.expand_pattern(word)
     if pattern == "*":
         return True
     if pattern is None or len(text) + len(pattern) > _MAX_MATCHED_CHARS:
         return None
-    if not is_known(text, pattern) or expander.state.text(IGNORE_CASE):
+    if not is_known(text, pattern) or expander.state.get_text(IGNORE_CASE):
         return None
     expander.budget.spend(word.line, steps=len(pattern))
     return fnmatch.fnmatchcase(text, pattern)
 
 
-def _comparison(words: Sequence[ShellWord], expander: WordExpander) -> bool | None:
+def _evaluate_term(words: Sequence[ShellWord], expander: WordExpander) -> bool | None:
+    """Returns the result of one term between the ``&&`` and ``||`` of ``[[ ... ]]``; ``None`` if undecided."""
     match [word.written for word in words]:
         case ["!", *rest] if len(rest) <= 3:
-            return _negated(_comparison(words[1:], expander))
+            return _three_valued_not(_evaluate_term(words[1:], expander))
         case [_, "=" | "==" | "!=" as comparison, _]:
             left, _, right = words
-            result = _matches(expander.text(left.parts, left.line), right, expander)
-            return _negated(result) if comparison == "!=" else result
-    return decide_test([expander.text(word.parts, word.line) for word in words])
+            result = _match_pattern(expander.expand_text(left.parts, left.line), right, expander)
+            return _three_valued_not(result) if comparison == "!=" else result
+    return evaluate_test([expander.expand_text(word.parts, word.line) for word in words])
 
 
 def _split_at(separator: str, words: Sequence[ShellWord]) -> list[list[ShellWord]]:
@@ -98,11 +100,11 @@ def _split_at(separator: str, words: Sequence[ShellWord]) -> list[list[ShellWord
     return groups
 
 
-def _negated(result: bool | None) -> bool | None:
+def _three_valued_not(result: bool | None) -> bool | None:
     return None if result is None else not result
 
 
-def _any_holds(results: Iterable[bool | None]) -> bool | None:
+def _three_valued_or(results: Iterable[bool | None]) -> bool | None:
     answer: bool | None = False
     for result in results:
         if result:
@@ -112,5 +114,5 @@ def _any_holds(results: Iterable[bool | None]) -> bool | None:
     return answer
 
 
-def _all_hold(results: Iterable[bool | None]) -> bool | None:
-    return _negated(_any_holds(map(_negated, results)))
+def _three_valued_and(results: Iterable[bool | None]) -> bool | None:
+    return _three_valued_not(_three_valued_or(map(_three_valued_not, results)))

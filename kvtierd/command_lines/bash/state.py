@@ -1,6 +1,6 @@
 """What a shell remembers between commands.
 
-A state never changes, so a subshell or a branch simply goes on from the same one. Where two branches meet, ``merged``
+A state never changes, so a subshell or a branch simply goes on from the same one. Where two branches meet, ``merge``
 keeps what they agree on and puts a mark in place of the rest.
 """
 
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from kvtierd.command_lines.bash.tree import CommandList
 from kvtierd.command_lines.budget import ExpansionBudget
-from kvtierd.command_lines.words import NOT_SET, Unknown, UnknownWords, first_mark, is_known
+from kvtierd.command_lines.unknown_parts import NOT_SET, UnknownPart, UnknownWords, first_mark, is_known
 
 # These are kept like variables, under names that no script can assign to.
 ARGUMENTS: Final = "@"
@@ -24,7 +24,7 @@ IGNORE_CASE: Final = "shopt nocasematch"
 ON: Final = "on"
 
 DEFAULT_IFS: Final = " \t\n"
-DEPENDS: Final = "depends on the condition of this line"
+DEPENDS_ON_CONDITION: Final = "depends on the condition of this line"
 _NOT_FOLLOWED: Final = "is changed in a way that is not read"
 # The login and CANN's set_env.sh export these, so a new value reaches the engine without "export".
 _ALREADY_EXPORTED: Final = ("HOME", "PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
@@ -53,13 +53,14 @@ class ShellVariable(NamedTuple):
 
     @property
     def is_in_environment(self) -> bool:
+        """Whether programs get the variable: it is exported, has a value and is no array."""
         return self.exported and bool(self.items) and not self.is_array
 
 
 _NOT_IN_FILE: Final = ShellVariable()
 
 
-class NewValue(NamedTuple):
+class ExpandedAssignment(NamedTuple):
     """An assignment after expansion. The value of an array is a tuple."""
 
     name: str
@@ -71,7 +72,7 @@ class ShellState(NamedTuple):
     """The state at one place of a script.
 
     Attributes:
-        variables: Those that are visible.
+        variables: The visible variables, by name.
         hidden: For each open scope, the variables that its local ones hide. The innermost is last.
         functions: Each body that a name may have; ``None`` among them if it may also be no function.
     """
@@ -82,6 +83,7 @@ class ShellState(NamedTuple):
 
     @classmethod
     def at_start(cls, env: Mapping[str, str], arguments: Sequence[str] | None, directory: str) -> ShellState:
+        """Returns a script's initial state, with ``env`` exported. ``None`` and "" mean that a value is unknown."""
         variables = {name: ShellVariable(exported=True) for name in _ALREADY_EXPORTED}
         variables |= {name: ShellVariable((value,), exported=True) for name, value in env.items()}
         state = cls(variables, (), {}).with_text("IFS", DEFAULT_IFS)
@@ -94,23 +96,28 @@ class ShellState(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The number of entries, which a change copies."""
+        """The number of variables (hidden ones too) and functions, which is what a change copies."""
         return len(self.variables) + len(self.functions) + sum(map(len, self.hidden))
 
     @property
     def directory(self) -> str:
-        """Empty if it is not known."""
-        return self.text(DIRECTORY) if is_known(self.text(DIRECTORY)) else ""
+        """The working directory; "" if it is not known."""
+        return self.get_text(DIRECTORY) if is_known(self.get_text(DIRECTORY)) else ""
 
     def get(self, name: str) -> ShellVariable:
+        """Returns the visible variable; one whose ``items`` is ``None`` if the file does not set it."""
         return self.variables.get(name, _NOT_IN_FILE)
 
-    def text(self, name: str) -> str:
+    def get_text(self, name: str) -> str:
+        """Returns a variable's value, or an array's first item; "" if it has none."""
         items = self.get(name).items
         return items[0] if items else ""
 
     def environment(self, line: int) -> dict[str, str]:
-        """The variables that a program gets."""
+        """Returns the exported variables that a program gets, with a mark as the value where the export is uncertain.
+
+        Arrays and variables without a value are left out. ``line`` is only the place that a new mark names.
+        """
         env = {
             name: variable.export_doubt or " ".join(variable.items or ())
             for name, variable in self.variables.items()
@@ -120,40 +127,50 @@ class ShellState(NamedTuple):
             for name, variable in scope.items():
                 if variable.is_in_environment and name not in env:
                     # Whether the outer one shows through depends on bash's version.
-                    env[name] = _mark(line, name, "is exported, but hidden by a local variable that is not")
+                    env[name] = _unknown_variable_mark(
+                        line, name, "is exported, but hidden by a local variable that is not"
+                    )
         return env
 
     def with_variable(self, name: str, variable: ShellVariable) -> ShellState:
         return ShellState(self.variables | {name: variable}, self.hidden, self.functions)
 
     def with_text(self, name: str, text: str) -> ShellState:
+        """Returns the state with the variable replaced by an unexported one with this text."""
         return self.with_variable(name, ShellVariable((text,)))
 
     def with_array(self, name: str, items: Sequence[str]) -> ShellState:
+        """Returns the state with the variable replaced by an unexported array of these items."""
         return self.with_variable(name, ShellVariable(tuple(items), is_array=True))
 
     def with_export(self, name: str, *, exported: bool = True) -> ShellState:
         return self.with_variable(name, self.get(name)._replace(exported=exported, export_doubt=""))
 
     def with_function(self, name: str, body: CommandList | None) -> ShellState:
+        """Returns the state with the function defined, or removed for ``None``."""
         return self._replace(functions=self.functions | {name: (body,)})
 
     def with_unknown(self, name: str, line: int, why: str = _NOT_FOLLOWED) -> ShellState:
+        """Returns the state with the variable's value replaced by a mark that says why it is unknown."""
         old = self.get(name)
-        mark = _mark(line, name, why)
+        mark = _unknown_variable_mark(line, name, why)
         items = (UnknownWords(mark) if old.is_array else mark,)
         return self._with_assigned(name, old._replace(items=items))
 
-    def without_track_of(self, name: str, line: int) -> ShellState:
-        """Makes a variable unknown in every scope, whatever is assigned to it later."""
+    def with_untracked(self, name: str, line: int) -> ShellState:
+        """Returns the state with the variable unknown in every scope, whatever is assigned to it later."""
         exported = any(scope[name].exported for scope in (self.variables, *self.hidden) if name in scope)
-        items = (UnknownWords(_mark(line, name, _NOT_FOLLOWED)),)
+        items = (UnknownWords(_unknown_variable_mark(line, name, _NOT_FOLLOWED)),)
         unknown = ShellVariable(items, exported, stays_unknown=True)
         hidden = tuple(scope | {name: unknown} if name in scope else scope for scope in self.hidden)
         return self._replace(hidden=hidden)._with_assigned(name, unknown)
 
-    def assign(self, new: NewValue, line: int, budget: ExpansionBudget) -> ShellState:
-        """Does ``NAME=value`` or ``NAME+=value``."""
+    def assign(self, new: ExpandedAssignment, line: int, budget: ExpansionBudget) -> ShellState:
+        """Returns the state after ``NAME=value`` or ``NAME+=value``.
+
+        An untracked variable stays unknown. A changed read-only variable becomes unknown, and so does an integer
+        variable unless it is set to a plain number.
+        """
         name, value, appends = new
         old = self.get(name)
         items = old.items or ()
@@ -173,16 +190,17 @@ class ShellState(NamedTuple):
             )
 
         if appends and old.items is None and name in _ALREADY_EXPORTED:
-            value = Unknown(line, f"${{{name}}}", NOT_SET).mark() + value
+            value = UnknownPart(line, f"${{{name}}}", NOT_SET).to_mark() + value
         elif appends:
-            value = self.text(name) + value
+            value = self.get_text(name) + value
         budget.spend_on_word(line, value)
         # A text replaces only the first item of an array.
         further_items = items if items and isinstance(items[0], UnknownWords) else items[1:]
         return self._with_assigned(name, old._replace(items=(value, *further_items)))
 
     def _with_assigned(self, name: str, variable: ShellVariable) -> ShellState:
-        export_all = self.text(EXPORT_ALL)
+        """Returns the state with this variable, which is also exported if ``set -a`` is or may be on."""
+        export_all = self.get_text(EXPORT_ALL)
         if export_all and not variable.exported:
             variable = variable._replace(exported=True, export_doubt=first_mark(export_all))
         return self.with_variable(name, variable)
@@ -191,27 +209,28 @@ class ShellState(NamedTuple):
         return self._replace(hidden=(*self.hidden, {}))
 
     def with_local(self, name: str) -> ShellState:
-        """Lets the variable get its present value back at the end of the innermost scope."""
+        """Returns the state with the variable's present value saved, to be restored when the innermost scope ends."""
         innermost = {name: self.get(name)} | self.hidden[-1]
         return self._replace(hidden=(*self.hidden[:-1], innermost))
 
     def with_temporary(self, name: str) -> ShellState:
-        """Prepares ``NAME=value command``."""
+        """Returns the state with the variable local, exported and temporary, as for ``NAME=value command``."""
         variable = self.get(name)._replace(exported=True, export_doubt="", is_temporary=True)
         return self.with_local(name).with_variable(name, variable)
 
     def leave_scope(self) -> ShellState:
+        """Returns the state without the innermost scope, and with the variables that this scope hid restored."""
         variables = self.variables | self.hidden[-1]
         for name, outer in self.hidden[-1].items():
             if outer.hiding_doubt and self.get(name).exported != outer.exported:
                 variables[name] = outer._replace(exported=True, export_doubt=outer.hiding_doubt)
         return ShellState(variables, self.hidden[:-1], self.functions)
 
-    def merged(self, other: ShellState, line: int, budget: ExpansionBudget) -> ShellState:
-        """The state after the condition of this line, which leads to one of the two."""
+    def merge(self, other: ShellState, line: int, budget: ExpansionBudget) -> ShellState:
+        """Returns the state where two branches meet: what differs becomes a mark for the condition in ``line``."""
         budget.spend(line, steps=(self.size + other.size) // 16)
         variables = {
-            name: _either(name, self.get(name), other.get(name), line, budget)
+            name: _merge_variable(name, self.get(name), other.get(name), line, budget)
             for name in self.variables | other.variables
         }
         hidden = []
@@ -219,11 +238,13 @@ class ShellState(NamedTuple):
             scope = {}
             for name in ours | theirs:
                 if name in ours and name in theirs:
-                    scope[name] = _either(name, ours[name], theirs[name], line, budget)
+                    scope[name] = _merge_variable(name, ours[name], theirs[name], line, budget)
                 else:
-                    mark = _mark(line, name, DEPENDS)
+                    mark = _unknown_variable_mark(line, name, DEPENDS_ON_CONDITION)
                     unhidden = variables[name]._replace(items=(UnknownWords(mark),), hiding_doubt=mark)
-                    scope[name] = _either(name, ours.get(name) or theirs[name], unhidden, line, budget)
+                    scope[name] = _merge_variable(
+                        name, ours.get(name) or theirs[name], unhidden, line, budget
+                    )
             budget.spend(line, steps=len(scope))
             hidden.append(scope)
         functions = self.functions | other.functions
@@ -245,32 +266,35 @@ class CommandOutcome(NamedTuple):
     failure: ShellState | None = None
 
     @classmethod
-    def of(cls, line: int, state: ShellState, succeeds: bool | None) -> CommandOutcome:
-        """``succeeds`` is ``None`` if that is not known."""
+    def from_status(cls, line: int, state: ShellState, succeeds: bool | None) -> CommandOutcome:
+        """Returns an outcome with ``state`` as its success, its failure, or both if ``succeeds`` is ``None``."""
         success = None if succeeds is False else state
         failure = None if succeeds is True else state
         return cls(line, success, failure)
 
 
-def _mark(line: int, name: str, why: str) -> str:
+def _unknown_variable_mark(line: int, name: str, why: str) -> str:
     is_variable = name.isidentifier() or name == ARGUMENTS
-    return Unknown(line, f"${name}" if is_variable else name, why).mark()
+    return UnknownPart(line, f"${name}" if is_variable else name, why).to_mark()
 
 
-def _either(
+def _merge_variable(
     name: str, one: ShellVariable, other: ShellVariable, line: int, budget: ExpansionBudget
 ) -> ShellVariable:
-    """Keeps the words that both begin with, so that a command in a variable is still recognised."""
+    """Returns the variable after two branches: unchanged if equal, else their common first words and a mark.
+
+    The common words are kept so that a command in a variable is still recognised.
+    """
     if one == other:
         return one
     ours = one.items or ()
     theirs = other.items or ()
     budget.spend(line, steps=4 + len(ours), chars=sum(map(len, ours + theirs)))
-    mark = _mark(line, name, DEPENDS)
+    mark = _unknown_variable_mark(line, name, DEPENDS_ON_CONDITION)
     if one.is_array or other.is_array or any(isinstance(item, UnknownWords) for item in ours + theirs):
-        items = (*_common_start(ours, theirs), UnknownWords(mark))
+        items = (*_common_known_prefix(ours, theirs), UnknownWords(mark))
     else:
-        words = _common_start("".join(ours).split(" "), "".join(theirs).split(" "))
+        words = _common_known_prefix("".join(ours).split(" "), "".join(theirs).split(" "))
         budget.spend(line, steps=len(words))
         items = (" ".join([*words, mark]),)
     return ShellVariable(
@@ -287,7 +311,7 @@ def _either(
     )
 
 
-def _common_start(ours: Sequence[str], theirs: Sequence[str]) -> list[str]:
+def _common_known_prefix(ours: Sequence[str], theirs: Sequence[str]) -> list[str]:
     common = []
     for our_word, their_word in zip(ours, theirs, strict=False):
         if our_word != their_word or not is_known(our_word):

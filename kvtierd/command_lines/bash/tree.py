@@ -66,11 +66,11 @@ class SimpleCommand(ShellNode):
     """A program with its arguments.
 
     Attributes:
-        assignments: Those in front of the program.
-        declared: Those after ``export`` and its like.
+        assignments: The assignments in front of the program.
+        declared: The assignments after ``export`` and its like.
         redirections: As they are written, with those of the groups around it.
         document: The lines of its here-documents.
-        following: The next one in the text.
+        following: The next simple command in the text.
     """
 
     words: list[ShellWord] = dataclasses.field(default_factory=list)

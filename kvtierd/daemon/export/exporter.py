@@ -9,12 +9,12 @@ from typing import Final, NamedTuple, Self
 from aiohttp import web
 
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.tasks import surviving
-from kvtierd.daemon.export.declared import ExporterState
+from kvtierd.base.tasks import survive_errors
 from kvtierd.daemon.export.families import encode, metric_families
 from kvtierd.daemon.export.http_server import HttpServer
+from kvtierd.daemon.export.metric_table import ExporterState
 from kvtierd.daemon.export.page import load_page
-from kvtierd.daemon.export.status import History, Surroundings, status_json
+from kvtierd.daemon.export.status import ChartSamples, ClusterOverview, status_json
 from kvtierd.daemon.export.tls import ServerFiles, ServerTls
 from kvtierd.errors import KvtierError
 from kvtierd.observe.snapshot import Snapshot
@@ -22,8 +22,8 @@ from kvtierd.observe.snapshot import Snapshot
 OFF: Final = "off"
 CACHE_SECONDS: Final = 0.5
 """Responses are cached for this long, so many clients cost little more than one."""
-TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
-OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
+TEXT_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+OPENMETRICS_CONTENT_TYPE: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
 
 class ExporterError(KvtierError):
@@ -40,7 +40,7 @@ class ListenAddress(NamedTuple):
 
     @classmethod
     def parse(cls, text: str, *, tls: bool) -> Self | None:
-        """``HOST:PORT`` with an IP address, ``[...]`` around one of IPv6; ``None`` for "off".
+        """Parses ``HOST:PORT`` with an IP address (IPv6 in brackets) or localhost. Returns ``None`` for "off".
 
         Raises:
             ExporterError: ``exporter.address``: malformed; ``exporter.plain``: not loopback and ``tls`` is false.
@@ -77,7 +77,7 @@ class Exporter:
 
     Args:
         get_state: Returns the current state without blocking. Called at most twice a second per page.
-        surroundings: Returns the other nodes, for the status page only.
+        get_overview: Returns the other nodes, for the status page only.
         tls: Required beyond loopback; clients must present a certificate signed by ``ca``.
         clock: A monotonic clock.
     """
@@ -86,21 +86,26 @@ class Exporter:
         self,
         get_state: Callable[[], ExporterState],
         *,
-        surroundings: Callable[[], Surroundings] = Surroundings,
+        get_overview: Callable[[], ClusterOverview] = ClusterOverview,
         tls: ServerFiles | None = None,
         clock: Callable[[], float] = monotonic_seconds,
     ) -> None:
-        self.history = History()
+        self.chart_samples = ChartSamples()
         self._get_state = get_state
-        self._surroundings = surroundings
-        self._files = tls
+        self._get_overview = get_overview
+        self._tls_files = tls
         self._tls: ServerTls | None = None
         self._clock = clock
         self._document = load_page()
         self._cache: dict[str, tuple[float, bytes]] = {}
         # It has no socket until ``start`` succeeds. From then on, the caller of ``start`` must call ``close``.
         self._server = HttpServer(
-            {"/": self._page, "/metrics": self._metrics, "/status.json": self._status}, local_only=tls is None
+            {
+                "/": self._serve_status_page,
+                "/metrics": self._serve_metrics,
+                "/status.json": self._serve_status_json,
+            },
+            local_only=tls is None,
         )
 
     @property
@@ -114,13 +119,13 @@ class Exporter:
         Raises:
             ExporterError: ``exporter.listen``: the port cannot be bound; ``exporter.tls``: a certificate cannot be used.
         """
-        if self._files is not None:
+        if self._tls_files is not None:
             try:
-                self._tls = ServerTls(self._files)
+                self._tls = ServerTls(self._tls_files)
             except OSError as error:
                 raise ExporterError(
                     "the exporter's certificates cannot be used",
-                    why=f"{getattr(error, 'filename', None) or self._files.cert}: {error.strerror or error}",
+                    why=f"{getattr(error, 'filename', None) or self._tls_files.cert}: {error.strerror or error}",
                     hint="check the files in [observe] tls",
                     code="exporter.tls",
                 ) from error
@@ -138,31 +143,34 @@ class Exporter:
     async def close(self) -> None:
         await self._server.close()
 
-    def note(self, snapshot: Snapshot | None = None) -> None:
-        """Adds a history point if one is due and reloads changed certificates. Call it periodically.
+    def refresh(self, snapshot: Snapshot | None = None) -> None:
+        """Adds a chart sample if one is due, and reloads changed certificates. Call it periodically.
 
         Passing the newest snapshot saves collecting the whole state.
         """
         if self._tls is not None:
             self._tls.renew()
-        with surviving("record the status page's history"):
+        with survive_errors("record the status page's history"):
             snapshot = snapshot or self._get_state().snapshot
             if snapshot is not None:
-                self.history.add(snapshot)
+                self.chart_samples.add(snapshot)
 
-    def _metrics(self, request: web.BaseRequest) -> web.Response:
+    def _serve_metrics(self, request: web.BaseRequest) -> web.Response:
+        """Answers /metrics from the cache, as OpenMetrics if the client accepts that, else as Prometheus text."""
         openmetrics = "application/openmetrics-text" in request.headers.get("accept", "")
-        kind = OPENMETRICS if openmetrics else TEXT
-        body = self._cached(kind, lambda: encode(metric_families(self._get_state()), openmetrics=openmetrics))
+        kind = OPENMETRICS_CONTENT_TYPE if openmetrics else TEXT_CONTENT_TYPE
+        body = self._cached_body(
+            kind, lambda: encode(metric_families(self._get_state()), openmetrics=openmetrics)
+        )
         return web.Response(body=body, headers={"Content-Type": kind})
 
-    def _status(self, _: web.BaseRequest) -> web.Response:
-        body = self._cached(
-            "status", lambda: status_json(self._get_state(), self.history, self._surroundings())
+    def _serve_status_json(self, _: web.BaseRequest) -> web.Response:
+        body = self._cached_body(
+            "status", lambda: status_json(self._get_state(), self.chart_samples, self._get_overview())
         )
         return web.Response(body=body, content_type="application/json")
 
-    def _page(self, _: web.BaseRequest) -> web.Response:
+    def _serve_status_page(self, _: web.BaseRequest) -> web.Response:
         headers = {
             "Content-Security-Policy": self._document.policy,
             "Referrer-Policy": "no-referrer",
@@ -173,12 +181,13 @@ class Exporter:
             body=self._document.body, content_type="text/html", charset="utf-8", headers=headers
         )
 
-    def _cached(self, what: str, make: Callable[[], bytes]) -> bytes:
+    def _cached_body(self, name: str, make: Callable[[], bytes]) -> bytes:
+        """Returns the body cached under this name, or makes and caches a new one after ``CACHE_SECONDS``."""
         now = self._clock()
-        if what in self._cache:
-            made_at, body = self._cache[what]
+        if name in self._cache:
+            made_at, body = self._cache[name]
             if 0 <= now - made_at < CACHE_SECONDS:
                 return body
         body = make()
-        self._cache[what] = (now, body)
+        self._cache[name] = (now, body)
         return body

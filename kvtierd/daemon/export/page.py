@@ -11,15 +11,15 @@ import importlib.resources
 from typing import NamedTuple
 
 
-class Page(NamedTuple):
+class StatusPage(NamedTuple):
     """The document, and the ``Content-Security-Policy`` that fits it."""
 
     body: bytes
     policy: str
 
 
-def load_page() -> Page:
-    """Reads the status page's files from the package. The exporter calls it once, at its start."""
+def load_page() -> StatusPage:
+    """Builds the status page and its security policy from the package's files. The exporter calls it once."""
     files = importlib.resources.files("kvtierd.daemon.export") / "status_page"
     style = (files / "status.css").read_text(encoding="utf-8")
     script = (files / "status.js").read_text(encoding="utf-8")
@@ -27,8 +27,8 @@ def load_page() -> Page:
     policy = "; ".join(
         (
             "default-src 'none'",
-            f"script-src {_hash(script)}",
-            f"style-src {_hash(style)}",
+            f"script-src {_csp_hash(script)}",
+            f"style-src {_csp_hash(style)}",
             "connect-src 'self'",
             "img-src data:",
             "base-uri 'none'",
@@ -36,8 +36,9 @@ def load_page() -> Page:
             "frame-ancestors 'none'",
         )
     )
-    return Page(html.replace("%STYLE%", style).replace("%SCRIPT%", script).encode(), policy)
+    return StatusPage(html.replace("%STYLE%", style).replace("%SCRIPT%", script).encode(), policy)
 
 
-def _hash(text: str) -> str:
+def _csp_hash(text: str) -> str:
+    """Returns the quoted SHA-256 source by which a Content-Security-Policy allows this inline text."""
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"

@@ -10,9 +10,9 @@ import structlog
 from kvtierd import __version__
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds, unix_seconds
 from kvtierd.base.tasks import Job, next_tick
-from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
-from kvtierd.daemon.export.status import Surroundings
+from kvtierd.daemon.export.metric_table import ExporterState
+from kvtierd.daemon.export.status import ClusterOverview
 from kvtierd.daemon.export.tls import ServerFiles
 from kvtierd.daemon.report import NodeState, status_message
 from kvtierd.errors import KvtierError
@@ -23,7 +23,7 @@ log = structlog.get_logger(__name__)
 
 SHOWN_EVENTS = 50
 RETRY_SECONDS = 30.0
-HISTORY_SECONDS = 5.0  # the history has a point every 15 s
+REFRESH_SECONDS = 5.0  # the charts have a sample every 15 s
 
 
 class MetricsServer:
@@ -33,7 +33,7 @@ class MetricsServer:
         status: Returns the node's status.
         snapshot: Returns the newest snapshot.
         actions: Returns how many actions the policy has taken, by rule and outcome.
-        surroundings: Returns the other nodes.
+        get_overview: Returns the other nodes.
 
     Attributes:
         problem: Why it does not listen, or "".
@@ -45,9 +45,9 @@ class MetricsServer:
         status: Callable[[], NodeState],
         snapshot: Callable[[], Snapshot | None],
         actions: Callable[[], Mapping[tuple[str, str], int]],
-        surroundings: Callable[[], Surroundings] = Surroundings,
+        get_overview: Callable[[], ClusterOverview] = ClusterOverview,
     ) -> None:
-        self._surroundings = surroundings
+        self._get_overview = get_overview
         self._node = node
         self._status = status
         self._snapshot = snapshot
@@ -56,28 +56,32 @@ class MetricsServer:
         # Set only while it listens. ``_rebind`` closes the one that it replaces, and ``close`` the last one.
         self._exporter: Exporter | None = None
         # The address and TLS settings of the last attempt to listen, whether or not it succeeded.
-        self._wanted: Any = None
-        self._changing = Job("metrics server")
+        self._tried_settings: Any = None
+        self._rebind_job = Job("metrics server")
         self._next_try_seconds = 0.0
-        self._next_history_seconds = 0.0
+        self._next_refresh_seconds = 0.0
 
-    def round(self) -> None:
-        """Applies changed settings in the background and records a history point when one is due."""
-        if self._exporter is not None and monotonic_seconds() >= self._next_history_seconds:
-            self._next_history_seconds = next_tick(monotonic_seconds(), HISTORY_SECONDS)
-            self._exporter.note(self._snapshot())
+    def run_round(self) -> None:
+        """Refreshes chart samples and certificates when due, and starts a rebind for new settings or a retry."""
+        if self._exporter is not None and monotonic_seconds() >= self._next_refresh_seconds:
+            self._next_refresh_seconds = next_tick(monotonic_seconds(), REFRESH_SECONDS)
+            self._exporter.refresh(self._snapshot())
             self.problem = self._exporter.tls_problem
         observe = self._node.settings.observe
         wanted = (observe.exporter, observe.tls)
         retry_due = self._exporter is None and monotonic_seconds() >= self._next_try_seconds
-        if (wanted != self._wanted or retry_due) and not self._changing.busy:
+        if (wanted != self._tried_settings or retry_due) and not self._rebind_job.busy:
             # A retry with the same settings adds no second event if it fails.
-            again = wanted == self._wanted
-            self._wanted = wanted
+            is_retry = wanted == self._tried_settings
+            self._tried_settings = wanted
             self._next_try_seconds = monotonic_seconds() + RETRY_SECONDS
-            self._changing.start(self._rebind, again=again)
+            self._rebind_job.start(self._rebind, is_retry=is_retry)
 
-    async def _rebind(self, *, again: bool) -> None:
+    async def _rebind(self, *, is_retry: bool) -> None:
+        """Closes the exporter, and starts a new one by the settings, with an event, unless it is turned off.
+
+        A failure sets ``problem``, and adds an event unless this is a retry.
+        """
         node = self._node
         observe = self._node.settings.observe
         before = self._exporter
@@ -93,7 +97,7 @@ class MetricsServer:
                 # The exporter is off, so only changed settings lead to another attempt.
                 self._next_try_seconds = float("inf")
                 return
-            exporter = Exporter(self.collect, surroundings=self._surroundings, tls=files)
+            exporter = Exporter(self.collect, get_overview=self._get_overview, tls=files)
             await exporter.start(address)
         except Exception as error:
             expected = isinstance(error, KvtierError)
@@ -101,7 +105,7 @@ class MetricsServer:
                 log.exception("exporter.failed")
             text = str(error) if expected else f"internal error: {type(error).__name__}: {error}"
             self.problem = text.splitlines()[0]
-            if not again:
+            if not is_retry:
                 node.events.add("error", "exporter.failed", text)
             return
         self._exporter = exporter
@@ -134,6 +138,6 @@ class MetricsServer:
 
     async def close(self) -> None:
         # First, or a rebind in progress could open a listener that nobody closes.
-        await self._changing.close()
+        await self._rebind_job.close()
         if self._exporter is not None:
             await self._exporter.close()

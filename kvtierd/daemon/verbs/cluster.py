@@ -9,13 +9,13 @@ from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.events import ClusterEvents
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
-from kvtierd.cluster.peers.facts import differences
+from kvtierd.cluster.peers.facts import describe_mismatches
 from kvtierd.cluster.peers.heartbeat import SMALL_CLUSTER
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError
 from kvtierd.node.state import Node
-from kvtierd.plan.memcache_limits import why_meta_restart_empties
+from kvtierd.plan.memcache.limits import why_meta_restart_empties
 from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.switchover import Switchover, SwitchoverSteps
 from kvtierd.pool.joining import JoinWait
@@ -42,11 +42,11 @@ class ClusterVerbs:
 
     @verb("Peers")
     def peers(self) -> pb.PeersReply:
-        """The nodes of the cluster as this one sees them."""
+        """Returns the cluster's nodes, master and problems as this node sees them, without asking any peer."""
         node = self._node
         cluster = self._node.membership.cluster
         reply = pb.PeersReply(cluster=cluster.name, mode=cluster.mode, paused=self._node.paused is not None)
-        if not self._node.membership.clustered:
+        if not self._node.membership.is_clustered:
             if cluster.mode != "standalone":
                 reply.problems.append("this node does not take part in its cluster yet")
             return reply
@@ -69,10 +69,14 @@ class ClusterVerbs:
             reply.problems.append(f"other nodes cannot reach this one: {network.problem}")
         if not reply.master:
             reply.problems.append(": ".join(filter(None, ("no master is known", leadership.why))))
-        reply.problems.extend(filter(None, (node.membership.silent_master, node.membership.outdated)))
+        reply.problems.extend(
+            filter(None, (node.membership.silent_master_problem, node.membership.pending_change_note))
+        )
         local_facts = network.facts()
         for peer in network.settings.peers:
-            reply.peers.append(self._peer(peer.name, peer.address, voter=peer.voter, witness=peer.witness))
+            reply.peers.append(
+                self._peer_message(peer.name, peer.address, voter=peer.voter, witness=peer.witness)
+            )
             shown = reply.peers[-1]
             if shown.this_node:
                 continue
@@ -85,7 +89,7 @@ class ClusterVerbs:
             # The network has a link for every peer of its settings except this node.
             link = network.links[peer.name]
             if link.facts is not None:
-                shown.differences.extend(differences(local_facts, link.facts))
+                shown.differences.extend(describe_mismatches(local_facts, link.facts))
             reply.problems.extend(f"{peer.name}: {text}" for text in shown.differences)
             if shown.problem:
                 reply.problems.append(f"{peer.name}: {shown.problem}")
@@ -93,7 +97,8 @@ class ClusterVerbs:
             reply.problems.append("this node has no plan, so it cannot become the master")
         return reply
 
-    def _peer(self, name: str, address: str, *, voter: bool, witness: bool) -> pb.Peer:
+    def _peer_message(self, name: str, address: str, *, voter: bool, witness: bool) -> pb.Peer:
+        """Returns a node's entry with its last reported facts and, for another node, the state of the link."""
         network = self._node.membership.network
         shown = pb.Peer(
             name=name, address=address, voter=voter, witness=witness, this_node=name == network.node
@@ -122,8 +127,8 @@ class ClusterVerbs:
         return shown
 
     def events(self) -> ClusterEvents:
-        """Returns the latest events of all nodes. Raises ``ClusterError`` if this node is in no cluster."""
-        membership = self._taking_part()
+        """Returns a reader of all nodes' events, and fetches none yet. Raises ``ClusterError`` outside a cluster."""
+        membership = self._require_membership()
         return ClusterEvents(membership.network, self._node.events)
 
     # -- switchover, promote
@@ -133,22 +138,29 @@ class ClusterVerbs:
     async def switchover(
         self, node: str, wait_seconds: float, max_wait_seconds: float = 0.0
     ) -> pb.SwitchoverReply:
+        """Gives mastership to ``node``, and returns when that node serves. Raises ``ClusterError``.
+
+        The wait ends after ``wait_seconds`` without progress, or after the longer of the two times in all.
+        """
         # Shielded, so that an operator who disconnects does not leave the handover half done.
         return await self._hand_over(node, max(wait_seconds, max_wait_seconds), stall_seconds=wait_seconds)
 
     async def _hand_over(self, to: str, wait_seconds: float, stall_seconds: float) -> pb.SwitchoverReply:
         """Gives mastership to another node gracefully, and returns when that node serves.
 
+        Up to half of ``wait_seconds`` goes to ranks that are still joining. The wait for the new master also ends after
+        ``stall_seconds`` without progress.
+
         Raises:
             ClusterError: this is not the master, or the other is not fit for it; nothing has changed then.
                 After the handover: ``cluster.no-successor``, ``cluster.other-master`` or ``cluster.not-serving``.
         """
-        membership = self._taking_part()
+        membership = self._require_membership()
         await self._check_target(to)
         began = monotonic_seconds()
         node = self._node
         # The other half of the time is for the switchover itself.
-        if await JoinWait(node, self._pool).before_switchover(wait_seconds / 2):
+        if await JoinWait(node, self._pool).wait_before_switchover(wait_seconds / 2):
             await self._check_target(to)  # much may have changed meanwhile
         old_epoch = membership.leadership.epoch
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
@@ -160,7 +172,7 @@ class ClusterVerbs:
         ends_at = max(began + wait_seconds, monotonic_seconds() + MIN_WAIT_SECONDS)
         view = await self._wait_until_served(old_epoch, ends_at, max(stall_seconds, MIN_WAIT_SECONDS))
         seconds = monotonic_seconds() - began
-        note = await self._note_on_lost_blocks(view.master) if view is not None else ""
+        note = await self._fetch_lost_blocks_note(view.master) if view is not None else ""
         if view is None or view.master != to or not view.served_life:
             error = _switchover_error(to, view, note)
             node.events.add("warning", "cluster.switchover", error.message_with_reason())
@@ -172,7 +184,10 @@ class ClusterVerbs:
     async def _wait_until_served(
         self, old_epoch: int, ends_at: float, stall_seconds: float
     ) -> ClusterView | None:
-        """Waits until the master of a later epoch serves, whoever it is. Returns its last view, if there is one."""
+        """Waits until any master of a later epoch serves, progress stalls, or ``ends_at`` has come.
+
+        Returns the new master's last view, even if that master does not serve yet; ``None`` if no new master is known.
+        """
         progress = ""
         progress_at = monotonic_seconds()
         while True:
@@ -190,8 +205,11 @@ class ClusterVerbs:
                 return view
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _note_on_lost_blocks(self, master: str) -> str:
-        """Says so if the pool has lost its blocks under the new master. Its events tell of a purge, in every release."""
+    async def _fetch_lost_blocks_note(self, master: str) -> str:
+        """Returns a note if the pool has lost its blocks under the new master or that is unknown, else "".
+
+        Asks the master for its events, which tell of a purge in every release.
+        """
         network = self._node.membership.network
         if why := why_meta_restart_empties(network.facts().memcache_version, is_purged=False):
             return f"the cached blocks are lost: {why}"
@@ -199,7 +217,7 @@ class ClusterVerbs:
             events = self._node.events.last()
         else:
             try:
-                events = await network.link(master).events(0, 0, EVENTS_SECONDS)
+                events = await network.link(master).fetch_events(0, 0, EVENTS_SECONDS)
             except ClusterError as error:
                 return f"whether the cached blocks were kept is not known: {error.message}"
         for event in reversed(events):
@@ -210,7 +228,11 @@ class ClusterVerbs:
         return ""
 
     async def _check_target(self, to: str) -> None:
-        membership = self._taking_part()
+        """Raises ``ClusterError`` unless this is the master, and the target is fit and answers a heartbeat.
+
+        A fit target is another node, no witness, a voter in mode lease, and has no mismatch with this node's facts.
+        """
+        membership = self._require_membership()
         peers = {p.name: p for p in membership.network.settings.peers}
         if not membership.is_master:
             raise ClusterError(
@@ -237,7 +259,7 @@ class ClusterVerbs:
             )
         facts = membership.network.links[to].facts
         mismatches = (
-            differences(membership.network.facts(), facts, in_version=False)
+            describe_mismatches(membership.network.facts(), facts, in_version=False)
             if facts is not None
             else ("it says nothing of itself",)
         )
@@ -249,8 +271,11 @@ class ClusterVerbs:
     @verb("Promote")
     @shielded
     async def promote(self, *, force: bool) -> pb.PeersReply:
-        """Makes this node the master because an operator says so."""
-        membership = self._taking_part()
+        """Makes this node the master on an operator's word.
+
+        Raises ``ClusterError`` without ``force``, or outside a cluster.
+        """
+        membership = self._require_membership()
         if not force:
             raise ClusterError("promote needs --force", code="cluster.needs-force")
         await membership.coordinator.promote()
@@ -261,13 +286,15 @@ class ClusterVerbs:
 
     @verb("Pause")
     def pause(self, *, on: bool, reason: str) -> pb.PeersReply:
-        """Keeps this node from becoming the master. Persists across daemon restarts.
+        """Pauses or resumes this node, with an event, and returns the peers.
+
+        A paused node does not become the master. The pause persists across daemon restarts.
 
         Raises:
             StateError: the pause file cannot be written.
         """
         self._node.set_paused(reason if on else None)
-        self._mastership.update_fitness()
+        self._mastership.update_eligibility()
         if on:
             because = f": {reason}" if reason else ""
             self._node.events.add("info", "node.paused", f"paused by an operator{because}")
@@ -275,8 +302,9 @@ class ClusterVerbs:
             self._node.events.add("info", "node.resumed", "resumed by an operator")
         return self.peers()
 
-    def _taking_part(self) -> Membership:
-        if not self._node.membership.clustered:
+    def _require_membership(self) -> Membership:
+        """Returns the node's membership. Raises ``ClusterError`` if the node takes part in no cluster."""
+        if not self._node.membership.is_clustered:
             standalone = self._node.settings.cluster.mode == "standalone"
             raise ClusterError(
                 "there is no cluster: mode is standalone"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from kvtierd import __version__
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.tasks import Job
-from kvtierd.cluster.peers.events import one_line
+from kvtierd.cluster.peers.events import sanitize_line
 from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MESSAGE_BYTES, MAX_PROBLEMS
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.control.handlers import verb
@@ -15,9 +15,9 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.engine_differences import engine_differences
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.observe.snapshot import TIERS, TierWindow, sum_engines
-from kvtierd.plan.pool import pool_holders
+from kvtierd.plan.pool.memory import pool_holders
 from kvtierd.plan.units import pool_id
-from kvtierd.rollout.history import ChangeHistory
+from kvtierd.rollout.records import RolloutRecord
 from kvtierd.rollout.revision import Contents
 from kvtierd.traffic.figures import model_rows
 from kvtierd.units.views import UnitView
@@ -32,13 +32,13 @@ class ClusterStatusVerbs:
 
     Args:
         peers: Returns the nodes and their roles, as ``kvtierctl peers`` shows them.
-        history: Knows which weights and image each engine has started with.
+        record: Knows which weights and image each engine has started with.
     """
 
     def __init__(
-        self, status: StatusCollector, peers: Callable[[], pb.PeersReply], history: ChangeHistory
+        self, status: StatusCollector, peers: Callable[[], pb.PeersReply], record: RolloutRecord
     ) -> None:
-        self._history = history
+        self._record = record
         self._status = status
         self._node = status.node
         self._peers = peers
@@ -49,26 +49,27 @@ class ClusterStatusVerbs:
 
     @verb("ClusterStatus")
     async def cluster_status(self) -> pb.ClusterStatusReply:
-        """Asks all nodes now."""
-        self.job.start(self._ask)
+        """Asks all nodes for their summaries now, and returns the cluster's status."""
+        self.job.start(self._refresh_status)
         await self.job.wait()
         return self._reply
 
-    def recent(self) -> pb.ClusterStatusReply | None:
-        """Returns the last answers unless they are outdated, and renews them in the background when that is due."""
+    def poll_status(self) -> pb.ClusterStatusReply | None:
+        """Returns the last status of the cluster, or ``None`` if it is outdated. Starts a refresh when due."""
         age_seconds = monotonic_seconds() - self._answered_seconds
         due_seconds = self._node.membership.network.heartbeat.round_seconds / 2
         if age_seconds >= due_seconds:
-            self.job.start(self._ask)
+            self.job.start(self._refresh_status)
         # The old answers remain valid while they are renewed, which takes up to ``ASK_SECONDS``; twice that
         # leaves a margin.
         return self._reply if age_seconds < due_seconds + 2 * ASK_SECONDS else None
 
     def known_nodes(self) -> Sequence[pb.Peer]:
-        """The nodes and their roles, which are known without asking."""
+        """Returns the nodes and their roles, which are known without asking."""
         return self._peers().peers
 
-    async def _ask(self) -> None:
+    async def _refresh_status(self) -> None:
+        """Asks all peers for their summaries, and stores the cluster's status with this node's summary added."""
         membership = self._node.membership
         summaries = await membership.network.heartbeat.ask_summaries(ASK_SECONDS)
         peers = self._peers()
@@ -82,15 +83,17 @@ class ClusterStatusVerbs:
         self._answered_seconds = monotonic_seconds()
 
     def summary(self) -> NodeSummary:
-        """The short form of this node's status."""
+        """Returns the short form of this node's status, cut to fit into a heartbeat."""
         state = self._status.read()
         ready = {view.id for view in state.views if view.ready}
         engines = {unit.id for unit in state.plan.units if unit.kind == "engine"} if state.plan else set()
         running = {view.id for view in state.views if view.started}
         running -= {
-            e.unit for e in self._status.observer.current().engines if e.l3_detached or e.registered is False
+            e.unit
+            for e in self._status.observer.build_snapshot().engines
+            if e.l3_detached or e.registered is False
         }
-        providers = self._providers()
+        providers = self._provider_bytes()
         summary = NodeSummary(
             engines_ready=len(engines & ready),
             engines_planned=len(engines),
@@ -110,9 +113,9 @@ class ClusterStatusVerbs:
         return summary
 
     def _running_engines(self) -> list[NodeSummary.RunningEngine]:
-        """What each engine that has a process was started with, which may not be what the settings say now."""
+        """Returns what each engine with a process was started with, which may differ from the settings now."""
         node = self._node
-        loaded = {keys.unit: keys.loaded_v2 for keys in self._status.keys.own}
+        loaded = {keys.unit: keys.loaded_v2 for keys in self._status.keys.local_keys}
         engines = []
         for planned in node.plan.units if node.plan else ():
             view = node.view(planned.id)
@@ -123,23 +126,25 @@ class ClusterStatusVerbs:
                 setup = planned.setup  # an earlier release has started it, from the same settings
             if setup is None:
                 continue
-            contents = self._contents(view)
+            contents = self._contents_of_run(view)
             engine = NodeSummary.RunningEngine(
                 unit=planned.id,
-                model=_line(setup.model),
+                model=_to_short_line(setup.model),
                 role=setup.role,
-                weights=_line(setup.weights),
+                weights=_to_short_line(setup.weights),
                 weights_digest=loaded.get(planned.id) or contents.weights,
-                image=_line(setup.image),
-                image_digest=_line(contents.image.removeprefix("sha256:")),  # podman writes no prefix
-                options={_line(name): digest for name, digest in setup.options.items()},
+                image=_to_short_line(setup.image),
+                image_digest=_to_short_line(
+                    contents.image.removeprefix("sha256:")
+                ),  # podman writes no prefix
+                options={_to_short_line(name): digest for name, digest in setup.options.items()},
             )
             engines.append(engine)
         return engines
 
-    def _contents(self, view: UnitView) -> Contents:
-        """What the paths and the tag of this run stood for; empty if that is not known."""
-        engine = self._history.engines.get(view.id)
+    def _contents_of_run(self, view: UnitView) -> Contents:
+        """Returns what the weights' paths and the image's tag of this run stood for; empty if that is not known."""
+        engine = self._record.engines.get(view.id)
         if engine is None:
             return Contents()
         revision = engine.good if engine.good_instance == view.instance else engine.starting
@@ -147,8 +152,8 @@ class ClusterStatusVerbs:
             return Contents()
         return revision.contents
 
-    def _providers(self) -> dict[str, int]:
-        """The planned units that bring memory to the pool, each with its bytes."""
+    def _provider_bytes(self) -> dict[str, int]:
+        """Returns the bytes that each planned provider brings to the pool, by unit."""
         if (plan := self._node.plan) is None:
             return {}
         sizes = {pool_id(h.name): h.dram_bytes for h in pool_holders(plan.pool, self._node.adjusted)}
@@ -156,15 +161,17 @@ class ClusterStatusVerbs:
         return {unit.id: sizes[unit.id] for unit in plan.units if unit.id in sizes}
 
 
-def _line(text: str) -> str:
-    return one_line(text)[:MAX_LINE_CHARS]
+def _to_short_line(text: str) -> str:
+    """Returns the text as one line of at most ``MAX_LINE_CHARS`` characters."""
+    return sanitize_line(text)[:MAX_LINE_CHARS]
 
 
-def _bounded_lines(texts: Sequence[str], what: str) -> list[str]:
-    lines = [_line(text) for text in texts]
+def _bounded_lines(texts: Sequence[str], plural_noun: str) -> list[str]:
+    """Returns the texts as at most ``MAX_PROBLEMS`` short lines. If some are left out, the last counts them."""
+    lines = [_to_short_line(text) for text in texts]
     if len(lines) > MAX_PROBLEMS:
         more = len(lines) - MAX_PROBLEMS + 1  # the line that counts them takes a place too
-        lines[-more:] = [f"{more} more {what}; kvtierctl status there lists them"]
+        lines[-more:] = [f"{more} more {plural_noun}; kvtierctl status there lists them"]
     return lines
 
 
@@ -179,7 +186,10 @@ def _tier_counts(tier: pb.Tier) -> NodeSummary.TierCounts:
 
 
 def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | None]) -> pb.ClusterStatusReply:
-    """Joins the nodes and their summaries. A node without an entry has not answered; one with ``None`` is too old."""
+    """Joins the nodes and their summaries.
+
+    A node without an entry has not answered. A node with ``None`` runs a release that is too old to send a summary.
+    """
     reply = pb.ClusterStatusReply(
         cluster=peers.cluster, mode=peers.mode, master=peers.master, epoch=peers.epoch
     )
@@ -205,7 +215,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
             answers[peer.name] = summary
             # The pool's size comes from the master, or from a node outside a cluster, which has no role.
             if peer.name == peers.master or not peer.role:
-                _add_pool(reply, summary)
+                _set_pool_size(reply, summary)
         elif peer.name in summaries:
             node.state = "too-old"
             node.problems.append(
@@ -223,7 +233,8 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
     return reply
 
 
-def _add_pool(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
+def _set_pool_size(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
+    """Copies the pool's capacity and used bytes from the master's summary into the reply, if they are known."""
     for tier in master.tiers:
         if tier.name == "L3" and tier.HasField("capacity_bytes"):
             reply.pool_capacity_bytes = tier.capacity_bytes
@@ -231,7 +242,10 @@ def _add_pool(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
 
 
 def _sum_tiers(summaries: Iterable[NodeSummary]) -> Iterator[pb.ClusterTier]:
-    """Sums the tokens of the nodes as a node sums those of its engines, so the rates are weighted by tokens."""
+    """Sums the tokens of the nodes as a node sums those of its engines, so the rates are weighted by tokens.
+
+    A node's tier counts only if both its queries and its hits are known.
+    """
     counts = [
         t for s in summaries for t in s.tiers if t.HasField("query_tokens") and t.HasField("hit_tokens")
     ]

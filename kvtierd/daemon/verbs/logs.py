@@ -13,14 +13,14 @@ from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, UsageError
 from kvtierd.node.state import Node
-from kvtierd.units.client_text import without_client_text
+from kvtierd.units.output.client_text import without_client_text
 
 DEFAULT_LINES = 20
 PEER_SECONDS = 20.0  # for another node's past lines; kvtierctl waits for 30
 
 
 class LogVerbs:
-    """With ``follow``, a stream continues until the client disconnects."""
+    """Streams events and units' output. With ``follow``, a stream continues until the client disconnects."""
 
     def __init__(self, node: Node, cluster_events: Callable[[], ClusterEvents]) -> None:
         self._node = node
@@ -28,9 +28,10 @@ class LogVerbs:
 
     @verb("Events")
     def events(self, *, follow: bool, last: int, cluster: bool) -> AsyncIterator[pb.Event]:
-        return (self._of_cluster if cluster else self._of_node)(last, follow=follow)
+        """Streams the last events of this node, or of all nodes with ``cluster``; with ``follow``, new ones too."""
+        return (self._stream_cluster_events if cluster else self._stream_node_events)(last, follow=follow)
 
-    async def _of_node(self, last: int, *, follow: bool) -> AsyncIterator[pb.Event]:
+    async def _stream_node_events(self, last: int, *, follow: bool) -> AsyncIterator[pb.Event]:
         if not follow:
             for event in self._node.events.last(last):
                 yield event_message(event)
@@ -39,9 +40,9 @@ class LogVerbs:
             async for event in events:
                 yield event_message(event)
 
-    async def _of_cluster(self, last: int, *, follow: bool) -> AsyncIterator[pb.Event]:
+    async def _stream_cluster_events(self, last: int, *, follow: bool) -> AsyncIterator[pb.Event]:
         if not follow:
-            for node, event in await self._cluster_events().next(last):
+            for node, event in await self._cluster_events().fetch_new(last):
                 yield event_message(event, node)
             return
         async with contextlib.aclosing(self._cluster_events().follow(last)) as events:  # type: ignore[type-var]
@@ -50,26 +51,28 @@ class LogVerbs:
 
     @verb("Logs")
     async def logs(self, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
+        """Yields a local unit's last lines unmasked (``DEFAULT_LINES`` for 0); with ``follow``, new lines too."""
         async with contextlib.aclosing(
-            self._output(self._node.resolve(unit), lines, follow=follow)
+            self._stream_output(self._node.resolve_unit_id(unit), lines, follow=follow)
         ) as output:
             async for line in output:
                 yield pb.LogLine(text=line)
 
     @verb("NodeLogs")
     async def node_logs(self, node: str, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
+        """Yields the output of a unit on the named node. A peer masks secrets; this node's output is unmasked."""
         if node in {self._node.name, self._node.membership.name}:
-            output = self._output(self._node.resolve(unit), lines, follow=follow)
+            output = self._stream_output(self._node.resolve_unit_id(unit), lines, follow=follow)
         else:
-            output = self._output_of_peer(node, unit, lines, follow=follow)
+            output = self._stream_peer_output(node, unit, lines, follow=follow)
         async with contextlib.aclosing(output):
             async for line in output:
                 yield pb.LogLine(text=line)
 
     async def output_for_peers(self, unit: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
         """Yields a unit's output as the status shows it: without secrets, log tags and logged requests."""
-        unit_id = self._node.resolve(unit)
-        async with contextlib.aclosing(self._output(unit_id, lines, follow=follow)) as output:
+        unit_id = self._node.resolve_unit_id(unit)
+        async with contextlib.aclosing(self._stream_output(unit_id, lines, follow=follow)) as output:
             run = self._node.supervisor.instance(unit_id)
             secrets = self._secrets_of(unit_id)
             redact = Redactor(secrets)
@@ -83,11 +86,13 @@ class LogVerbs:
                     yield await asyncio.to_thread(redact, shown)
 
     def _secrets_of(self, unit_id: str) -> set[str]:
+        """Returns the secrets in the unit's command and environment, both as planned and as running."""
         planned = self._node.plan.unit(unit_id) if self._node.plan else None
         specs = (planned, self._node.supervisor.running_spec(planned)) if planned else ()
         return {secret for spec in specs for secret in secrets_in((spec.argv, spec.env))}
 
-    async def _output(self, unit_id: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
+    async def _stream_output(self, unit_id: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
+        """Yields the unit's last lines unmasked (``DEFAULT_LINES`` for 0); with ``follow``, new lines too."""
         backend = self._node.backend
         lines = lines or DEFAULT_LINES
         if not follow:
@@ -98,9 +103,12 @@ class LogVerbs:
             async for line in stream:
                 yield line
 
-    async def _output_of_peer(self, name: str, unit: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
+    async def _stream_peer_output(
+        self, name: str, unit: str, lines: int, *, follow: bool
+    ) -> AsyncGenerator[str]:
+        """Yields a unit's output from a peer. An unknown node raises ``ClusterError``, an unknown unit ``UsageError``."""
         membership = self._node.membership
-        links = membership.network.links if membership.clustered else {}
+        links = membership.network.links if membership.is_clustered else {}
         if name not in links:
             names = ", ".join([membership.name or self._node.name, *links])
             raise ClusterError(
@@ -108,7 +116,7 @@ class LogVerbs:
             )
         try:
             async with contextlib.aclosing(
-                links[name].logs(unit, lines, PEER_SECONDS, follow=follow)
+                links[name].stream_logs(unit, lines, PEER_SECONDS, follow=follow)
             ) as output:
                 async for line in output:
                     yield line

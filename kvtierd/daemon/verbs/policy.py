@@ -11,20 +11,20 @@ from collections.abc import AsyncIterator, Callable
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.daemon.report import Decisions
+from kvtierd.daemon.report import PolicyDecisions
 from kvtierd.daemon.verbs.logs import event_message
 from kvtierd.errors import ActionError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
-from kvtierd.node.adjusted import adjustments_file, read_adjustments
-from kvtierd.node.preview import setting_messages
+from kvtierd.node.preview.describe import setting_messages
 from kvtierd.node.state import Node
+from kvtierd.node.stores.adjustments import adjustments_file, read_adjustments
 from kvtierd.plan.units import META_ID, pool_id
 from kvtierd.policy.controller import PolicyController
 from kvtierd.policy.decider import Decider, Explanation
 from kvtierd.policy.finding import FindingState
 from kvtierd.policy.journal import JournaledAction
 from kvtierd.policy.proposals import POOL
-from kvtierd.rollout.halts import ways_out
+from kvtierd.rollout.halts import halt_remedies
 
 MAX_ENTRIES = 500
 MAX_EVENTS = 20
@@ -40,7 +40,7 @@ _POOL_RULES = frozenset(
         "alloc-failing",
     }
 )  # their keys name hosts and directions, not units
-_ORDER = {
+_FINDING_ORDER = {
     FindingState.HOLDS: 0,
     FindingState.BETWEEN: 1,
     FindingState.UNKNOWN: 2,
@@ -65,12 +65,16 @@ class PolicyVerbs:
 
     @verb("Why")
     async def why(self, unit: str, last: int) -> pb.WhyReply:
-        """Rule evaluations and recent actions, for one unit or for all. Raises ``UnitError``, ``ActionError``."""
-        controller = self._attached()
+        """Returns the restarts, rule evaluations, changes of settings and recent actions of one unit, or of all.
+
+        ``last`` limits only the changes and the actions; 0 means 10. Raises ``UsageError`` for an unknown unit,
+        ``UnitError`` for a unit that is gone, and ``ActionError`` before the policy controller has started.
+        """
+        controller = self._require_controller()
         node = self._node
         reply = pb.WhyReply()
         if unit:
-            reply.unit = unit_id = node.resolve(unit)
+            reply.unit = unit_id = node.resolve_unit_id(unit)
             view = node.view(unit_id)
             if view is None:
                 raise UnitError(f"{unit_id} is gone", code="unit.unknown")
@@ -80,14 +84,14 @@ class PolicyVerbs:
             events = [e for e in node.events.last(0) if e.unit == unit_id][-MAX_EVENTS:]
             reply.events.extend(map(event_message, events))
         reply.restarts.extend(r.describe() for r in node.restarts.requests if reply.unit in {"", r.unit})
-        if halted := [r.unit for r in node.restarts.halted() if reply.unit in {"", r.unit}]:
-            reply.ways_out.extend(ways_out(list(dict.fromkeys(halted))))
-        reply.workers.extend(self._gateway.explain(reply.unit))
+        if halted := [r.unit for r in node.restarts.halted_requests() if reply.unit in {"", r.unit}]:
+            reply.ways_out.extend(halt_remedies(list(dict.fromkeys(halted))))
+        reply.workers.extend(self._gateway.explain_listing(reply.unit))
         now = boottime_seconds()
-        about = _targets(reply.unit)
+        about = _action_targets(reply.unit)
         explained = [e for e in controller.decider.explain() if not unit or _is_about(e, about)]
-        explained.sort(key=lambda e: _ORDER.get(e.state, 9))
-        reply.rules.extend(_explanation(e, now) for e in explained)
+        explained.sort(key=lambda e: _FINDING_ORDER.get(e.state, 9))
+        reply.rules.extend(_explanation_message(e, now) for e in explained)
         count = min(last or 10, MAX_ENTRIES)
         for change in node.applied.changes(reply.unit)[-count:]:
             reply.settings_changes.add(
@@ -96,15 +100,15 @@ class PolicyVerbs:
         entries: list[JournaledAction] = []
         # The target "" selects the whole journal. It is read in a thread, because it waits for a lock and the disk.
         for target in about or ("",):
-            entries += await asyncio.to_thread(controller.journal.last, count, target=target)
+            entries += await asyncio.to_thread(controller.journal.newest_entries, count, target=target)
         entries.sort(key=lambda entry: entry.id)
-        reply.actions.extend(_entry(e) for e in entries[-count:])
+        reply.actions.extend(_action_message(e) for e in entries[-count:])
         return reply
 
     @verb("Policy")
     async def show(self) -> pb.PolicyReply:
-        """The policy in force and what it has changed."""
-        file = adjustments_file(self._node.state)
+        """Returns the policy in force, its adjustments, and any problem with their file or the journal."""
+        file = adjustments_file(self._node.state_dir)
         # Read only to set ``file.problem``. The reply shows the adjustments in force.
         read_adjustments(file)
         return pb.PolicyReply(
@@ -120,36 +124,43 @@ class PolicyVerbs:
     @verb("ResetPolicy")
     @shielded
     async def reset(self) -> pb.PolicyReply:
-        """Reverts all adjustments. Raises ``ActionError`` while an action is in progress."""
-        controller = self._attached()
-        if controller.acting:
+        """Reverts all adjustments, and returns the policy with what was undone.
+
+        Raises ``ActionError`` while an action is in progress, or before the policy controller has started.
+        """
+        controller = self._require_controller()
+        if controller.is_acting:
             raise ActionError(
                 "an action is being carried out",
                 hint="kvtierctl why shows it; try again when it has ended",
                 code="act.busy",
             )
-        undone = await controller.undo_all()
+        undone = await controller.revert_adjustments()
         reply = await self.show()
         reply.undone.extend(undone)
         return reply
 
     @verb("Pictures")
     async def snapshots(self) -> AsyncIterator[pb.Picture]:
-        """Returns the recorded snapshots as lines of JSON, oldest first. Raises ``ActionError``."""
+        """Yields the recorded snapshots as lines of JSON, oldest first.
+
+        Raises ``ActionError`` before the policy controller has started.
+        """
         # A copy, because the controller appends to the deque while this stream waits for its client.
-        for snapshot in list(self._attached().snapshots):
+        for snapshot in list(self._require_controller().snapshots):
             yield pb.Picture(line=zlib.decompress(snapshot).decode())
 
-    def decisions(self) -> Decisions:
-        """The last decision and the next possible one, for the status."""
+    def decisions(self) -> PolicyDecisions:
+        """Returns the policy's last decision and its next possible decision, for the status."""
         dry_run = self._node.settings.policy.dry_run
         if self._controller is None:
-            return Decisions(dry_run)
+            return PolicyDecisions(dry_run)
         now = boottime_seconds()
         decider = self._controller.decider
-        return Decisions(dry_run, _last_decision(decider, now), _next_decision(decider, now))
+        return PolicyDecisions(dry_run, _last_decision(decider, now), _next_decision(decider, now))
 
-    def _attached(self) -> PolicyController:
+    def _require_controller(self) -> PolicyController:
+        """Returns the policy controller. Raises ``ActionError`` if it has not been started yet."""
         if self._controller is None:
             raise ActionError(
                 "this kvtierd has not started its policy controller yet",
@@ -173,7 +184,8 @@ def _last_decision(decider: Decider, now: float) -> pb.Decision | None:
 
 
 def _next_decision(decider: Decider, now: float) -> pb.Decision | None:
-    coming = decider.next_possible()
+    """Returns the action that the policy could take next, or ``None``. Decides nothing."""
+    coming = decider.next_to_fire()
     if coming is None or coming.proposal is None:
         return None
     return pb.Decision(
@@ -185,8 +197,8 @@ def _next_decision(decider: Decider, now: float) -> pb.Decision | None:
     )
 
 
-def _targets(unit: str) -> tuple[str, ...]:
-    """The action targets of a unit: itself, plus the pool for the MetaService and pool holders; () for all."""
+def _action_targets(unit: str) -> tuple[str, ...]:
+    """Returns the unit's id, plus the pool for the MetaService and pool holders; () for "", which means all."""
     if not unit:
         return ()
     # ``pool_id("")`` is the prefix of every pool holder's id.
@@ -194,6 +206,7 @@ def _targets(unit: str) -> tuple[str, ...]:
 
 
 def _is_about(explanation: Explanation, targets: tuple[str, ...]) -> bool:
+    """Returns whether a rule's evaluation concerns a target: by its proposal, its subject, or as a pool rule."""
     proposal = explanation.proposal
     if proposal is not None and proposal.target in targets:
         return True
@@ -202,7 +215,7 @@ def _is_about(explanation: Explanation, targets: tuple[str, ...]) -> bool:
     return any(t in words for t in targets) or (POOL in targets and explanation.rule in _POOL_RULES)
 
 
-def _explanation(explained: Explanation, now: float) -> pb.Explanation:
+def _explanation_message(explained: Explanation, now: float) -> pb.Explanation:
     shown = pb.Explanation(
         rule=explained.rule,
         about=explained.key,
@@ -216,7 +229,7 @@ def _explanation(explained: Explanation, now: float) -> pb.Explanation:
     return shown
 
 
-def _entry(entry: JournaledAction) -> pb.ActionEntry:
+def _action_message(entry: JournaledAction) -> pb.ActionEntry:
     return pb.ActionEntry(
         id=entry.id,
         at=entry.at_unix_seconds,

@@ -23,11 +23,11 @@ from kvtierd.engines.pool_wait import PROBLEM_SOURCE as WITHOUT_POOL
 from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.apply import STOP_ORDER
-from kvtierd.node.detached import OPERATOR
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
+from kvtierd.node.stores.detached_engines import OPERATOR
 from kvtierd.plan.engine import API_VERSION
-from kvtierd.plan.memcache_limits import why_meta_restart_empties
+from kvtierd.plan.memcache.limits import why_meta_restart_empties
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.link import PoolLink
 from kvtierd.rollout.halts import HALT_ADVICE
@@ -39,32 +39,36 @@ STOP_WAIT_SECONDS = 60.0
 BLOCKED_SECONDS = 20.0  # for the checks before a start to see that an operator has just removed the cause
 
 
-class _Action(enum.StrEnum):
+class _UnitAction(enum.StrEnum):
     START = "start"
     STOP = "stop"
     RESTART = "restart"
 
 
 _ACTIONS = {
-    pb.ControlUnitRequest.ACTION_START: _Action.START,
-    pb.ControlUnitRequest.ACTION_STOP: _Action.STOP,
-    pb.ControlUnitRequest.ACTION_RESTART: _Action.RESTART,
+    pb.ControlUnitRequest.ACTION_START: _UnitAction.START,
+    pb.ControlUnitRequest.ACTION_STOP: _UnitAction.STOP,
+    pb.ControlUnitRequest.ACTION_RESTART: _UnitAction.RESTART,
 }
 Reload = Callable[[bool], Awaitable[pb.ReloadReply]]
 
 
-def _is_outcome(action: _Action, before: UnitView | None, view: UnitView) -> bool:
-    """Whether the unit reached its state after the request. An older state says nothing about the outcome."""
-    if before is None or action == _Action.STOP:
+def _is_outcome(action: _UnitAction, before: UnitView | None, view: UnitView) -> bool:
+    """Returns whether the unit's state counts as the request's outcome; always True for a stop.
+
+    A failed or stopped state counts only if reached after the request. Any other state counts for a start, and for a
+    restart only with a new run.
+    """
+    if before is None or action == _UnitAction.STOP:
         return True
     if view.state in {UnitState.FAILED, UnitState.STOPPED}:
         return view.since_unix_seconds != before.since_unix_seconds
-    return action == _Action.START or view.instance != before.instance
+    return action == _UnitAction.START or view.instance != before.instance
 
 
 def _not_restarted_error(restart: Restart) -> UnitError:
     """Describes a restart that has not stopped the old process."""
-    if restart.pending:
+    if restart.is_pending:
         return UnitError(
             f"{restart.unit} has not been restarted yet",
             why="its old process still runs, so that the work under way can finish",
@@ -105,13 +109,13 @@ class NodeVerbs:
 
     @verb("Status")
     async def status(self) -> pb.StatusReply:
-        """The node as last seen."""
+        """Refreshes the units' last lines and the check of the settings file, and returns the node's status."""
         await asyncio.gather(self._node.supervisor.refresh_lines(), self._status.settings_watch.refresh())
         return status_message(self._status.read())
 
     @verb("GetPlan")
     def get_plan(self, *, all_fields: bool) -> pb.GetPlanReply:
-        """The current plan, with secrets redacted."""
+        """Returns the plan in force as JSON, with secrets redacted. Raises ``PlanError`` if there is none."""
         if self._node.plan is None:
             raise PlanError("no plan is in force", hint="kvtierctl status says why", code="plan.none")
         values = self._node.plan.shown().as_json_values(for_old_clients=not all_fields)
@@ -120,13 +124,14 @@ class NodeVerbs:
     @verb("Reload")
     @shielded
     async def reload(self, *, restart_changed: bool, retired_names: Sequence[str] = ()) -> pb.ReloadReply:
+        """Marks these model names as retired, and reloads the settings; optionally restarts the changed units."""
         # Before the reload, so that the gateways know before the engine leaves.
         self._status.traffic.retire(retired_names)
         return await self._reload(restart_changed)
 
     @verb("PreviewApply")
     async def preview_apply(self) -> pb.ReloadReply:
-        """What a reload with restarts would do."""
+        """Returns what a reload with restarts would do."""
         return await self._preview()
 
     @verb("ControlUnit")
@@ -141,12 +146,19 @@ class NodeVerbs:
         ignore_halt: bool = False,
         follows_starts: bool = False,
     ) -> pb.ControlUnitReply:
+        """Starts, stops, restarts or drains a unit, waits for the outcome, and returns the unit with any notes.
+
+        A drain also stops the engine. ``force`` implies ``now`` and ``ignore_halt``. With ``follows_starts``, the wait
+        is extended while the node awaits a unit's start.
+
+        Raises ``KvtierError`` if the request names no action, and ``UnitError`` as ``_act_and_wait`` does.
+        """
         if action == pb.ControlUnitRequest.ACTION_DRAIN:
-            return await self._drain(unit, wait_seconds)
+            return await self._drain_and_stop(unit, wait_seconds)
         if action not in _ACTIONS:
             raise KvtierError("the request names no action", code="control.bad-request")
         limit = WaitLimit(wait_seconds, follows_starts)
-        answer = await self._control(
+        answer = await self._act_and_wait(
             unit, _ACTIONS[action], limit, now=now or force, ignore_halt=ignore_halt or force
         )
         if action == pb.ControlUnitRequest.ACTION_STOP:
@@ -154,11 +166,11 @@ class NodeVerbs:
         await self._status.settings_watch.refresh()  # an operator may believe that a start reads them
         notes = [self._status.settings_watch.note]
         if action == pb.ControlUnitRequest.ACTION_RESTART and answer.id == META_ID:
-            notes.append(self._note_on_lost_blocks())
+            notes.append(self._lost_blocks_note())
         return pb.ControlUnitReply(unit=answer, note="; ".join(filter(None, notes)))
 
-    def _note_on_lost_blocks(self) -> str:
-        """Says so if a restart of the MetaService empties the pool."""
+    def _lost_blocks_note(self) -> str:
+        """Returns a note if a restart of the MetaService empties the pool, else ""."""
         node = self._node
         if node.plan is None or self._is_standby(META_ID):
             return ""
@@ -166,26 +178,36 @@ class NodeVerbs:
         why = why_meta_restart_empties(node.plan.memcache_version, is_purged=is_purged)
         return f"the pool's cached blocks are lost: {why}" if why else ""
 
-    async def _control(
-        self, unit: str, action: _Action, limit: WaitLimit, *, now: bool = False, ignore_halt: bool = False
+    async def _act_and_wait(
+        self,
+        unit: str,
+        action: _UnitAction,
+        limit: WaitLimit,
+        *,
+        now: bool = False,
+        ignore_halt: bool = False,
     ) -> pb.Unit:
-        """Starts, stops or restarts a unit, and waits until it has settled.
+        """Starts, stops or restarts a unit, waits until it has settled, and returns the unit, even a failed one.
+
+        With ``ignore_halt``, the restart of a renamed engine returns the successor.
+
+        The wait also ends at the time limit, if only an operator can help, or if only the master runs the unit.
 
         Raises:
             UnitError: ``unit.restart-waits``: the restart's turn has not come within the time; it stays queued.
-                ``unit.not-restarted``: the process that is ready is still the old one.
+                ``unit.not-restarted``: the process that is ready is still the old one. ``unit.unknown``: it is gone.
         """
         node = self._node
-        unit_id = node.resolve(unit)
+        unit_id = node.resolve_unit_id(unit)
         # Taken before the request, so that ``_is_outcome`` can tell its result from the earlier state.
         before = node.view(unit_id)
         restart = None
         # A follower's MetaService has no process to replace, and a request for that would stay under way.
-        if action == _Action.START or (action == _Action.RESTART and self._is_standby(unit_id)):
+        if action == _UnitAction.START or (action == _UnitAction.RESTART and self._is_standby(unit_id)):
             self._operations.start(unit_id)
             if before is not None and before.ready:
                 await node.supervisor.refresh_lines()
-        elif action == _Action.STOP:
+        elif action == _UnitAction.STOP:
             await self._operations.stop(unit_id)
         else:
             restart = self._operations.restart(unit_id, now=now, ignore_halt=ignore_halt)
@@ -197,7 +219,7 @@ class NodeVerbs:
                 await self._wait_one_poll(deadline)
             if node.view(successor) is not None:
                 rest = limit._replace(seconds=deadline.ends_at_seconds - monotonic_seconds())
-                return await self._control(successor, _Action.START, rest)
+                return await self._act_and_wait(successor, _UnitAction.START, rest)
         while True:
             view = node.view(unit_id)
             if view is None:
@@ -205,14 +227,14 @@ class NodeVerbs:
             is_queued = restart is not None and restart.state == "waiting"
             # A crash may bring a new process that lacks the change for which this restart waits.
             settled = self._has_settled(action, before, view) and not is_queued
-            is_halted = restart in node.restarts.halted()
+            is_halted = restart in node.restarts.halted_requests()
             # Waiting does not help a unit whose port is taken or that only the master runs, so both end the wait.
-            port_is_taken = view.port_held and action != _Action.STOP and not is_queued
+            port_is_taken = view.port_held and action != _UnitAction.STOP and not is_queued
             is_on_standby = view.state is UnitState.STOPPED and self._is_standby(unit_id)
-            standby = action == _Action.START and is_on_standby
-            cannot_restart = action == _Action.RESTART and is_on_standby
+            standby = action == _UnitAction.START and is_on_standby
+            cannot_restart = action == _UnitAction.RESTART and is_on_standby
             had_time = monotonic_seconds() - asked_seconds >= BLOCKED_SECONDS
-            stays_blocked = had_time and action != _Action.STOP and self._status.is_blocked(view)
+            stays_blocked = had_time and action != _UnitAction.STOP and self._status.is_blocked(view)
             is_old_process = view.state is UnitState.READY and not _is_outcome(action, before, view)
             was_given_up = restart is not None and restart.state == "failed" and is_old_process
             only_master_runs_unit = standby or cannot_restart
@@ -231,26 +253,27 @@ class NodeVerbs:
                 # An engine stays ready while it is drained, and every caller would take that for success.
                 if restart is not None and is_old_process and limit.seconds > 0:
                     raise _not_restarted_error(restart)
-                answer = unit_message(view, node.remark(view))
+                answer = unit_message(view, node.detached_l3_note(view))
                 answer.standby = standby
                 return answer
             await self._wait_one_poll(deadline)
 
     async def _wait_one_poll(self, deadline: Deadline) -> None:
+        """Sleeps for ``POLL_SECONDS``, and extends the deadline if the node awaits a unit's start."""
         await asyncio.sleep(POLL_SECONDS)
-        if self._node.awaits_start():
+        if self._node.is_awaiting_start():
             deadline.extend_for_start(monotonic_seconds())
 
-    def _has_settled(self, action: _Action, before: UnitView | None, view: UnitView) -> bool:
+    def _has_settled(self, action: _UnitAction, before: UnitView | None, view: UnitView) -> bool:
         """Whether the action has had its outcome, good or bad. ``before`` is the unit at the time of the request."""
         if not _is_outcome(action, before, view) or self._gateway.is_joining(view.id):
             return False
-        if action == _Action.STOP:
+        if action == _UnitAction.STOP:
             return view.state is UnitState.STOPPED
         # Stopped counts too: while one operator waits for a start, another may stop the unit.
         if view.state in {UnitState.READY, UnitState.FAILED, UnitState.STOPPED}:
             return True
-        restarts_in_place = action == _Action.RESTART and view.kind == "gateway"
+        restarts_in_place = action == _UnitAction.RESTART and view.kind == "gateway"
         if restarts_in_place and view.state is UnitState.DEGRADED:
             return True  # that is how such a restart fails
         # An engine that serves without its pool has started too, although it does not count as ready.
@@ -261,33 +284,41 @@ class NodeVerbs:
         membership = self._node.membership
         return self._node.supervisor.is_suspended(unit_id) and membership.master not in {"", membership.name}
 
-    async def _drain(self, unit: str, deadline_seconds: float) -> pb.ControlUnitReply:
+    async def _drain_and_stop(self, unit: str, deadline_seconds: float) -> pb.ControlUnitReply:
         """Waits until an engine has no requests, up to the deadline, then stops it; says what was cut off."""
         node = self._node
-        unit_id = node.resolve(unit)
+        unit_id = node.resolve_unit_id(unit)
         # The stop is inside the block, or the drained engine would get new requests before it stops.
-        with self._gateway.withdrawn(unit_id):
+        with self._gateway.withdraw_temporarily(unit_id):
             outcome = await self._operations.drain(unit_id, deadline_seconds)
             node.events.add(
-                "info" if outcome.complete else "warning", "engine.drained", outcome.describe(), unit=unit_id
+                "info" if outcome.is_complete else "warning",
+                "engine.drained",
+                outcome.describe(),
+                unit=unit_id,
             )
-            stopped = await self._control(unit_id, _Action.STOP, WaitLimit(STOP_WAIT_SECONDS))
+            stopped = await self._act_and_wait(unit_id, _UnitAction.STOP, WaitLimit(STOP_WAIT_SECONDS))
         return pb.ControlUnitReply(unit=stopped, note=outcome.describe())
 
     @verb("StopAll")
     async def stop_all(self, wait_seconds: float) -> pb.StopAllReply:
+        """Stops all units in order, waits up to ``wait_seconds``, and returns their states."""
         await self._operations.stop_all(wait_seconds)
         # ``STOP_ORDER`` lists every ``UnitKind``.
         views = sorted(self._node.supervisor.views(), key=lambda view: STOP_ORDER.index(view.kind))
-        return pb.StopAllReply(units=[unit_message(view, self._node.remark(view)) for view in views])
+        return pb.StopAllReply(
+            units=[unit_message(view, self._node.detached_l3_note(view)) for view in views]
+        )
 
     @verb("Purge")
     async def purge(self) -> pb.PurgeReply:
+        """Removes all blocks from the pool, and returns how long that took."""
         return pb.PurgeReply(seconds=await self._pool.purge(OPERATOR))
 
     @verb("SwitchL3")
     @shielded
     async def switch_l3(self, unit: str, *, on: bool, wait_seconds: float) -> pb.SwitchL3Reply:
+        """Attaches an engine to the pool or detaches it."""
         return await self._l3.switch(unit, on=on, wait_seconds=wait_seconds)
 
     @verb("Plugins")

@@ -18,12 +18,12 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.host.ascend import DEFAULT_HOME, INSTALL_INFO, find_ascend, parse_info
+from kvtierd.host.npu.ascend import DEFAULT_HOME, INSTALL_INFO, find_ascend, parse_info
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.environment import normalize_cann_home
-from kvtierd.plan.fabric_memory import ABOVE_LIMIT
 from kvtierd.plan.hardware import series_defaults
-from kvtierd.plan.minimums import find_unmet_minimums
+from kvtierd.plan.memcache.minimums import find_unmet_minimums
+from kvtierd.plan.pool.fabric_memory import ABOVE_LIMIT
 from kvtierd.plan.series import detect_series
 
 GROUP = Group("ascend")
@@ -42,8 +42,8 @@ _VERSION_RANGE: Final = re.compile(r"\[\s*([^,\]\s]+)\s*,\s*([^,\]\s]+)\s*\]")  
 _SERIES_WITH_SAME_CHIPS: Final = frozenset({"300I-A2", "800I-A2"})
 
 
-def no_npus(context: CheckContext) -> str:
-    """The reason why the Ascend checks do not apply to this host; empty when they do."""
+def why_no_npus(context: CheckContext) -> str:
+    """Returns why the Ascend checks do not apply: the series is emulated, or "auto" without a driver; else ""."""
     configured_series = _configured_series(context)
     if configured_series == "emulated":
         return "the series is emulated"
@@ -59,10 +59,13 @@ def no_npus(context: CheckContext) -> str:
     ' these is missing, a rank exits with "the current version of ascend driver does not support mf!".',
     fix="install the driver again; in a container mount /etc/ascend_install.info and /usr/local/Ascend/driver",
     blocks=("pool", "engine"),
-    unless=no_npus,
+    unless=why_no_npus,
 )
-def driver(context: CheckContext) -> Outcome:
-    """The driver is where MemCache looks for it."""
+def check_driver_location(context: CheckContext) -> Outcome:
+    """The driver is where MemCache looks for it.
+
+    Fails otherwise.
+    """
     ascend = find_ascend(context.view)
     driver_problems = [problem for problem in ascend.problems if "CANN" not in problem]
     if driver_problems:
@@ -79,10 +82,14 @@ def driver(context: CheckContext) -> Outcome:
     why="After an unfinished installation, or one in the wrong mode (virtual NPU), the driver loads but parts of it"
     " are missing.",
     fix="install the driver again: Ascend-hdk-*-npu-driver_*.run --full --install-for-all, then reboot",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-def install(context: CheckContext) -> Outcome:
-    """/etc/ascend_install.info records a complete installation at an existing path."""
+def check_driver_installation(context: CheckContext) -> Outcome:
+    """/etc/ascend_install.info records a complete installation at an existing path.
+
+    Fails if the path does not exist. Warns of an incomplete installation or an unnamed path. Notes a virtual NPU or an
+    unusual path.
+    """
     values = _read_info(context, INSTALL_INFO)
     home = values.get("Driver_Install_Path_Param", "")
     mode = values.get("Driver_Install_Mode", "")
@@ -117,10 +124,13 @@ def install(context: CheckContext) -> Outcome:
     why="Driver and firmware are upgraded separately. With firmware outside the driver's range, cards report health"
     " Alarm or reset under load.",
     fix="install the firmware of the driver's own release (Ascend-hdk-*-npu-firmware_*.run --upgrade), then reboot",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-def firmware(context: CheckContext) -> Outcome:
-    """The firmware is within the driver's ``compatible_version_fw``."""
+def check_firmware(context: CheckContext) -> Outcome:
+    """The firmware is within the driver's ``compatible_version_fw``.
+
+    Warns otherwise. Unknown if the driver or either version is missing.
+    """
     home = find_ascend(context.view).install.driver_home
     if home is None:
         raise CannotTellError("there is no driver")
@@ -145,10 +155,13 @@ def firmware(context: CheckContext) -> Outcome:
     why="Below upstream's minimums, or with more memory than an A3's driver can take, the pool may fail to start. Where"
     " engines hold the pool, that shows only after they have loaded their weights.",
     fix="kvtierctl trial shows whether the pool works here",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def minimums(context: CheckContext) -> Outcome:
-    """Driver, firmware, kernel and page size suit the pool's protocol, and the pool fits into an A3's fabric memory."""
+async def check_memcache_minimums(context: CheckContext) -> Outcome:
+    """Driver, firmware, kernel and page size suit the pool's protocol, and the pool fits into an A3's fabric memory.
+
+    Warns otherwise. Without a plan, assumes the series' default protocol; does not apply without a series either.
+    """
     inventory = await context.inventory()
     plan = await context.plan()
     series = detect_series(inventory.npus).series
@@ -173,10 +186,13 @@ async def minimums(context: CheckContext) -> Outcome:
     why="MemCache loads libascendcl from ASCEND_HOME_PATH; without it a rank fails with -1. CANN up to 8.3 is in"
     " ascend-toolkit/latest, 8.5 and later in cann or cann-VERSION, with a subdirectory per architecture.",
     fix=INSTALL_CANN,
-    unless=no_npus,
+    unless=why_no_npus,
 )
-def cann(context: CheckContext) -> Outcome:
-    """CANN for this architecture is installed, unless all units run in containers or have a ``cann_home``."""
+def check_cann(context: CheckContext) -> Outcome:
+    """CANN for this architecture is installed, unless all units run in containers or have a ``cann_home``.
+
+    Fails otherwise, or only warns without settings. Notes the problems of a CANN that was found.
+    """
     ascend = find_ascend(context.view)
     cann_problems = "; ".join(problem for problem in ascend.problems if "CANN" in problem)
     home = ascend.install.cann_home
@@ -203,10 +219,13 @@ def cann(context: CheckContext) -> Outcome:
     why="CANN lists the driver releases it was tested with. With an older one operators are missing at run time, in the"
     " middle of a request.",
     fix="install the driver that CANN's release notes name, or the CANN of the driver's release",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-def cann_driver(context: CheckContext) -> Outcome:
-    """The toolkit's ``compatible_version`` lists the installed driver."""
+def check_cann_matches_driver(context: CheckContext) -> Outcome:
+    """The toolkit's ``compatible_version`` lists the installed driver.
+
+    Warns otherwise. Unknown without CANN or the driver's version. Does not apply if CANN lists no drivers.
+    """
     installation = find_ascend(context.view).install
     if installation.cann_home is None or not installation.driver_inner_version:
         raise CannotTellError("CANN or the driver's version is missing")
@@ -228,10 +247,13 @@ def cann_driver(context: CheckContext) -> Outcome:
     ' ASCEND_HOME_PATH is not set"; with the path of a removed CANN it fails to load a library.',
     fix=INSTALL_CANN,
     blocks=("pool",),
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def home_path(context: CheckContext) -> Outcome:
-    """It is set and exists for each pool holder and engine on the host."""
+async def check_ascend_home_path(context: CheckContext) -> Outcome:
+    """It is set and exists for each pool holder and engine on the host.
+
+    Fails if a unit's ``ASCEND_HOME_PATH`` is unset or does not exist. Does not apply without a plan or such a unit.
+    """
     plan = await context.plan()
     if plan is None:
         return absent("no valid settings")
@@ -267,10 +289,13 @@ async def home_path(context: CheckContext) -> Outcome:
     why="The series determines protocol, alignment and hugepages. Units planned for another series fail in the driver"
     " or use a slower transport.",
     fix='set [node] series to the detected series, or to "auto"',
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def series(context: CheckContext) -> Outcome:
-    """``[node] series`` matches the chips (300I A2 and 800I A2 have the same)."""
+async def check_series(context: CheckContext) -> Outcome:
+    """``[node] series`` matches the chips (300I A2 and 800I A2 have the same).
+
+    Fails on a mismatch. Unrecognised chips give a warning, or a note with "auto". Unknown if no NPU is listed.
+    """
     inventory = await context.inventory()
     if not inventory.npus:
         raise CannotTellError("no NPU is listed")
@@ -296,10 +321,14 @@ async def series(context: CheckContext) -> Outcome:
     " are refused by the driver, or go through host memory and are slower than recomputing.",
     fix='set [pool] protocol = "auto"',
     blocks=("pool", "engine"),
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def protocol(context: CheckContext) -> Outcome:
-    """The hardware supports ``[pool] protocol``."""
+async def check_protocol(context: CheckContext) -> Outcome:
+    """The hardware supports ``[pool] protocol``.
+
+    Fails otherwise, and notes a supported protocol that is not the native one. Unknown without a series. Does not apply
+    without settings.
+    """
     settings = context.settings
     if settings is None:
         return absent("no valid settings")
@@ -322,13 +351,16 @@ def _configured_series(context: CheckContext) -> str:
 
 
 def _read_info(context: CheckContext, path: str) -> dict[str, str]:
+    """Returns the values in an Ascend ``.info`` file, by name. Raises ``CannotTellError`` if it is unreadable."""
     return parse_info(context.read(path))
 
 
 def _firmware_home(context: CheckContext, driver_home: str) -> str:
+    """Returns the firmware's installation path from /etc/ascend_install.info, or else ``driver_home``."""
     values = parse_info(context.view.text(INSTALL_INFO) or "")
     return values.get("Firmware_Install_Path_Param", "").rstrip("/") or driver_home
 
 
 def _version_numbers(version: str) -> tuple[int, ...]:
+    """Returns the first six numbers in a version, for comparing versions."""
     return tuple(int(number) for number in re.findall(r"\d+", version)[:6])

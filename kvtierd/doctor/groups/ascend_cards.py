@@ -19,15 +19,15 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.doctor.groups.ascend import GROUP, no_npus
+from kvtierd.doctor.groups.ascend import GROUP, why_no_npus
 from kvtierd.doctor.host_files import container_mark
-from kvtierd.host.card_owners import has_ended
-from kvtierd.host.inventory import accelerators
-from kvtierd.plan.device_files import UB_DEVICES, die_devices, shared_devices
-from kvtierd.plan.devices import describe_owner, idle_limit_bytes, owner_fault
+from kvtierd.host.inventory import list_pci_accelerators
+from kvtierd.host.npu.card_owners import has_ended
 from kvtierd.plan.inventory import Inventory, Npu
 from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.runner.device_files import UB_DEVICES, die_device_names, shared_devices
 from kvtierd.plan.series import detect_series
+from kvtierd.plan.validation.cards import describe_owner, idle_limit_bytes, owner_fault
 from kvtierd.quantities import format_size
 
 __all__ = ["GROUP"]
@@ -41,10 +41,13 @@ _READ_BY_HAND = "read npu-smi info yourself; if its tables look right, this driv
     why="npu-smi is the only source for the dies, their memory and the processes on them. If it hangs, the driver"
     " hangs, and so will the engines.",
     fix="run npu-smi info and dmesg | grep -i -e davinci -e devmm; a hung driver needs a reboot",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def npu_smi(context: CheckContext) -> Outcome:
-    """npu-smi answers in time and lists at least one die."""
+async def check_npu_smi(context: CheckContext) -> Outcome:
+    """npu-smi answers in time and lists at least one die.
+
+    Unknown on a timeout, or if dies are listed but some output is not understood. Warns of any other problem.
+    """
     inventory = await context.inventory()
     problems = inventory.npu_problems
     fault = inventory.npu_smi_fault
@@ -62,8 +65,8 @@ async def npu_smi(context: CheckContext) -> Outcome:
         hint = "in a container: mount /usr/local/bin/npu-smi, /usr/local/Ascend/driver and /dev/davinci*"
         return warn(text, hint)
     cards = len({npu.card for npu in inventory.npus})
-    detail = f"{len(inventory.npus)} dies on {cards} cards ({_names(inventory.npus)})"
-    if _is_partly_unread(inventory):
+    detail = f"{len(inventory.npus)} dies on {cards} cards ({_join_distinct_chip_names(inventory.npus)})"
+    if _has_unparsed_npu_smi_output(inventory):
         return unknown(f"{detail}; {text}", _READ_BY_HAND)
     return warn(f"{detail}; {text}") if problems else ok(detail)
 
@@ -74,11 +77,14 @@ async def npu_smi(context: CheckContext) -> Outcome:
     why="An alarm means a memory, link or cooling fault. An engine on that die fails later, and workers on other"
     " cards wait for it.",
     fix="npu-smi info -t health -i CARD names the error; reset the card or have it replaced",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def health(context: CheckContext) -> Outcome:
-    """npu-smi reports every die as OK."""
-    inventory = await _with_npus(context)
+async def check_health(context: CheckContext) -> Outcome:
+    """npu-smi reports every die as OK.
+
+    Fails for a Critical die, and warns of any other bad status. Unknown if no die has a status.
+    """
+    inventory = await _require_npu_inventory(context)
     outcomes = []
     for npu in inventory.npus:
         if npu.health is None or npu.health.upper() == "OK":
@@ -88,7 +94,7 @@ async def health(context: CheckContext) -> Outcome:
     silent = sum(npu.health is None for npu in inventory.npus)
     if silent == len(inventory.npus):
         return unknown("npu-smi reports no health status")
-    return _all_of(outcomes, f"{len(inventory.npus) - silent} dies OK")
+    return _worst_with_all_findings(outcomes, f"{len(inventory.npus) - silent} dies OK")
 
 
 @GROUP.check(
@@ -98,12 +104,16 @@ async def health(context: CheckContext) -> Outcome:
     " Memory without a listed owner belongs to an orphaned worker or to a process in a container.",
     fix="kvtierctl doctor --only engine lists orphaned workers, fuser -v /dev/davinci* other processes; if there are"
     " none, run npu-smi set -t reset -i CARD",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def hbm(context: CheckContext) -> Outcome:
-    """All HBM in use belongs to running processes."""
-    inventory = await _with_npus(context)
-    planned = {device for unit in await _engines(context) for device in unit.devices}
+async def check_hbm(context: CheckContext) -> Outcome:
+    """All HBM in use belongs to running processes.
+
+    Used HBM without a listed process fails on a planned device, and warns elsewhere. A listed process that has ended
+    gives a warning, or a note inside a container. Unknown if the use cannot be read.
+    """
+    inventory = await _require_npu_inventory(context)
+    planned = {device for unit in await _planned_engines(context) for device in unit.devices}
     in_container = container_mark(context.view) is not None
     outcomes = []
     busy = 0
@@ -125,12 +135,14 @@ async def hbm(context: CheckContext) -> Outcome:
                 " and no process is listed"
             )
             outcomes.append(fail(detail) if npu.device in planned else warn(detail))
-    if _is_partly_unread(inventory) and not outcomes:
+    if _has_unparsed_npu_smi_output(inventory) and not outcomes:
         return unknown("the memory in use cannot be read from npu-smi info", _READ_BY_HAND)
     if all(npu.hbm_used_bytes is None for npu in inventory.npus) and not outcomes:
         listed = any(npu.health for npu in inventory.npus)
         return absent("these cards list no HBM") if listed else unknown("npu-smi reports no memory")
-    return _all_of(outcomes, f"{busy} of {len(inventory.npus)} dies are in use, all by processes that exist")
+    return _worst_with_all_findings(
+        outcomes, f"{busy} of {len(inventory.npus)} dies are in use, all by processes that exist"
+    )
 
 
 @GROUP.check(
@@ -139,17 +151,22 @@ async def hbm(context: CheckContext) -> Outcome:
     why="A unit waits while one of its cards is in Alarm or Critical, full or held by another process: it would fail"
     " minutes later. A container owns every card that it has opened until it ends, even if it is idle.",
     fix="stop the listed process or container; the unit then starts by itself",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def held(context: CheckContext) -> Outcome:
-    """No unit has to wait for a card, and no other container owns one."""
+async def check_cards_available(context: CheckContext) -> Outcome:
+    """No unit has to wait for a card, and no other container owns one.
+
+    Fails for a blocked unit, and notes other unfit cards. Without a plan, only notes the cards that containers own.
+    """
     try:
         plan = await context.plan()
     except CannotTellError:  # reported by the check settings.plan
         plan = None
     if plan is None:
         owners = (owner_fault(npu, frozenset()) for npu in (await context.inventory()).npus)
-        return _all_of([note(fault) for fault in owners if fault], "does not apply: no engine is planned")
+        return _worst_with_all_findings(
+            [note(fault) for fault in owners if fault], "does not apply: no engine is planned"
+        )
     units = [unit for unit in plan.units if unit.devices]
     outcomes = [fail(f"{unit.name}: {unit.blocked}") for unit in units if unit.blocked]
     waiting = tuple(f"{unit.id} " for unit in units if unit.blocked)
@@ -159,9 +176,9 @@ async def held(context: CheckContext) -> Outcome:
     engines = [unit for unit in units if unit.kind == "engine"]
     if not engines and not outcomes:
         return absent("no engine is planned")
-    if not outcomes and _is_partly_unread(await context.inventory()):
+    if not outcomes and _has_unparsed_npu_smi_output(await context.inventory()):
         return unknown("whether the cards are free cannot be read from npu-smi info", _READ_BY_HAND)
-    return _all_of(
+    return _worst_with_all_findings(
         outcomes, f"{sum(len(unit.devices) for unit in engines)} devices of {len(engines)} engines"
     )
 
@@ -172,13 +189,17 @@ async def held(context: CheckContext) -> Outcome:
     why="A card that dropped off the bus or failed to initialise is missing from npu-smi. The others are renumbered,"
     " so an engine may run on the wrong card.",
     fix="compare lspci -d 19e5: with npu-smi info -m; read dmesg | grep -i davinci; reboot",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def cards(context: CheckContext) -> Outcome:
-    """The PCI bus, ``/dev/davinci*`` and the plan agree with npu-smi."""
-    inventory = await _with_npus(context)
+async def check_card_inventory(context: CheckContext) -> Outcome:
+    """The PCI bus, ``/dev/davinci*`` and the plan agree with npu-smi.
+
+    Fails for a missing planned device, warns of a card that only the bus has, and notes too few device files. Unknown
+    if no NPU is listed.
+    """
+    inventory = await _require_npu_inventory(context)
     listed = {npu.bus_id.lower() for npu in inventory.npus if npu.bus_id}
-    on_bus = set(accelerators(context.view))
+    on_bus = set(list_pci_accelerators(context.view))
     outcomes = []
     lost = sorted(on_bus - listed)
     if listed and lost:
@@ -188,7 +209,7 @@ async def cards(context: CheckContext) -> Outcome:
     }
     if files and len(files) < len(inventory.npus):
         outcomes.append(note(f"{len(inventory.npus)} dies and {len(files)} files /dev/davinci*"))
-    wanted = {device for unit in await _engines(context) for device in unit.devices}
+    wanted = {device for unit in await _planned_engines(context) for device in unit.devices}
     if missing := sorted(wanted - {npu.device for npu in inventory.npus}):
         outcomes.append(fail(f"missing planned devices: {', '.join(map(str, missing))}"))
     return worst(outcomes, f"{len(inventory.npus)} dies")
@@ -201,11 +222,14 @@ async def cards(context: CheckContext) -> Outcome:
     " uburma replace devmm_svm). In a container or under PrivateDevices, each must be passed through.",
     fix="docker run --device FILE for each file that is missing;"
     " on a host: modprobe drv_davinci, or install the driver again",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def devices(context: CheckContext) -> Outcome:
-    """The device files that this series needs exist."""
-    shared, wanted = await _device_files(context)
+async def check_device_files(context: CheckContext) -> Outcome:
+    """The device files that this series needs exist.
+
+    Fails if a shared file or every die's file is missing. Warns if only some planned die's file is missing.
+    """
+    shared, wanted = await _needed_device_files(context)
     names = set(context.view.names("/dev"))
     dies = sorted(int(n.removeprefix("davinci")) for n in names if re.fullmatch(r"davinci\d+", n))
     missing = [f"/dev/{name}" for name in shared if name not in names]
@@ -224,16 +248,19 @@ async def devices(context: CheckContext) -> Outcome:
     why="The files belong to the group HwHiAiUser. Other users get driver error 507033 or 507899, which does not"
     " mention permissions.",
     fix="usermod -aG HwHiAiUser USER, or install the driver with --install-for-all",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def device_access(context: CheckContext) -> Outcome:
-    """Each engine's user can read and write the device files."""
-    engines = await _engines(context)
+async def check_device_access(context: CheckContext) -> Outcome:
+    """Each engine's user can read and write the device files.
+
+    Fails otherwise, and if a file is no device. Warns of an unknown user. Does not apply without a planned engine.
+    """
+    engines = await _planned_engines(context)
     if not engines:
         return absent("no engine is planned")
     listing = await context.run("ls", "-ln", "/dev")
     files = _parse_listing(listing.stdout)
-    shared, dies = await _device_files(context)
+    shared, dies = await _needed_device_files(context)
     device_files = [files[name] for name in (*shared, *dies) if name in files]
     device_files = [row for row in device_files if not (row.name in UB_DEVICES and row.mode.startswith("d"))]
     if not device_files:
@@ -242,11 +269,13 @@ async def device_access(context: CheckContext) -> Outcome:
     for user in sorted({unit.user or "root" for unit in engines}):
         if user == "root":
             continue
-        identity = await context.look("/etc/passwd", functools.partial(_identity, context, user))
+        identity = await context.look("/etc/passwd", functools.partial(_read_user_ids, context, user))
         if identity is None:
             outcomes.append(warn(f"{user} is not in /etc/passwd"))
             continue
-        closed = sorted({f"/dev/{row.name}" for row in device_files if not _may_open(row, *identity)})
+        closed = sorted(
+            {f"/dev/{row.name}" for row in device_files if not _can_read_and_write(row, *identity)}
+        )
         if closed:
             outcomes.append(fail(f"{user} may not open {', '.join(closed)}"))
     plain = sorted(f"/dev/{row.name}" for row in device_files if not row.mode.startswith("c"))
@@ -257,8 +286,8 @@ async def device_access(context: CheckContext) -> Outcome:
     )
 
 
-async def _device_files(context: CheckContext) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Names in /dev: those that all dies share, and those of the planned engines' dies."""
+async def _needed_device_files(context: CheckContext) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Returns the names in /dev that all dies share, and the names for the planned engines' dies."""
     try:
         npus = (await context.inventory()).npus
     except CannotTellError:
@@ -267,23 +296,25 @@ async def _device_files(context: CheckContext) -> tuple[tuple[str, ...], tuple[s
     series = detect_series(npus).series if configured == "auto" else configured
     if series is None and not npus and any(context.view.exists(f"/dev/{name}") for name in UB_DEVICES):
         series = "A5"
-    planned = sorted({device for unit in await _engines(context) for device in unit.devices})
-    return shared_devices(series), die_devices(planned, npus)
+    planned = sorted({device for unit in await _planned_engines(context) for device in unit.devices})
+    return shared_devices(series), die_device_names(planned, npus)
 
 
-def _is_partly_unread(inventory: Inventory) -> bool:
-    """Whether npu-smi ran well, but some of its output was not understood."""
+def _has_unparsed_npu_smi_output(inventory: Inventory) -> bool:
+    """Returns whether npu-smi ran well, but some of its output was not understood."""
     return inventory.npu_smi_fault is None and bool(inventory.npu_problems)
 
 
-async def _with_npus(context: CheckContext) -> Inventory:
+async def _require_npu_inventory(context: CheckContext) -> Inventory:
+    """Returns the inventory. Raises ``CannotTellError`` if it lists no NPU."""
     inventory = await context.inventory()
     if not inventory.npus:
         raise CannotTellError("no NPU is listed")
     return inventory
 
 
-async def _engines(context: CheckContext) -> tuple[UnitSpec, ...]:
+async def _planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
+    """Returns the plan's engine units; none if there is no plan."""
     try:
         plan = await context.plan()
     except CannotTellError:  # reported by the check settings.plan
@@ -291,17 +322,20 @@ async def _engines(context: CheckContext) -> tuple[UnitSpec, ...]:
     return () if plan is None else tuple(unit for unit in plan.units if unit.kind == "engine")
 
 
-def _all_of(outcomes: Sequence[Outcome], good: str) -> Outcome:
-    """Like ``worst``, but names every card, also those that are less bad."""
+def _worst_with_all_findings(outcomes: Sequence[Outcome], good: str) -> Outcome:
+    """Returns the worst outcome with the texts of all outcomes, so that every card is named.
+
+    Without outcomes, returns an ok outcome with the text ``good``.
+    """
     return worst(outcomes, good)._replace(found="; ".join(outcome.found for outcome in outcomes) or good)
 
 
-def _names(npus: Iterable[Npu]) -> str:
+def _join_distinct_chip_names(npus: Iterable[Npu]) -> str:
     return ", ".join(sorted({npu.name or "unnamed" for npu in npus}))
 
 
-def _identity(context: CheckContext, user: str) -> tuple[int, frozenset[int]] | None:
-    """A user's uid and group ids, from /etc/passwd and /etc/group."""
+def _read_user_ids(context: CheckContext, user: str) -> tuple[int, frozenset[int]] | None:
+    """Returns a user's uid and group ids from /etc/passwd and /etc/group; ``None`` for an unknown user."""
     entries = [line.split(":") for line in (context.view.text("/etc/passwd") or "").splitlines()]
     mine = next((e for e in entries if e[0] == user and len(e) > 3), None)
     if mine is None or not mine[2].isdecimal() or not mine[3].isdecimal():
@@ -324,6 +358,7 @@ class _ListedFile(NamedTuple):
 
 
 def _parse_listing(text: str) -> dict[str, _ListedFile]:
+    """Returns the rows of the output of ``ls -ln`` by their last word: a file's name, or a link's target."""
     files = {}
     for line in text.splitlines():
         columns = line.split()
@@ -333,8 +368,11 @@ def _parse_listing(text: str) -> dict[str, _ListedFile]:
     return files
 
 
-def _may_open(row: _ListedFile, uid: int, groups: frozenset[int]) -> bool:
-    """Checks access against an ``ls -ln`` line. The first matching class (owner, group, other) decides, as in the kernel."""
+def _can_read_and_write(row: _ListedFile, uid: int, groups: frozenset[int]) -> bool:
+    """Returns whether the user may read and write the file. As in the kernel, the first matching class decides.
+
+    The classes are owner, group and other. Root gets no special rights.
+    """
     mode = row.mode
     if row.uid == str(uid):
         return mode[1:3] == "rw"

@@ -6,12 +6,12 @@ import ipaddress
 from collections.abc import Mapping
 from typing import Any
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn, worst
-from kvtierd.cluster.certificates.identity import check_identity
+from kvtierd.cluster.certificates.validation import find_certificate_problems
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.peers.facts import WRONG_CLOCK_SECONDS
-from kvtierd.doctor.host_files import local_path, own_name, shown
+from kvtierd.doctor.host_files import local_path, resolve_node_name, strip_recording_root
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import ClusterSettings
@@ -30,12 +30,15 @@ MAY_DIFFER_DURING_UPGRADE = ("version",)
     why="A node that is not listed in the peers cannot join the cluster.",
     fix="set [node] name to this node's name in [cluster] peers; the default is the host name",
 )
-async def self_(context: CheckContext) -> Outcome:
-    """``[cluster] peers`` lists this host, by name or address."""
-    cluster = _cluster(context)
+async def check_membership(context: CheckContext) -> Outcome:
+    """``[cluster] peers`` lists this host, by name or address.
+
+    Fails otherwise. Does not apply without a cluster.
+    """
+    cluster = _cluster_settings(context)
     if cluster is None:
         return absent("one host: there is no cluster")
-    name = await _own_name(context)
+    name = await _own_node_name(context)
     names = [peer.name for peer in cluster.peers]
     return ok(name) if name in names else fail(f"{name} is not one of {', '.join(names)}")
 
@@ -46,17 +49,20 @@ async def self_(context: CheckContext) -> Outcome:
     why="With a loopback address each node connects to itself, and the cluster never forms.",
     fix="give each peer its address on the cluster network",
 )
-def addresses(context: CheckContext) -> Outcome:
-    """No address is loopback, unspecified or duplicated. Names are not resolved."""
-    cluster = _cluster(context)
+def check_peer_addresses(context: CheckContext) -> Outcome:
+    """No address is loopback, unspecified or duplicated. Names are not resolved.
+
+    Fails otherwise, but an emulated cluster may be all on loopback. Does not apply without a cluster.
+    """
+    cluster = _cluster_settings(context)
     if cluster is None:
         return absent("one host: there is no cluster")
     outcomes = []
     name_by_address = dict[str, str]()
     emulated = context.settings is not None and context.settings.node.series == "emulated"
-    on_one_machine = emulated and all(_reach(peer.address) == "loopback" for peer in cluster.peers)
+    on_one_machine = emulated and all(_why_unreachable(peer.address) == "loopback" for peer in cluster.peers)
     for peer in cluster.peers:
-        reach = _reach(peer.address)
+        reach = _why_unreachable(peer.address)
         if reach and not on_one_machine:
             outcomes.append(fail(f"{peer.name}: {peer.address} is {reach}"))
         elif peer.address in name_by_address:
@@ -75,9 +81,13 @@ def addresses(context: CheckContext) -> Outcome:
     fix='add a third machine (no NPUs needed) as { name = "...", address = "...", witness = true } and set mode ='
     ' "lease"; until then, run kvtierctl promote --force when the master is lost',
 )
-def voters(context: CheckContext) -> Outcome:
-    """The mode and the number of voters tolerate the loss of one host."""
-    cluster = _cluster(context)
+def check_voters(context: CheckContext) -> Outcome:
+    """The mode and the number of voters tolerate the loss of one host.
+
+    Notes static mode, and warns of fewer than three etcd endpoints. Lease mode always passes. Does not apply without a
+    cluster.
+    """
+    cluster = _cluster_settings(context)
     if cluster is None:
         return absent("one host: there is no cluster")
     if cluster.mode == "static":
@@ -89,7 +99,7 @@ def voters(context: CheckContext) -> Outcome:
         return (
             ok(f"etcd with {count} members")
             if count >= 3
-            else warn(f"etcd with {counted(count, 'member')} cannot lose one")
+            else warn(f"etcd with {pluralize(count, 'member')} cannot lose one")
         )
     quorum = len(cluster.voters) // 2 + 1
     return ok(
@@ -104,9 +114,13 @@ def voters(context: CheckContext) -> Outcome:
     " write or lost packet causes a failover; a long one delays every failover.",
     fix='[cluster] lease = "6s"; lower it only in a quiet network with disks that sync in milliseconds',
 )
-def lease(context: CheckContext) -> Outcome:
-    """``[cluster] lease`` is between 3 and 20 seconds."""
-    cluster = _cluster(context)
+def check_lease(context: CheckContext) -> Outcome:
+    """``[cluster] lease`` is between 3 and 20 seconds.
+
+    Warns of a shorter lease, notes a longer lease, and fails if the elector rejects the settings. Applies only to the
+    modes lease and etcd.
+    """
+    cluster = _cluster_settings(context)
     if cluster is None or cluster.mode not in {"lease", "etcd"}:
         return absent("no lease: mode is " + (cluster.mode if cluster else "standalone"))
     if cluster.mode == "etcd":
@@ -142,13 +156,18 @@ def lease(context: CheckContext) -> Outcome:
     " KV of users' prompts.",
     fix="kvtierctl certs init; kvtierctl certs issue for each node; then remove insecure",
 )
-def insecure(context: CheckContext) -> Outcome:
-    """``[cluster] insecure`` is off, and a remote etcd is reached over TLS."""
-    cluster = _cluster(context)
+def check_authentication(context: CheckContext) -> Outcome:
+    """``[cluster] insecure`` is off, and a remote etcd is reached over TLS.
+
+    Warns otherwise. Does not apply without a cluster.
+    """
+    cluster = _cluster_settings(context)
     if cluster is None:
         return absent("one host: there is no cluster")
     outcomes = [warn("[cluster] insecure = true")] if cluster.insecure else []
-    far = [e for e in cluster.etcd.endpoints if _reach(e.rpartition(":")[0].strip("[]")) != "loopback"]
+    far = [
+        e for e in cluster.etcd.endpoints if _why_unreachable(e.rpartition(":")[0].strip("[]")) != "loopback"
+    ]
     if cluster.mode == "etcd" and cluster.etcd.tls is None and far:
         outcomes.append(
             warn(f"etcd is used without TLS: {', '.join(far)}", "[cluster.etcd] tls = { ca, cert, key }")
@@ -163,31 +182,38 @@ def insecure(context: CheckContext) -> Outcome:
     " survive, so the failure appears only at the next restart or switchover.",
     fix="kvtierctl certs show FILE; kvtierctl certs issue NODE makes a new one; no restart is needed",
 )
-async def certificate(context: CheckContext) -> Outcome:
-    """The certificate is valid for this node and passes a TLS handshake."""
+async def check_certificate(context: CheckContext) -> Outcome:
+    """The certificate is valid for this node and passes a TLS handshake.
+
+    Fails for a fatal problem and warns of any other, except that others can read the key. Unknown if access is denied.
+    Does not apply to a standalone or insecure node.
+    """
     settings = context.settings
-    cluster = _cluster(context)
+    cluster = _cluster_settings(context)
     if settings is None or cluster is None or cluster.insecure:
         return absent("no certificates are used")
-    name = await _own_name(context)
-    looked_at = _on_this_machine(context, settings)
+    name = await _own_node_name(context)
+    looked_at = _with_local_tls_paths(context, settings)
     problems = await context.look(
-        "cluster.certificate", lambda: check_identity(looked_at, node=name, now_unix_seconds=context.now_unix)
+        "cluster.certificate",
+        lambda: find_certificate_problems(looked_at, node=name, now_unix_seconds=context.now_unix),
     )
     outcomes = []
     for problem in problems:
-        text = shown(context.view, problem.message)
+        text = strip_recording_root(context.view, problem.message)
         if problem.code == "certs.key-readable":
             continue
         if problem.access_denied:
             outcomes.append(unknown(text, "run it as root"))
         else:
-            outcomes.append((fail if problem.fatal else warn)(text, shown(context.view, problem.hint)))
+            outcomes.append(
+                (fail if problem.fatal else warn)(text, strip_recording_root(context.view, problem.hint))
+            )
     return worst(outcomes, cluster.tls.cert)
 
 
-def _on_this_machine(context: CheckContext, settings: Settings) -> Settings:
-    """The same settings with the certificates' files where they are on the machine that doctor runs on."""
+def _with_local_tls_paths(context: CheckContext, settings: Settings) -> Settings:
+    """Returns the settings with the cluster's TLS paths below a recorded host's root; unchanged for a live host."""
     if context.view.live:
         return settings
     tls = settings.cluster.tls
@@ -204,9 +230,13 @@ def _on_this_machine(context: CheckContext, settings: Settings) -> Settings:
     fix="install the same settings and packages on every node, then run kvtierctl reload; kvtierctl peers shows the"
     " differences",
 )
-def agree(context: CheckContext) -> Outcome:
-    """Hash seed, world size, protocol, settings and versions match. Needs the daemon."""
-    peers = _peers(context)
+def check_nodes_agree(context: CheckContext) -> Outcome:
+    """Hash seed, world size, protocol, settings and versions match. Needs the daemon.
+
+    Fails for a difference in ``MUST_MATCH``, notes a different ``version``, and warns of any other. Does not apply if
+    no peers are reported.
+    """
+    peers = _reported_peers(context)
     if not peers:
         return absent("no kvtierd of a cluster answers here")
     outcomes = []
@@ -230,9 +260,12 @@ def agree(context: CheckContext) -> Outcome:
     fix="run kvtierctl peers and systemctl status kvtierd on that node; open [cluster] port and endpoint_port in the"
     " firewall",
 )
-def reached(context: CheckContext) -> Outcome:
-    """Every node is reachable and a master is known. Needs the daemon."""
-    peers = _peers(context)
+def check_peers_reachable(context: CheckContext) -> Outcome:
+    """Every node is reachable and a master is known. Needs the daemon.
+
+    Fails without a master, and warns of each peer with a problem. Does not apply if no peers are reported.
+    """
+    peers = _reported_peers(context)
     if not peers or context.daemon is None:
         return absent("no kvtierd of a cluster answers here")
     outcomes = [warn(f"{p.get('name')}: {p['problem']}") for p in peers if p.get("problem")]
@@ -250,11 +283,14 @@ def reached(context: CheckContext) -> Outcome:
     why="Clock offsets affect certificate validity and make logs hard to compare. Leases are not affected.",
     fix="systemctl enable --now chronyd on every node, with the same servers",
 )
-def clock(context: CheckContext) -> Outcome:
-    """The nodes' clocks agree. Needs the daemon."""
+def check_clock_offsets(context: CheckContext) -> Outcome:
+    """The nodes' clocks agree. Needs the daemon.
+
+    Warns of an offset above ``WRONG_CLOCK_SECONDS``. Does not apply if no offset is reported.
+    """
     offsets = {
         str(p.get("name")): float(p["clock_offset_seconds"])
-        for p in _peers(context)
+        for p in _reported_peers(context)
         if p.get("clock_offset_seconds") is not None
     }
     if not offsets:
@@ -267,24 +303,29 @@ def clock(context: CheckContext) -> Outcome:
     return worst(bad, f"at most {max(map(abs, offsets.values())):.2f} s apart")
 
 
-def _cluster(context: CheckContext) -> ClusterSettings | None:
+def _cluster_settings(context: CheckContext) -> ClusterSettings | None:
+    """Returns the ``[cluster]`` settings; ``None`` without settings or for a standalone node."""
     settings = context.settings
     return None if settings is None or settings.cluster.mode == "standalone" else settings.cluster
 
 
-def _peers(context: CheckContext) -> list[Mapping[str, Any]]:
+def _reported_peers(context: CheckContext) -> list[Mapping[str, Any]]:
+    """Returns the peers that the running daemon has reported; none without a daemon."""
     peers = context.daemon.peers.get("peers") if context.daemon is not None else None
     return [peer for peer in peers or () if isinstance(peer, Mapping)]
 
 
-async def _own_name(context: CheckContext) -> str:
+async def _own_node_name(context: CheckContext) -> str:
     inventory = await context.inventory()
     mine = frozenset(address for nic in inventory.nics for address in nic.addresses)
-    return own_name(context, inventory.hostname, mine)
+    return resolve_node_name(context, inventory.hostname, mine)
 
 
-def _reach(address: str) -> str:
-    """Why other nodes cannot reach this address; "" when they can, or when it is a host name."""
+def _why_unreachable(address: str) -> str:
+    """Returns "loopback" or "an unspecified address" for such an address, else "".
+
+    Host names are not resolved; only "localhost" counts as loopback.
+    """
     if address == "localhost":
         return "loopback"
     try:

@@ -19,7 +19,14 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.doctor.host_files import file_facts, mount_of, mounts, nearest, present, resolved
+from kvtierd.doctor.host_files import (
+    find_mount,
+    nearest_existing_path,
+    path_exists,
+    read_mounts,
+    resolve_links,
+    stat_file,
+)
 from kvtierd.quantities import format_size
 from kvtierd.settings.model import PathsSettings
 
@@ -33,7 +40,7 @@ LARGE_LOG_BYTES: Final = GIB
 FEW_INODES: Final = 100
 CORE_ROOM_BYTES: Final = 100 * GIB
 WORN_PERCENT: Final = 90
-DISK_KEY: Final = "ubsio.disk.path"
+DISK_CONF_KEY: Final = "ubsio.disk.path"
 MEMCACHE_LOGS: Final = ("/var/log/memcache_hybrid", "/var/log/memfabric_hybrid")
 
 
@@ -44,8 +51,11 @@ MEMCACHE_LOGS: Final = ("/var/log/memcache_hybrid", "/var/log/memfabric_hybrid")
     " engine output is lost.",
     fix="du -xh --max-depth 2 /var | sort -h; journalctl --vacuum-size=2G; delete old logs of MemCache",
 )
-async def space(context: CheckContext) -> Outcome:
-    """State, log and runtime directories and /tmp have 2 GiB and 3% free."""
+async def check_free_space(context: CheckContext) -> Outcome:
+    """State, log and runtime directories and /tmp have 2 GiB and 3% free.
+
+    Warns otherwise, and fails below ``MIN_FREE_BYTES``. Unknown if ``df`` fails.
+    """
     outcomes = []
     passed = []
     for usage in await _disk_usages(context, "-kP"):
@@ -72,8 +82,11 @@ async def space(context: CheckContext) -> Outcome:
     why="Without free inodes, creating a file fails with 'No space left on device' although df shows free space.",
     fix="df -i; find the directory with millions of files (often a cache or spool) and empty it",
 )
-async def inodes(context: CheckContext) -> Outcome:
-    """State, log and runtime directories and /tmp have 3% of their inodes free."""
+async def check_free_inodes(context: CheckContext) -> Outcome:
+    """State, log and runtime directories and /tmp have 3% of their inodes free.
+
+    Warns otherwise, and fails below ``FEW_INODES``. A file system without a limit passes. Unknown if ``df`` fails.
+    """
     outcomes = []
     passed = []
     for usage in await _disk_usages(context, "-iP"):
@@ -104,11 +117,14 @@ class _DiskUsage(NamedTuple):
 
 
 async def _disk_usages(context: CheckContext, option: str) -> list[_DiskUsage | Outcome]:
-    """The usage of each file system, plus an outcome for each directory for which ``df`` fails."""
+    """Returns the usage of each file system that kvtierd writes to, and an outcome for each failed ``df``.
+
+    ``option`` is passed to ``df``, and decides whether the figures are KiB or inodes.
+    """
     usages: dict[str, _DiskUsage] = {}
     failures: list[Outcome] = []
-    for path, uses in _directories(context).items():
-        answer = await _df(context, option, path)
+    for path, uses in _uses_by_directory(context).items():
+        answer = await _run_df(context, option, path)
         if isinstance(answer, Outcome):
             failures.append(answer)
             continue
@@ -117,8 +133,11 @@ async def _disk_usages(context: CheckContext, option: str) -> list[_DiskUsage | 
     return [*usages.values(), *failures]
 
 
-async def _df(context: CheckContext, option: str, path: str) -> _DiskUsage | Outcome:
-    """Runs ``df`` for one directory; returns its figures or the reason for the failure."""
+async def _run_df(context: CheckContext, option: str, path: str) -> _DiskUsage | Outcome:
+    """Runs ``df`` for one directory and returns its figures, or an unknown outcome with the reason.
+
+    A figure of "-" becomes 0.
+    """
     result = await context.run("df", option, path)
     line = result.stdout.strip().splitlines()[-1:] if result.ok else []
     match = re.fullmatch(r".*?\s(\d+|-)\s+(\d+|-)\s+(\d+|-)\s+(\d+%|-)\s+(/.*)", line[0]) if line else None
@@ -135,14 +154,17 @@ async def _df(context: CheckContext, option: str, path: str) -> _DiskUsage | Out
     " saved.",
     fix="dmesg | grep -i 'remount'; check the disk, then fsck; in a container: mount the directory writable",
 )
-def read_only(context: CheckContext) -> Outcome:
-    """State, logs, sockets and /tmp are on writable mounts."""
-    table = mounts(context.view)
+def check_writable_mounts(context: CheckContext) -> Outcome:
+    """State, logs, sockets and /tmp are on writable mounts.
+
+    Fails otherwise. Unknown if /proc/mounts does not list the root.
+    """
+    table = read_mounts(context.view)
     if not any(mount.directory == "/" for mount in table):
         return unknown("/proc/mounts has no /")
     outcomes = []
-    for what, path in _wanted(context).items():
-        mount = mount_of(table, resolved(context.view, path))
+    for what, path in _directories_by_use(context).items():
+        mount = find_mount(table, resolve_links(context.view, path))
         if mount is not None and mount.read_only:
             outcomes.append(
                 fail(f"{path} ({what}) is on {mount.directory} ({mount.kind}), which is read-only")
@@ -156,11 +178,14 @@ def read_only(context: CheckContext) -> Outcome:
     why="MemCache renames its log at every start and deletes none; at level debug it writes gigabytes a day.",
     fix='set [meta] log_level = "info"; remove old files; use logrotate with copytruncate for open logs',
 )
-async def logs(context: CheckContext) -> Outcome:
-    """No log reaches 1 GiB, and no log directory 10 GiB."""
+async def check_log_sizes(context: CheckContext) -> Outcome:
+    """No log reaches 1 GiB, and no log directory 10 GiB.
+
+    Warns otherwise. Unknown if ``du`` fails. Does not apply without a log directory.
+    """
     view = context.view
     log_directory = context.settings.paths.logs if context.settings is not None else "/var/log/kvtierd"
-    directories = [d for d in dict.fromkeys((log_directory, *MEMCACHE_LOGS)) if present(view, d)]
+    directories = [d for d in dict.fromkeys((log_directory, *MEMCACHE_LOGS)) if path_exists(view, d)]
     if not directories:
         return absent("there are no logs yet")
     outcomes = []
@@ -192,33 +217,42 @@ async def logs(context: CheckContext) -> Outcome:
     fix="inspect the disk with lsblk -f; correct its path in the settings, or erase an unused disk with kvtierctl"
     " ssd prepare DISK",
 )
-async def ssd(context: CheckContext) -> Outcome:
-    """Each disk in ``[pool] ssd`` is prepared, empty and unused; each ``ubsio.disk.path`` is an unmounted disk."""
-    names = _ssd_names(context)
+async def check_ssd_disks(context: CheckContext) -> Outcome:
+    """Each disk in ``[pool] ssd`` is prepared, empty and unused; each ``ubsio.disk.path`` is an unmounted disk.
+
+    Fails otherwise. In ``[pool] ssd``, a rotating disk gives a warning. Does not apply without an SSD tier.
+    """
+    names = _configured_ssd_paths(context)
     if not names:
         return absent("no SSD tier is set up")
-    return worst(await asyncio.gather(*(_ssd_usable(context, name) for name in names)), ", ".join(names))
+    return worst(
+        await asyncio.gather(*(_check_disk_usable(context, name) for name in names)), ", ".join(names)
+    )
 
 
-async def _ssd_usable(context: CheckContext, name: str) -> Outcome:
+async def _check_disk_usable(context: CheckContext, name: str) -> Outcome:
+    """Fails if the plan refuses a disk of ``[pool] ssd``, or another disk is not an unmounted block device.
+
+    A disk of ``[pool] ssd`` gives a warning if it rotates, and is unknown if only root can inspect it.
+    """
     # Lazy: the daemon loads the checks too, and most nodes have no SSD tier.
     from kvtierd.host.disks import inspect_disk, mount_points
-    from kvtierd.plan.disks import refusal
+    from kvtierd.plan.pool.disks import why_not_usable
 
     assert context.settings is not None
     if name in context.settings.pool.ssd:
         disk = await inspect_disk(context.view, name, context.settings.paths.state)
-        if refused := refusal(disk):
+        if refused := why_not_usable(disk):
             severity = unknown if refused.stable_code == "ssd.needs-root" else fail
             return severity(refused.message_with_reason(), refused.hint)
         return warn(f"{name} is a rotating disk", "use an SSD") if disk.rotational else ok(name)
-    facts = await file_facts(context, name, follow=True)
+    facts = await stat_file(context, name, follow=True)
     if facts is None:
         return fail(f"{name} does not exist")
     if facts.kind != "block special file":
         return fail(f"{name} is a {facts.kind}, not a disk")
     context.read("/proc/mounts")  # without it the outcome is unknown
-    used = mount_points(context.view, resolved(context.view, name))
+    used = mount_points(context.view, resolve_links(context.view, name))
     return fail(f"{name} is mounted at {', '.join(used)}") if used else ok(name)
 
 
@@ -228,25 +262,30 @@ async def _ssd_usable(context: CheckContext, name: str) -> Outcome:
     why="A cache writes all day. A worn-out SSD becomes read-only or loses data.",
     fix="smartctl -x DISK shows the details; replace the disk, and run kvtierctl ssd prepare for the new one",
 )
-async def ssd_health(context: CheckContext) -> Outcome:
-    """Each disk of the SSD tier passes its SMART check without a warning and has used less than 90% of its endurance."""
-    names = _ssd_names(context)
+async def check_ssd_health(context: CheckContext) -> Outcome:
+    """Each disk of the SSD tier passes its SMART check without a warning and has used less than 90% of its endurance.
+
+    Fails if the SMART check does, warns of wear, heat and errors, and notes unreadable SMART data. Does not apply
+    without an SSD tier.
+    """
+    names = _configured_ssd_paths(context)
     if not names:
         return absent("no SSD tier is set up")
-    outcomes = await asyncio.gather(*(_ssd_health(context, name) for name in names))
+    outcomes = await asyncio.gather(*(_check_disk_health(context, name) for name in names))
     return worst(outcomes, "; ".join(outcome.found for outcome in outcomes))
 
 
-async def _ssd_health(context: CheckContext, name: str) -> Outcome:
-    from kvtierd.pool.ssd.health import complaints
+async def _check_disk_health(context: CheckContext, name: str) -> Outcome:
+    """Fails if the disk's SMART check does, warns of wear, heat and errors, and notes unreadable SMART data."""
+    from kvtierd.pool.ssd.health import describe_complaints
     from kvtierd.pool.ssd.smart import read_health
 
-    health = await read_health(context.view, resolved(context.view, name), COMMAND_SECONDS)
+    health = await read_health(context.view, resolve_links(context.view, name), COMMAND_SECONDS)
     if health.problem:
         advice = "install smartmontools 7 or newer and run this as root; virtual disks report no wear"
         return note(f"the wear of {name} is not known: {health.problem}", advice)
     used = health.wear_used_percent
-    wrong = complaints(health)
+    wrong = describe_complaints(health)
     if health.passed is False:
         return fail(f"{name} fails its SMART check: {wrong or 'it gives no reason'}")
     wear = "does not report its wear" if used is None else f"has used {used}% of its endurance"
@@ -260,10 +299,11 @@ async def _ssd_health(context: CheckContext, name: str) -> Outcome:
     return ok(detail)
 
 
-def _ssd_names(context: CheckContext) -> list[str]:
+def _configured_ssd_paths(context: CheckContext) -> list[str]:
+    """Returns the distinct disks in ``[pool] ssd`` and in the conf key ``ubsio.disk.path``."""
     if context.settings is None:
         return []
-    by_hand = re.findall(r"[^\s,;:]+", context.settings.meta.local_conf.get(DISK_KEY, ""))
+    by_hand = re.findall(r"[^\s,;:]+", context.settings.meta.local_conf.get(DISK_CONF_KEY, ""))
     return list(dict.fromkeys((*context.settings.pool.ssd, *by_hand)))
 
 
@@ -275,8 +315,11 @@ def _ssd_names(context: CheckContext) -> list[str]:
     fix="use systemd-coredump with ExternalSizeMax=, a large dedicated disk, or sysctl"
     " kernel.core_pattern='|/bin/false'",
 )
-async def core_dumps(context: CheckContext) -> Outcome:
-    """Core dumps go to a handler, or to a directory with 100 GiB free."""
+async def check_core_dumps(context: CheckContext) -> Outcome:
+    """Core dumps go to a handler, or to a directory with 100 GiB free.
+
+    Gives only a note otherwise. Unknown if the pattern or the free space cannot be read.
+    """
     pattern = context.view.text("/proc/sys/kernel/core_pattern")
     if pattern is None:
         return unknown("/proc/sys/kernel/core_pattern cannot be read")
@@ -286,8 +329,8 @@ async def core_dumps(context: CheckContext) -> Outcome:
         return ok(f"cores go to {handler}")
     if not pattern.startswith("/"):
         return note(f"cores go to the working directory ({pattern or 'core'}), which is / for units")
-    directory = nearest(context.view, pattern.rpartition("/")[0] or "/")
-    answer = await _df(context, "-kP", directory)
+    directory = nearest_existing_path(context.view, pattern.rpartition("/")[0] or "/")
+    answer = await _run_df(context, "-kP", directory)
     if isinstance(answer, Outcome):
         return answer
     free = answer.free * KIB
@@ -295,15 +338,15 @@ async def core_dumps(context: CheckContext) -> Outcome:
     return note(detail) if free < CORE_ROOM_BYTES else ok(detail)
 
 
-def _wanted(context: CheckContext) -> dict[str, str]:
+def _directories_by_use(context: CheckContext) -> dict[str, str]:
     """Maps each kind of data that kvtierd and MemCache store to its directory."""
     paths = context.settings.paths if context.settings is not None else PathsSettings()
     return {"state": paths.state, "logs": paths.logs, "runtime": paths.runtime, "/tmp": "/tmp"}
 
 
-def _directories(context: CheckContext) -> dict[str, list[str]]:
-    """Maps each existing directory to the kinds of data stored in it."""
+def _uses_by_directory(context: CheckContext) -> dict[str, list[str]]:
+    """Maps each data directory, or its nearest existing parent, to the kinds of data stored there."""
     directories: dict[str, list[str]] = {}
-    for what, path in _wanted(context).items():
-        directories.setdefault(nearest(context.view, path), []).append(what)
+    for what, path in _directories_by_use(context).items():
+        directories.setdefault(nearest_existing_path(context.view, path), []).append(what)
     return directories

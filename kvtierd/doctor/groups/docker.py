@@ -10,13 +10,13 @@ from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, ok, unkno
 from kvtierd.command_lines.docker import DockerLine, read_docker_line
 from kvtierd.command_lines.engine import read_line
 from kvtierd.doctor.engine_lines import planned_engines
-from kvtierd.doctor.groups.ascend import no_npus
-from kvtierd.doctor.groups.network_cards import roce_unused
+from kvtierd.doctor.groups.ascend import why_no_npus
+from kvtierd.doctor.groups.network_cards import why_roce_unused
 from kvtierd.doctor.groups.platform import SMALL_SHM_BYTES
 from kvtierd.doctor.images import PlannedImage, find_planned_images
-from kvtierd.host import hccn
-from kvtierd.host.environments import failure_of
-from kvtierd.node.container_check import NOT_ASKED, container_problems, container_sections
+from kvtierd.host.npu import hccn
+from kvtierd.host.software.environments import describe_query_failure
+from kvtierd.node.planning.container_check import NOT_ASKED, container_problems, container_sections
 from kvtierd.plan.units import engine_id
 from kvtierd.quantities import format_size
 
@@ -34,7 +34,7 @@ else:
 
 
 class _Container(NamedTuple):
-    """``transfers_kv`` is ``None`` if the command shows no engine, as when it starts a shell."""
+    """A container to check. ``transfers_kv`` is ``None`` if its command shows no engine, as for a shell."""
 
     who: str
     line: DockerLine
@@ -42,7 +42,12 @@ class _Container(NamedTuple):
     planned: bool = False
 
 
-async def _check_each(context: CheckContext, check: Callable[[_Container], Outcome]) -> Outcome:
+async def _check_each_container(context: CheckContext, check: Callable[[_Container], Outcome]) -> Outcome:
+    """Applies ``check`` to the planned engines' containers and a given ``docker run``; returns the worst outcome.
+
+    A fault becomes unknown if a shell variable among docker's options could change it. Does not apply without a
+    container.
+    """
     containers = [
         _Container(f"engine {unit.name}", line, unit.uses_pool, planned=True)
         for unit in await planned_engines(context)
@@ -69,8 +74,11 @@ async def _check_each(context: CheckContext, check: Callable[[_Container], Outco
     " are on this host. kvtierd pulls no image.",
     fix="systemctl enable --now docker; docker pull IMAGE",
 )
-async def usable(context: CheckContext) -> Outcome:
-    """Docker answers, and the image and mounts of every planned container are there."""
+async def check_docker_usable(context: CheckContext) -> Outcome:
+    """Docker answers, and the image and mounts of every planned container are there.
+
+    Fails otherwise. Unknown if docker could not be asked. Does not apply without a planned container.
+    """
     settings = context.settings
     if settings is None or not container_sections(settings):
         return absent("no unit is planned in a container")
@@ -93,8 +101,12 @@ async def usable(context: CheckContext) -> Outcome:
     " 22.04, starts a thread. Engines and MemCache then fail at their start.",
     fix='upgrade docker, or write docker_args = ["--security-opt", "seccomp=unconfined"] beside each image',
 )
-async def threads(context: CheckContext) -> Outcome:
-    """Python can start a thread in each planned image."""
+async def check_threads(context: CheckContext) -> Outcome:
+    """Python can start a thread in each planned image.
+
+    Runs a container of each image, and fails if no thread starts. Unknown without an answer. Does not apply without a
+    runnable image.
+    """
     images = await find_planned_images(context, only_with_memcache=False)
     return await _try_in_images(images, "import threading; threading.Thread().start()", "a thread starts")
 
@@ -105,8 +117,12 @@ async def threads(context: CheckContext) -> Outcome:
     why="An engine imports MemCache only after it has loaded its weights, and the MetaService's container has no driver.",
     fix="install memcache-hybrid, and whatever the error names, in the image; kvtierctl trial tries the whole pool",
 )
-async def memcache(context: CheckContext) -> Outcome:
-    """MemCache can be imported in the images of the MetaService and of the engines that use the pool."""
+async def check_memcache_import(context: CheckContext) -> Outcome:
+    """MemCache can be imported in the images of the MetaService and of the engines that use the pool.
+
+    Runs a container of each image, and fails if the import does. Unknown without an answer. Does not apply to a run
+    package, or without a runnable image.
+    """
     if context.settings is not None and context.settings.meta.runtime != "wheel":
         return absent("MemCache is installed as a run package")
     images = await find_planned_images(context, only_with_memcache=True)
@@ -114,6 +130,10 @@ async def memcache(context: CheckContext) -> Outcome:
 
 
 async def _try_in_images(images: list[PlannedImage], statement: str, success: str) -> Outcome:
+    """Runs a Python statement in each image. The outcome fails if it raises, and is unknown without an answer.
+
+    ``success`` is only the text of a passing outcome. Does not apply without images.
+    """
     if not images:
         return absent("no such unit is planned in an image that can be run here")
     program = _TRY_STATEMENT.format(statement=statement, mark=_RESULT_MARK)
@@ -123,7 +143,7 @@ async def _try_in_images(images: list[PlannedImage], statement: str, success: st
         _, has_verdict, rest = result.stdout.partition(_RESULT_MARK)
         verdict, _, _ = rest.partition("\n")
         if not has_verdict:
-            found = f"{image.start.image} gave no answer: {failure_of(result)}"
+            found = f"{image.start.image} gave no answer: {describe_query_failure(result)}"
             outcomes.add(unknown(found, "kvtierctl trial waits longer"))
         elif verdict != "ok":
             outcomes.add(fail(f"{image.start.image}: {verdict}"))
@@ -138,12 +158,17 @@ async def _try_in_images(images: list[PlannedImage], statement: str, success: st
     " normally and then produce wrong text.",
     fix=f"add before the image: -v {hccn.CONF}:{hccn.CONF}:ro",
 )
-async def hccn_conf(context: CheckContext) -> Outcome:
-    """A container with NPUs that transfers KV mounts /etc/hccn.conf."""
-    # On a host without NPUs the command is meant for another host, which may use RoCE.
-    roce = not context.engine_argv or bool(no_npus(context)) or not await roce_unused(context)
+async def check_hccn_conf(context: CheckContext) -> Outcome:
+    """A container with NPUs that transfers KV mounts /etc/hccn.conf.
 
-    def check(container: _Container) -> Outcome:
+    Fails otherwise, or only warns if the command shows no engine or RoCE is known to be unused. Unknown with
+    ``--volumes-from``.
+    """
+    # On a host without NPUs the command is meant for another host, which may use RoCE.
+    roce = not context.engine_argv or bool(why_no_npus(context)) or not await why_roce_unused(context)
+
+    def check_container(container: _Container) -> Outcome:
+        """Fails or warns if a container that may transfer KV between NPUs does not mount /etc/hccn.conf."""
         if container.line.binds(hccn.CONF):
             return ok("mounted")
         if not container.line.has_npus or container.transfers_kv is False:
@@ -152,7 +177,7 @@ async def hccn_conf(context: CheckContext) -> Outcome:
             return unknown(f"{hccn.CONF} is mounted only if container {other} has it")
         return (fail if container.transfers_kv and roce else warn)(f"{hccn.CONF} is not mounted")
 
-    return await _check_each(context, check)
+    return await _check_each_container(context, check_container)
 
 
 @GROUP.check(
@@ -162,10 +187,14 @@ async def hccn_conf(context: CheckContext) -> Outcome:
     " is full, a worker dies with a bus error.",
     fix="add before the image: --shm-size=32g",
 )
-async def shm(context: CheckContext) -> Outcome:
-    """A container has at least 4 GiB of /dev/shm, or the host's."""
+async def check_shm(context: CheckContext) -> Outcome:
+    """A container has at least 4 GiB of /dev/shm, or the host's.
 
-    def check(container: _Container) -> Outcome:
+    Warns otherwise. Unknown if the size cannot be parsed or is another container's.
+    """
+
+    def check_container(container: _Container) -> Outcome:
+        """Warns if the container's /dev/shm is smaller than ``SMALL_SHM_BYTES``."""
         if (ipc := container.line.value("ipc")).startswith("container:"):
             return unknown(f"/dev/shm is that of {ipc}")
         fix = 'in [[engine]]: shm_size = "32g"' if container.planned else ""
@@ -180,7 +209,7 @@ async def shm(context: CheckContext) -> Outcome:
             return warn(f"{detail}, less than {format_size(SMALL_SHM_BYTES)}", fix)
         return ok(detail)
 
-    return await _check_each(context, check)
+    return await _check_each_container(context, check_container)
 
 
 @GROUP.check(
@@ -190,10 +219,14 @@ async def shm(context: CheckContext) -> Outcome:
     " cannot reach the container's address. Publishing the API port with -p changes neither.",
     fix="remove -p and any other network, and add before the image: --net=host",
 )
-async def network(context: CheckContext) -> Outcome:
-    """A container that transfers KV uses the host's network."""
+async def check_network(context: CheckContext) -> Outcome:
+    """A container that transfers KV uses the host's network.
 
-    def check(container: _Container) -> Outcome:
+    Warns otherwise, also if the command shows no engine. Unknown if the network is another container's.
+    """
+
+    def check_container(container: _Container) -> Outcome:
+        """Warns if a container that may transfer KV does not use the host's network."""
         name = container.line.network
         if name == "host" or container.transfers_kv is False:
             return ok(f"network {name}")
@@ -202,4 +235,4 @@ async def network(context: CheckContext) -> Outcome:
         # Not a failure: a pool that lives wholly inside this container or network works.
         return warn(f"the container uses network {name}, not the host's network")
 
-    return await _check_each(context, check)
+    return await _check_each_container(context, check_container)

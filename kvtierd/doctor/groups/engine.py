@@ -23,8 +23,8 @@ from kvtierd.checks import (
     worst,
 )
 from kvtierd.command_lines.engine import EngineLine, version_of
-from kvtierd.command_lines.words import PASTE_MARK
-from kvtierd.doctor.engine_lines import engine_lines, running_lines
+from kvtierd.command_lines.unknown_parts import PASTE_ARTIFACT
+from kvtierd.doctor.engine_lines import engine_lines, running_engine_lines
 from kvtierd.errors import PluginError
 from kvtierd.host.view import READ_LIMIT_BYTES
 from kvtierd.mmc_conf.parse import parse_conf
@@ -33,24 +33,30 @@ from kvtierd.plugins import PluginSet, load_plugins
 
 GROUP = Group("engine")
 
-METRICS_DEFAULT: Final = 8000
-NONE: Final = "no engine is planned, and no command line was given"
+DEFAULT_METRICS_PORT: Final = 8000
+NO_ENGINE_REASON: Final = "no engine is planned, and no command line was given"
 _PACKAGES: Final = {"vllm": "vllm-ascend", "sglang": "sglang"}  # also the names of their drivers
-_MEMCACHE_RECONNECTS: Final = (1, 1)
+_MEMCACHE_RECONNECTS_SINCE: Final = (1, 1)
 
 
-async def by_rules(context: CheckContext, name: str, kind: str, does_not_apply: str) -> Outcome:
-    """The outcome of a check that consists of the rule ``name`` for one kind of engine."""
+async def check_with_driver_rule(context: CheckContext, name: str, kind: str, does_not_apply: str) -> Outcome:
+    """Runs the driver's rule ``name`` on the command lines of one kind of engine, and returns the worst outcome.
+
+    Does not apply if the rule yields nothing. Unknown if the plugin is missing or too old.
+    """
     lines = [line for line in await engine_lines(context) if line.kind == kind]
-    return _combined(await _findings(context, name, lines), does_not_apply)
+    return _combine_outcomes(await _run_driver_rule(context, name, lines), does_not_apply)
 
 
-async def _findings(context: CheckContext, name: str, lines: Sequence[EngineLine]) -> list[Outcome]:
-    """What the engines' drivers find in these command lines with their rule ``name``."""
+async def _run_driver_rule(context: CheckContext, name: str, lines: Sequence[EngineLine]) -> list[Outcome]:
+    """Returns the outcomes of each driver's rule ``name`` for these lines; unknown if a plugin is missing or old.
+
+    A driver that has rules, but not this rule, gives no outcome.
+    """
     outcomes: list[Outcome] = []
     for kind in dict.fromkeys(line.kind for line in lines):
         lines_of_kind = [line for line in lines if line.kind == kind]
-        driver = (await _plugins(context)).drivers.get(_PACKAGES[kind])
+        driver = (await _load_plugins_once(context)).drivers.get(_PACKAGES[kind])
         rules: Mapping[str, CommandRule] | None = getattr(driver, "command_rules", None)
         if rules is None:
             missing = f"{lines_of_kind[0].who}: the plugin with the rules for {kind} is missing or too old"
@@ -61,12 +67,13 @@ async def _findings(context: CheckContext, name: str, lines: Sequence[EngineLine
     return outcomes
 
 
-async def _plugins(context: CheckContext) -> PluginSet:
+async def _load_plugins_once(context: CheckContext) -> PluginSet:
     plugins: PluginSet = await context.once("plugins", lambda: context.look("plugins", load_plugins))
     return plugins
 
 
-def _combined(outcomes: Sequence[Outcome], does_not_apply: str) -> Outcome:
+def _combine_outcomes(outcomes: Sequence[Outcome], does_not_apply: str) -> Outcome:
+    """Returns the worst outcome, or the joined texts if all passed; "does not apply" if there are no outcomes."""
     passed_texts = dict.fromkeys(outcome.found for outcome in outcomes if outcome.severity == "ok")
     return worst(outcomes, "; ".join(passed_texts)) if outcomes else absent(does_not_apply)
 
@@ -78,8 +85,12 @@ def _combined(outcomes: Sequence[Outcome], does_not_apply: str) -> Outcome:
     " wrong or missing connector the engine runs but does not use the pool.",
     fix="configure the engine under [[engine]]: kvtierd renders the JSON from checked values",
 )
-async def command(context: CheckContext) -> Outcome:
-    """``--kv-transfer-config`` is valid JSON and selects MemCache."""
+async def check_command_line(context: CheckContext) -> Outcome:
+    """``--kv-transfer-config`` is valid JSON and selects MemCache.
+
+    The drivers' rule ``command`` judges that. The check also fails for a broken line continuation, warns of odd pasted
+    characters, and notes an unrecognised command or a ``--config`` file.
+    """
     outcomes = [
         fail(text, "end each line but the last with a backslash, and nothing after it")
         for text in context.engine_faults
@@ -92,16 +103,16 @@ async def command(context: CheckContext) -> Outcome:
             )
         )
     for number, word in enumerate(context.engine_argv, 1):
-        if odd := PASTE_MARK.search(word):
+        if odd := PASTE_ARTIFACT.search(word):
             detail = f"word {number} of the command line contains U+{ord(odd[0]):04X}"
             outcomes.append(
                 warn(detail, "retype it with plain spaces and hyphens; a shell accepts no others")
             )
     for line in lines:
-        outcomes.append(ok(_describe(line)))
+        outcomes.append(ok(_describe_engine(line)))
         if "config" in line.flags:
             outcomes.append(note(f"{line.who}: options in {line.flags['config']} are not checked"))
-    return _combined(outcomes + await _findings(context, "command", lines), NONE)
+    return _combine_outcomes(outcomes + await _run_driver_rule(context, "command", lines), NO_ENGINE_REASON)
 
 
 @GROUP.check(
@@ -111,8 +122,12 @@ async def command(context: CheckContext) -> Outcome:
     " has already been stopped by then.",
     fix="correct the listed options; the engine's --help shows the valid ones",
 )
-async def options(context: CheckContext) -> Outcome:
-    """The engine's version accepts every option given after ``--``."""
+async def check_options(context: CheckContext) -> Outcome:
+    """The engine's version accepts every option given after ``--``.
+
+    Fails for a fatal problem if the option list is for that version, and warns of other problems. Unknown without an
+    option list. Does not apply without a given engine.
+    """
     line = next((line for line in await engine_lines(context) if line.source == "given"), None)
     if line is None:
         return absent("no command line of an engine was given")
@@ -120,7 +135,7 @@ async def options(context: CheckContext) -> Outcome:
     version = line.versions.get(package)
     profile = (await context.inventory()).profile_in(line.python or "", package)
     if profile is None or not profile.options:
-        drivers = (await _plugins(context)).bounded.values()
+        drivers = (await _load_plugins_once(context)).bounded.values()
         recorded = (driver.profile(version).recorded for driver in drivers if driver.package == package)
         try:
             profile = next(recorded, EngineProfile())
@@ -136,7 +151,8 @@ async def options(context: CheckContext) -> Outcome:
     return worst(outcomes, f"{package} {profile.version} accepts all options")
 
 
-def _describe(line: EngineLine) -> str:
+def _describe_engine(line: EngineLine) -> str:
+    """Returns a line with the engine's name, its kind, and its KV connectors or storage backend."""
     tier = " + ".join(str(c.get("kv_connector")) for c in line.connectors)
     if line.kind == "sglang":
         tier = line.flags.get("hicache-storage-backend", "no L3")
@@ -150,21 +166,24 @@ def _describe(line: EngineLine) -> str:
     " socket, or a policy has no effect. vllm-ascend needs the vLLM of the same version.",
     fix='let kvtierd set these options, and state the version in [[engine]], such as version = "0.23.0"',
 )
-async def versions(context: CheckContext) -> Outcome:
-    """vLLM, vllm-ascend, MemCache and the connector's option names are compatible."""
+async def check_versions(context: CheckContext) -> Outcome:
+    """vLLM, vllm-ascend, MemCache and the connector's option names are compatible.
+
+    The drivers' rule ``versions`` judges that. The check also warns of a MemCache that is too old to reconnect.
+    """
     lines = await engine_lines(context)
     outcomes: list[Outcome] = []
     for line in lines:
         outcomes.append(ok(f"{line.who}: {_describe_versions(line)}"))
         memcache = version_of(line.memcache)
-        if line.uses_memcache and memcache is not None and memcache < _MEMCACHE_RECONNECTS:
+        if line.uses_memcache and memcache is not None and memcache < _MEMCACHE_RECONNECTS_SINCE:
             outcomes.append(
                 warn(
                     f"{line.who}: MemCache {line.memcache} does not reconnect when the MetaService is restarted",
                     "pip install 'memcache-hybrid>=1.1', or restart the engines after each change of master",
                 )
             )
-    return _combined(outcomes + await _findings(context, "versions", lines), NONE)
+    return _combine_outcomes(outcomes + await _run_driver_rule(context, "versions", lines), NO_ENGINE_REASON)
 
 
 def _describe_versions(line: EngineLine) -> str:
@@ -180,9 +199,12 @@ def _describe_versions(line: EngineLine) -> str:
     " other's blocks or the engine exits during initialisation (vllm-ascend issue 13418).",
     fix="use tensor or data parallelism (--pipeline-parallel-size 1), or a newer vllm-ascend",
 )
-async def pipeline(context: CheckContext) -> Outcome:
-    """The vLLM given after ``--`` has one pipeline stage, or a version that takes more with MemCache."""
-    return await by_rules(context, "pipeline", "vllm", "no vLLM uses MemCache")
+async def check_pipeline_parallelism(context: CheckContext) -> Outcome:
+    """The vLLM given after ``--`` has one pipeline stage, or a version that takes more with MemCache.
+
+    Returns the worst outcome of the vLLM driver's rule ``pipeline``.
+    """
+    return await check_with_driver_rule(context, "pipeline", "vllm", "no vLLM uses MemCache")
 
 
 @GROUP.check(
@@ -193,9 +215,12 @@ async def pipeline(context: CheckContext) -> Outcome:
     " and a MultiConnector reads the policy from the outermost connector only.",
     fix='"load_async": true for the store, or "kv_load_failure_policy": "fail" on the outermost connector',
 )
-async def failure_policy(context: CheckContext) -> Outcome:
-    """``kv_load_failure_policy`` is on the outermost connector and safe to use."""
-    return await by_rules(context, "failure-policy", "vllm", "no KV connector")
+async def check_failure_policy(context: CheckContext) -> Outcome:
+    """``kv_load_failure_policy`` is on the outermost connector and safe to use.
+
+    Returns the worst outcome of the vLLM driver's rule ``failure-policy``.
+    """
+    return await check_with_driver_rule(context, "failure-policy", "vllm", "no KV connector")
 
 
 @GROUP.check(
@@ -205,11 +230,15 @@ async def failure_policy(context: CheckContext) -> Outcome:
     " with code 1, the MetaService with code 0, and SGLang keeps running without answering.",
     fix="give the engine another port (--port 8113), or change [meta] metrics_port",
 )
-async def port(context: CheckContext) -> Outcome:
-    """No other unit, MemCache file or listener uses the engine's port."""
+async def check_port(context: CheckContext) -> Outcome:
+    """No other unit, MemCache file or listener uses the engine's port.
+
+    Fails otherwise; planned engines are compared only with the ``--conf`` files. Warns if the given engine uses
+    MemCache and port 8000 while the MetaService's port is not known. Unknown if the port is no number.
+    """
     lines = await engine_lines(context)
     if not lines:
-        return absent(NONE)
+        return absent(NO_ENGINE_REASON)
     listening = {owner.port for owner in (await context.inventory()).ports_in_use}
     plan = await context.plan() if context.settings else None
     ours = {use.port: f"{use.unit} ({use.purpose})" for use in plan.ports} if plan else {}
@@ -232,14 +261,14 @@ async def port(context: CheckContext) -> Outcome:
         if line.source == "given" and number in listening:
             outcomes.append(fail(f"{detail} is taken"))
         meta_port_is_unknown = plan is None and not metrics
-        may_collide = line.uses_memcache and number == METRICS_DEFAULT
+        may_collide = line.uses_memcache and number == DEFAULT_METRICS_PORT
         if line.source == "given" and meta_port_is_unknown and may_collide:
             outcomes.append(warn(f"{detail} is also the default of the MetaService's HTTP service"))
     return worst(outcomes, ", ".join(f"{line.who}: {line.port}" for line in lines))
 
 
 def _metrics_ports(context: CheckContext) -> dict[int, str]:
-    """HTTP ports in hand-written MetaService files."""
+    """Maps each MetaService HTTP port in the ``--conf`` files to the file that sets it. Skips unreadable files."""
     ports: dict[int, str] = {}
     for path in context.confs:
         try:
@@ -261,11 +290,16 @@ def _metrics_ports(context: CheckContext) -> dict[int, str]:
     " engines on a host with the same number answer each other's lookups and try to load blocks that do not exist.",
     fix='"lookup_rpc_port": "1" for the second engine, and so on; kvtierd numbers its engines',
 )
-async def lookup_port(context: CheckContext) -> Outcome:
-    """Each planned, given or running engine has its own ``lookup_rpc_port``."""
-    lines = (*await engine_lines(context), *await running_lines(context))
-    outcomes = await _findings(context, "lookup-port", [line for line in lines if line.store is not None])
-    return _combined(outcomes, "no engine uses vllm-ascend's store")
+async def check_lookup_port(context: CheckContext) -> Outcome:
+    """Each planned, given or running engine has its own ``lookup_rpc_port``.
+
+    Returns the worst outcome of the driver's rule ``lookup-port``. Applies only to engines with vllm-ascend's store.
+    """
+    lines = (*await engine_lines(context), *await running_engine_lines(context))
+    outcomes = await _run_driver_rule(
+        context, "lookup-port", [line for line in lines if line.store is not None]
+    )
+    return _combine_outcomes(outcomes, "no engine uses vllm-ascend's store")
 
 
 @GROUP.check(
@@ -275,17 +309,20 @@ async def lookup_port(context: CheckContext) -> Outcome:
     " blocks plus one token. Hybrid models have blocks of about 2,000 tokens: shorter prompts never hit.",
     fix="keep prefix caching on, and measure with prompts of several blocks plus one token, as kvtierctl verify does",
 )
-async def reuse(context: CheckContext) -> Outcome:
-    """Prefix caching is on, and the block size and model allow hits."""
+async def check_prefix_reuse(context: CheckContext) -> Outcome:
+    """Prefix caching is on, and the block size and model allow hits.
+
+    The drivers' rule ``reuse`` judges that. The check also notes a hybrid model, but only reports the block size.
+    """
     lines = await engine_lines(context)
-    outcomes = await _findings(context, "reuse", lines)
+    outcomes = await _run_driver_rule(context, "reuse", lines)
     for line in lines:
         block = line.number("block-size", 0) or line.number("page-size", 0)
         outcomes.append(ok(f"{line.who}: blocks of {block or 'the default size'}"))
         if line.hybrid:
             limit = "nothing below a block of about 2,000 tokens is reused"
             outcomes.append(note(f"{line.who}: {line.model} is hybrid: {limit}"))
-    return _combined(outcomes, NONE)
+    return _combine_outcomes(outcomes, NO_ENGINE_REASON)
 
 
 @GROUP.check(
@@ -295,6 +332,9 @@ async def reuse(context: CheckContext) -> Outcome:
     " (CVE-2025-32444, CVE-2025-29783): whoever reaches the port runs code.",
     fix="pip install 'vllm>=0.8.5'",
 )
-async def advisories(context: CheckContext) -> Outcome:
-    """vLLM is 0.8.5 or later (CVE-2025-32444, CVE-2025-29783)."""
-    return await by_rules(context, "advisories", "vllm", "no vLLM")
+async def check_advisories(context: CheckContext) -> Outcome:
+    """vLLM is 0.8.5 or later (CVE-2025-32444, CVE-2025-29783).
+
+    Returns the worst outcome of the vLLM driver's rule ``advisories``.
+    """
+    return await check_with_driver_rule(context, "advisories", "vllm", "no vLLM")

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from collections import Counter
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.checks import CheckContext, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.command_lines.engine import EngineLine
 from kvtierd.doctor.engine_lines import engine_lines, planned_engines
 from kvtierd.doctor.groups.engine import GROUP
-from kvtierd.doctor.processes import SEED, Process, engine_processes, families, host_processes, orphans
+from kvtierd.doctor.processes import (
+    SEED_VARIABLE,
+    Process,
+    engine_processes,
+    find_orphaned_workers,
+    group_by_server,
+    host_processes,
+)
 from kvtierd.plan.environment import is_hash_seed
 
 __all__ = ["GROUP"]
@@ -25,8 +32,12 @@ _FIX = "PYTHONHASHSEED=0 in the environment in which each engine is started, on 
     fix=_FIX,
     blocks=("engine",),
 )
-async def hash_seed(context: CheckContext) -> Outcome:
-    """Planned and given engines have the same fixed seed."""
+async def check_hash_seed(context: CheckContext) -> Outcome:
+    """Planned and given engines have the same fixed seed.
+
+    Fails for an invalid seed or different seeds. A vLLM without a seed gives a warning if planned, and a note if given.
+    Engines without a pool are left out.
+    """
     units = {f"engine {unit.name}": unit for unit in await planned_engines(context) if unit.uses_pool}
     lines = []
     for line in await engine_lines(context):
@@ -36,27 +47,35 @@ async def hash_seed(context: CheckContext) -> Outcome:
     if not lines:
         return absent("no engine uses the pool")
     ids = {who: unit.id for who, unit in units.items()}
-    outcomes = [outcome for line in lines if (outcome := _seed_of(line, ids.get(line.who))) is not None]
-    seeds = Counter(line.env[SEED] for line in lines if SEED in line.env)
+    outcomes = [
+        outcome for line in lines if (outcome := _find_seed_problem(line, ids.get(line.who))) is not None
+    ]
+    seeds = Counter(line.env[SEED_VARIABLE] for line in lines if SEED_VARIABLE in line.env)
     if len(seeds) > 1:
-        detail = ", ".join(f"{line.who}: {line.env.get(SEED, 'none')}" for line in lines)
+        detail = ", ".join(f"{line.who}: {line.env.get(SEED_VARIABLE, 'none')}" for line in lines)
         usual = max(seeds, key=lambda seed: (is_hash_seed(seed), seeds[seed], seed == "0"))
-        others = [ids[line.who] for line in lines if line.who in ids and line.env.get(SEED, usual) != usual]
+        others = [
+            ids[line.who] for line in lines if line.who in ids and line.env.get(SEED_VARIABLE, usual) != usual
+        ]
         outcomes.append(fail(f"different seeds: {detail}", units=others))
     return worst(outcomes, f"{', '.join(sorted(seeds)) or 'not needed'} ({len(lines)} engines)")
 
 
-def _seed_of(line: EngineLine, unit_id: str | None) -> Outcome | None:
-    seed = line.env.get(SEED)
+def _find_seed_problem(line: EngineLine, unit_id: str | None) -> Outcome | None:
+    """Returns a failure for an invalid PYTHONHASHSEED, a warning or note if a vLLM has none, else ``None``.
+
+    ``unit_id`` only names the unit that a failure blocks.
+    """
+    seed = line.env.get(SEED_VARIABLE)
     if seed is None:
         if line.kind != "vllm":
             return None
         # A shell's export is not in the command line: the processes show it.
-        detail = f"{line.who}: {SEED} is not in its environment"
+        detail = f"{line.who}: {SEED_VARIABLE} is not in its environment"
         return note(detail) if line.source == "given" else warn(detail)
     if not is_hash_seed(seed):
         return fail(
-            f"{line.who}: {SEED} is {seed!r}, which Python takes as random for each process or refuses",
+            f"{line.who}: {SEED_VARIABLE} is {seed!r}, which Python takes as random for each process or refuses",
             units=[unit_id] if unit_id else [],
         )
     return None
@@ -69,26 +88,32 @@ def _seed_of(line: EngineLine, unit_id: str | None) -> Outcome | None:
     " another way can miss it. The hit rate between engines is then 0 % without an error.",
     fix=_FIX + "; then restart the engines",
 )
-async def running_seed(context: CheckContext) -> Outcome:
-    """Running vLLM servers and workers have the same fixed seed."""
+async def check_running_seed(context: CheckContext) -> Outcome:
+    """Running vLLM servers and workers have the same fixed seed.
+
+    Fails for an invalid seed or different seeds, and warns if no process has a seed. Unknown if no environment can be
+    read. Does not apply if no vLLM runs.
+    """
     processes = [p for p in engine_processes(await host_processes(context)) if "sglang" not in p.command]
     if not processes:
         return absent("no vLLM runs here")
     hidden = [p for p in processes if p.env is None]
     if len(hidden) == len(processes):
-        return unknown(f"the environment of {hidden[0].shown} may not be read; run doctor as root")
+        return unknown(f"the environment of {hidden[0].label} may not be read; run doctor as root")
     seeds: dict[str, list[Process]] = {}
     for process in processes:
         if process.env is not None:
-            seeds.setdefault(process.env.get(SEED, ""), []).append(process)
-    detail = "; ".join(f"{seed or 'none'}: {_some(users)}" for seed, users in sorted(seeds.items()))
+            seeds.setdefault(process.env.get(SEED_VARIABLE, ""), []).append(process)
+    detail = "; ".join(
+        f"{seed or 'none'}: {_summarize_processes(users)}" for seed, users in sorted(seeds.items())
+    )
     if any(seed and not is_hash_seed(seed) for seed in seeds):
         return fail(detail)
     if len(seeds) > 1:
         return fail(f"different seeds: {detail}")
     if "" in seeds:
-        return warn(f"{SEED} is not set ({counted(len(processes), 'process')})")
-    return ok(f"{next(iter(seeds))} ({counted(len(processes), 'process')})")
+        return warn(f"{SEED_VARIABLE} is not set ({pluralize(len(processes), 'process')})")
+    return ok(f"{next(iter(seeds))} ({pluralize(len(processes), 'process')})")
 
 
 @GROUP.check(
@@ -99,13 +124,16 @@ async def running_seed(context: CheckContext) -> Outcome:
     fix="kill the listed processes (kill PID, then kill -9 PID) and run kvtierctl reload; kvtierd stops its own"
     " engines as a group",
 )
-async def stale_workers(context: CheckContext) -> Outcome:
-    """No worker has outlived its API server."""
+async def check_orphaned_workers(context: CheckContext) -> Outcome:
+    """No worker has outlived its API server.
+
+    Fails for an orphan that holds a device, and warns of any other orphan.
+    """
     table = await host_processes(context)
     inventory = await context.inventory()
     devices = {(npu.card, npu.chip): npu.device for npu in inventory.npus}
     outcomes: list[Outcome] = []
-    left = orphans(table)
+    left = find_orphaned_workers(table)
     for process in left:
         held = sorted(
             {
@@ -114,7 +142,7 @@ async def stale_workers(context: CheckContext) -> Outcome:
                 if process.pid in {p.pid, p.pid_in_container}
             }
         )
-        detail = f"{process.shown} has outlived its API server"
+        detail = f"{process.label} has outlived its API server"
         if held:
             outcomes.append(
                 fail(f"{detail} and holds device {', '.join(map(str, held))}", f"kill {process.pid}")
@@ -124,13 +152,16 @@ async def stale_workers(context: CheckContext) -> Outcome:
     if any(o.severity == "fail" for o in outcomes):
         pids = " ".join(str(process.pid) for process in left)
         return worst(outcomes, "")._replace(fix=f"kill {pids}; kill -9 what is left of them after 30 s")
-    running = families(table)
+    running = group_by_server(table)
     if not running and not outcomes:
         return ok("no engine runs here")
     workers = sum(len(family) - 1 for family in running.values())
-    return worst(outcomes, f"{counted(len(running), 'API server')} with {counted(workers, 'child process')}")
+    return worst(
+        outcomes, f"{pluralize(len(running), 'API server')} with {pluralize(workers, 'child process')}"
+    )
 
 
-def _some(users: list[Process]) -> str:
-    shown = ", ".join(p.shown for p in users[:3])
-    return shown if len(users) <= 3 else f"{shown} and {len(users) - 3} more"
+def _summarize_processes(processes: list[Process]) -> str:
+    """Returns the names and pids of the first three processes, and how many more there are."""
+    shown = ", ".join(p.label for p in processes[:3])
+    return shown if len(processes) <= 3 else f"{shown} and {len(processes) - 3} more"

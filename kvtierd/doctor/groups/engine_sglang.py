@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtierd.checks import CheckContext, Outcome
-from kvtierd.doctor.groups.engine import by_rules
+from kvtierd.doctor.groups.engine import check_with_driver_rule
 from kvtierd.doctor.groups.engine_processes import GROUP
 
 __all__ = ["GROUP"]
@@ -16,9 +16,12 @@ __all__ = ["GROUP"]
     " works looks like one that does not.",
     fix="--enable-metrics --enable-cache-report; requests add return_cached_tokens_details: true to see the tiers",
 )
-async def sglang_report(context: CheckContext) -> Outcome:
-    """``--enable-metrics`` and ``--enable-cache-report`` are set."""
-    return await by_rules(context, "sglang-report", "sglang", "no SGLang")
+async def check_sglang_reporting(context: CheckContext) -> Outcome:
+    """``--enable-metrics`` and ``--enable-cache-report`` are set.
+
+    Returns the worst outcome of the SGLang driver's rule ``sglang-report``.
+    """
+    return await check_with_driver_rule(context, "sglang-report", "sglang", "no SGLang")
 
 
 @GROUP.check(
@@ -28,9 +31,12 @@ async def sglang_report(context: CheckContext) -> Outcome:
     " comment as in the upstream sample, aborts the start.",
     fix='configure the engine under [[engine]] plugin = "sglang": kvtierd renders the JSON from checked values',
 )
-async def sglang_storage(context: CheckContext) -> Outcome:
-    """The storage backend has L2 enabled and valid JSON options."""
-    return await by_rules(context, "sglang-storage", "sglang", "no SGLang with an L3")
+async def check_sglang_l3_options(context: CheckContext) -> Outcome:
+    """The storage backend has L2 enabled and valid JSON options.
+
+    Returns the worst outcome of the SGLang driver's rule ``sglang-storage``.
+    """
+    return await check_with_driver_rule(context, "sglang-storage", "sglang", "no SGLang with an L3")
 
 
 @GROUP.check(
@@ -41,9 +47,12 @@ async def sglang_storage(context: CheckContext) -> Outcome:
     " timeout, waits a second or more, depending on prompt length.",
     fix="--hicache-write-policy write_through --hicache-storage-prefetch-policy wait_complete",
 )
-async def sglang_policy(context: CheckContext) -> Outcome:
-    """SGLang writes through to L3 and waits for prefetches."""
-    return await by_rules(context, "sglang-policy", "sglang", "no SGLang with an L3")
+async def check_sglang_policies(context: CheckContext) -> Outcome:
+    """SGLang writes through to L3 and waits for prefetches.
+
+    Returns the worst outcome of the SGLang driver's rule ``sglang-policy``.
+    """
+    return await check_with_driver_rule(context, "sglang-policy", "sglang", "no SGLang with an L3")
 
 
 @GROUP.check(
@@ -53,6 +62,9 @@ async def sglang_policy(context: CheckContext) -> Outcome:
     ' share against free memory less a 10 GiB reserve, hence "Requesting 40.00 GB but only have 44.87 GB free".',
     fix='l2 = "320GiB" in [[engine]] is for the whole engine: kvtierd divides it',
 )
-async def hicache_size(context: CheckContext) -> Outcome:
-    """L2 of all ranks, the pool and SGLang's 10 GiB reserve fit in host memory."""
-    return await by_rules(context, "hicache-size", "sglang", "no SGLang with an L2")
+async def check_hicache_size(context: CheckContext) -> Outcome:
+    """L2 of all ranks, the pool and SGLang's 10 GiB reserve fit in host memory.
+
+    Returns the worst outcome of the SGLang driver's rule ``hicache-size``.
+    """
+    return await check_with_driver_rule(context, "hicache-size", "sglang", "no SGLang with an L2")

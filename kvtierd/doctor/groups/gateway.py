@@ -12,20 +12,23 @@ from typing import Final
 from kvtierd.base.extras import install_hint
 from kvtierd.base.secrets.files import MIN_SECRET_CHARS, read_secret
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, ok, unknown, warn, worst
-from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, validity
-from kvtierd.doctor.host_files import local_path, present
-from kvtierd.node.assembly import default_gateway_user
-from kvtierd.plan.addresses import is_loopback
-from kvtierd.plan.gateway_unit import GATEWAY_USER
+from kvtierd.cluster.certificates.validation import EXPIRES_SOON_SECONDS, validity_period
+from kvtierd.doctor.host_files import local_path, path_exists
+from kvtierd.node.planning.inputs import default_gateway_user
+from kvtierd.plan.gateways.launch import GATEWAY_USER
+from kvtierd.plan.network.addresses import is_loopback
 from kvtierd.settings import GatewaySettings
 
 GROUP = Group("gateway")
 X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
-NOT_HERE: Final = "no gateway runs on this node"
+NO_GATEWAY_REASON: Final = "no gateway runs on this node"
 
 
 async def _local_gateway(context: CheckContext) -> GatewaySettings | None:
-    """The settings with the user that it runs as; ``None`` if no gateway runs on this node."""
+    """Returns the gateway's settings with its default user filled in; ``None`` unless they place it on this node.
+
+    The gateway need not be running.
+    """
     if context.settings is None or context.settings.gateway is None:
         return None
     gateway = context.settings.gateway
@@ -42,11 +45,14 @@ async def _local_gateway(context: CheckContext) -> GatewaySettings | None:
     why="SMG is an optional package. Without it the gateway cannot start; the engines are not affected.",
     fix="install the package kvtierd-gateway, or kvtierd's extra gateway",
 )
-async def installed(context: CheckContext) -> Outcome:
-    """The gateway's interpreter can import SMG."""
+async def check_installed(context: CheckContext) -> Outcome:
+    """The gateway's interpreter can import SMG.
+
+    Fails otherwise. Unknown if the import times out. Applies only to an SMG gateway on this node.
+    """
     gateway = await _local_gateway(context)
     if gateway is None:
-        return absent(NOT_HERE)
+        return absent(NO_GATEWAY_REASON)
     if gateway.plugin != "smg":
         return absent(f"the gateway's driver is {gateway.plugin}")
     python = gateway.python or sys.executable
@@ -66,21 +72,24 @@ async def installed(context: CheckContext) -> Outcome:
     why="The gateway reads these files when it starts, so a running one fails only at its next restart.",
     fix="create the file with mode 0600, owned by [gateway] user",
 )
-async def files(context: CheckContext) -> Outcome:
-    """The gateway's user can read its key and certificate files, and the API key is private and long enough."""
+async def check_key_files(context: CheckContext) -> Outcome:
+    """The gateway's user can read its key and certificate files, and the API key is private and long enough.
+
+    Fails otherwise, and for an empty file. Applies only to a gateway on this node that names such files.
+    """
     gateway = await _local_gateway(context)
     if gateway is None:
-        return absent(NOT_HERE)
+        return absent(NO_GATEWAY_REASON)
     paths = [path for path in (gateway.api_key_file, gateway.tls_cert_file, gateway.tls_key_file) if path]
     if not paths:
         return absent("[gateway] names no files")
     outcomes = []
     for path in paths:
-        if not present(context.view, path):
+        if not path_exists(context.view, path):
             outcomes.append(fail(f"{path} does not exist"))
         elif not context.read(path).strip():
             outcomes.append(fail(f"{path} is empty"))
-        elif path == gateway.api_key_file and (problem := _key_problem(context, path)):
+        elif path == gateway.api_key_file and (problem := _api_key_problem(context, path)):
             hint = f"use a regular file of mode 0600 with at least {MIN_SECRET_CHARS} letters, digits and -._~+/="
             outcomes.append(fail(f"the gateway rejects {path}: {problem}", hint))
         elif gateway.user and not (result := await context.run("test", "-r", path, user=gateway.user)).ok:
@@ -90,7 +99,8 @@ async def files(context: CheckContext) -> Outcome:
     return worst(outcomes, ", ".join(paths))
 
 
-def _key_problem(context: CheckContext, path: str) -> str:
+def _api_key_problem(context: CheckContext, path: str) -> str:
+    """Returns why the gateway would reject this API key file, or ""."""
     try:
         read_secret(str(local_path(context.view, path)))
     except (OSError, ValueError) as error:
@@ -104,8 +114,12 @@ def _key_problem(context: CheckContext, path: str) -> str:
     why="Clients reject an expired certificate, and HTTPS does not work with the key of another one.",
     fix="replace [gateway] tls_cert_file and tls_key_file, then run kvtierctl restart gateway",
 )
-async def certificate(context: CheckContext) -> Outcome:
-    """The certificate matches its key and is valid for 30 more days."""
+async def check_certificate(context: CheckContext) -> Outcome:
+    """The certificate matches its key and is valid for 30 more days.
+
+    Fails on a mismatch or outside the validity period, and warns of a near expiry. Unknown if a file is unreadable.
+    Applies only to a gateway with HTTPS on this node.
+    """
     gateway = await _local_gateway(context)
     if gateway is None or gateway.tls_cert_file is None or gateway.tls_key_file is None:
         return absent("no gateway with HTTPS runs on this node")
@@ -114,7 +128,9 @@ async def certificate(context: CheckContext) -> Outcome:
     cert = local_path(context.view, cert_file)
     key = local_path(context.view, key_file)
     try:
-        start_unix, end_unix = await context.look("gateway.certificate", lambda: _server_validity(cert, key))
+        start_unix, end_unix = await context.look(
+            "gateway.certificate", lambda: _read_certificate_validity(cert, key)
+        )
     except ssl.SSLError:
         return fail(f"{cert_file} and {key_file} are not a server certificate and its unencrypted key (PEM)")
     except OSError as error:
@@ -127,8 +143,12 @@ async def certificate(context: CheckContext) -> Outcome:
     return warn(detail) if end_unix - context.now_unix < EXPIRES_SOON_SECONDS else ok(detail)
 
 
-def _server_validity(cert: Path, key: Path) -> tuple[float, float]:
-    """The validity period, from an in-memory handshake with a client that trusts the certificate itself."""
+def _read_certificate_validity(cert: Path, key: Path) -> tuple[float, float]:
+    """Returns the start and end of the certificate's validity, in Unix seconds.
+
+    They come from an in-memory handshake with a client that trusts the certificate itself. Raises ``ssl.SSLError`` if
+    the private key does not match.
+    """
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server.load_cert_chain(cert, key, password=lambda: b"")
@@ -142,7 +162,7 @@ def _server_validity(cert: Path, key: Path) -> tuple[float, float]:
     for side in (client_side, server_side) * 3:  # each turn reads what the other side has written
         with contextlib.suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    return validity(client_side.getpeercert() or {})
+    return validity_period(client_side.getpeercert() or {})
 
 
 @GROUP.check(
@@ -151,11 +171,14 @@ def _server_validity(cert: Path, key: Path) -> tuple[float, float]:
     why="Without a key the gateway serves anyone who reaches it. Without TLS, key and prompts can be read in transit.",
     fix='set api_key_file, tls_cert_file and tls_key_file under [gateway], or host = "127.0.0.1"',
 )
-async def exposure(context: CheckContext) -> Outcome:
-    """The gateway listens on loopback, or has an API key and TLS."""
+async def check_exposure(context: CheckContext) -> Outcome:
+    """The gateway listens on loopback, or has an API key and TLS.
+
+    Warns otherwise. Does not apply without a gateway on this node.
+    """
     gateway = await _local_gateway(context)
     if gateway is None:
-        return absent(NOT_HERE)
+        return absent(NO_GATEWAY_REASON)
     detail = f"it listens on {gateway.host}"
     if is_loopback(gateway.host):
         return ok(detail)
@@ -172,11 +195,14 @@ async def exposure(context: CheckContext) -> Outcome:
     fix=f"name a user of its own in [gateway] user (the packages make {GATEWAY_USER}), give it the key files, and run"
     " kvtierctl apply; only a kvtierd that runs as root can change the user",
 )
-async def user(context: CheckContext) -> Outcome:
-    """The gateway runs as a user that no other unit has."""
+async def check_user(context: CheckContext) -> Outcome:
+    """The gateway runs as a user that no other unit has.
+
+    Warns otherwise, and if the gateway runs as kvtierd's user. Does not apply without a gateway on this node.
+    """
     gateway = await _local_gateway(context)
     if gateway is None or context.settings is None:
-        return absent(NOT_HERE)
+        return absent(NO_GATEWAY_REASON)
     if gateway.user is None:
         return warn("it runs as the user of kvtierd")
     if gateway.user in context.settings.unit_users:
@@ -190,10 +216,13 @@ async def user(context: CheckContext) -> Outcome:
     why="An engine that is not in the gateway gets no requests from it. Without workers every request fails.",
     fix="kvtierctl why ENGINE says why an engine is not in",
 )
-async def workers(context: CheckContext) -> Outcome:
-    """The gateway routes to at least one engine, or to one of each role. Needs the daemon."""
+async def check_workers(context: CheckContext) -> Outcome:
+    """The gateway routes to at least one engine, or to one of each role. Needs the daemon.
+
+    Fails otherwise. Does not apply unless the daemon reports a gateway on this node.
+    """
     if await _local_gateway(context) is None:
-        return absent(NOT_HERE)
+        return absent(NO_GATEWAY_REASON)
     status = context.daemon.status.get("gateway") if context.daemon is not None else None
     if not status:
         return absent("no kvtierd with a gateway answers here")

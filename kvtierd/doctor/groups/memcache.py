@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from packaging.specifiers import SpecifierSet
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.checks import (
     COMMAND_SECONDS,
     CheckContext,
@@ -23,49 +23,53 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.cluster.certificates.identity import EXPIRES_SOON_SECONDS, read_identity, validity
+from kvtierd.cluster.certificates.validation import (
+    EXPIRES_SOON_SECONDS,
+    read_own_certificate,
+    validity_period,
+)
 from kvtierd.command_lines.engine import read_line
 from kvtierd.doctor.host_files import (
-    file_facts,
+    find_mount,
     local_path,
-    mount_of,
-    mounts,
-    present,
-    resolved,
-    shown,
+    path_exists,
+    read_mounts,
+    resolve_links,
+    stat_file,
+    strip_recording_root,
 )
-from kvtierd.doctor.known_issues import read_version
+from kvtierd.doctor.known_issues import parse_lenient_version
 from kvtierd.doctor.memcache_files import (
     ConfFile,
     check_file,
-    confs_of,
+    find_process_confs,
+    given_conf_files,
     is_link,
     is_memcache_file,
     memcache_target,
     merge_outcomes,
-    named_confs,
-    values,
+    read_conf_values,
 )
 from kvtierd.doctor.processes import Process, host_processes, user_processes
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.mmc_conf.rules import DRAM, META_URL, METRICS_URL
+from kvtierd.mmc_conf.rules import DRAM_SIZE, META_URL, METRICS_URL
 from kvtierd.mmc_conf.sizes import parse_mmc_size
 from kvtierd.mmc_conf.urls import MmcUrl, UrlError, parse_url
 from kvtierd.mmc_conf.values import LOG_PATH
-from kvtierd.node.assembly import interpreter_users
+from kvtierd.node.planning.inputs import interpreter_users
 from kvtierd.plan.environment import WITHOUT_TORCH_NPU
 from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.quantities import format_duration, format_size
 from kvtierd.settings.cluster import TlsSettings
 
 GROUP = Group("memcache")
-LOCK = "/tmp/mmc_meta_service.lock"
-OWN_LOG = "/var/log/memcache_hybrid"
-FABRIC_LOG = "/var/log/memfabric_hybrid"
-TLS = "ock.mmc.tls"
+META_LOCK_FILE = "/tmp/mmc_meta_service.lock"
+MEMCACHE_LOG_DIRECTORY = "/var/log/memcache_hybrid"
+MEMFABRIC_LOG_DIRECTORY = "/var/log/memfabric_hybrid"
+TLS_CONF_PREFIX = "ock.mmc.tls"
 MIN_KEY_BITS = 3072
-_REQUIRES = "import sys, importlib.metadata as m; print(*m.requires(sys.argv[1]) or (), sep='\\n')"
+_PRINT_REQUIREMENTS = "import sys, importlib.metadata as m; print(*m.requires(sys.argv[1]) or (), sep='\\n')"
 _META_WORDS = re.compile(
     r"\bMetaService\.main\b|mmc_meta_service$|start_meta_service(?:\.py)?$|[/.]run_meta(?:\.py)?$"
 )
@@ -78,8 +82,12 @@ _META_WORDS = re.compile(
     " or crashes in native code.",
     fix="PYTHON -m pip install memcache-hybrid==VERSION on every node; pip picks a matching memfabric-hybrid",
 )
-async def wheels(context: CheckContext) -> Outcome:
-    """memfabric-hybrid is in the version range that the installed memcache-hybrid requires."""
+async def check_wheels(context: CheckContext) -> Outcome:
+    """memfabric-hybrid is in the version range that the installed memcache-hybrid requires.
+
+    Fails otherwise, and for an unusable installation; ``_check_install`` has the cases that give only a note. Does not
+    apply without an installation.
+    """
     installs = (await context.inventory()).memcache
     if not installs:
         return absent("no interpreter on this host is known to have MemCache")
@@ -89,13 +97,20 @@ async def wheels(context: CheckContext) -> Outcome:
 
 
 async def _check_install(context: CheckContext, install: MemcacheInstall) -> Outcome:
+    """Fails if the installation is unusable, or its MemFabric version does not suit its MemCache.
+
+    Without settings, an unusable installation gives only a note. If the required range is unknown, equal versions pass
+    and the same minor version gives a note.
+    """
     if install.problem:
         return (note if context.settings is None else fail)(install.problem)
     detail = (
         f"{install.python or install.home}: memcache-hybrid {install.memcache_version},"
         f" memfabric-hybrid {install.memfabric_version}"
     )
-    cache, fabric = (read_version(v or "") for v in (install.memcache_version, install.memfabric_version))
+    cache, fabric = (
+        parse_lenient_version(v or "") for v in (install.memcache_version, install.memfabric_version)
+    )
     allowed = await _memfabric_range(context, install.python) if install.python else None
     wanted = allowed or f"=={install.memcache_version}"
     fix = f"install MemFabric's run package {install.memcache_version}"
@@ -112,13 +127,15 @@ async def _check_install(context: CheckContext, install: MemcacheInstall) -> Out
 
 
 async def _memfabric_range(context: CheckContext, python: str) -> SpecifierSet | None:
-    """The unconditional requirement on MemFabric in the metadata of this interpreter's MemCache."""
+    """Asks the interpreter which MemFabric versions its MemCache unconditionally requires; ``None`` if unknown."""
     # Imported late: the daemon loads this module and never runs this check.
     from packaging.requirements import InvalidRequirement, Requirement
     from packaging.utils import canonicalize_name
 
     users = interpreter_users(context.settings) if context.settings is not None else {}
-    result = await context.run(python, "-I", "-c", _REQUIRES, "memcache_hybrid", user=users.get(python))
+    result = await context.run(
+        python, "-I", "-c", _PRINT_REQUIREMENTS, "memcache_hybrid", user=users.get(python)
+    )
     for line in result.stdout.splitlines():
         try:
             required = Requirement(line)
@@ -137,8 +154,11 @@ async def _memfabric_range(context: CheckContext, python: str) -> SpecifierSet |
     fix="run PYTHON -I -c 'import memcache_hybrid'; its last line names any missing library (MemCache needs glibc"
     " 2.28 or later, and some versions need CANN's set_env.sh)",
 )
-async def imports(context: CheckContext) -> Outcome:
-    """Each interpreter that has the package can import it."""
+async def check_import(context: CheckContext) -> Outcome:
+    """Each interpreter that has the package can import it.
+
+    Fails otherwise. Unknown if an interpreter times out or cannot be run. Does not apply without such an interpreter.
+    """
     pythons = [i.python for i in (await context.inventory()).memcache if i.python and not i.problem]
     if not pythons:
         return absent("no interpreter with the wheel")
@@ -171,9 +191,12 @@ async def imports(context: CheckContext) -> Outcome:
     " address.",
     fix="kvtierctl conf check FILE lists the problems by line; or let kvtierd generate the files from its settings",
 )
-async def confs(context: CheckContext) -> Outcome:
-    """The ``--conf`` files pass ``kvtierctl conf check``."""
-    files = named_confs(context)
+async def check_given_confs(context: CheckContext) -> Outcome:
+    """The ``--conf`` files pass ``kvtierctl conf check``.
+
+    Has the severity of the files' worst problem. Does not apply without ``--conf``.
+    """
+    files = given_conf_files(context)
     if not files:
         return absent("no --conf FILE is given")
     version, a3 = await memcache_target(context)
@@ -181,7 +204,7 @@ async def confs(context: CheckContext) -> Outcome:
         "memcache.confs",
         lambda: [o for conf in files for o in check_file(context.view, conf, version, a3=a3)],
     )
-    return merge_outcomes(outcomes, f"{counted(len(files), 'file')} as MemCache {version} reads them")
+    return merge_outcomes(outcomes, f"{pluralize(len(files), 'file')} as MemCache {version} reads them")
 
 
 @GROUP.check(
@@ -192,21 +215,27 @@ async def confs(context: CheckContext) -> Outcome:
     fix="divide the host's budget by its dies: 640 GB on 16 dies is dram.size = 40GB; kvtierd does so from [pool] dram."
     " If the file is for a standalone pool process, also pass the engines' file (dram.size = 0GB) with --conf",
 )
-async def per_rank(context: CheckContext) -> Outcome:
-    """``dram.size`` of the ``--conf`` files fits in host memory: once per die, or once for a standalone pool process."""
-    files = [conf for conf in named_confs(context) if conf.kind == "local"]
+async def check_memory_per_rank(context: CheckContext) -> Outcome:
+    """``dram.size`` of the ``--conf`` files fits in host memory: once per die, or once for a standalone pool process.
+
+    Fails above the host's total memory, and warns above its free memory and hugepages. Unknown for an invalid size.
+    Applies only to mmc-local.conf files.
+    """
+    files = [conf for conf in given_conf_files(context) if conf.kind == "local"]
     if not files:
         return absent("no hand-written mmc-local.conf is given")
     inventory = await context.inventory()
-    by_file = await context.look("memcache.per-rank", lambda: {conf: values(conf) for conf in files})
+    by_file = await context.look(
+        "memcache.per-rank", lambda: {conf: read_conf_values(conf) for conf in files}
+    )
     outcomes = []
     sizes = {}
     for conf, entries in by_file.items():
         try:
-            if text := entries.get(DRAM):
+            if text := entries.get(DRAM_SIZE):
                 sizes[conf] = parse_mmc_size(text)
         except ValueError:
-            outcomes.append(unknown(f"{conf.place}: dram.size {entries[DRAM]!r} is not a valid size"))
+            outcomes.append(unknown(f"{conf.place}: dram.size {entries[DRAM_SIZE]!r} is not a valid size"))
     engine = read_line(context.engine_argv, "", "given")
     engine_conf = engine.env.get("MMC_LOCAL_CONFIG_PATH") if engine else None
     ranks = max(1, len(inventory.npus))
@@ -224,22 +253,25 @@ async def per_rank(context: CheckContext) -> Outcome:
             total = size + engine_bytes * ranks
             detail = f"{format_size(size)} once (standalone pool process)"
             if engine_bytes:
-                detail += f" + {format_size(engine_bytes)} x {counted(ranks, 'rank')} = {format_size(total)}"
+                detail += (
+                    f" + {format_size(engine_bytes)} x {pluralize(ranks, 'rank')} = {format_size(total)}"
+                )
             fix = "lower dram.size; beside a standalone pool process, engines have dram.size = 0GB"
         else:
             total = size * ranks
             fix = ""
-            detail = f"{format_size(size)} x {counted(ranks, 'rank')} = {format_size(total)}"
-        outcomes.append(_fits_memory(f"{conf.place}: {detail}", total, inventory)._replace(fix=fix))
+            detail = f"{format_size(size)} x {pluralize(ranks, 'rank')} = {format_size(total)}"
+        outcomes.append(_check_fits_memory(f"{conf.place}: {detail}", total, inventory)._replace(fix=fix))
     return worst(outcomes, "; ".join(o.found for o in outcomes) or "no size is set")
 
 
-def _fits_memory(detail: str, total: int, inventory: Inventory) -> Outcome:
+def _check_fits_memory(detail: str, total_bytes: int, inventory: Inventory) -> Outcome:
+    """Fails if ``total_bytes`` exceeds the host's memory, and warns if it exceeds free memory and hugepages."""
     memory = inventory.memory_total_bytes
-    if total > memory:
+    if total_bytes > memory:
         return fail(f"{detail}, and the host has {format_size(memory)}")
     free_hugepage_bytes = sum(pool.free_pages * pool.page_size_bytes for pool in inventory.hugepages)
-    if total > inventory.memory_available_bytes + free_hugepage_bytes:
+    if total_bytes > inventory.memory_available_bytes + free_hugepage_bytes:
         return warn(f"{detail}, more than is free")
     return ok(detail)
 
@@ -251,14 +283,19 @@ def _fits_memory(detail: str, total: int, inventory: Inventory) -> Outcome:
     " unnoticed until the next restart fails.",
     fix="correct the file before the engine restarts; kvtierctl conf check FILE lists its problems",
 )
-async def env_confs(context: CheckContext) -> Outcome:
-    """The files in their ``MMC_*_CONFIG_PATH`` exist and are valid."""
+async def check_process_confs(context: CheckContext) -> Outcome:
+    """The files in their ``MMC_*_CONFIG_PATH`` exist and are valid.
+
+    Has the severity of the worst problem in the running processes' files. Unknown if no file is found and some
+    environment cannot be read.
+    """
     version, a3 = await memcache_target(context)
     view = context.view
     listed = user_processes(await host_processes(context, required=False))
 
-    def look() -> Outcome:
-        process_confs = confs_of(view, listed)
+    def check_files() -> Outcome:
+        """Checks each MemCache file that a running process names, and merges the outcomes. Blocking."""
+        process_confs = find_process_confs(view, listed)
         hidden = sum(p.env is None for p in listed)
         outcomes = []
         for file in dict.fromkeys(conf for _, _, conf in process_confs):
@@ -272,14 +309,14 @@ async def env_confs(context: CheckContext) -> Outcome:
             ]
         if not process_confs and hidden:
             return unknown(
-                f"the environment of {counted(hidden, 'process')} of other users cannot be read",
+                f"the environment of {pluralize(hidden, 'process')} of other users cannot be read",
                 "run it as root",
             )
         return merge_outcomes(
-            outcomes, f"{counted(len({c for _, _, c in process_confs}), 'file')} named by running processes"
+            outcomes, f"{pluralize(len({c for _, _, c in process_confs}), 'file')} named by running processes"
         )
 
-    return await context.look("memcache.env-confs", look)
+    return await context.look("memcache.env-confs", check_files)
 
 
 @GROUP.check(
@@ -290,10 +327,14 @@ async def env_confs(context: CheckContext) -> Outcome:
     fix="stop the other one (systemctl, docker, or kill PID), then rm /tmp/mmc_meta_service.lock when it is left over",
     blocks=("meta",),
 )
-async def one_meta(context: CheckContext) -> Outcome:
-    """No other MetaService runs, and its lock file is neither a directory nor another user's."""
+async def check_single_meta_service(context: CheckContext) -> Outcome:
+    """No other MetaService runs, and its lock file is neither a directory nor another user's.
+
+    Another MetaService, or a directory or socket as the lock, fails if kvtierd's MetaService needs that lock, and else
+    gives a note. Warns of a leftover lock that is a link, or another user's unless the MetaService runs as root.
+    """
     processes = user_processes(await host_processes(context, required=False))
-    foreign = [p for p in processes if _is_meta(p) and not _is_ours(context, p)]
+    foreign = [p for p in processes if _is_meta_service(p) and not _is_started_by_kvtierd(context, p)]
     running = ok("none runs")
     if foreign:
         detail = ", ".join(f"{p.program} (pid {p.pid})" for p in foreign)
@@ -301,13 +342,13 @@ async def one_meta(context: CheckContext) -> Outcome:
         if any(_shares_lock(context, p) for p in foreign):
             return fail(detail)
         running = note(detail)
-    elif any(_is_meta(p) for p in processes):
+    elif any(_is_meta_service(p) for p in processes):
         return ok("only kvtierd's MetaService is running")
-    facts = await file_facts(context, LOCK)
+    facts = await stat_file(context, META_LOCK_FILE)
     user = (context.settings.meta.user if context.settings else None) or "root"
     if facts is not None and facts.kind in {"directory", "socket"}:
-        detail = f"{LOCK} is a {facts.kind}: a MetaService on the host exits with 'already running'"
-        fix = f"rm -r {LOCK}"
+        detail = f"{META_LOCK_FILE} is a {facts.kind}: a MetaService on the host exits with 'already running'"
+        fix = f"rm -r {META_LOCK_FILE}"
         if not _has_private_lock(context):
             return fail(detail, fix)
         return worst([running, note(f"{detail}; kvtierd's has a lock file of its own", fix)], "")
@@ -315,19 +356,23 @@ async def one_meta(context: CheckContext) -> Outcome:
         return running
     if facts.is_link or user not in {facts.user, "root"}:
         return warn(
-            f"none runs, but {LOCK} is owned by {facts.user} ({facts.kind}), and the MetaService will run as {user}",
-            f"rm {LOCK}",
+            f"none runs, but {META_LOCK_FILE} is owned by {facts.user} ({facts.kind}), and the MetaService will run as {user}",
+            f"rm {META_LOCK_FILE}",
         )
-    return ok(f"none runs; {LOCK} is left over and does no harm")
+    return ok(f"none runs; {META_LOCK_FILE} is left over and does no harm")
 
 
 def _has_private_lock(context: CheckContext) -> bool:
+    """Returns whether kvtierd's MetaService has a lock file of its own, as in a container or the emulation."""
     settings = context.settings
     return settings is not None and (settings.meta.runner == "docker" or settings.node.series == "emulated")
 
 
 def _shares_lock(context: CheckContext, process: Process) -> bool:
-    """Whether kvtierd's MetaService would share its lock file: both on the host, neither in a container or the emulation."""
+    """Returns whether the process and kvtierd's MetaService would use the same lock file.
+
+    They do if both run on the host, and neither in a container or the emulation. False without settings.
+    """
     if context.settings is None or _has_private_lock(context):
         return False
     try:
@@ -337,14 +382,17 @@ def _shares_lock(context: CheckContext, process: Process) -> bool:
         return not context.view.live
 
 
-def _is_meta(process: Process) -> bool:
-    """Arguments count only for Python: grep or an editor may name the same words."""
+def _is_meta_service(process: Process) -> bool:
+    """Returns whether the process is a MetaService, by its command line.
+
+    Arguments count only for Python: grep or an editor may name the same words.
+    """
     arguments = process.argv[1:4] if process.program.startswith("python") else ()
     return any(_META_WORDS.search(word) for word in (process.program, *arguments))
 
 
-def _is_ours(context: CheckContext, process: Process) -> bool:
-    """Whether kvtierd started it, judging by its cgroup, our wrapper script, or the path of its configuration."""
+def _is_started_by_kvtierd(context: CheckContext, process: Process) -> bool:
+    """Returns whether the process has kvtierd's cgroup, wrapper script or a configuration in its directories."""
     if "/kvtierd.slice/" in (context.view.text(f"/proc/{process.pid}/cgroup") or ""):
         return True
     given = (process.env or {}).get("MMC_META_CONFIG_PATH", "")
@@ -366,15 +414,22 @@ def _is_ours(context: CheckContext, process: Process) -> bool:
     " creates the defaults with LogsDirectory=",
     blocks=("meta",),
 )
-async def log_dir(context: CheckContext) -> Outcome:
-    """They are absolute paths on writable mounts, and not symbolic links."""
+async def check_log_directories(context: CheckContext) -> Outcome:
+    """They are absolute paths on writable mounts, and not symbolic links.
+
+    Fails otherwise for MemCache's log directories, and warns for MemFabric's. Also warns of a ``log_path`` that ends in
+    /logs.
+    """
     view = context.view
-    wanted = {FABRIC_LOG: "MemFabric's own"}
+    wanted = {MEMFABRIC_LOG_DIRECTORY: "MemFabric's own"}
     if context.settings is not None:
         wanted[f"{context.settings.paths.logs}/memcache"] = "[paths] logs"
     outcomes = []
-    for conf in named_confs(context):
-        written = await context.look(str(conf.path), lambda conf=conf: values(conf).get(LOG_PATH, ""))  # type: ignore[misc]
+    for conf in given_conf_files(context):
+        written = await context.look(
+            str(conf.path),
+            lambda conf=conf: read_conf_values(conf).get(LOG_PATH, ""),  # type: ignore[misc]
+        )
         if written and not written.startswith("/"):
             outcomes.append(
                 fail(
@@ -384,13 +439,13 @@ async def log_dir(context: CheckContext) -> Outcome:
         elif written.rstrip("/").endswith("/logs"):
             outcomes.append(warn(f"{conf.place}: the logs go to {written.rstrip('/')}/logs"))
         elif written or conf.kind in {"meta", "sglang-meta"}:
-            wanted[written or OWN_LOG] = conf.place
-    table = mounts(view)
+            wanted[written or MEMCACHE_LOG_DIRECTORY] = conf.place
+    table = read_mounts(view)
     for path, why in wanted.items():
-        make = warn if path == FABRIC_LOG else fail  # this one is optional
+        make = warn if path == MEMFABRIC_LOG_DIRECTORY else fail  # this one is optional
         if is_link(view, path):
             outcomes.append(make(f"{path} ({why}) is a symbolic link"))
-        elif (mount := mount_of(table, resolved(view, path))) is not None and mount.read_only:
+        elif (mount := find_mount(table, resolve_links(view, path))) is not None and mount.read_only:
             outcomes.append(make(f"{path} ({why}) is on {mount.directory}, which is read-only"))
     return worst(outcomes, ", ".join(wanted))
 
@@ -402,17 +457,23 @@ async def log_dir(context: CheckContext) -> Outcome:
     " An expired certificate fails only when a client connects.",
     fix="create suitable files with kvtierctl certs issue; chmod 0400 the key and the certificate",
 )
-async def tls(context: CheckContext) -> Outcome:
-    """Key, certificate and CA match, with valid dates, key size and file modes."""
+async def check_tls(context: CheckContext) -> Outcome:
+    """Key, certificate and CA match, with valid dates, key size and file modes.
+
+    Fails otherwise, but only warns of a near expiry or the certificate's mode. Modes count only for ``--conf`` files.
+    Does not apply if MemCache's TLS is off.
+    """
     sets: dict[str, tuple[str, str, str]] = {}
     settings = context.settings
     if settings is not None and settings.meta.tls:
         cluster_tls = settings.cluster.tls
         sets["[meta] tls"] = (cluster_tls.ca, cluster_tls.cert, cluster_tls.key)
-    for conf in named_confs(context):
-        entries = await context.look(str(conf.path), lambda conf=conf: values(conf))  # type: ignore[misc]
-        if entries.get(f"{TLS}.enable") == "true":
-            sets[conf.place] = tuple(entries.get(f"{TLS}.{n}.path", "") for n in ("ca", "cert", "key"))  # type: ignore[assignment]
+    for conf in given_conf_files(context):
+        entries = await context.look(str(conf.path), lambda conf=conf: read_conf_values(conf))  # type: ignore[misc]
+        if entries.get(f"{TLS_CONF_PREFIX}.enable") == "true":
+            sets[conf.place] = tuple(
+                entries.get(f"{TLS_CONF_PREFIX}.{n}.path", "") for n in ("ca", "cert", "key")
+            )  # type: ignore[assignment]
     if not sets:
         return absent("MemCache's TLS is off")
     outcomes: list[Outcome] = []
@@ -424,15 +485,18 @@ async def tls(context: CheckContext) -> Outcome:
 async def _tls_problems(
     context: CheckContext, where: str, ca: str, cert: str, key: str, *, copied: bool
 ) -> list[Outcome]:
-    """``copied``: kvtierd makes copies with the modes that MemCache wants, so those of the originals do not matter."""
+    """Returns the faults of one set of TLS files: missing, linked, not private, mismatched, expiring or too weak.
+
+    ``copied``: kvtierd makes copies with the modes that MemCache wants, so those of the originals do not matter.
+    """
     view = context.view
     outcomes = []
-    missing = [path or "(not set)" for path in (ca, cert, key) if not path or not present(view, path)]
+    missing = [path or "(not set)" for path in (ca, cert, key) if not path or not path_exists(view, path)]
     if missing:
         return [fail(f"{where}: {', '.join(missing)} is missing")]
     if not copied:
         for path, harm in ((key, fail), (cert, warn)):
-            facts = await file_facts(context, path)
+            facts = await stat_file(context, path)
             if facts is not None and facts.is_link:
                 outcomes.append(fail(f"{where}: {path} is a symbolic link"))
             elif facts is not None and facts.mode & 0o077:
@@ -441,10 +505,10 @@ async def _tls_problems(
                 )
     ours = TlsSettings(**{n: str(local_path(view, p)) for n, p in (("ca", ca), ("cert", cert), ("key", key))})
     try:
-        identity = await context.look(cert, lambda: read_identity(ours))
+        identity = await context.look(cert, lambda: read_own_certificate(ours))
     except ClusterError as error:
-        return [*outcomes, fail(f"{where}: {shown(view, error.message)}", error.hint)]
-    begins, ends = validity(identity.certificate)
+        return [*outcomes, fail(f"{where}: {strip_recording_root(view, error.message)}", error.hint)]
+    begins, ends = validity_period(identity.certificate)
     if not begins <= context.now_unix < ends:
         outcomes.append(fail(f"{where}: {cert} is not valid at this time"))
     elif ends - context.now_unix < EXPIRES_SOON_SECONDS:
@@ -464,20 +528,32 @@ async def _tls_problems(
     why="The service has no authentication: anyone who reaches it can list all keys and change the pool's metadata.",
     fix="metrics_url = http://127.0.0.1:8000; kvtierd's exporter shows the metrics to others, read-only",
 )
-async def exposed(context: CheckContext) -> Outcome:
-    """``metrics_url`` is on loopback, in ``--conf`` files and those of running processes."""
+async def check_http_exposure(context: CheckContext) -> Outcome:
+    """``metrics_url`` is on loopback, in ``--conf`` files and those of running processes.
+
+    Fails for a wildcard or public address, and warns of any other but loopback. Unknown for an invalid URL. Does not
+    apply without a MetaService file.
+    """
     listed = user_processes(await host_processes(context, required=False))
 
-    def look() -> list[ConfFile]:
-        process_confs = [conf for _, _, conf in confs_of(context.view, listed)]
-        return list(dict.fromkeys((*named_confs(context), *process_confs)))
+    def list_conf_files() -> list[ConfFile]:
+        """Returns the distinct MemCache files that ``--conf`` or running processes name."""
+        process_confs = [conf for _, _, conf in find_process_confs(context.view, listed)]
+        return list(dict.fromkeys((*given_conf_files(context), *process_confs)))
 
-    files = [c for c in await context.look("memcache.exposed", look) if c.kind in {"meta", "sglang-meta"}]
+    files = [
+        c
+        for c in await context.look("memcache.exposed", list_conf_files)
+        if c.kind in {"meta", "sglang-meta"}
+    ]
     outcomes = []
     passed = []
     for conf in files:
-        url_text = await context.look(str(conf.path), lambda conf=conf: values(conf).get(METRICS_URL))  # type: ignore[misc]
-        url = _url(url_text)
+        url_text = await context.look(
+            str(conf.path),
+            lambda conf=conf: read_conf_values(conf).get(METRICS_URL),  # type: ignore[misc]
+        )
+        url = _parse_http_url_or_none(url_text)
         if url_text and url is None:
             outcomes.append(unknown(f"{conf.place}: metrics_url {url_text!r} is not a valid address"))
         elif url is not None and url.reach in {"any", "public"}:
@@ -489,7 +565,8 @@ async def exposed(context: CheckContext) -> Outcome:
     return worst(outcomes, "; ".join(passed)) if files else absent("no MetaService file is known")
 
 
-def _url(text: str | None) -> MmcUrl | None:
+def _parse_http_url_or_none(text: str | None) -> MmcUrl | None:
+    """Parses a URL with the scheme http, https or none; ``None`` for an empty or invalid text."""
     try:
         return parse_url(text, ("http", "https", ""), min_port=1) if text else None
     except UrlError:
@@ -503,8 +580,12 @@ def _url(text: str | None) -> MmcUrl | None:
     " has no hits, and no error is logged.",
     fix="kvtierctl status shows which units should hold the pool (pool holders or engines); start them",
 )
-async def capacity(context: CheckContext) -> Outcome:
-    """A running MetaService has at least one rank that contributes memory."""
+async def check_capacity(context: CheckContext) -> Outcome:
+    """A running MetaService has at least one rank that contributes memory.
+
+    Fails otherwise. Uses the daemon's status, where a pool that is down gives a note. Without a daemon, asks the
+    MetaService over HTTP, and does not apply if there is no answer.
+    """
     if context.daemon is not None:
         state = str(context.daemon.status.get("tier_state", ""))
         reasons = "; ".join(map(str, context.daemon.status.get("tier_reasons") or ()))

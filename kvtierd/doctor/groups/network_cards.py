@@ -21,25 +21,25 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.doctor.groups.ascend import no_npus
+from kvtierd.doctor.groups.ascend import why_no_npus
 from kvtierd.doctor.groups.network import GROUP
 from kvtierd.doctor.host_files import container_mark
-from kvtierd.host import hccn
-from kvtierd.host.outside import run_outside
+from kvtierd.host.npu import hccn
+from kvtierd.host.sandbox import run_outside
 from kvtierd.host.view import CommandResult
-from kvtierd.plan.device_files import driver_number
+from kvtierd.plan.runner.device_files import driver_number
 from kvtierd.plan.series import detect_series
 
-__all__ = ["GROUP", "roce_unused"]
+__all__ = ["GROUP", "why_roce_unused"]
 
-_TOOL_HOME: Final = "/usr/local/Ascend/driver/tools/hccn_tool"
+_HCCN_TOOL_PATH: Final = "/usr/local/Ascend/driver/tools/hccn_tool"
 BUSY_PAUSES_SECONDS: Final = (0.05, 0.1, 0.2, 0.4)
 _NOT_TRIED: Final = {"init", "uninit", "thread wait"}
 
 
-async def roce_unused(context: CheckContext) -> str:
-    """Why the cards' RoCE ports do not matter here; empty when they do, or may."""
-    if reason := no_npus(context):
+async def why_roce_unused(context: CheckContext) -> str:
+    """Returns why the cards' RoCE ports do not matter on this host; "" if they do, or may."""
+    if reason := why_no_npus(context):
         return reason
     try:
         plan = await context.plan()
@@ -54,34 +54,37 @@ async def roce_unused(context: CheckContext) -> str:
     return ""
 
 
-async def _devices(context: CheckContext) -> tuple[int, ...]:
+async def _device_numbers(context: CheckContext) -> tuple[int, ...]:
+    """Returns the driver's number of each NPU. Raises ``CannotTellError`` if there is no NPU."""
     devices = tuple(driver_number(npu) for npu in (await context.inventory()).npus)
     if not devices:
         raise CannotTellError("no NPU is listed")
     return devices
 
 
-async def _conf(context: CheckContext) -> dict[int, hccn.CardAddress]:
-    """Raises ``OSError``: the file cannot be read."""
+async def _read_hccn_conf(context: CheckContext) -> dict[int, hccn.CardAddress]:
+    """Returns the addresses in hccn.conf by device, cached for all checks. Raises ``OSError`` if unreadable."""
 
-    async def asking() -> dict[int, hccn.CardAddress]:
+    async def read_and_parse() -> dict[int, hccn.CardAddress]:
         return hccn.parse_conf(await context.look(hccn.CONF, lambda: context.view.read(hccn.CONF)))
 
-    addresses: dict[int, hccn.CardAddress] = await context.once(hccn.CONF, asking)
+    addresses: dict[int, hccn.CardAddress] = await context.once(hccn.CONF, read_and_parse)
     return addresses
 
 
-async def _conf_or_none(context: CheckContext) -> dict[int, hccn.CardAddress]:
+async def _read_hccn_conf_or_empty(context: CheckContext) -> dict[int, hccn.CardAddress]:
     try:
-        return await _conf(context)
+        return await _read_hccn_conf(context)
     except OSError:
         return {}
 
 
-async def _ask(context: CheckContext, *words: str) -> dict[int, CommandResult]:
-    """Runs the same query for every card. Calls are serialised across all checks, since the tool serves one at a time.
+async def _query_all_cards(context: CheckContext, *words: str) -> dict[int, CommandResult]:
+    """Runs the same hccn_tool query for every card, and returns the results by device.
 
-    Raises ``CannotTellError`` when the tool is not there.
+    Calls are serialised across all checks, since the tool serves one at a time.
+
+    Raises ``CannotTellError`` if no NPU is listed, or if the tool is missing or stays busy for every card.
     """
 
     async def new_lock() -> asyncio.Lock:
@@ -89,8 +92,8 @@ async def _ask(context: CheckContext, *words: str) -> dict[int, CommandResult]:
 
     program = "hccn_tool"
     if context.view.live and shutil.which(program) is None:
-        program = _TOOL_HOME
-    devices = await _devices(context)
+        program = _HCCN_TOOL_PATH
+    devices = await _device_numbers(context)
     answers = {}
     # Held for all cards, so that with a slow tool some checks finish instead of none.
     async with await context.once("hccn_tool lock", new_lock):
@@ -98,14 +101,17 @@ async def _ask(context: CheckContext, *words: str) -> dict[int, CommandResult]:
             card = ("-i", str(device))
             # The 950's tool takes the verb first.
             argv = (program, *words, *card) if words[0] == "-g" else (program, *card, *words)
-            answers[device] = await _run_tool(context, argv)
+            answers[device] = await _run_hccn_tool(context, argv)
     if all(answer.error for answer in answers.values()):
         raise CannotTellError(answers[devices[0]].describe())
     return answers
 
 
-async def _run_tool(context: CheckContext, argv: tuple[str, ...]) -> CommandResult:
-    """One call, repeated while another program, such as an exporter, keeps the tool busy."""
+async def _run_hccn_tool(context: CheckContext, argv: tuple[str, ...]) -> CommandResult:
+    """Runs hccn_tool, retrying a few times while another program, such as an exporter, keeps the tool busy.
+
+    If the tool stays busy, the result has an error.
+    """
     for pause_seconds in (0.0, *BUSY_PAUSES_SECONDS):
         await asyncio.sleep(pause_seconds)
         answer = await run_outside(context.view, argv, timeout_seconds=COMMAND_SECONDS)
@@ -121,19 +127,22 @@ async def _run_tool(context: CheckContext, argv: tuple[str, ...]) -> CommandResu
     " not mounted, an engine starts without an error, its first token is wrong and the rest is repetition.",
     fix="hccn_tool -i N -ip -s address A netmask M for each card; in a container mount /etc/hccn.conf and hccn_tool",
 )
-async def hccn_conf(context: CheckContext) -> Outcome:
-    """/etc/hccn.conf gives every card a unique address."""
-    if reason := await roce_unused(context):
+async def check_hccn_conf(context: CheckContext) -> Outcome:
+    """/etc/hccn.conf gives every card a unique address.
+
+    Fails otherwise, also if the file is unreadable. Does not apply if RoCE is unused.
+    """
+    if reason := await why_roce_unused(context):
         return absent(reason)
     try:
-        cards = await _conf(context)
+        cards = await _read_hccn_conf(context)
     except OSError as error:
         detail = f"{hccn.CONF} cannot be read: {error.strerror or error}"
         in_container = container_mark(context.view) is not None
         mount = "docker run -v /etc/hccn.conf:/etc/hccn.conf:ro -v /usr/local/Ascend/driver:/usr/local/Ascend/driver:ro"
         return fail(detail, mount if in_container else "")
     outcomes = []
-    if missing := [str(d) for d in await _devices(context) if d not in cards]:
+    if missing := [str(d) for d in await _device_numbers(context) if d not in cards]:
         outcomes.append(fail(f"no address for device {', '.join(missing)}"))
     twice = [a for a, n in Counter(card.address for card in cards.values()).items() if n > 1]
     for address in twice:
@@ -148,11 +157,14 @@ async def hccn_conf(context: CheckContext) -> Outcome:
     why="Cards in different subnets need a gateway. Without one, transfers between them time out.",
     fix="hccn_tool -i N -ip -s address A netmask M, or set each card's gateway: hccn_tool -i N -gateway -s gateway G",
 )
-async def hccn_subnet(context: CheckContext) -> Outcome:
-    """The addresses in hccn.conf are in one subnet."""
-    if reason := await roce_unused(context):
+async def check_hccn_subnet(context: CheckContext) -> Outcome:
+    """The addresses in hccn.conf are in one subnet.
+
+    Notes several subnets, and warns of an invalid netmask. Unknown without addresses. Does not apply if RoCE is unused.
+    """
+    if reason := await why_roce_unused(context):
         return absent(reason)
-    cards = await _conf_or_none(context)
+    cards = await _read_hccn_conf_or_empty(context)
     if not cards:
         raise CannotTellError(f"{hccn.CONF} has no addresses")
     if bad := [str(c.device) for c in cards.values() if c.network is None]:
@@ -170,12 +182,16 @@ async def hccn_subnet(context: CheckContext) -> Outcome:
     " without any error.",
     fix="copy the card's address into /etc/hccn.conf, or change the card's: hccn_tool -i N -ip -s address A netmask M",
 )
-async def hccn_device(context: CheckContext) -> Outcome:
-    """The addresses that hccn_tool reports match hccn.conf."""
-    if reason := await roce_unused(context):
+async def check_hccn_addresses(context: CheckContext) -> Outcome:
+    """The addresses that hccn_tool reports match hccn.conf.
+
+    Fails on a mismatch or for a card without an address, and notes a card that the file lacks. Unknown if the tool
+    fails. Does not apply if RoCE is unused.
+    """
+    if reason := await why_roce_unused(context):
         return absent(reason)
-    cards = await _conf_or_none(context)
-    answers = await _ask(context, "-ip", "-g")
+    cards = await _read_hccn_conf_or_empty(context)
+    answers = await _query_all_cards(context, "-ip", "-g")
     outcomes = []
     alike = 0
     for device, answer in answers.items():
@@ -207,16 +223,20 @@ async def hccn_device(context: CheckContext) -> Outcome:
     why="Transfers to a card without a link time out. Blocks are spread over all ranks, so one such card slows the"
     " whole pool.",
     fix="check cable, module and switch port; hccn_tool -i N -optical -g; for 950: hccn_tool -g -dev_info -i N",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def hccn_link(context: CheckContext) -> Outcome:
-    """hccn_tool reports every link (on a 950, every port) as up."""
+async def check_hccn_link(context: CheckContext) -> Outcome:
+    """hccn_tool reports every link (on a 950, every port) as up.
+
+    Fails otherwise, and does not apply if RoCE is unused. A 950 is always checked: a card gives a warning if all its
+    ports are down, and a note if some are. Unknown if the tool reports no state.
+    """
     npus = (await context.inventory()).npus
     if npus and detect_series(npus).series == "A5":
-        return await _ports_of_950(context)
-    if reason := await roce_unused(context):
+        return await _check_950_ports(context)
+    if reason := await why_roce_unused(context):
         return absent(reason)
-    answers = await _ask(context, "-link", "-g")
+    answers = await _query_all_cards(context, "-link", "-g")
     outcomes = []
     for device, answer in answers.items():
         state = hccn.parse_link(answer.stdout)
@@ -227,8 +247,9 @@ async def hccn_link(context: CheckContext) -> Outcome:
     return worst(outcomes, f"{len(answers)} links UP")
 
 
-async def _ports_of_950(context: CheckContext) -> Outcome:
-    answers = await _ask(context, "-g", "-dev_info")
+async def _check_950_ports(context: CheckContext) -> Outcome:
+    """Warns of a 950 card whose ports are all down, and gives a note if only some are."""
+    answers = await _query_all_cards(context, "-g", "-dev_info")
     outcomes = []
     up = 0
     for device, answer in answers.items():
@@ -249,11 +270,14 @@ async def _ports_of_950(context: CheckContext) -> Outcome:
     why="A link can be up without connectivity, because of a wrong VLAN or an unreachable gateway.",
     fix="hccn_tool -i N -netdetect -g names what is pinged; set it to an address that answers: hccn_tool -i N -netdetect -s address A",
 )
-async def hccn_health(context: CheckContext) -> Outcome:
-    """Each card can ping its netdetect address. At most a warning: that address may be wrong."""
-    if reason := await roce_unused(context):
+async def check_hccn_health(context: CheckContext) -> Outcome:
+    """Each card can ping its netdetect address. At most a warning: that address may be wrong.
+
+    Notes a card without that address. Unknown if the tool reports no state. Does not apply if RoCE is unused.
+    """
+    if reason := await why_roce_unused(context):
         return absent(reason)
-    answers = await _ask(context, "-net_health", "-g")
+    answers = await _query_all_cards(context, "-net_health", "-g")
     outcomes = []
     for device, answer in answers.items():
         state = hccn.parse_health(answer.stdout)
@@ -272,15 +296,19 @@ async def hccn_health(context: CheckContext) -> Outcome:
     why="A card with TLS on cannot connect to one with TLS off. This holds across hosts too: compare this check's"
     " result on all of them.",
     fix="use one setting on every card of every host: hccn_tool -i N -tls -s enable 0 (or 1)",
-    unless=no_npus,
+    unless=why_no_npus,
 )
-async def hccn_tls(context: CheckContext) -> Outcome:
-    """TLS is on for all cards of an A2 or A3 host, or off for all."""
-    unused = await roce_unused(context)
+async def check_hccn_tls(context: CheckContext) -> Outcome:
+    """TLS is on for all cards of an A2 or A3 host, or off for all.
+
+    A mix fails, or only warns if the pool does not use RoCE. Passes if no card has a certificate. Unknown if a card
+    reports no switch.
+    """
+    unused = await why_roce_unused(context)
     npus = (await context.inventory()).npus
     if unused and not (npus and detect_series(npus).series in {"300I-A2", "800I-A2", "A3"}):
         return absent(unused)
-    answers = await _ask(context, "-tls", "-g")
+    answers = await _query_all_cards(context, "-tls", "-g")
     if all("no certificate found" in (a.stdout + a.stderr).lower() for a in answers.values()):
         return ok("no card has a certificate")
     states = {device: hccn.parse_tls(answer.stdout) for device, answer in answers.items()}
@@ -307,13 +335,17 @@ async def hccn_tls(context: CheckContext) -> Outcome:
     why="Packets above the smaller MTU are dropped: small requests work, and the first large transfer hangs.",
     fix="hccn_tool -i N -mtu -s size 4096 on every card of every host, and switch ports of at least that",
 )
-async def mtu(context: CheckContext) -> Outcome:
-    """All cards have the same MTU, and the host interface has at least that."""
-    if reason := await roce_unused(context):
+async def check_mtu(context: CheckContext) -> Outcome:
+    """All cards have the same MTU, and the host interface has at least that.
+
+    Warns if the cards differ, and notes a smaller MTU on the host. Unknown if a card reports none. Does not apply if
+    RoCE is unused.
+    """
+    if reason := await why_roce_unused(context):
         return absent(reason)
     sizes: dict[int, list[int]] = {}
     unanswered = []
-    for device, answer in (await _ask(context, "-mtu", "-g")).items():
+    for device, answer in (await _query_all_cards(context, "-mtu", "-g")).items():
         size = hccn.parse_mtu(answer.stdout)
         if size is not None:
             sizes.setdefault(size, []).append(device)

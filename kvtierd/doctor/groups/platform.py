@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.checks import (
     CheckContext,
     Group,
@@ -24,7 +24,7 @@ from kvtierd.quantities import format_size
 GROUP = Group("platform")
 GIB = 1024**3
 SMALL_SHM_BYTES = 4 * GIB
-LOW_SHARE = 0.05
+LOW_MEMORY_SHARE = 0.05
 
 
 @GROUP.check(
@@ -33,8 +33,11 @@ LOW_SHARE = 0.05
     why="memcache-hybrid and memfabric-hybrid exist for aarch64 and x86_64 with glibc 2.28 or later, and for nothing else.",
     fix="run kvtierd on an aarch64 or x86_64 host",
 )
-def machine(context: CheckContext) -> Outcome:
-    """The host is aarch64 or x86_64."""
+def check_architecture(context: CheckContext) -> Outcome:
+    """The host is aarch64 or x86_64.
+
+    Fails otherwise.
+    """
     name = context.view.machine
     return ok(name) if name in {"aarch64", "x86_64"} else fail(f"the machine is {name}")
 
@@ -46,8 +49,11 @@ def machine(context: CheckContext) -> Outcome:
     " host that has run for long may grant few of them.",
     fix="let kvtierd-hugepages.service reserve them at boot, or boot a kernel with 4 KiB pages",
 )
-async def page_size(context: CheckContext) -> Outcome:
-    """The kernel uses 4 KiB pages."""
+async def check_page_size(context: CheckContext) -> Outcome:
+    """The kernel uses 4 KiB pages.
+
+    Warns otherwise.
+    """
     inventory = await context.inventory()
     page = inventory.kernel_page_size_bytes
     huge = inventory.default_hugepage_size_bytes
@@ -62,8 +68,11 @@ async def page_size(context: CheckContext) -> Outcome:
     " kills them one by one, so a worker that forks meanwhile can survive and keep its card.",
     fix="boot with systemd.unified_cgroup_hierarchy=1",
 )
-def cgroup(context: CheckContext) -> Outcome:
-    """The host uses cgroup v2."""
+def check_cgroup(context: CheckContext) -> Outcome:
+    """The host uses cgroup v2.
+
+    Notes version 1. Unknown if /sys/fs/cgroup is not mounted.
+    """
     view = context.view
     if view.exists("/sys/fs/cgroup/cgroup.controllers"):
         return ok("version 2")
@@ -78,15 +87,18 @@ def cgroup(context: CheckContext) -> Outcome:
     why="When memory runs out, the kernel kills the largest process, usually an engine.",
     fix="find what holds it (ps aux --sort -rss); lower [pool] dram or the engines' l2",
 )
-def memory(context: CheckContext) -> Outcome:
-    """``MemAvailable``, which excludes hugepages, is at least 5% of ``MemTotal``."""
+def check_memory(context: CheckContext) -> Outcome:
+    """``MemAvailable``, which excludes hugepages, is at least 5% of ``MemTotal``.
+
+    Warns otherwise. Unknown if either value is missing.
+    """
     values = parse_meminfo(context.read("/proc/meminfo"))
     total = values.get("MemTotal")
     free = values.get("MemAvailable")
     if not total or free is None:
         return unknown("/proc/meminfo does not say how much memory is available")
     summary = f"{format_size(free)} of {format_size(total)} are available"
-    return warn(summary) if free < total * LOW_SHARE else ok(summary)
+    return warn(summary) if free < total * LOW_MEMORY_SHARE else ok(summary)
 
 
 @GROUP.check(
@@ -96,15 +108,19 @@ def memory(context: CheckContext) -> Outcome:
     fix="check numactl -H and the firmware's memory settings; for a card without a node, check the driver or the"
     " virtual machine's topology",
 )
-async def numa(context: CheckContext) -> Outcome:
-    """Every NUMA node has memory, and each card's node is known."""
+async def check_numa(context: CheckContext) -> Outcome:
+    """Every NUMA node has memory, and each card's node is known.
+
+    Warns of a node with CPUs but no memory. With several nodes, notes a card whose node is not known. Unknown if no
+    node is listed.
+    """
     inventory = await context.inventory()
     nodes = inventory.numa_nodes
     bad = [warn(f"node {n.node} has no memory") for n in nodes if n.memory_total_bytes == 0 and n.cpus]
     lost = [str(npu.device) for npu in inventory.npus if npu.numa_node is None]
     if lost and len(nodes) > 1:
         bad.append(note(f"the NUMA node of device {', '.join(lost)} is unknown"))
-    return worst(bad, counted(len(nodes), "node")) if nodes else unknown("the kernel lists no NUMA nodes")
+    return worst(bad, pluralize(len(nodes), "node")) if nodes else unknown("the kernel lists no NUMA nodes")
 
 
 @GROUP.check(
@@ -114,8 +130,11 @@ async def numa(context: CheckContext) -> Outcome:
     " memory is free; with too few mappings allowed, loading a model fails half way.",
     fix="sysctl vm.overcommit_memory=0 vm.max_map_count=262144, and the same in /etc/sysctl.d",
 )
-def overcommit(context: CheckContext) -> Outcome:
-    """``vm.overcommit_memory`` is not 2, and ``vm.max_map_count`` is at least 65530."""
+def check_overcommit(context: CheckContext) -> Outcome:
+    """``vm.overcommit_memory`` is not 2, and ``vm.max_map_count`` is at least 65530.
+
+    Warns otherwise. Unknown if either value is unreadable.
+    """
     mode = context.view.integer("/proc/sys/vm/overcommit_memory")
     maps = context.view.integer("/proc/sys/vm/max_map_count")
     if mode is None or maps is None:
@@ -131,8 +150,11 @@ def overcommit(context: CheckContext) -> Outcome:
     " container 64 MiB unless told otherwise: long prompts then crash the engine.",
     fix="docker run --shm-size 32g (or --ipc=host); on a host: mount -o remount,size=50% /dev/shm",
 )
-async def shm(context: CheckContext) -> Outcome:
-    """/dev/shm has at least 4 GiB."""
+async def check_shm(context: CheckContext) -> Outcome:
+    """/dev/shm has at least 4 GiB.
+
+    Warns otherwise, except in emulation. Unknown if the size is unreadable.
+    """
     size = (await context.inventory()).shm_total_bytes
     if size is None:
         return unknown("the size of /dev/shm cannot be read")
@@ -149,8 +171,11 @@ async def shm(context: CheckContext) -> Outcome:
     fix="run doctor as root, so that systemd.commands is tried. ausearch -m avc -ts recent lists denials, some only"
     " after semodule -DB; audit2allow turns them into a policy module",
 )
-def selinux(context: CheckContext) -> Outcome:
-    """SELinux is not enforcing. Its policy is not read."""
+def check_selinux(context: CheckContext) -> Outcome:
+    """SELinux is not enforcing. Its policy is not read.
+
+    Enforcing mode gives only a note.
+    """
     mode = context.view.integer("/sys/fs/selinux/enforce")
     if mode is None:
         return ok("disabled")
@@ -163,8 +188,11 @@ def selinux(context: CheckContext) -> Outcome:
     why="Elections do not depend on the clock, but certificates do, and events of several nodes are put in order by it.",
     fix="systemctl enable --now chronyd (or systemd-timesyncd)",
 )
-async def time(context: CheckContext) -> Outcome:
-    """timedatectl or systemd-timesyncd reports a synchronised clock."""
+async def check_time_sync(context: CheckContext) -> Outcome:
+    """timedatectl or systemd-timesyncd reports a synchronised clock.
+
+    Warns if timedatectl denies that. Unknown if neither gives an answer.
+    """
     result = await context.run("timedatectl", "show", "--property=NTPSynchronized", "--value")
     output = result.stdout.strip() if result.ok else ""
     if output in {"yes", "no"}:
@@ -181,8 +209,11 @@ async def time(context: CheckContext) -> Outcome:
     " cause.",
     fix="firewall-cmd --permanent --add-port=5500-5501/tcp && firewall-cmd --reload, or the like in nftables, between the peers",
 )
-async def firewall(context: CheckContext) -> Outcome:
-    """If nftables drops input by default, its rules mention the cluster's ports."""
+async def check_firewall(context: CheckContext) -> Outcome:
+    """If nftables drops input by default, its rules mention the cluster's ports.
+
+    Warns otherwise. Unknown if ``nft`` fails. Does not apply without a cluster.
+    """
     settings = context.settings
     if settings is None or settings.cluster.mode == "standalone":
         return absent("no peers")
@@ -211,7 +242,10 @@ async def firewall(context: CheckContext) -> Outcome:
     fix="run kvtierd on the host and the engines by runner = docker; or mount /etc/ascend_install.info, /usr/local/Ascend/driver,"
     " /etc/hccn.conf, /usr/local/bin/npu-smi, /dev/davinci* and /dev/hugepages",
 )
-def container(context: CheckContext) -> Outcome:
-    """kvtierd runs outside Docker and Podman containers."""
+def check_not_in_container(context: CheckContext) -> Outcome:
+    """kvtierd runs outside Docker and Podman containers.
+
+    A container gives only a note.
+    """
     mark = container_mark(context.view)
     return ok("no container was detected") if mark is None else note(f"this is a container ({mark})")

@@ -7,8 +7,8 @@ import re
 from typing import Final
 
 from kvtierd.base.secrets.redact import secrets_in
-from kvtierd.base.secrets.rules import means_secret
-from kvtierd.base.wording import counted
+from kvtierd.base.secrets.rules import is_secret_name
+from kvtierd.base.wording import pluralize
 from kvtierd.checks import (
     CannotTellError,
     CheckContext,
@@ -22,7 +22,7 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.doctor.host_files import file_facts
+from kvtierd.doctor.host_files import stat_file
 from kvtierd.doctor.processes import read_processes, user_processes
 from kvtierd.settings import Settings
 
@@ -30,7 +30,7 @@ GROUP = Group("security")
 SETTINGS_FILE: Final = "/etc/kvtierd/kvtierd.toml"
 SETTINGS_DIRECTORIES: Final = ("/etc/kvtierd", "/etc/kvtierd/conf.d")
 SOCKET_MODE: Final = 0o660
-KEY_OPTION: Final = re.compile(r"^(?:ssl[-_]keyfile|.*[-_]key[-_](?:file|path))$")
+KEY_FILE_OPTION: Final = re.compile(r"^(?:ssl[-_]keyfile|.*[-_]key[-_](?:file|path))$")
 
 
 @GROUP.check(
@@ -39,13 +39,16 @@ KEY_OPTION: Final = re.compile(r"^(?:ssl[-_]keyfile|.*[-_]key[-_](?:file|path))$
     why="Anyone who can read a node's key can impersonate it, become master, and read and write all cached KV.",
     fix="chown root:root KEY; chmod 600 KEY; replace a key that may have leaked (kvtierctl certs issue)",
 )
-async def keys(context: CheckContext) -> Outcome:
-    """Only the owner can read the keys that the settings name."""
+async def check_key_file_modes(context: CheckContext) -> Outcome:
+    """Only the owner can read the keys that the settings name.
+
+    Fails if all users have access, and warns if the group has. Missing files are skipped.
+    """
     wanted = _key_files(context.settings) if context.settings is not None else {}
     outcomes = []
     passed = []
     for path, what in wanted.items():
-        facts = await file_facts(context, path, follow=True)
+        facts = await stat_file(context, path, follow=True)
         if facts is None:
             continue  # another check reports a missing file
         if facts.mode & 0o007:
@@ -70,6 +73,7 @@ async def keys(context: CheckContext) -> Outcome:
 
 
 def _key_files(settings: Settings) -> dict[str, str]:
+    """Maps the path of each private key and API key in use to the setting that names it."""
     cluster = settings.cluster
     files = dict[str, str]()
     if settings.meta.tls or (cluster.mode != "standalone" and not cluster.insecure):
@@ -85,7 +89,7 @@ def _key_files(settings: Settings) -> dict[str, str]:
         if engine.api_key_file:
             files.setdefault(engine.api_key_file, f"engine {engine.name}, api_key_file")
         for name, value in engine.args.items():
-            if KEY_OPTION.fullmatch(name) and isinstance(value, str) and value.startswith("/"):
+            if KEY_FILE_OPTION.fullmatch(name) and isinstance(value, str) and value.startswith("/"):
                 files[value] = f"engine {engine.name}, {name}"
     return files
 
@@ -96,11 +100,14 @@ def _key_files(settings: Settings) -> dict[str, str]:
     why="Anyone who can write to the socket can stop engines, empty the pool and change the master.",
     fix="systemctl restart kvtierd recreates it with mode 0660; the group is root's when there is no group kvtierd",
 )
-async def socket(context: CheckContext) -> Outcome:
-    """kvtierd.sock has mode 0660 and group kvtierd or root."""
+async def check_control_socket(context: CheckContext) -> Outcome:
+    """kvtierd.sock has mode 0660 and group kvtierd or root.
+
+    Warns otherwise, and fails if all users can write to it. Does not apply without the socket.
+    """
     runtime = context.settings.paths.runtime if context.settings is not None else "/run/kvtierd"
     path = f"{runtime}/kvtierd.sock"
-    facts = await file_facts(context, path)
+    facts = await stat_file(context, path)
     if facts is None:
         return absent("kvtierd does not run")
     detail = f"{path} is {facts.user}:{facts.group} {facts.mode:04o}"
@@ -118,8 +125,12 @@ async def socket(context: CheckContext) -> Outcome:
     " access.",
     fix="chown root:root DIR; chmod 755 DIR",
 )
-async def directories(context: CheckContext) -> Outcome:
-    """Only root can write to the directories in ``[paths]``."""
+async def check_directories(context: CheckContext) -> Outcome:
+    """Only root can write to the directories in ``[paths]``.
+
+    Fails if all users can write, and warns if a group other than root can. Notes another owner or a symbolic link.
+    Missing directories are skipped.
+    """
     settings = context.settings
     paths = (
         settings.paths.model_dump().values()
@@ -129,7 +140,7 @@ async def directories(context: CheckContext) -> Outcome:
     outcomes = []
     passed = []
     for path in paths:
-        facts = await file_facts(context, path)
+        facts = await stat_file(context, path)
         if facts is None:
             continue
         if facts.is_link:
@@ -155,8 +166,12 @@ async def directories(context: CheckContext) -> Outcome:
     why="The settings name programs that kvtierd starts, as root unless a user is set.",
     fix="chown root:root /etc/kvtierd/kvtierd.toml; chmod 644 /etc/kvtierd/kvtierd.toml; the same for its directories (755)",
 )
-async def settings_file(context: CheckContext) -> Outcome:
-    """Only root can change the settings file, its directory and its drop-ins."""
+async def check_settings_file(context: CheckContext) -> Outcome:
+    """Only root can change the settings file, its directory and its drop-ins.
+
+    Fails if all users can write, and warns if a group other than root can. Notes another owner. Missing paths are
+    skipped.
+    """
     settings_path = (
         str(context.settings_file.absolute())
         if context.settings_file and context.view.live
@@ -167,7 +182,7 @@ async def settings_file(context: CheckContext) -> Outcome:
     outcomes = []
     passed = []
     for path in dict.fromkeys(paths):
-        facts = await file_facts(context, path, follow=True)
+        facts = await stat_file(context, path, follow=True)
         if facts is None:
             continue
         if facts.mode & 0o002:
@@ -190,10 +205,13 @@ async def settings_file(context: CheckContext) -> Outcome:
     " join the pool, and read and write the cached KV of users' prompts.",
     fix="find the process with ss -ltnp; use 127.0.0.1 in the URLs of hand-written files, as kvtierd does in its own",
 )
-async def listeners(context: CheckContext) -> Outcome:
-    """Services without authentication listen on loopback only."""
+async def check_listeners(context: CheckContext) -> Outcome:
+    """Services without authentication listen on loopback only.
+
+    Warns otherwise. Only the ports of MemCache and the exporter count.
+    """
     inventory = await context.inventory()
-    ports = await _ports(context)
+    ports = await _loopback_only_ports(context)
     outcomes = []
     listening_count = 0
     for owner in inventory.ports_in_use:
@@ -202,7 +220,7 @@ async def listeners(context: CheckContext) -> Outcome:
             continue
         listening_count += 1
         who = f", {owner.process} (pid {owner.pid})" if owner.pid else ""
-        if not _loopback(owner.address):
+        if not _is_loopback(owner.address):
             outcomes.append(
                 warn(f"{owner.address}:{owner.port} ({use}{who}) can be reached from the network")
             )
@@ -212,8 +230,12 @@ async def listeners(context: CheckContext) -> Outcome:
     )
 
 
-async def _ports(context: CheckContext) -> dict[int, str]:
-    """Maps each port that must stay on loopback to its purpose."""
+async def _loopback_only_ports(context: CheckContext) -> dict[int, str]:
+    """Maps each port that must stay on loopback to its purpose; MemCache's two default ports without settings.
+
+    The ports of MetaService and config store are left out with TLS or in a cluster of direct clients, and the
+    exporter's port with TLS.
+    """
     settings = context.settings
     if settings is None:
         return {5000: "MetaService", 6000: "config store"}
@@ -246,17 +268,20 @@ async def _ports(context: CheckContext) -> dict[int, str]:
     fix='set host = "127.0.0.1" behind an authenticating proxy, or give the engine an API key in its environment or a'
     " file",
 )
-def engine_api(context: CheckContext) -> Outcome:
-    """Each engine listens on loopback or has an API key."""
+def check_engine_api(context: CheckContext) -> Outcome:
+    """Each engine listens on loopback or has an API key.
+
+    Gives only a note otherwise. Does not apply without an engine in the settings.
+    """
     settings = context.settings
     if settings is None or not settings.engine:
         return absent("the settings name no engine")
     outcomes = []
     for engine in settings.engine:
-        keyed = any(
+        keyed = engine.api_key_file is not None or any(
             re.search(r"api[-_]?key", name, flags=re.IGNORECASE) for name in (*engine.args, *engine.env)
         )
-        if not _loopback(engine.host) and not keyed:
+        if not _is_loopback(engine.host) and not keyed:
             outcomes.append(note(f"{engine.name} listens on {engine.host} and has no API key"))
     return worst(outcomes, ", ".join(f"{e.name} on {e.host}" for e in settings.engine))
 
@@ -268,8 +293,11 @@ def engine_api(context: CheckContext) -> Outcome:
     fix="pass the secret in a file with mode 0600 (--config of vLLM and SGLang), or in a variable that only the"
     " engine's user can read",
 )
-def secrets(context: CheckContext) -> Outcome:
-    """No secret is in ``[[engine]]`` or on a command line. Values are never printed."""
+def check_secrets(context: CheckContext) -> Outcome:
+    """No secret is in ``[[engine]]`` or on a command line. Values are never printed.
+
+    Warns otherwise; the given command and all running processes count. Unknown if /proc is unreadable.
+    """
     outcomes = []
     settings = context.settings
     for engine in settings.engine if settings is not None else ():
@@ -287,21 +315,25 @@ def secrets(context: CheckContext) -> Outcome:
         ]
     if not listed and not outcomes and not context.view.names("/proc"):
         return unknown("/proc cannot be read")
-    return worst(outcomes, f"none in {counted(len(listed), 'process')}")
+    return worst(outcomes, f"none in {pluralize(len(listed), 'process')}")
 
 
 def secret_flags(argv: tuple[str, ...]) -> list[str]:
-    """The names of options that carry a secret in this command line, with a value of their own or behind ``=``."""
+    """Returns the options of this command line that carry a secret, in the next word or after ``=``.
+
+    A value that looks like an option, an absolute path or a variable is no secret.
+    """
     flags = []
     for word, following in zip(argv, (*argv[1:], ""), strict=False):
         flag, equals, value = word.partition("=")
         value = value if equals else following
-        if flag[:1] == "-" and means_secret(flag) and value and not value.startswith(("-", "/", "$")):
+        if flag[:1] == "-" and is_secret_name(flag) and value and not value.startswith(("-", "/", "$")):
             flags.append(flag)
     return list(dict.fromkeys(flags))
 
 
-def _loopback(address: str) -> bool:
+def _is_loopback(address: str) -> bool:
+    """Returns whether the text is a loopback address, also IPv4-mapped, or "localhost". Resolves no name."""
     try:
         return ipaddress.ip_address(address.removeprefix("::ffff:")).is_loopback
     except ValueError:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, warn
-from kvtierd.plan import known_failures
+from kvtierd.plan.validation import known_failures
 
 GROUP = Group("settings")
 
@@ -14,8 +14,11 @@ GROUP = Group("settings")
     why="kvtierd does not start with invalid settings, and a running daemon keeps its previous ones.",
     fix="kvtierctl conf check FILE lists each problem with its line and a correction",
 )
-def valid(context: CheckContext) -> Outcome:
-    """The settings pass ``kvtierctl conf check``."""
+def check_settings_valid(context: CheckContext) -> Outcome:
+    """The settings pass ``kvtierctl conf check``.
+
+    Fails otherwise. Gives a note if there is no settings file.
+    """
     if context.settings_file is None:
         return note(
             "there is no settings file: checks that need one were skipped",
@@ -32,8 +35,12 @@ def valid(context: CheckContext) -> Outcome:
     why="A refused plan is not applied: nothing new starts, and running units stay unchanged.",
     fix="kvtierctl plan shows the whole plan; change the settings as each refusal says",
 )
-async def plan(context: CheckContext) -> Outcome:
-    """``kvtierctl plan`` refuses nothing."""
+async def check_plan(context: CheckContext) -> Outcome:
+    """``kvtierctl plan`` refuses nothing.
+
+    Fails otherwise. A known failure among the plan's notes gives a warning, and any other note a note. Does not apply
+    without valid settings.
+    """
     node_plan = await context.plan()
     if node_plan is None:
         return absent("no valid settings")

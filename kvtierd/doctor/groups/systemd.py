@@ -7,7 +7,7 @@ import os
 import re
 from typing import Final
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.checks import (
     COMMAND_SECONDS,
     CheckContext,
@@ -26,7 +26,7 @@ from kvtierd.doctor.processes import CONF_VARIABLES, read_processes, user_proces
 from kvtierd.doctor.unit_files import read_unit
 from kvtierd.host.service_runner import COMMANDS_DIRECTORY, ServiceRunner
 from kvtierd.host.view import HostView
-from kvtierd.units.choice import MIN_SYSTEMD_VERSION
+from kvtierd.units.backend_choice import MIN_SYSTEMD_VERSION
 
 GROUP = Group("systemd")
 SERVICE: Final = "kvtierd.service"
@@ -37,7 +37,7 @@ ENGINE_DROP_INS: Final = ("service.d", "kvtier-.service.d", "kvtier-engine-.serv
 HUGEPAGE_PATHS: Final = ("/sys/kernel/mm/hugepages", "/proc/sys/vm")
 
 # Sandboxing options that block access which the daemon needs, each with its consequence.
-SWITCHES: Final = {
+HARMFUL_SWITCHES: Final = {
     "ProtectKernelTunables": "makes /proc/sys and /sys read-only: hugepages cannot be reserved (EROFS)",
     "PrivateDevices": "hides /dev/davinci* and the disks",
     "PrivateNetwork": "cuts it off from engines, the MetaService and other nodes",
@@ -45,7 +45,7 @@ SWITCHES: Final = {
     "MemoryDenyWriteExecute": "breaks programs that generate code at run time, such as interpreters of engines",
     "DynamicUser": "takes away root, without which no unit is started",
 }
-VALUES: Final = {
+HARMFUL_VALUES: Final = {
     "ProtectProc": ({"invisible", "noaccess"}, "hides who holds a card or a port"),
     "ProcSubset": ({"pid"}, "hides /proc/meminfo and /proc/sys"),
     "ProtectHome": ({"yes", "true", "tmpfs", "1", "on"}, "hides interpreters and models in /root and /home"),
@@ -64,8 +64,11 @@ UNIT_NAMESPACES: Final = (
     " whole. Otherwise a shim process supervises each unit.",
     fix='upgrade systemd, or set [daemon] backend = "shim"; shims are normal in a container',
 )
-async def running(context: CheckContext) -> Outcome:
-    """Process 1 is a systemd recent enough to run units as services."""
+async def check_init_system(context: CheckContext) -> Outcome:
+    """Process 1 is a systemd recent enough to run units as services.
+
+    Warns of an older systemd. Without systemd, fails if ``[daemon] backend`` asks for it, and else gives a note.
+    """
     if not context.view.exists("/run/systemd/system"):
         wanted = context.settings is not None and context.settings.daemon.backend == "systemd"
         return (fail if wanted else note)("process 1 is not systemd: each unit runs under a shim process")
@@ -87,8 +90,11 @@ async def running(context: CheckContext) -> Outcome:
     why="A full copy in /etc overrides the packaged unit, so changes from upgrades never take effect.",
     fix="systemctl edit kvtierd (a drop-in with the few lines that differ) in place of the copy; then systemctl daemon-reload",
 )
-def unit_file(context: CheckContext) -> Outcome:
-    """No copy or drop-in overrides the packaged unit."""
+def check_unit_file(context: CheckContext) -> Outcome:
+    """No copy or drop-in overrides the packaged unit.
+
+    Warns of a copy in /etc or /run, and notes drop-ins. Does not apply if the service is not installed.
+    """
     unit = read_unit(context.view, SERVICE)
     if unit.file is None:
         return absent("kvtierd.service is not installed")
@@ -105,8 +111,12 @@ def unit_file(context: CheckContext) -> Outcome:
     " every card that is opened in it.",
     fix="remove the line from the drop-in it is in (systemctl cat kvtierd), then systemctl daemon-reload and restart kvtierd",
 )
-def sandbox(context: CheckContext) -> Outcome:
-    """No sandboxing option of kvtierd's services blocks access that they need."""
+def check_daemon_sandbox(context: CheckContext) -> Outcome:
+    """No sandboxing option of kvtierd's services blocks access that they need.
+
+    Fails otherwise. Only warns of ``IPAddressDeny``, and of a ``DeviceAllow`` that opens the cards. Does not apply if
+    neither service is installed.
+    """
     outcomes = []
     looked = 0
     for name in (SERVICE, HUGEPAGES_SERVICE):
@@ -122,25 +132,31 @@ def sandbox(context: CheckContext) -> Outcome:
 
 
 def _sandbox_problems(unit: Unit) -> list[Outcome]:
+    """Returns a failure for each option of the unit that blocks what the daemon needs.
+
+    ``IPAddressDeny`` without ``IPAddressAllow``, and a ``DeviceAllow`` that opens the cards, give warnings.
+    """
     outcomes = []
-    for key, harm in SWITCHES.items():
+    for key, harm in HARMFUL_SWITCHES.items():
         assignment = unit.last(key)
         if is_on(assignment):
-            outcomes.append(fail(_describe(assignment, harm)))
-    for key, (bad, harm) in VALUES.items():
+            outcomes.append(fail(_describe_assignment(assignment, harm)))
+    for key, (bad, harm) in HARMFUL_VALUES.items():
         assignment = unit.last(key)
         if assignment is not None and assignment.value.lower() in bad:
-            outcomes.append(fail(_describe(assignment, harm)))
+            outcomes.append(fail(_describe_assignment(assignment, harm)))
     outcomes += [
-        warn(_describe(allowed, "lets a plugin or probe take the cards away from containers"))
+        warn(_describe_assignment(allowed, "lets a plugin or probe take the cards away from containers"))
         for allowed in unit.all("DeviceAllow")
         if allowed.value.startswith(("char-*", "char-devdrv", "/dev/davinci"))
     ]
     user = unit.last("User")
     if user is not None and user.value not in {"root", "0"}:
-        outcomes.append(fail(_describe(user, "cannot reserve hugepages or start units: that needs root")))
+        outcomes.append(
+            fail(_describe_assignment(user, "cannot reserve hugepages or start units: that needs root"))
+        )
     outcomes += [
-        fail(_describe(root, "hides the paths in the settings"))
+        fail(_describe_assignment(root, "hides the paths in the settings"))
         for key in ("RootDirectory", "RootImage")
         if (root := unit.last(key)) is not None
     ]
@@ -150,7 +166,9 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
         if needed_paths:  # the shipped unit has /sys and /proc/sys, with the writable ones below them
             outcomes.append(
                 fail(
-                    _describe(assignment, f"{', '.join(needed_paths)}: hugepages cannot be reserved (EROFS)")
+                    _describe_assignment(
+                        assignment, f"{', '.join(needed_paths)}: hugepages cannot be reserved (EROFS)"
+                    )
                 )
             )
     writable = {p.lstrip("-+") for a in unit.all("ReadWritePaths") for p in a.value.split()}
@@ -166,7 +184,7 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
     denied = unit.all("IPAddressDeny")
     allowed = unit.all("IPAddressAllow")
     if denied and not allowed and "hugepages" not in (unit.file or ""):
-        outcomes.append(warn(_describe(denied[-1], "cuts it off from engines and other nodes")))
+        outcomes.append(warn(_describe_assignment(denied[-1], "cuts it off from engines and other nodes")))
     return outcomes
 
 
@@ -178,8 +196,12 @@ def _sandbox_problems(unit: Unit) -> list[Outcome]:
     fix=f"systemctl start dbus; under SELinux, restorecon -R {COMMANDS_DIRECTORY.parent}. Its policy hides some denials:"
     " run semodule -DB, this check, ausearch -m avc -ts recent and semodule -B",
 )
-async def commands(context: CheckContext) -> Outcome:
-    """A service can run npu-smi and the container client through systemd-run, and gets their output."""
+async def check_service_commands(context: CheckContext) -> Outcome:
+    """A service can run npu-smi and the container client through systemd-run, and gets their output.
+
+    Fails if a unit file forbids writing the output, or a command works only outside a service. Under a running systemd,
+    starts transient services to try that, and is unknown without root. Does not apply if neither service is installed.
+    """
     view = context.view
     units = [read_unit(view, name) for name in (SERVICE, HUGEPAGES_SERVICE)]
     if all(unit.file is None for unit in units):
@@ -201,6 +223,10 @@ async def commands(context: CheckContext) -> Outcome:
 
 
 def _may_write_output(unit: Unit) -> bool:
+    """Returns whether the unit's sandbox lets it write to the directory for commands' output.
+
+    Only ``ProtectSystem=strict`` counts as a restriction.
+    """
     protection = unit.last("ProtectSystem")
     if protection is None or protection.value != "strict":
         return True
@@ -210,6 +236,10 @@ def _may_write_output(unit: Unit) -> bool:
 
 
 async def _try_from_a_service(context: CheckContext, argv: tuple[str, ...]) -> Outcome:
+    """Runs the command from a sandboxed service and directly. Fails if only the direct run works.
+
+    A timeout of the service's run then gives unknown instead. A command that works nowhere passes.
+    """
     # SELinux allows a shell more than a service, so systemd-run is itself run by a sandboxed service.
     sandboxed = ServiceRunner(context.view.runner, ("NoNewPrivileges=yes", "ProtectSystem=strict"))
     from_service, from_here = await asyncio.gather(
@@ -231,8 +261,12 @@ async def _try_from_a_service(context: CheckContext, argv: tuple[str, ...]) -> O
     " its workers survive and hold the card, and the next start runs out of memory.",
     fix="remove KillMode= from the drop-in; kvtierd sets what each unit needs",
 )
-def kill_mode(context: CheckContext) -> Outcome:
-    """Stopping the daemon spares its units; stopping an engine kills its workers."""
+def check_kill_mode(context: CheckContext) -> Outcome:
+    """Stopping the daemon spares its units; stopping an engine kills its workers.
+
+    Warns if the daemon lacks ``KillMode=process``, and fails if a drop-in lets an engine's processes survive. Does not
+    apply without the service or such drop-ins.
+    """
     daemon_unit = read_unit(context.view, SERVICE)
     engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
     if daemon_unit.file is None and not engines.assignments:
@@ -241,17 +275,19 @@ def kill_mode(context: CheckContext) -> Outcome:
     mode = daemon_unit.last("KillMode")
     if daemon_unit.file is not None and (mode is None or mode.value != "process"):
         description = (
-            _describe(mode, "stops units under shims together with the daemon")
+            _describe_assignment(mode, "stops units under shims together with the daemon")
             if mode
             else f"{daemon_unit.file} sets no KillMode=process"
         )
         outcomes.append(warn(description))
     mode = engines.last("KillMode")
     if mode is not None and mode.value in {"process", "none"}:
-        outcomes.append(fail(_describe(mode, "leaves an engine's workers alive, and they hold the card")))
+        outcomes.append(
+            fail(_describe_assignment(mode, "leaves an engine's workers alive, and they hold the card"))
+        )
     kill = engines.last("SendSIGKILL")
     if kill is not None and not is_on(kill):
-        outcomes.append(fail(_describe(kill, "leaves processes that ignore SIGTERM running")))
+        outcomes.append(fail(_describe_assignment(kill, "leaves processes that ignore SIGTERM running")))
     return worst(outcomes, "process for the daemon, nothing changed for engines")
 
 
@@ -262,8 +298,11 @@ def kill_mode(context: CheckContext) -> Outcome:
     " BindsTo= every restart of the daemon, an upgrade too, stops all engines.",
     fix="remove the line from the drop-in (systemctl cat kvtierd)",
 )
-def supervision(context: CheckContext) -> Outcome:
-    """``Type=notify``, ``WatchdogSec`` and ``Restart`` are set; no engine is bound to the daemon."""
+def check_supervision(context: CheckContext) -> Outcome:
+    """``Type=notify``, ``WatchdogSec`` and ``Restart`` are set; no engine is bound to the daemon.
+
+    Warns of each missing option, and fails for such a binding. Does not apply without the service or engines' drop-ins.
+    """
     daemon_unit = read_unit(context.view, SERVICE)
     engines = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
     if daemon_unit.file is None and not engines.assignments:
@@ -276,7 +315,7 @@ def supervision(context: CheckContext) -> Outcome:
         if kind is None or kind.value != "notify":
             outcomes.append(
                 warn(
-                    _describe(kind, "does not report readiness; use Type=notify")
+                    _describe_assignment(kind, "does not report readiness; use Type=notify")
                     if kind
                     else f"{daemon_unit.file} has no Type=notify"
                 )
@@ -284,7 +323,7 @@ def supervision(context: CheckContext) -> Outcome:
         if watchdog is None or re.fullmatch(r"0\w*|infinity", watchdog.value):
             outcomes.append(
                 warn(
-                    _describe(watchdog, "disables the restart of a hung daemon")
+                    _describe_assignment(watchdog, "disables the restart of a hung daemon")
                     if watchdog
                     else f"{daemon_unit.file} has no WatchdogSec"
                 )
@@ -292,7 +331,7 @@ def supervision(context: CheckContext) -> Outcome:
         if restart is None or restart.value == "no":
             outcomes.append(
                 warn(
-                    _describe(restart, "disables the restart of a crashed daemon")
+                    _describe_assignment(restart, "disables the restart of a crashed daemon")
                     if restart
                     else f"{daemon_unit.file} has no Restart="
                 )
@@ -300,7 +339,7 @@ def supervision(context: CheckContext) -> Outcome:
     for unit, other in ((engines, "kvtierd"), (daemon_unit, "kvtier-")):
         for key in ("PartOf", "BindsTo", "Requires", "Requisite"):
             outcomes += [
-                fail(_describe(a, "makes a daemon restart stop engines"))
+                fail(_describe_assignment(a, "makes a daemon restart stop engines"))
                 for a in unit.all(key)
                 if other in a.value
             ]
@@ -314,8 +353,12 @@ def supervision(context: CheckContext) -> Outcome:
     " private devices finds no card, and one with a private /tmp cannot reach its peers.",
     fix="remove the line, or narrow the drop-in to the services that it is meant for",
 )
-def engine_sandbox(context: CheckContext) -> Outcome:
-    """No drop-in hides devices, the network or /tmp from engines."""
+def check_engine_sandbox(context: CheckContext) -> Outcome:
+    """No drop-in hides devices, the network or /tmp from engines.
+
+    Fails for an option of ``UNIT_SWITCHES``, and warns of ``PrivateTmp`` or a mount namespace. Does not apply without
+    systemd.
+    """
     if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
     unit = read_unit(context.view, ENGINE_UNITS, ENGINE_DROP_INS)
@@ -323,16 +366,16 @@ def engine_sandbox(context: CheckContext) -> Outcome:
     for key in UNIT_SWITCHES:
         assignment = unit.last(key)
         if is_on(assignment):
-            outcomes.append(fail(_describe(assignment, SWITCHES[key])))
+            outcomes.append(fail(_describe_assignment(assignment, HARMFUL_SWITCHES[key])))
     private_tmp = unit.last("PrivateTmp")
     if is_on(private_tmp):
         harm = "hides the sockets and lock in /tmp that MetaService and engines share"
-        outcomes.append(warn(_describe(private_tmp, harm)))
+        outcomes.append(warn(_describe_assignment(private_tmp, harm)))
     for key in UNIT_NAMESPACES:
         assignment = unit.last(key)
         if assignment and assignment.value.lower() not in {"", "no", "false", "off", "0"}:
             harm = "gives a unit a mount namespace, which takes all cards away from containers"
-            outcomes.append(warn(_describe(assignment, harm)))
+            outcomes.append(warn(_describe_assignment(assignment, harm)))
     return worst(outcomes, f"{len(unit.drop_ins)} drop-in(s)" if unit.drop_ins else "no drop-ins")
 
 
@@ -343,8 +386,12 @@ def engine_sandbox(context: CheckContext) -> Outcome:
     " the log reports a failed mapping.",
     fix="LimitMEMLOCK=infinity; in a container: --ulimit memlock=-1; for users of shims: memlock unlimited in /etc/security/limits.d",
 )
-def memlock(context: CheckContext) -> Outcome:
-    """The limit is infinite in unit files and running engines."""
+def check_memlock(context: CheckContext) -> Outcome:
+    """The limit is infinite in unit files and running engines.
+
+    Warns of a finite limit on locked memory. Only notes a limit that the daemon's unit leaves unset, or a process's
+    limit in emulation.
+    """
     view = context.view
     outcomes = []
     daemon_unit = read_unit(view, SERVICE)
@@ -352,7 +399,7 @@ def memlock(context: CheckContext) -> Outcome:
     for unit in (daemon_unit, engines):
         limit = unit.last("LimitMEMLOCK")
         if limit is not None and limit.value != "infinity":
-            outcomes.append(warn(_describe(limit, "is too low for the pool")))
+            outcomes.append(warn(_describe_assignment(limit, "is too low for the pool")))
     if daemon_unit.file is not None and daemon_unit.last("LimitMEMLOCK") is None:
         outcomes.append(note(f"{daemon_unit.file} sets no LimitMEMLOCK=infinity"))
     process_count = 0
@@ -360,7 +407,7 @@ def memlock(context: CheckContext) -> Outcome:
     for process in user_processes(read_processes(view)):
         if CONF_VARIABLES.keys() & (process.env or {}).keys():
             process_count += 1
-            limit_bytes = _memlock_of(view, process.pid)
+            limit_bytes = _read_memlock_limit(view, process.pid)
             if limit_bytes is not None and limit_bytes != "unlimited":
                 limited.setdefault(limit_bytes, []).append(f"{process.program} {process.pid}")
     # The emulated driver locks nothing.
@@ -370,11 +417,12 @@ def memlock(context: CheckContext) -> Outcome:
     if daemon_unit.file is None and not process_count and not outcomes:
         return absent("kvtierd.service is not installed and no engine runs")
     return worst(
-        outcomes, "infinity" + (f", {counted(process_count, 'running engine')}" if process_count else "")
+        outcomes, "infinity" + (f", {pluralize(process_count, 'running engine')}" if process_count else "")
     )
 
 
-def _memlock_of(view: HostView, pid: int) -> str | None:
+def _read_memlock_limit(view: HostView, pid: int) -> str | None:
+    """Returns a process's soft limit of locked memory, as bytes or "unlimited"; ``None`` if unreadable."""
     match = re.search(
         r"^Max locked memory\s+(\S+)", view.text(f"/proc/{pid}/limits") or "", flags=re.MULTILINE
     )
@@ -388,8 +436,11 @@ def _memlock_of(view: HostView, pid: int) -> str | None:
     " to start.",
     fix="systemctl enable --now kvtierd-hugepages; journalctl -u kvtierd-hugepages says how many pages are missing",
 )
-async def hugepages_service(context: CheckContext) -> Outcome:
-    """kvtierd-hugepages.service is neither failed nor masked."""
+async def check_hugepages_service(context: CheckContext) -> Outcome:
+    """kvtierd-hugepages.service is neither failed nor masked.
+
+    Warns otherwise. Unknown if systemctl reports no state. Does not apply without systemd or the service.
+    """
     if not context.view.exists("/run/systemd/system"):
         return absent("process 1 is not systemd")
     result = await context.run(
@@ -408,6 +459,7 @@ async def hugepages_service(context: CheckContext) -> Outcome:
     return ok(f"{state.get('ActiveState')}, {state.get('UnitFileState') or 'static'}")
 
 
-def _describe(assignment: Assignment | None, harm: str) -> str:
+def _describe_assignment(assignment: Assignment | None, harm: str) -> str:
+    """Returns ``FILE: KEY=VALUE`` followed by the harm. ``assignment`` must not be ``None``."""
     assert assignment is not None
     return f"{assignment.file}: {assignment.key}={assignment.value} {harm}"

@@ -27,7 +27,7 @@ MAX_CLAIMS = 4_000_000  # further keys are served, but get into no list
 
 @dataclasses.dataclass(slots=True)
 class GateCounters:
-    """All since the endpoint's start."""
+    """The reuse gate's counts since the endpoint's start."""
 
     replayed_keys: int = 0
     discarded_keys: int = 0  # of those
@@ -38,7 +38,10 @@ class GateCounters:
 
 @dataclasses.dataclass(eq=False, slots=True)
 class PendingGrant:
-    """``frame`` tells the writer where to write. ``memory`` is ``None`` if the gate has not read that frame."""
+    """A grant of memory that has not been passed to its writer yet.
+
+    ``frame`` tells the writer where to write. ``memory`` is ``None`` if the gate has not parsed that frame.
+    """
 
     link: Hashable
     frame: Frame
@@ -54,8 +57,8 @@ class PendingGrant:
         return self.frame.opcode in framing.WRITE_OPCODES
 
 
-class Grants:
-    """``providers`` is by rank, and belongs to the gate."""
+class GrantQueue:
+    """The grants that wait for providers to remove old keys. ``providers`` is by rank, and belongs to the gate."""
 
     def __init__(
         self, providers: Mapping[int, Provider], outbox: FrameOutbox, counters: GateCounters, max_claims: int
@@ -69,10 +72,15 @@ class Grants:
 
     @property
     def claim_count(self) -> int:
-        return sum([provider.owner.claim_count for provider in self._providers.values()])
+        return sum([provider.ledger.claim_count for provider in self._providers.values()])
 
     def add(self, grant: PendingGrant, memory: MemoryGrant, asked_at: float, now: float) -> None:
-        """Claims the memory for its new keys, and releases the grant as soon as that is safe."""
+        """Claims the memory for its new keys, and releases the grant as soon as that is safe.
+
+        The grant loses the memory of providers that are absent or were mounted after ``asked_at``, and a save also that
+        of paused providers. Places on an SSD, and a save's keys that are readable already, get no claim. Beyond
+        ``max_claims``, the old claims end and no new ones are made.
+        """
         owners: dict[int, Provider | None] = {}
         room = self._max_claims - self.claim_count
         for entry in memory.entries:
@@ -80,22 +88,26 @@ class Grants:
             if medium == SSD:
                 continue
             if rank not in owners:
-                owners[rank] = self._find_owner(grant, rank, asked_at)
+                owners[rank] = self._find_provider_or_refuse(grant, rank, asked_at)
             provider = owners[rank]
             # A layer-wise save of a key that exists gets that key's place. It writes the bytes that are there already.
             if provider is None or (entry[STATE_AT] == READABLE and grant.is_save):
                 continue
-            if room > 0 or provider.owner.is_writing(address, entry):
-                provider.owner.claim(address, size_bytes, entry, memory.operation)
+            if room > 0 or provider.ledger.is_writing(address, entry):
+                provider.ledger.claim(address, size_bytes, entry, memory.operation)
                 room -= 1
             else:
-                provider.owner.vacate(address, size_bytes)
+                provider.ledger.vacate(address, size_bytes)
                 self._counters.unguarded_keys += 1
         grant.owners = [provider for provider in owners.values() if provider is not None]
         self.hold(grant, grant.owners, now)
 
-    def _find_owner(self, grant: PendingGrant, rank: int, asked_at: float) -> Provider | None:
-        """Returns the provider of this rank, or notes in the grant that the rank's memory cannot be written."""
+    def _find_provider_or_refuse(self, grant: PendingGrant, rank: int, asked_at: float) -> Provider | None:
+        """Returns the rank's provider, or ``None`` after adding the rank to the grant's ``refused_ranks``.
+
+        Refuses if the provider is absent, still replays or was mounted after ``asked_at``; a save also if the provider
+        is paused.
+        """
         provider = self._providers.get(rank)
         # The MetaService has forgotten a grant that was asked for before it mounted the memory anew.
         is_mounted = (
@@ -107,10 +119,13 @@ class Grants:
         return provider
 
     def hold(self, grant: PendingGrant, providers: list[Provider], now: float) -> None:
-        """Releases the grant when these providers have no present debt left in a trusted list."""
+        """Holds the grant while one of the providers is paused or has a present debt in a trusted list.
+
+        Prompts those providers' next changes. Releases the grant at once if there is nothing to wait for.
+        """
         grant.since = now
         for provider in providers:
-            due = provider.owner.paid + len(provider.owner.debts)
+            due = provider.ledger.paid_debts + len(provider.ledger.debts)
             if _must_wait(grant, provider, due):
                 grant.awaited_owners += 1
                 self._waiting.setdefault(provider, []).append((grant, due))
@@ -120,8 +135,8 @@ class Grants:
         else:
             self._release(grant)
 
-    def review(self, provider: Provider) -> None:
-        """Releases the grants that have waited only for what this provider has done by now."""
+    def release_ready(self, provider: Provider) -> None:
+        """Ends the waits that the provider has satisfied, and releases the grants that wait for nobody else."""
         still_waiting = []
         for waiting in self._waiting.pop(provider, ()):
             grant, due = waiting
@@ -132,24 +147,26 @@ class Grants:
         if still_waiting:
             self._waiting[provider] = still_waiting
 
-    def provider_lost(self, provider: Provider) -> None:
+    def on_provider_lost(self, provider: Provider) -> None:
+        """Ends all waits for the provider, and releases the grants that wait for nobody else."""
         for grant, _ in self._waiting.pop(provider, ()):
             self._end_wait(grant)
 
     def tick(self, now: float) -> None:
-        """Stops waiting for slow providers."""
+        """Marks the lists of slow providers as outdated, and refuses the saves that still wait after that."""
         for provider, waiting in list(self._waiting.items()):
             oldest, _ = waiting[0]
             if provider.outdated_since is not None:
                 if now >= provider.outdated_since + RECORD_WAIT_SECONDS:
                     self._refuse_saves(provider)
             elif (
-                provider.owner.debts
+                provider.ledger.debts
                 and now >= min(oldest.since, provider.silent_since) + REMOVAL_WAIT_SECONDS
             ):
                 provider.mark_outdated(now)
 
     def _refuse_saves(self, provider: Provider) -> None:
+        """Ends the saves' wait for the provider by refusing them its memory. Reads from an SSD wait on."""
         waiting = self._waiting.pop(provider)
         if reads_from_ssd := [(grant, due) for grant, due in waiting if not grant.is_save]:
             self._waiting[provider] = reads_from_ssd
@@ -159,48 +176,60 @@ class Grants:
                 self._end_wait(grant)
 
     def _end_wait(self, grant: PendingGrant) -> None:
+        """Counts down the providers that the grant waits for, and releases the grant at zero."""
         grant.awaited_owners -= 1
         if not grant.awaited_owners:
             self._release(grant)
 
     def _release(self, grant: PendingGrant) -> None:
-        """Sends the grant to its writer, without the memory that is refused."""
+        """Sends the grant to its writer, without the memory that is refused or whose provider has left.
+
+        The MetaService is told that the refused writes failed. A copy with any refused memory is rejected as a whole.
+        """
         for provider in grant.owners:
             # If its link has ended during the wait, the MetaService has forgotten the grant.
             if self._providers.get(provider.rank) is not provider:
                 grant.refused_ranks.add(provider.rank)
             elif grant.memory is not None and provider.rank not in grant.refused_ranks:
-                provider.owner.record_release(grant.memory.operation)
+                provider.ledger.record_release(grant.memory.operation)
         if not grant.refused_ranks:
-            self._outbox.to_client(grant.link, grant.frame.raw)
+            self._outbox.queue_for_client(grant.link, grant.frame.raw)
         elif grant.is_save:
             self._refuse_keys(grant)
         else:
             self._outbox.reject(grant.link, grant.frame)  # the provider that was to copy is gone
 
     def _refuse_keys(self, grant: PendingGrant) -> None:
+        """Answers a save without the keys in refused memory, and tells the MetaService that their writes failed.
+
+        An unparsed grant is answered with an error as a whole. Counts in ``refused_saves``.
+        """
         self._counters.refused_saves += 1
         opcode, sequence, raw = grant.frame
         if grant.memory is None:
-            self._outbox.to_client(grant.link, framing.error_answer(opcode, sequence, grant.key_count))
+            self._outbox.queue_for_client(grant.link, framing.error_answer(opcode, sequence, grant.key_count))
             return
         # Or the keys would count as being written until they are evicted, and could not be saved again.
         abandoned = key_lists.unwritten_part(grant.memory, grant.refused_ranks)
         if abandoned.entries:
-            self._outbox.to_server(
+            self._outbox.queue_for_server(
                 grant.link, key_lists.failed_write_request(self._outbox.next_sequence(), abandoned)
             )
-        self._outbox.to_client(
-            grant.link, key_lists.without_ranks(opcode, sequence, raw, grant.refused_ranks)
+        self._outbox.queue_for_client(
+            grant.link, key_lists.answer_without_ranks(opcode, sequence, raw, grant.refused_ranks)
         )
 
 
 def _must_wait(grant: PendingGrant, provider: Provider, due: int) -> bool:
+    """Returns whether the provider is paused, or has paid fewer than ``due`` debts in a list that still counts.
+
+    With a list that is known to be outdated, the grant waits only while an entry in its memory is being added.
+    """
     if provider.is_paused:
         return True
-    if provider.owner.paid >= due:
+    if provider.ledger.paid_debts >= due:
         return False
     if not provider.is_known_outdated:
         return True
     # A provider copies a block to its SSD while it adds the entry, and would store the next writer's bytes.
-    return grant.memory is not None and provider.owner.is_adding_within(grant.memory.entries)
+    return grant.memory is not None and provider.ledger.is_adding_within(grant.memory.entries)

@@ -13,7 +13,7 @@ LEASE_SECONDS = 10.0  # MemCache's own limit for a copy
 
 
 class LostLeases:
-    """All times are monotonic.
+    """Tracks whether copies may still rely on leases that the MetaService has lost. All times are monotonic.
 
     Attributes:
         may_be_in_use: A copy may still rely on a lost lease.
@@ -45,7 +45,7 @@ class LostLeases:
         self._closed_links_copy_until = max(self._closed_links_copy_until, copying_until)
 
     def record_takeover(self, now: float) -> None:
-        """Records that this endpoint follows another, of whose copies it knows nothing."""
+        """Records that all earlier leases are lost, and a previous endpoint's copies may last for one more lease."""
         self._predecessors_copy_until = now + LEASE_SECONDS
         self.record_loss(now)
 
@@ -53,8 +53,11 @@ class LostLeases:
         """Records that the endpoint before this one has left no copy open."""
         self._predecessors_copy_until = -math.inf
 
-    def review(self, *, copying_since: float, seen_at: float, now: float) -> None:
-        """Updates ``may_be_in_use``. At ``seen_at``, the oldest open copy of all links dated from ``copying_since``."""
+    def clear_if_copies_ended(self, *, copying_since: float, seen_at: float, now: float) -> None:
+        """Clears ``may_be_in_use`` if all copies from before the loss have ended, or their leases have expired.
+
+        At ``seen_at``, the oldest open copy of all links dated from ``copying_since``.
+        """
         all_copies_were_seen = seen_at >= max(self._lost_at, self.unseen_copies_until)
         copies_have_ended = all_copies_were_seen and copying_since > self._lost_at
         if copies_have_ended or now >= self.expire_at:

@@ -22,22 +22,22 @@ class Side(enum.IntEnum):
 
 
 class FrameOutbox(collections.deque[tuple[Hashable, Side, bytes]]):
-    """Each frame with its link and its receiver, oldest first."""
+    """A queue of frames to send, each with its link and its receiver, oldest first."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._requests = itertools.count()
+        self._request_counter = itertools.count()
 
     def next_sequence(self) -> int:
         """Returns a number for a request of the gate's own, far from those that MemCache uses."""
-        return _FIRST_OWN_SEQUENCE + next(self._requests) % _OWN_SEQUENCES
+        return _FIRST_OWN_SEQUENCE + next(self._request_counter) % _OWN_SEQUENCES
 
-    def to_client(self, link: Hashable, frame: bytes) -> None:
+    def queue_for_client(self, link: Hashable, frame: bytes) -> None:
         self.append((link, Side.CLIENT, frame))
 
-    def to_server(self, link: Hashable, frame: bytes) -> None:
+    def queue_for_server(self, link: Hashable, frame: bytes) -> None:
         self.append((link, Side.SERVER, frame))
 
     def reject(self, link: Hashable, request: Frame) -> None:
-        """Answers a request of the MetaService with an error."""
-        self.to_server(link, framing.error_answer(request.opcode, request.sequence, 0))
+        """Queues an error answer to a request of the MetaService."""
+        self.queue_for_server(link, framing.error_answer(request.opcode, request.sequence, 0))

@@ -7,9 +7,9 @@ import math
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
-from kvtierd.endpoint.gate.history import ListHistory, notice
+from kvtierd.endpoint.gate.ledger import ClaimLedger
+from kvtierd.endpoint.gate.list_status import ListStatus, encode_notice
 from kvtierd.endpoint.gate.outbox import FrameOutbox
-from kvtierd.endpoint.gate.owner import Owner
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import Frame, Opcode
 from kvtierd.memcache.key_lists import REMOVE, Entry
@@ -19,7 +19,7 @@ CHANGE_WAIT_SECONDS = 3.0
 RETRY_SECONDS = 0.5  # after a removal that the provider has not confirmed
 
 
-class _Change(NamedTuple):
+class _PendingChange(NamedTuple):
     """A REPLICATE request that a provider has not answered yet."""
 
     sequence: int
@@ -28,8 +28,11 @@ class _Change(NamedTuple):
     server_waits: bool
     left_out: Sequence[tuple[int, int]] = ()  # positions in the MetaService's request, with their results
 
-    def answer(self, results_of_provider: Sequence[int]) -> bytes:
-        """Returns the answer for the MetaService, which expects a result for each change of its request."""
+    def build_answer(self, results_of_provider: Sequence[int]) -> bytes:
+        """Returns the answer for the MetaService: the provider's results, merged with those of ``left_out``.
+
+        The MetaService expects a result for each change of its request.
+        """
         results = list(results_of_provider)
         for position, result in self.left_out:
             results.insert(position, result)
@@ -37,7 +40,7 @@ class _Change(NamedTuple):
 
 
 class Provider:
-    """``keeps_history``: its endpoint understands notices.
+    """The gate's view of a provider during one link. ``takes_notices``: its endpoint understands notices.
 
     Attributes:
         mounted_at: Since when the MetaService knows this link's memory, and no earlier one's.
@@ -48,10 +51,10 @@ class Provider:
         is_known_outdated: Its endpoint has confirmed that record, so no later gate will take the list.
     """
 
-    def __init__(self, link: Hashable, rank: int, outbox: FrameOutbox, *, keeps_history: bool) -> None:
+    def __init__(self, link: Hashable, rank: int, outbox: FrameOutbox, *, takes_notices: bool) -> None:
         self.link = link
         self.rank = rank
-        self.owner = Owner()
+        self.ledger = ClaimLedger()
         self.mounted_at = math.inf
         self.is_paused = False
         self.is_guarded = False
@@ -65,130 +68,157 @@ class Provider:
         self.has_replayed_keys = False  # to the MetaService
         self.is_registered = False  # the last request is answered
         self._outbox = outbox
-        self._keeps_history = keeps_history
+        self._takes_notices = takes_notices
         self._awaited_notice: int | None = None
-        self._queued: collections.deque[tuple[Frame, list[tuple[int, Entry]]]] = collections.deque()
-        self._change: _Change | None = None
+        self._queued_changes: collections.deque[tuple[Frame, list[tuple[int, Entry]]]] = collections.deque()
+        self._change: _PendingChange | None = None
         self._retry_at = -math.inf
 
-    # -- the history of its list
+    # -- the status of its list
 
-    def trust(self) -> None:
+    def trust_list(self) -> None:
+        """Marks the list as trusted, and tells the provider's endpoint that it is ``GATED`` or ``UNGATED``."""
         self.is_trusted = True
         # Before the notice: from then on a later gate takes the list, so grants must wait for removals again.
         self.is_known_outdated = False
         self.outdated_since = None
         self._awaited_notice = None
-        self._notify(ListHistory.GATED if self.is_guarded else ListHistory.UNGATED)
+        self._send_notice(ListStatus.GATED if self.is_guarded else ListStatus.UNGATED)
 
-    def distrust(self) -> None:
-        """Has its whole list erased. Without a guard that cannot be done, and the list stays outdated."""
+    def distrust_list(self) -> None:
+        """Marks the list as untrusted, turns all claims into debts, and sends the notice ``OUTDATED``.
+
+        Paying the debts erases the whole list. Without a guard that cannot be done, and the list stays outdated.
+        """
         self.is_trusted = False
-        self.owner.vacate_all()
-        self._notify(ListHistory.OUTDATED)
+        self.ledger.vacate_all()
+        self._send_notice(ListStatus.OUTDATED)
 
     def mark_outdated(self, now: float) -> None:
-        """Asks its endpoint to confirm that the list counts as outdated. It is trusted again when its debts are paid."""
+        """Marks the list as untrusted, and asks the provider's endpoint to confirm the status ``OUTDATED``.
+
+        The list is trusted again when its debts are paid.
+        """
         self.is_trusted = False
         self.outdated_since = now
         self._awaited_notice = self._outbox.next_sequence()
-        self._notify(ListHistory.OUTDATED, self._awaited_notice)
+        self._send_notice(ListStatus.OUTDATED, self._awaited_notice)
 
-    def notice_confirmed(self, sequence: int) -> None:
+    def on_notice_confirmed(self, sequence: int) -> None:
+        """Sets ``is_known_outdated`` if the confirmation is for the awaited notice."""
         # The confirmation of an earlier notice does not count: the list has been trusted in between.
         if sequence == self._awaited_notice:
             self.is_known_outdated = True
 
     def stop_guarding(self) -> None:
-        """Lets the MetaService change the list as it likes from now on."""
-        self.is_guarded = False
-        while self._queued:
-            request, _ = self._queued.popleft()
-            self._outbox.to_client(self.link, request.raw)
-        is_empty = self.is_trusted and not self.owner.claim_count and not self.owner.debts
-        if is_empty:
-            self.trust()
-        else:
-            self.distrust()  # removals that the gate has left out would never be made up for
+        """Passes the MetaService's queued and later changes unfiltered, and sends a notice of the list's status.
 
-    def _notify(self, history: ListHistory, sequence: int = 0) -> None:
-        if self._keeps_history:
-            self._outbox.to_client(self.link, notice(history, sequence))
+        A trusted, empty list becomes ``UNGATED``; any other list is distrusted.
+        """
+        self.is_guarded = False
+        while self._queued_changes:
+            request, _ = self._queued_changes.popleft()
+            self._outbox.queue_for_client(self.link, request.raw)
+        is_empty = self.is_trusted and not self.ledger.claim_count and not self.ledger.debts
+        if is_empty:
+            self.trust_list()
+        else:
+            self.distrust_list()  # removals that the gate has left out would never be made up for
+
+    def _send_notice(self, status: ListStatus, sequence: int = 0) -> None:
+        """Queues a notice of the list's status, if the provider's endpoint understands notices."""
+        if self._takes_notices:
+            self._outbox.queue_for_client(self.link, encode_notice(status, sequence))
 
     # -- changes of its list
 
     @property
     def silent_since(self) -> float:
-        """When it got the change that it has not answered; infinite if there is none."""
+        """When the provider was sent the change that is still unanswered; infinite if there is none."""
         return math.inf if self._change is None else self._change.sent_at
 
     def queue_change(self, request: Frame, now: float) -> None:
-        """Takes a REPLICATE request of the MetaService. Raises ``FramingError``."""
-        self._queued.append((request, key_lists.replicated_changes(request.raw)))
+        """Queues a REPLICATE request of the MetaService and tries to send the next change. Raises ``FramingError``."""
+        self._queued_changes.append((request, key_lists.replicated_changes(request.raw)))
         self.send_next_change(now)
 
     def send_next_change(self, now: float) -> None:
-        """Sends a change of the MetaService, or else the oldest debts, unless a change is under way."""
+        """Sends a queued change of the MetaService, or else the oldest debts, unless a change is under way.
+
+        Only a guarded, registered provider gets changes, and its list is trusted again once it has no debts. If the
+        change under way is overdue, the MetaService's waiting requests are rejected.
+        """
         if self._change is not None and now >= self._change.sent_at + CHANGE_WAIT_SECONDS:
             self.reject_changes()
         # A provider locks its list until it is registered. Later, its threads could apply two changes in any order.
         if not self.is_guarded or not self.is_registered or self._change is not None:
             return
-        owner = self.owner
+        owner = self.ledger
         if not owner.debts and not self.is_trusted:
-            self.trust()
-        while self._queued:
+            self.trust_list()
+        while self._queued_changes:
             if self._send_queued_change(now):
                 return
         if owner.debts and now >= self._retry_at:
             sequence = self._outbox.next_sequence()
-            changes = owner.begin_payment()
-            self._change = _Change(sequence, len(changes), now, server_waits=False)
-            self._outbox.to_client(self.link, key_lists.replicate_request(sequence, changes))
+            changes = owner.begin_debt_removal()
+            self._change = _PendingChange(sequence, len(changes), now, server_waits=False)
+            self._outbox.queue_for_client(self.link, key_lists.replicate_request(sequence, changes))
 
     def _send_queued_change(self, now: float) -> bool:
-        """Returns false if nothing of the request is for the provider, so that the gate has answered it."""
-        request, changes = self._queued.popleft()
+        """Sends the provider the oldest queued request, without its stale changes, and returns true.
+
+        If no change is left, answers the MetaService directly and returns false.
+        """
+        request, changes = self._queued_changes.popleft()
         allowed = []
         left_out = []
         for position, (operation, entry) in enumerate(changes):
-            if self.owner.begin_change(operation, entry):
+            if self.ledger.begin_change(operation, entry):
                 allowed.append((operation, entry))
             else:
                 # The success of an addition would tell the MetaService that the block is on the provider's SSD.
                 result = framing.RESULT_OK if operation == REMOVE else framing.RESULT_NOT_FOUND
                 left_out.append((position, result))
-        change = _Change(request.sequence, len(allowed), now, server_waits=True, left_out=left_out)
+        change = _PendingChange(request.sequence, len(allowed), now, server_waits=True, left_out=left_out)
         if not allowed:
-            self._outbox.to_server(self.link, change.answer(()))
+            self._outbox.queue_for_server(self.link, change.build_answer(()))
             return False
         raw = key_lists.replicate_request(request.sequence, allowed) if left_out else request.raw
         self._change = change
-        self._outbox.to_client(self.link, raw)
+        self._outbox.queue_for_client(self.link, raw)
         return True
 
     def reject_changes(self) -> None:
-        """Lets the MetaService go on. The change under way stays so, since the provider may still apply it."""
+        """Answers all waiting REPLICATE requests with errors, so that the MetaService can go on.
+
+        The change under way stays so, since the provider may still apply it.
+        """
         change = self._change
         if change is not None and change.server_waits:
             self._outbox.reject(self.link, Frame(Opcode.REPLICATE, change.sequence, b""))
             self._change = change._replace(server_waits=False)
-        while self._queued:
-            request, _ = self._queued.popleft()
+        while self._queued_changes:
+            request, _ = self._queued_changes.popleft()
             self._outbox.reject(self.link, request)
 
-    def change_answered(self, answer: Frame, now: float) -> None:
+    def on_change_answered(self, answer: Frame, now: float) -> None:
+        """Ends the change under way with the provider's answer, and answers the MetaService if that waits.
+
+        An unconfirmed removal of debts is retried later. An answer to any other request passes only if the list is
+        unguarded.
+        """
         change = self._change
         if change is None or change.sequence != answer.sequence:
             if not self.is_guarded:
-                self._outbox.to_server(self.link, answer.raw)
+                self._outbox.queue_for_server(self.link, answer.raw)
             return
         self._change = None
-        results = key_lists.change_results(answer.raw, change.size)
+        results = key_lists.parse_replicate_results(answer.raw, change.size)
         confirmed = results is not None
-        self.owner.answered(confirmed=confirmed)
+        self.ledger.end_change(confirmed=confirmed)
         if change.server_waits:
-            raw = change.answer(results) if results and change.left_out else answer.raw
-            self._outbox.to_server(self.link, raw)
+            raw = change.build_answer(results) if results and change.left_out else answer.raw
+            self._outbox.queue_for_server(self.link, raw)
         elif not confirmed:
             self._retry_at = now + RETRY_SECONDS

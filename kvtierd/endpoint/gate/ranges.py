@@ -12,7 +12,10 @@ REGION_BYTES = 32 * 1024 * 1024
 
 
 class RangeTable:
-    """``entries`` is by address. Others may read it, and replace an entry by one of the same range."""
+    """Entries by address, with a search for overlapping ranges.
+
+    Others may read ``entries``, and replace an entry by one of the same range.
+    """
 
     def __init__(self) -> None:
         self.entries: dict[int, Entry] = {}
@@ -20,7 +23,7 @@ class RangeTable:
         self._largest_bytes = 0
 
     def add(self, address: int, size_bytes: int, entry: Entry) -> None:
-        """The range must be free."""
+        """Adds the entry at the address. The caller must ensure that the range is free."""
         self.entries[address] = entry
         bisect.insort(self._regions[address // REGION_BYTES], address)
         self._largest_bytes = max(self._largest_bytes, size_bytes)
@@ -30,8 +33,8 @@ class RangeTable:
         del addresses[bisect.bisect_left(addresses, address)]
         return self.entries.pop(address)
 
-    def overlapping(self, address: int, size_bytes: int) -> list[int]:
-        """The addresses of the entries that share a byte with this range."""
+    def find_overlapping(self, address: int, size_bytes: int) -> list[int]:
+        """Returns the addresses of the entries that share a byte with this range, highest first."""
         end = address + size_bytes
         earliest = address - self._largest_bytes
         overlapping: list[int] = []

@@ -2,13 +2,14 @@
 
 Whether on or off, it does this for every replay of a list:
 
-- It has the MetaService drop what that still has of the rank, and discards a list that may be outdated (``_trusts``).
+- It has the MetaService drop what that still has of the rank, and discards a list that may be outdated
+  (``_can_trust_list``).
 - It pauses the grants of that memory while copies from before may use it (see ``lost_leases``).
 
 While it is *on*, it also keeps the lists true, so that they can be trusted after any fault:
 
 1. A grant of memory is held until the entries in that memory are removed (see ``grants``).
-2. An entry is added to a list only if its write is complete and its memory has not been granted again (see ``owner``).
+2. An entry is added to a list only if its write is complete and its memory has not been granted again (see ``ledger``).
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ import dataclasses
 from collections.abc import Hashable
 from typing import Any
 
-from kvtierd.endpoint.gate.grants import MAX_CLAIMS, GateCounters, Grants, PendingGrant
-from kvtierd.endpoint.gate.history import NOTICE, ListHistory, label_of, with_label
+from kvtierd.endpoint.gate.grants import MAX_CLAIMS, GateCounters, GrantQueue, PendingGrant
+from kvtierd.endpoint.gate.list_status import NOTICE_OPCODE, ListStatus, read_label, with_label
 from kvtierd.endpoint.gate.lost_leases import LostLeases
 from kvtierd.endpoint.gate.outbox import FrameOutbox, Side
 from kvtierd.endpoint.gate.provider import Provider
@@ -60,81 +61,96 @@ class ReuseGate:
         self._discards = discards
         self._links: collections.defaultdict[Hashable, _GatedLink] = collections.defaultdict(_GatedLink)
         self._providers: dict[int, Provider] = {}  # by rank
-        self._grants = Grants(self._providers, self.outbox, self.counters, max_claims)
+        self._grants = GrantQueue(self._providers, self.outbox, self.counters, max_claims)
         self._rebuilding = False
         self._rebuilt_ranks: set[int] = set()
-        self._present_ranks: set[int] | None = None  # see ``exclude_absent``
+        self._present_ranks: set[int] | None = None  # see ``distrust_absent_providers``
 
     # -- what the endpoint tells and asks
 
     @property
-    def guards(self) -> bool:
-        """Whether it keeps the lists true."""
+    def is_guarding(self) -> bool:
+        """Whether the gate is on and has not turned itself off, and so keeps the lists true."""
         return self.on and not self.off_reason
 
     @property
     def in_doubt(self) -> bool:
+        """Whether the pool may have wrong blocks, and must be purged."""
         return bool(self.doubt_reason)
 
     @property
     def pauses_saves(self) -> bool:
-        """Whether links are to answer saves with misses. A grant that is refused here would lock its memory."""
+        """Whether links are to answer saves with misses. A grant that is refused here would lock its memory.
+
+        True while lost leases may be in use, if a provider is paused or there is no provider.
+        """
         if not self.lost_leases.may_be_in_use:
             return False
         # Without a provider too, so that relay processes know of the pause before the first one returns.
         return not self._providers or any(provider.is_paused for provider in self._providers.values())
 
     def begin_rebuild(self) -> None:
-        """Records that the MetaService is a new one. Nobody reads from it until the daemon has decided whether to purge."""
+        """Records that the MetaService is new, so that each rank's first replay can be taken again.
+
+        The caller must keep the pool closed until the daemon has decided whether to purge.
+        """
         self._rebuilding = True
         self._rebuilt_ranks.clear()
 
     def end_rebuild(self) -> None:
+        """Records that the new MetaService serves, so that later replays are no part of its rebuild."""
         self._rebuilding = False
 
-    def exclude_absent(self) -> None:
-        """Distrusts the providers that are not connected now, since they miss a purge or a quiesce."""
-        self._present_ranks = set()  # ``_drop`` adds the others
+    def distrust_absent_providers(self) -> None:
+        """Has later replays discarded if their providers are not connected now, and so miss a purge or a quiesce."""
+        self._present_ranks = set()  # ``_drop_provider`` adds the others
 
-    def forget_ranks(self) -> None:
-        """Records that the master has changed. Providers come and go unseen while it is another node."""
+    def on_master_changed(self) -> None:
+        """Forgets which providers were absent, and clears the doubt.
+
+        Providers come and go unseen while the master is another node.
+        """
         self._present_ranks = None
         self.doubt_reason = ""
 
     def purge(self, now: float) -> None:
-        """Makes sure that no key of the present lists returns. The MetaService must then remove its own."""
+        """Distrusts the present lists, so that none of their keys returns, and ends any doubt or rebuild.
+
+        A guarding gate has the providers erase their lists. Any other gate distrusts only the lists of absent and
+        replaying providers. The MetaService must then remove its own keys.
+        """
         self.doubt_reason = ""
         self._rebuilding = False
-        self.exclude_absent()
+        self.distrust_absent_providers()
         for provider in self._providers.values():
-            if self.guards or provider.last_register is None:
-                provider.distrust()
+            if self.is_guarding or provider.last_register is None:
+                provider.distrust_list()
                 provider.send_next_change(now)
 
     def has_provider(self, rank: int) -> bool:
-        """Whether this rank has a link, and has begun to register memory on it."""
+        """Returns whether this rank has a link, and has begun to register memory on that link."""
         return rank in self._providers
 
-    def review_copies(self, *, copying_since: float, seen_at: float, now: float) -> None:
-        """Ends the pause of grants if no copy relies on a lost lease any more; see ``LostLeases.review``."""
-        self.lost_leases.review(copying_since=copying_since, seen_at=seen_at, now=now)
+    def resume_if_copies_ended(self, *, copying_since: float, seen_at: float, now: float) -> None:
+        """Ends the pause of grants if no copy relies on a lost lease any more; see ``LostLeases.clear_if_copies_ended``."""
+        self.lost_leases.clear_if_copies_ended(copying_since=copying_since, seen_at=seen_at, now=now)
         if self.lost_leases.may_be_in_use:
             return
         for provider in self._providers.values():
             provider.is_paused = False
-            self._grants.review(provider)
+            self._grants.release_ready(provider)
 
     def tick(self, now: float) -> None:
-        """Gives up what has waited for too long, and repeats removals that have failed."""
+        """Times out overdue changes and grants, and repeats removals that have failed."""
         for provider in self._providers.values():
             provider.send_next_change(now)
         self._grants.tick(now)
 
     def as_dict(self) -> dict[str, Any]:
-        """Returns the ``gate`` object of ``status``."""
+        """Returns the "gate" object of the endpoint's status."""
         providers = self._providers.values()
         return {
-            "on": self.guards,
+            "on": self.is_guarding,
             "off_reason": self.off_reason,
             "in_doubt": self.in_doubt,
             "doubt_reason": self.doubt_reason,
@@ -148,9 +164,14 @@ class ReuseGate:
     # -- frames
 
     def receive(self, link: Hashable, sender: Side, raw: bytes, now: float) -> None:
+        """Takes a frame of the link's client or server, and queues the frames that may now go out in ``outbox``.
+
+        A grant is held until writing is safe. A frame that cannot be parsed turns the gate off, and is then taken
+        unguarded.
+        """
         _, opcode, _, sequence, _ = framing.HEADER.unpack_from(raw)
         frame = Frame(opcode, sequence, raw)
-        handle = self._from_client if sender is Side.CLIENT else self._from_server
+        handle = self._handle_client_frame if sender is Side.CLIENT else self._handle_server_frame
         try:
             handle(link, frame, now)
         except FramingError as error:
@@ -158,59 +179,76 @@ class ReuseGate:
             self._turn_off(f"it cannot read MemCache's frame with opcode {opcode}: {error}")
             handle(link, frame, now)
 
-    def link_closed(self, link: Hashable, now: float) -> None:
-        """Forgets the link. Its tap answers what the MetaService still waits for."""
+    def on_link_closed(self, link: Hashable, now: float) -> None:
+        """Forgets the link and drops its provider. The link's tap answers what the MetaService still waits for."""
         closed = self._links.pop(link, None)
         if closed is not None and closed.provider is not None:
-            self._drop(closed.provider, now)
+            self._drop_provider(closed.provider, now)
 
-    def _from_client(self, link: Hashable, frame: Frame, now: float) -> None:
+    def _handle_client_frame(self, link: Hashable, frame: Frame, now: float) -> None:
+        """Records a client's frame, and forwards ends of saves, registrations and awaited answers to REPLICATE.
+
+        A provider's answer to a change or a notice releases the grants that waited for that answer; after a change, the
+        next one is sent. REMOVE_ALL purges the lists. Saves and answers to copies are only recorded, since the tap has
+        forwarded them.
+        """
         gated_link = self._links[link]
         provider = gated_link.provider
         if frame.opcode in WRITE_OPCODES:
             gated_link.allocations[frame.sequence] = (frame.raw, now)
         elif frame.opcode == Opcode.BATCH_UPDATE:
-            update = self._end_writes(frame.raw, now) if self.guards else frame.raw
+            update = self._end_writes(frame.raw, now) if self.is_guarding else frame.raw
             # Only now, or the MetaService's addition of these keys could get here first, through another relay process.
-            self.outbox.to_server(link, update)
+            self.outbox.queue_for_server(link, update)
         elif frame.opcode == Opcode.REPLICATE and provider is not None:
-            provider.change_answered(frame, now)
-            self._grants.review(provider)
+            provider.on_change_answered(frame, now)
+            self._grants.release_ready(provider)
             provider.send_next_change(now)
-        elif frame.opcode == Opcode.REPLICATE and not self.guards:
-            self.outbox.to_server(link, frame.raw)
-        elif frame.opcode == NOTICE and provider is not None:
-            provider.notice_confirmed(frame.sequence)
-            self._grants.review(provider)
+        elif frame.opcode == Opcode.REPLICATE and not self.is_guarding:
+            self.outbox.queue_for_server(link, frame.raw)
+        elif frame.opcode == NOTICE_OPCODE and provider is not None:
+            provider.on_notice_confirmed(frame.sequence)
+            self._grants.release_ready(provider)
         elif frame.opcode in COPY_OPCODES:
-            self._copy_ended(gated_link, frame)
+            self._on_copy_answered(gated_link, frame)
         elif frame.opcode == Opcode.REGISTER:
-            self._register(link, frame, now)
+            self._handle_register(link, frame, now)
         elif frame.opcode == Opcode.REMOVE_ALL:
             self.purge(now)
 
-    def _from_server(self, link: Hashable, frame: Frame, now: float) -> None:
+    def _handle_server_frame(self, link: Hashable, frame: Frame, now: float) -> None:
+        """Passes a frame of the MetaService to the client: a grant when safe, a change of a list in its turn.
+
+        The answer to UNREGISTER is consumed, and begins the provider's replay. An unknown opcode turns the gate off,
+        and its frame is held as a grant.
+        """
         provider = self._links[link].provider
         if frame.opcode in WRITE_OPCODES:
-            self._grant_save(link, frame, now)
+            self._handle_save_grant(link, frame, now)
         elif frame.opcode == Opcode.REPLICATE:
-            self._change_list(link, provider, frame, now)
+            self._handle_replicate(link, provider, frame, now)
         elif frame.opcode in COPY_OPCODES:
-            self._grant_copy(link, frame, now)
+            self._handle_copy_grant(link, frame, now)
         elif frame.opcode == Opcode.REGISTER:
-            self.outbox.to_client(link, frame.raw)
+            self.outbox.queue_for_client(link, frame.raw)
             if provider is not None:
-                self._register_answered(provider, frame, now)
+                self._on_register_answered(provider, frame, now)
         elif frame.opcode == Opcode.UNREGISTER:
             if provider is not None:
                 self._begin_replay(provider, now)
         else:
             self._turn_off(f"MemCache has sent the unknown opcode {frame.opcode}, which may grant memory")
-            self._hold_unread(PendingGrant(link, frame, None), now)
+            self._hold_unparsed_grant(PendingGrant(link, frame, None), now)
 
-    def _change_list(self, link: Hashable, provider: Provider | None, request: Frame, now: float) -> None:
-        if not self.guards:
-            self.outbox.to_client(link, request.raw)
+    def _handle_replicate(
+        self, link: Hashable, provider: Provider | None, request: Frame, now: float
+    ) -> None:
+        """Queues the MetaService's change of a list for the provider, or rejects it before the replay has ended.
+
+        A gate that is not guarding passes the request on unchanged.
+        """
+        if not self.is_guarding:
+            self.outbox.queue_for_client(link, request.raw)
         elif provider is None or provider.last_register is None:
             # It was meant for an earlier link. If it waited, the MetaService would not finish the registration.
             self.outbox.reject(link, request)
@@ -218,98 +256,126 @@ class ReuseGate:
             provider.queue_change(request, now)
 
     def _turn_off(self, reason: str) -> None:
+        """Stops guarding all lists for good, records the reason, and distrusts absent providers. Acts only once."""
         if self.off_reason:
             return
         self.off_reason = reason
-        self.exclude_absent()
+        self.distrust_absent_providers()
         for provider in self._providers.values():
             provider.stop_guarding()
 
-    def _doubt(self, provider: Provider, reason: str) -> None:
+    def _record_doubt(self, provider: Provider, reason: str) -> None:
+        """Distrusts the provider's list and, unless discarding is off, records why the pool must be purged."""
         if self._discards:
             self.doubt_reason = reason
         # At once, since the doubt would be lost with this endpoint, and the list would bring wrong blocks back.
-        provider.distrust()
+        provider.distrust_list()
 
     # -- replays
 
-    def _register(self, link: Hashable, frame: Frame, now: float) -> None:
+    def _handle_register(self, link: Hashable, frame: Frame, now: float) -> None:
+        """Handles a REGISTER request: adds the link's provider, or continues that provider's replay.
+
+        A request without memory passes on. Raises ``FramingError`` for an unknown layout while guarding.
+        """
         registration = framing.parse_registration(frame.raw)
-        if registration is None and self.guards:
+        if registration is None and self.is_guarding:
             raise FramingError("a registration of an unknown layout")
         provider = self._links[link].provider
         if registration is None or not registration.media:
-            self.outbox.to_server(link, with_label(frame.raw, ListHistory.UNKNOWN))
+            self.outbox.queue_for_server(link, with_label(frame.raw, ListStatus.UNKNOWN))
         elif provider is None:
-            self._connect(link, frame, registration, now)
+            self._add_provider(link, frame, registration, now)
         else:
-            self._replay(provider, frame, registration.entry_count)
+            self._handle_replay_part(provider, frame, registration.entry_count)
 
-    def _connect(self, link: Hashable, first: Frame, registration: framing.Registration, now: float) -> None:
+    def _add_provider(
+        self, link: Hashable, first: Frame, registration: framing.Registration, now: float
+    ) -> None:
+        """Creates the link's provider, decides whether to trust its list, and has the MetaService drop the rank.
+
+        Replaces an earlier provider of the rank. The request ``first`` waits for ``_begin_replay``.
+        """
         rank = registration.rank
         if rank in self._providers:
-            self._drop(self._providers[rank], now)  # the end of its last link has not been reported yet
-        history = label_of(first.raw)
-        provider = Provider(link, rank, self.outbox, keeps_history=history is not ListHistory.UNKNOWN)
-        provider.is_guarded = self.guards
+            self._drop_provider(
+                self._providers[rank], now
+            )  # the end of its last link has not been reported yet
+        status = read_label(first.raw)
+        provider = Provider(link, rank, self.outbox, takes_notices=status is not ListStatus.UNKNOWN)
+        provider.is_guarded = self.is_guarding
         provider.first_register = first
-        if not registration.entry_count or self._trusts(rank, history):
-            provider.trust()
+        if not registration.entry_count or self._can_trust_list(rank, status):
+            provider.trust_list()
         else:
-            provider.distrust()
+            provider.distrust_list()
         self._providers[rank] = self._links[link].provider = provider
         self._rebuilt_ranks.add(rank)
         # The MetaService keeps the keys of a replay that broke off. They would point into this provider's memory.
-        self.outbox.to_server(
+        self.outbox.queue_for_server(
             link, key_lists.unregister_request(self.outbox.next_sequence(), rank, registration.media)
         )
 
     def _begin_replay(self, provider: Provider, now: float) -> None:
-        """Passes the first request on, now that the MetaService has dropped the rank."""
+        """Passes the provider's first REGISTER request on, now that the MetaService has dropped the rank.
+
+        A return to the same MetaService counts as a loss of leases. The provider's grants pause while lost leases may
+        be in use.
+        """
         first = provider.first_register
         if first is None:
             return
         provider.first_register = None
         provider.mounted_at = now
-        has_returned_to_same_server = not self._rebuilding and label_of(first.raw) is not ListHistory.NEW
+        has_returned_to_same_server = not self._rebuilding and read_label(first.raw) is not ListStatus.NEW
         if has_returned_to_same_server:
             self.lost_leases.record_loss(now)  # loads from its memory may have been granted until now
         provider.is_paused = self.lost_leases.may_be_in_use
         self.receive(provider.link, Side.CLIENT, first.raw, now)
 
-    def _trusts(self, rank: int, history: ListHistory) -> bool:
-        """The one rule for every replay, whatever has caused it."""
+    def _can_trust_list(self, rank: int, status: ListStatus) -> bool:
+        """Returns whether the rank's replayed keys may reach the MetaService, whatever has caused the replay.
+
+        Always true with discarding off. Otherwise false for ``OUTDATED``, ``NEW`` or a provider that was distrusted in
+        its absence. A guarding gate trusts ``GATED`` and not ``UNGATED``. All other lists are trusted only at the
+        rank's first replay of a rebuild.
+        """
         if not self._discards:
             return True
         was_absent = self._present_ranks is not None and rank not in self._present_ranks
-        if was_absent or history in (ListHistory.OUTDATED, ListHistory.NEW):
+        if was_absent or status in (ListStatus.OUTDATED, ListStatus.NEW):
             return False
-        if self.guards and history is not ListHistory.UNKNOWN:
-            return history is ListHistory.GATED
+        if self.is_guarding and status is not ListStatus.UNKNOWN:
+            return status is ListStatus.GATED
         # Such a list is true only after a quiesced stop. After any other, the daemon purges what the rebuild has taken.
         return self._rebuilding and rank not in self._rebuilt_ranks
 
-    def _replay(self, provider: Provider, request: Frame, key_count: int) -> None:
-        """Passes a part of a list to the MetaService, or discards it."""
-        entries = key_lists.replayed_entries(request.raw) if self.guards and key_count else []
-        if provider.is_trusted and not provider.owner.take_over(entries):
+    def _handle_replay_part(self, provider: Provider, request: Frame, key_count: int) -> None:
+        """Claims a part of a trusted list and passes it to the MetaService, or discards a part of an untrusted list.
+
+        Discarded keys become debts, and the provider is told of success. Overlapping keys put the pool in doubt. A
+        request without keys ends the replay.
+        """
+        entries = key_lists.replayed_entries(request.raw) if self.is_guarding and key_count else []
+        if provider.is_trusted and not provider.ledger.claim_replayed(entries):
             # The MetaService may have the other of the two already.
-            self._doubt(provider, "a provider has replayed two keys for the same memory")
+            self._record_doubt(provider, "a provider has replayed two keys for the same memory")
         if not key_count:
             provider.last_register = request.sequence
         elif provider.is_trusted:
             provider.unanswered_keys = key_count
             provider.has_replayed_keys = True
         else:
-            provider.owner.debts.extend(entries)
+            provider.ledger.debts.extend(entries)
             self.counters.replayed_keys += key_count
             self.counters.discarded_keys += key_count
             success = framing.error_answer(request.opcode, request.sequence, 0, framing.RESULT_OK)
-            self.outbox.to_client(provider.link, success)
+            self.outbox.queue_for_client(provider.link, success)
             return
-        self.outbox.to_server(provider.link, with_label(request.raw, ListHistory.UNKNOWN))
+        self.outbox.queue_for_server(provider.link, with_label(request.raw, ListStatus.UNKNOWN))
 
-    def _register_answered(self, provider: Provider, answer: Frame, now: float) -> None:
+    def _on_register_answered(self, provider: Provider, answer: Frame, now: float) -> None:
+        """Counts the replayed keys. The last answer marks the provider as registered, and starts its changes."""
         # Only now, or the repeated attempts at a MetaService that hangs would look like progress.
         self.counters.replayed_keys += provider.unanswered_keys
         provider.unanswered_keys = 0
@@ -317,7 +383,12 @@ class ReuseGate:
             provider.is_registered = True
             provider.send_next_change(now)
 
-    def _drop(self, provider: Provider, now: float) -> None:
+    def _drop_provider(self, provider: Provider, now: float) -> None:
+        """Forgets the provider, records the loss of its leases, and ends the grants' waits for the provider.
+
+        Rejects the MetaService's waiting changes if the link is still open. Also notes whether the list may be trusted
+        at the provider's return, and counts an unfinished replay that has delivered keys as broken.
+        """
         del self._providers[provider.rank]
         if provider.link in self._links:
             self._links[provider.link].provider = None
@@ -329,55 +400,68 @@ class ReuseGate:
         if provider.has_replayed_keys and not provider.is_registered:
             self.broken_replays += 1
         self.lost_leases.record_loss(now + UNMOUNT_SECONDS)
-        self._grants.provider_lost(provider)
+        self._grants.on_provider_lost(provider)
 
     # -- grants
 
-    def _grant_save(self, link: Hashable, answer: Frame, now: float) -> None:
+    def _handle_save_grant(self, link: Hashable, answer: Frame, now: float) -> None:
+        """Claims the memory in the MetaService's answer to a save, and holds the answer until writing is safe.
+
+        A gate that is not guarding claims nothing, and holds the answer unparsed.
+        """
         allocations = self._links[link].allocations
         request, asked_at = allocations.get(answer.sequence, (b"", now))
-        memory = key_lists.allocated(answer.opcode, request, answer.raw) if self.guards else None
+        memory = key_lists.parse_grant(answer.opcode, request, answer.raw) if self.is_guarding else None
         allocations.pop(answer.sequence, None)
         grant = PendingGrant(link, answer, memory, framing.key_count(answer.opcode, request))
         if memory is None:
-            self._hold_unread(grant, now)
+            self._hold_unparsed_grant(grant, now)
         else:
             self._grants.add(grant, memory, asked_at, now)
 
-    def _grant_copy(self, link: Hashable, request: Frame, now: float) -> None:
-        """Takes a request that has a provider write into the pool, as when it reads blocks from its SSD."""
-        if not self.guards:
-            self._hold_unread(PendingGrant(link, request, None), now)
+    def _handle_copy_grant(self, link: Hashable, request: Frame, now: float) -> None:
+        """Claims the memory that a provider is asked to fill, as from its SSD, and holds the request until safe.
+
+        A gate that is not guarding claims nothing, and holds the request unparsed.
+        """
+        if not self.is_guarding:
+            self._hold_unparsed_grant(PendingGrant(link, request, None), now)
             return
         # Negative, so that it differs from the operations of clients.
         memory = MemoryGrant(key_lists.copy_targets(request.opcode, request.raw), -request.sequence)
         self._links[link].copies[request.sequence] = memory
         self._grants.add(PendingGrant(link, request, memory), memory, now, now)
 
-    def _hold_unread(self, grant: PendingGrant, now: float) -> None:
+    def _hold_unparsed_grant(self, grant: PendingGrant, now: float) -> None:
         """Holds a grant that may lie anywhere, until the pause has ended and no list counts as gated any more."""
-        self._grants.hold(grant, [p for p in self._providers.values() if p.owner.debts or p.is_paused], now)
+        self._grants.hold(grant, [p for p in self._providers.values() if p.ledger.debts or p.is_paused], now)
 
     def _end_writes(self, update: bytes, now: float) -> bytes:
-        """Records the ends that a client reports, and returns the request for the MetaService."""
+        """Records the ends of writes that a client reports, and returns the request to pass to the MetaService.
+
+        That request has no effect on superseded keys. A save that has outlasted its lease puts the pool in doubt.
+        """
         superseded_keys = set()
         for rank, key, operation, is_complete in key_lists.ended_writes(update):
             provider = self._providers.get(rank)
             if provider is None or provider.first_register is not None:
                 superseded_keys.add(key)
                 continue  # none of this memory can be granted now
-            owner = provider.owner
+            owner = provider.ledger
             has_lost_lease = owner.is_from_earlier_link(operation)
             if (has_lost_lease and not provider.is_paused) or owner.was_overtaken(key, operation):
-                self._doubt(provider, "a save has outlasted its lease, and may have overwritten other blocks")
+                self._record_doubt(
+                    provider, "a save has outlasted its lease, and may have overwritten other blocks"
+                )
                 provider.send_next_change(now)
             if has_lost_lease or not owner.end_write(key, operation, is_complete=is_complete):
                 superseded_keys.add(key)
         # The MetaService goes by the key alone. If it has dropped a key during the write, and that key is being saved
         # anew, it would make the unfinished block readable.
-        return key_lists.without_effect_on(update, superseded_keys) if superseded_keys else update
+        return key_lists.update_without_effect_on(update, superseded_keys) if superseded_keys else update
 
-    def _copy_ended(self, link: _GatedLink, answer: Frame) -> None:
+    def _on_copy_answered(self, link: _GatedLink, answer: Frame) -> None:
+        """Forgets the copy that a provider has answered, and records the end of its writes in the ledgers."""
         memory = link.copies.pop(answer.sequence, None)
         if memory is None:
             return
@@ -385,4 +469,4 @@ class ReuseGate:
         for entry in memory.entries:
             _, _, rank, _ = PLACE.unpack_from(entry)
             if provider := self._providers.get(rank):
-                provider.owner.end_write(key_lists.key_of(entry), memory.operation, is_complete=is_complete)
+                provider.ledger.end_write(key_lists.key_of(entry), memory.operation, is_complete=is_complete)

@@ -24,7 +24,7 @@ _ENVELOPE = struct.Struct("<QBI")
 
 
 class GateSignals(NamedTuple):
-    """What the endpoint must act on; see ``ReuseGate``."""
+    """The part of the gate's state that the endpoint must act on; see ``ReuseGate``."""
 
     doubt_reason: str = ""
     off_reason: str = ""
@@ -48,29 +48,33 @@ class LocalGate:
 
     @property
     def pauses_saves(self) -> bool:
-        """As last announced, so that new links agree with those that ``on_change`` has told."""
+        """Whether saves are paused, as last announced, so that new links agree with those told by ``on_change``."""
         return self.signals.pauses_saves
 
     def send(self, link: Deliver, sender: Side, frame: bytes) -> None:
+        """Hands the frame to the gate, and schedules the delivery of the frames that result."""
         self.core.receive(link, sender, frame, time.monotonic())
         # The request of a save is only noted, and is most of what comes without an effect.
         if sender is Side.SERVER or frame[OPCODE_AT] not in WRITE_OPCODES:
             self._flush_soon()
 
     def close(self, link: Deliver) -> None:
-        self.core.link_closed(link, time.monotonic())
+        """Tells the gate that the link has closed, and schedules the delivery of the frames that result."""
+        self.core.on_link_closed(link, time.monotonic())
         self._flush_soon()
 
     def tick(self, now: float) -> None:
+        """Runs the gate's timeouts, and schedules the delivery of the frames that result."""
         self.core.tick(now)
         self._flush_soon()
 
     def purge(self) -> None:
+        """Has the gate distrust the present lists of keys, and schedules the delivery of the frames that result."""
         self.core.purge(time.monotonic())
         self._flush_soon()
 
     def announce_changes(self) -> None:
-        """Calls ``on_change`` if the signals have changed."""
+        """Refreshes ``signals`` and, if they have changed, calls ``on_change`` with the former signals."""
         core = self.core
         has_lost_leases = core.lost_leases.may_be_in_use
         signals = GateSignals(
@@ -88,6 +92,7 @@ class LocalGate:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
+        """Announces changed signals, and then delivers all frames of the gate's outbox to their links."""
         self._flush_is_due = False
         self.announce_changes()
         while self.core.outbox:
@@ -121,17 +126,22 @@ class _GateSocket(asyncio.Protocol):
                 return
             frame = bytes(self._received[_ENVELOPE.size : end])
             del self._received[:end]
-            self._receive(number, Side(side), frame)
+            self._handle_frame(number, Side(side), frame)
 
-    def _receive(self, number: int, side: Side, frame: bytes) -> None:
+    def _handle_frame(self, number: int, side: Side, frame: bytes) -> None:
         raise NotImplementedError
 
-    def _write(self, number: int, side: Side, frame: bytes) -> None:
+    def _queue_frame(self, number: int, side: Side, frame: bytes) -> None:
+        """Queues the frame in its envelope, to be written in the next turn of the event loop."""
         if not self._unsent:
             asyncio.get_running_loop().call_soon(self._flush)  # one system call for the frames of many links
         self._unsent += (_ENVELOPE.pack(number, side, len(frame)), frame)
 
     def _flush(self) -> None:
+        """Writes the queued frames.
+
+        The frames stay queued before the socket is connected, and are dropped once it closes.
+        """
         if self._transport is None:
             return
         if not self._transport.is_closing():
@@ -140,7 +150,10 @@ class _GateSocket(asyncio.Protocol):
 
 
 class RemoteGate(_GateSocket):
-    """The relay process's end. ``on_lost`` must end the process, whose links cannot go on without the gate."""
+    """A relay process's connection to the gate in the endpoint.
+
+    ``on_lost`` must end the process, whose links cannot go on without the gate.
+    """
 
     def __init__(self, on_lost: Callable[[], None]) -> None:
         super().__init__()
@@ -151,40 +164,45 @@ class RemoteGate(_GateSocket):
         self._next_numbers = itertools.count()
 
     def send(self, link: Deliver, sender: Side, frame: bytes) -> None:
+        """Queues the frame for the endpoint's gate, giving the link a number at its first frame."""
         if link not in self._numbers:
             number = self._numbers[link] = next(self._next_numbers)
             self._links[number] = link
-        self._write(self._numbers[link], sender, frame)
+        self._queue_frame(self._numbers[link], sender, frame)
 
     def close(self, link: Deliver) -> None:
+        """Forgets a known link, and tells the endpoint's gate that the link has closed."""
         number = self._numbers.pop(link, None)
         if number is not None:
             del self._links[number]
-            self._write(number, Side.CLIENT, b"")
+            self._queue_frame(number, Side.CLIENT, b"")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_lost()
 
-    def _receive(self, number: int, side: Side, frame: bytes) -> None:
+    def _handle_frame(self, number: int, side: Side, frame: bytes) -> None:
+        """Delivers the gate's frame to the numbered link, unless that has closed."""
         if link := self._links.get(number):  # it may have closed while the frame was on its way
             link(side, frame)
 
 
-class RelayLinks(_GateSocket):
-    """The endpoint's end."""
+class RemoteGateServer(_GateSocket):
+    """The endpoint's end of the gate's socket, which connects a relay process's links with the gate."""
 
     def __init__(self, gate: LocalGate) -> None:
         super().__init__()
         self._gate = gate
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Tells the gate that all links of the relay process have closed."""
         while self._links:
             _, link = self._links.popitem()
             self._gate.close(link)
 
-    def _receive(self, number: int, side: Side, frame: bytes) -> None:
+    def _handle_frame(self, number: int, side: Side, frame: bytes) -> None:
+        """Hands the numbered link's frame to the gate. An empty frame closes the link."""
         if number not in self._links:
-            self._links[number] = functools.partial(self._write, number)
+            self._links[number] = functools.partial(self._queue_frame, number)
         if frame:
             self._gate.send(self._links[number], side, frame)
         else:

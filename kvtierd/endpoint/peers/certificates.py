@@ -31,8 +31,8 @@ _BY_VERIFY_CODE = {
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "PACKET_LENGTH_TOO_LONG")
 
 
-def refusal_of(error: BaseException) -> str:
-    """The reason, for ``status``, that a handshake failed with this error."""
+def classify_handshake_error(error: BaseException) -> str:
+    """Returns the short reason that the status shows for a failed handshake, such as "expired" or "slow"."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return _BY_VERIFY_CODE.get(error.verify_code, "bad-certificate")
     if isinstance(error, ssl.SSLError):
@@ -53,8 +53,8 @@ def refusal_of(error: BaseException) -> str:
     return "hung-up"
 
 
-class Certificates:
-    """The contexts of this node.
+class HopTlsContexts:
+    """This node's TLS contexts for hops, which are reloaded when their files change.
 
     ``problem`` says why the files could not be read the last time, and is empty when they could; what was read before
     that stays in use. Files are checked once a second at most, when a connection is made.
@@ -69,21 +69,25 @@ class Certificates:
         self.loaded_unix_seconds: float | None = None
         self.problem = ""
 
-    def server(self) -> ssl.SSLContext:
-        """For links that come in. Raises ``EndpointError`` (``endpoint.tls``) when no files could ever be read."""
-        self._reload()
-        return self._usable(self._server)
+    def server_context(self) -> ssl.SSLContext:
+        """Returns the TLS context for incoming links, after reloading changed files.
 
-    def client(self) -> ssl.SSLContext:
-        """For links that go out. Raises ``EndpointError`` as ``server`` does."""
-        self._reload()
-        return self._usable(self._client)
+        Raises ``EndpointError`` (``endpoint.tls``) when no files could ever be read.
+        """
+        self._reload_if_changed()
+        return self._require_context(self._server)
+
+    def client_context(self) -> ssl.SSLContext:
+        """Returns the TLS context for outgoing links. Reloads and raises as ``server_context`` does."""
+        self._reload_if_changed()
+        return self._require_context(self._client)
 
     def as_dict(self) -> dict[str, Any]:
-        """The ``tls`` object of ``status``."""
+        """Returns the "tls" object of the endpoint's status."""
         return {"loaded_unix_seconds": self.loaded_unix_seconds, "problem": self.problem}
 
-    def _usable(self, context: ssl.SSLContext | None) -> ssl.SSLContext:
+    def _require_context(self, context: ssl.SSLContext | None) -> ssl.SSLContext:
+        """Returns the context. Raises ``EndpointError`` if it is ``None``."""
         if context is None:
             raise EndpointError(
                 f"no TLS between nodes: {self.problem}",
@@ -92,7 +96,11 @@ class Certificates:
             )
         return context
 
-    def _reload(self) -> None:
+    def _reload_if_changed(self) -> None:
+        """Rebuilds both contexts if a file has changed, checking once a second at most.
+
+        A failure is logged and kept in ``problem``, and the old contexts stay.
+        """
         now = time.monotonic()
         if now - self._checked_at < RELOAD_INTERVAL_SECONDS:
             return
@@ -107,10 +115,10 @@ class Certificates:
             if signature == self._signature:
                 self.problem = ""
                 return
-            server = self._make(ssl.PROTOCOL_TLS_SERVER)
-            client = self._make(ssl.PROTOCOL_TLS_CLIENT)
+            server = self._make_context(ssl.PROTOCOL_TLS_SERVER)
+            client = self._make_context(ssl.PROTOCOL_TLS_CLIENT)
         except (OSError, ValueError) as error:  # SSLError is an OSError
-            problem = f"{getattr(error, 'filename', None) or 'certificate files'}: {_text(error)}"
+            problem = f"{getattr(error, 'filename', None) or 'certificate files'}: {_describe_error(error)}"
             if problem != self.problem:
                 _log.warning("TLS between nodes: %s", problem)
             self.problem = problem
@@ -123,10 +131,11 @@ class Certificates:
         self.problem = ""
         _log.info("certificate %s read", self._files.cert)
 
-    def _make(self, protocol: int) -> ssl.SSLContext:
+    def _make_context(self, protocol: int) -> ssl.SSLContext:
+        """Reads the files into a TLS 1.3 context that requires the peer's certificate, but does not check its name."""
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # ``Dialer._reach`` and ``PeerListener._identify`` check the name instead.
+        # ``Dialer._connect_to_peer`` and ``PeerListener._authenticate_peer`` check the name instead.
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cafile=self._files.ca)
@@ -138,6 +147,6 @@ class Certificates:
         return context
 
 
-def _text(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     reason = getattr(error, "strerror", None) or getattr(error, "reason", None)
     return str(reason or error)

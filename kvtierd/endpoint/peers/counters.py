@@ -13,8 +13,11 @@ LOG_AGAIN_SECONDS = 3600.0
 
 
 @dataclasses.dataclass(slots=True)
-class PeerRow:
-    """One peer. ``links`` are open now, ``links_total`` were ever let in; bytes are those of links that have ended."""
+class PeerCounters:
+    """The counters of one peer's inbound links.
+
+    ``links`` are open now, ``links_total`` were ever admitted; the bytes are of links that have ended.
+    """
 
     name: str
     address: str
@@ -25,8 +28,8 @@ class PeerRow:
     refused: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     last_seen_unix_seconds: float | None = None
 
-    def ended(self, counters: ClientCounters) -> None:
-        """One of its links is over."""
+    def record_closed_link(self, counters: ClientCounters) -> None:
+        """Counts one open link less, and adds that link's bytes to the peer's."""
         self.links -= 1
         self.bytes_from += counters.bytes_from_client
         self.bytes_to += counters.bytes_to_client
@@ -40,27 +43,28 @@ class HopRefusals:
 
     def __init__(self) -> None:
         self.by_reason: collections.Counter[str] = collections.Counter()
-        self._logged: dict[tuple[str, str], float] = {}
+        self._logged_at: dict[tuple[str, str], float] = {}
 
     def count(self, reason: str, sender: str, now: float) -> bool:
         """Counts a refusal and returns whether to log it."""
         self.by_reason[reason] += 1
         key = reason, sender
-        last = self._logged.get(key)
+        last = self._logged_at.get(key)
         if last is not None and now - last < LOG_AGAIN_SECONDS:
             return False
-        self._logged.pop(key, None)
-        if len(self._logged) >= MAX_LOGGED_REFUSALS:
-            del self._logged[next(iter(self._logged))]
-        self._logged[key] = now
+        self._logged_at.pop(key, None)
+        if len(self._logged_at) >= MAX_LOGGED_REFUSALS:
+            del self._logged_at[next(iter(self._logged_at))]
+        self._logged_at[key] = now
         return True
 
     def as_dict(self) -> dict[str, int]:
+        """Returns the number of refusals by reason."""
         return dict(sorted(self.by_reason.items()))
 
 
-def row_dict(row: PeerRow, live: list[ClientCounters]) -> dict[str, Any]:
-    """One row of ``status``; ``live`` are the counters of its open links."""
+def peer_status_row(row: PeerCounters, live: list[ClientCounters]) -> dict[str, Any]:
+    """Returns a peer's entry of the status, with the bytes of the open links in ``live`` added."""
     return {
         "name": row.name,
         "address": row.address,

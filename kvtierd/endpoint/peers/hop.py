@@ -63,7 +63,7 @@ class HopVerdict(enum.IntEnum):
 
     @property
     def reason(self) -> str:
-        """For logs and ``status``: ``stale-epoch``."""
+        """The verdict's name for logs and the status, such as ``stale-epoch``."""
         return self.name.lower().replace("_", "-")
 
 
@@ -93,7 +93,7 @@ class Hello:
 
     @classmethod
     def decode(cls, data: bytes) -> Hello:
-        """Raises ``HopProtocolError``: ``not-hop``, ``other-version``."""
+        """Parses a hello. Raises ``HopProtocolError`` with ``not-hop`` or ``other-version``."""
         if not _HELLO_MAGIC.startswith(data[:4]) or len(data) != HELLO_BYTES:
             raise HopProtocolError("not-hop")
         _, version, port, flags, epoch, connection_generation, cluster, node = _HELLO.unpack(data)
@@ -129,7 +129,7 @@ class HopReply:
 
     @classmethod
     def decode(cls, data: bytes) -> HopReply:
-        """Raises ``HopProtocolError``."""
+        """Parses a reply of any version. Raises ``HopProtocolError`` for a wrong length or magic."""
         if len(data) != ANSWER_BYTES or not data.startswith(_ANSWER_MAGIC):
             raise HopProtocolError("not-hop")
         # The version is ignored, so that an ``OTHER_VERSION`` from another version can be read.
@@ -138,6 +138,7 @@ class HopReply:
 
     @property
     def reason(self) -> str:
+        """The verdict's name, such as ``stale-epoch``, or ``verdict-N`` for an unknown number."""
         try:
             return HopVerdict(self.verdict).reason
         except ValueError:

@@ -18,7 +18,7 @@ _CLUSTER = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")
 
 
 def certificate_names(node: str, cluster: str) -> tuple[str, str]:
-    """The DNS names for this node's certificate: the plain one and the one that counts.
+    """Returns the DNS names for a node's certificate: ``<node>``, and the verified ``<node>.<cluster>.kvtierd``.
 
     Raises:
         EndpointError: (``endpoint.names``) a name has other characters than small letters, digits, ``.``, ``_`` and
@@ -36,7 +36,11 @@ def certificate_names(node: str, cluster: str) -> tuple[str, str]:
 
 
 def matches_node(dns_names: Iterable[str], node: str, cluster: str) -> bool:
-    """Whether a (verified) certificate with these DNS names is this node's."""
+    """Returns whether a (verified) certificate with these DNS names belongs to the node, ignoring their case.
+
+    The plain name suffices only if no name ends in ``.kvtierd``. An invalid ``node`` or ``cluster`` raises
+    ``EndpointError``.
+    """
     carried = {name.lower() for name in dns_names}
     plain, full = certificate_names(node, cluster)
     if any(name.endswith(_SUFFIX) for name in carried):
@@ -45,7 +49,7 @@ def matches_node(dns_names: Iterable[str], node: str, cluster: str) -> bool:
 
 
 def dns_names(certificate: object) -> tuple[str, ...]:
-    """The DNS names of a certificate in the form of ``SSLObject.getpeercert()``; none when there is none."""
+    """Returns the DNS names in a result of ``SSLObject.getpeercert()``; empty without a certificate."""
     if not isinstance(certificate, dict):
         return ()
     return tuple(value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS")

@@ -25,8 +25,8 @@ from kvtierd.memcache.framing import (
     LOOKUP_OPCODES,
     READ_OPCODES,
     WRITE_OPCODES,
-    Key,
     Opcode,
+    RequestId,
 )
 
 MAX_BATCH_FRAMES = 256
@@ -54,9 +54,11 @@ class LinkActivity:
     busy_since: float  # when a request last went to a server with nothing to do
     forwarded_at: float  # when the last request went to the server
     requests: InFlightRequests = dataclasses.field(default_factory=InFlightRequests)
-    server_requests: set[Key] = dataclasses.field(default_factory=set)  # that the client has not answered
+    server_requests: set[RequestId] = dataclasses.field(
+        default_factory=set
+    )  # that the client has not answered
     copies: OpenCopies = dataclasses.field(default_factory=OpenCopies)
-    requested_copies: dict[Key, tuple[int, bool]] = dataclasses.field(
+    requested_copies: dict[RequestId, tuple[int, bool]] = dataclasses.field(
         default_factory=dict
     )  # of those in flight
     reading_keys: int = 0  # of the loads that the client has not completed
@@ -66,8 +68,8 @@ class LinkActivity:
     queried_at: float = -math.inf  # when the client last made the lookup of a layer-wise engine
     registering_at: float = -math.inf  # when a part of its replay last went to the server
     replicated_at: float = -math.inf  # when it last answered a change of its list of keys
-    last_register: Key | None = None  # the request that ends the client's registration
-    last_lookup: Key | None = None  # only the latest lookup is timed
+    last_register: RequestId | None = None  # the request that ends the client's registration
+    last_lookup: RequestId | None = None  # only the latest lookup is timed
     last_lookup_at: float = 0.0
 
 
@@ -86,24 +88,26 @@ class FrameAccounting:
 
     @property
     def activity(self) -> LinkActivity:
-        """Up to date until the next ``record``."""
-        self._client.catch_up()
+        """The link's activity, after accounting for the open batch. Up to date until the next ``record``."""
+        self._client.flush_batch()
         return self._activity
 
     def record(self, event: int, frame: bytes, now: float) -> None:
         """Adds a whole frame to the batch, and accounts for the batch if it is full or old."""
         batch = self._batch
         if not batch:
-            # Before the append. From here on, ``catch_up`` calls ``_account_batch`` once, which empties the batch.
-            self._client.defer(self._account_batch)
+            # Before the append. From here on, ``flush_batch`` calls ``_account_batch`` once, which empties the batch.
+            self._client.begin_batch(self._account_batch)
             self._due_at = now + MAX_BATCH_SECONDS
         batch.append((event, frame, now))
         self._batch_bytes += len(frame)
         if len(batch) >= MAX_BATCH_FRAMES or self._batch_bytes >= MAX_BATCH_BYTES or now >= self._due_at:
-            self._client.catch_up()
+            self._client.flush_batch()
 
     def _account_batch(self) -> None:
-        """The one place where frames are accounted for, in every mode and state of the link.
+        """Empties the batch into the link's activity, the client's counters, the access log and the sequence file.
+
+        This is the one place where frames are accounted for, in every mode and state of the link.
 
         The loop runs for every frame. It uses local names, and notes forwarded requests itself, to save calls.
         """
@@ -170,7 +174,9 @@ class FrameAccounting:
             elif opcode == _REGISTER:
                 activity.registering_at = at
             if opcode in _GRANTING_OPCODES and key_count:
-                _, is_layerwise = activity.requested_copies[request] = framing.requested_copy(opcode, frame)
+                _, is_layerwise = activity.requested_copies[request] = framing.parse_copy_request(
+                    opcode, frame
+                )
                 traffic.layerwise |= is_layerwise
             if log_accesses is not None and opcode in _LOGGED_OPCODES:
                 accesses += (ACCESS_TIME.pack(at), frame)
@@ -185,7 +191,7 @@ class FrameAccounting:
 
 
 def _oldest_unanswered(requests: InFlightRequests, traffic: ClientTraffic) -> int:
-    """The sequence number from which on requests would be lost if the endpoint were killed now."""
+    """Returns the sequence number from which on requests would be lost if the endpoint were killed now."""
     oldest = traffic.numbers.oldest_unseen
     # The collections keep the order of insertion, so the first entry of each is the oldest.
     for first_held, _, _ in requests.held[:1] + requests.held_loads[:1]:
@@ -197,11 +203,19 @@ def _oldest_unanswered(requests: InFlightRequests, traffic: ClientTraffic) -> in
 
 
 def _account_request(
-    activity: LinkActivity, traffic: ClientTraffic, request: Key, frame: bytes, key_count: int, at: float
+    activity: LinkActivity,
+    traffic: ClientTraffic,
+    request: RequestId,
+    frame: bytes,
+    key_count: int,
+    at: float,
 ) -> None:
-    """Accounts for the arrival of a client's request."""
+    """Counts a client's request and its keys, notes its sequence number, and ends the copies that it finishes.
+
+    A REGISTER request that brings memory marks the client as a provider.
+    """
     sequence, opcode = request
-    traffic.numbers.note(sequence, at)
+    traffic.numbers.record_arrival(sequence, at)
     counters = traffic.counters
     counters.requests += 1
     if opcode in DATA_OPCODES:
@@ -214,8 +228,8 @@ def _account_request(
         traffic.provider = True
     if opcode == _BATCH_QUERY:
         activity.queried_at = at
-        traffic.queries = True
-    finished_keys = framing.finished_keys(opcode, frame)
+        traffic.has_queried = True
+    finished_keys = framing.count_finished_keys(opcode, frame)
     if not finished_keys:
         return
     for operation, keys in framing.finished_operations(opcode, frame, finished_keys).items():
@@ -227,9 +241,14 @@ def _account_request(
 
 
 def _account_answer(
-    activity: LinkActivity, traffic: ClientTraffic, request: Key, frame: bytes, key_count: int, at: float
+    activity: LinkActivity,
+    traffic: ClientTraffic,
+    request: RequestId,
+    frame: bytes,
+    key_count: int,
+    at: float,
 ) -> None:
-    """Accounts for the server's answer to a request for ``key_count`` keys.
+    """Counts the hits and grants in the server's answer for ``key_count`` keys, and opens the granted copy.
 
     A layer-wise load queries its keys, leases them and queries them again. Both queries look like lookups and were
     counted as such. They are taken out of the counters here, as soon as they turn out to be a part of a load.
@@ -243,14 +262,14 @@ def _account_answer(
         counters.lookups -= key_count
         traffic.last_leased_keys = 0
     elif opcode in LOOKUP_OPCODES:
-        hits = framing.lookup_hits(opcode, frame, key_count)
+        hits = framing.count_lookup_hits(opcode, frame, key_count)
         counters.lookup_hits += hits
         traffic.last_found_keys = hits if opcode == _BATCH_QUERY else 0
     elif opcode in WRITE_OPCODES:
-        granted_keys = framing.granted_keys(opcode, frame, key_count)
+        granted_keys = framing.count_granted_keys(opcode, frame, key_count)
         counters.writes += granted_keys
     elif opcode in READ_OPCODES:
-        granted_keys = framing.granted_keys(opcode, frame, key_count)
+        granted_keys = framing.count_granted_keys(opcode, frame, key_count)
         counters.read_hits += granted_keys
         if at > activity.loaded_at + HIT_LIFE_SECONDS:
             activity.reading_keys = 0  # the end of those copies was never reported

@@ -13,7 +13,7 @@ LOAD_WAIT_SECONDS = 20.0  # the longest wait of a load for the MetaService; MemC
 
 
 class Mode(enum.StrEnum):
-    """What the whole endpoint does with data requests. Registration always passes; for loads see ``link``."""
+    """What the whole endpoint does with data requests. Registration always passes; for loads see ``routing``."""
 
     SERVE = "serve"
     DRAIN = "drain"  # lookups miss and no layer-wise save begins; the loads and saves under way go on
@@ -102,9 +102,8 @@ class LinkTimes:
     force_after: float = 0.3
     # They are held for this long before the FIN, so that every thread of the client is waiting.
     withhold: float = 0.015
-    failed_replay: float = (
-        0.5  # how long the FIN waits for a provider to give up a replay whose server is lost
-    )
+    # How long the FIN waits for a provider to give up a replay whose server is lost.
+    failed_replay: float = 0.5
     last_change: float = 1.0  # how long the FIN waits for a provider to answer a change of its list
     # A gap in the sequence numbers that lasts this long is a lost request, whose caller is woken.
     missing: float = 0.15

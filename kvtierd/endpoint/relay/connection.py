@@ -6,7 +6,7 @@ import itertools
 import time
 from typing import cast
 
-from kvtierd.endpoint.gate.history import HistoryRecorder
+from kvtierd.endpoint.gate.list_status import ListStatusRecorder
 from kvtierd.endpoint.gate.tap import GatePort, Tap
 from kvtierd.endpoint.relay.actions import (
     Action,
@@ -20,7 +20,7 @@ from kvtierd.endpoint.relay.actions import (
 )
 from kvtierd.endpoint.relay.link import Link
 from kvtierd.endpoint.relay.pump import ClientConnection, ConnectionEvents, ServerConnection
-from kvtierd.endpoint.relay.retirement import retire
+from kvtierd.endpoint.relay.retirement import retire_connection
 from kvtierd.memcache import framing
 
 
@@ -38,9 +38,9 @@ class MetaConnection(ClientConnection):
         server: ServerConnection | None,
         handshake_reply: bytes,
         gate: GatePort | None = None,
-        recorder: HistoryRecorder | None = None,
+        recorder: ListStatusRecorder | None = None,
     ) -> None:
-        """The handshake is done: ``handshake_reply`` goes to the client, early bytes into the link.
+        """Begins to relay through ``link``: sends the handshake's reply, the carried answers and the early bytes.
 
         Both sides must get their bytes in the order in which they were meant, so the steps keep this order.
         For the last two arguments see ``Tap``.
@@ -50,24 +50,29 @@ class MetaConnection(ClientConnection):
         link.saves_paused = gate is not None and gate.pauses_saves
         if server is not None:
             self._tap = Tap(self, server.write, gate, recorder)
-            link.divert(self._tap.server_opcodes, self._tap.from_server, must_parse=self._tap.is_gated)
-        link.client.attach(link, self._deliver)
+            link.divert(
+                self._tap.server_opcodes, self._tap.handle_server_frame, must_parse=self._tap.is_gated
+            )
+        link.client.attach_link(link, self._deliver_carried_answer)
         # The client reads the handshake's reply before any frame.
         self.transport.write(handshake_reply[: framing.SERVER_HANDSHAKE_BYTES])
         # Its threads still wait for the answers that were kept back when its last link was cut.
-        self.run(link.deliver(link.client.take_carried()))
+        self.run_actions(link.deliver_carried(link.client.take_carried_answers()))
         # Either side may have sent frames right behind its handshake.
         if len(handshake_reply) > framing.SERVER_HANDSHAKE_BYTES:
-            self.run(link.server_data(handshake_reply[framing.SERVER_HANDSHAKE_BYTES :], time.monotonic()))
-        if self.early:
-            early = bytes(self.early)
-            self.early.clear()
-            self.run(link.client_data(early, time.monotonic()))
+            self.run_actions(
+                link.on_server_data(handshake_reply[framing.SERVER_HANDSHAKE_BYTES :], time.monotonic())
+            )
+        if self.early_bytes:
+            early = bytes(self.early_bytes)
+            self.early_bytes.clear()
+            self.run_actions(link.on_client_data(early, time.monotonic()))
         if server is not None:
-            server.begin()  # from now on, its bytes come to server_data
+            server.start_relaying()  # from now on, its bytes come to on_server_data
         self.update_flow_control()
 
     def data_received(self, data: bytes) -> None:
+        """Relays the client's bytes through the link, or buffers them while there is no link."""
         link = self.link
         tap = self._tap
         if link is None:
@@ -75,99 +80,111 @@ class MetaConnection(ClientConnection):
             return
         now = time.monotonic()
         # The fast path writes a plain frame at once. What it does not take goes through the link's actions.
-        forwarded = tap is not None and link.pass_to_server(data, now, tap.to_server)
+        forwarded = tap is not None and link.pass_to_server(data, now, tap.handle_client_frame)
         if not forwarded:
-            self.run(link.client_data(data, now))
-            if link.congested:
+            self.run_actions(link.on_client_data(data, now))
+            if link.is_congested:
                 self.update_flow_control()
 
-    def server_data(self, data: bytes) -> None:
+    def on_server_data(self, data: bytes) -> None:
+        """Relays the MetaService's bytes through the link, or drops them while there is no link."""
         link = self.link
         if link is None:
             return
         now = time.monotonic()
         forwarded = link.pass_to_client(data, now, self.write)
         if not forwarded:
-            self.run(link.server_data(data, now))
+            self.run_actions(link.on_server_data(data, now))
         if not self.reading:
             self.update_flow_control()
 
     def receive_from_tap(self, frame: bytes) -> None:
+        """Has the link handle the tap's frame as a frame from the server."""
         if self.link is not None:
-            self.run(self.link.server_frame(frame, time.monotonic()))
+            self.run_actions(self.link.on_diverted_frame(frame, time.monotonic()))
         if not self.reading:
             self.update_flow_control()
 
-    def server_gone(self) -> None:
-        """The MetaService closed this connection."""
+    def on_server_closed(self) -> None:
+        """Reports the loss of the MetaService to the owner and the link, which answers the open requests."""
         self.server = None  # before the link acts, so that nothing is written to the closed connection
-        self._events.backend_lost()  # only asks for a check, which runs later
+        self._events.on_server_lost()  # only asks for a check, which runs later
         if self.link is not None:
-            self.run(self.link.server_lost(time.monotonic()))
+            self.run_actions(self.link.on_server_lost(time.monotonic()))
 
     def eof_received(self) -> bool:
+        """Tells the link that the client is lost, and returns false to close the transport."""
         self.ended = True
         if self.link is not None:
-            self.run(self.link.client_lost())
+            self.run_actions(self.link.on_client_lost())
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # This follows eof_received, or comes alone after a reset. A second client_lost does nothing.
+        # This follows eof_received, or comes alone after a reset. A second on_client_lost does nothing.
         if self.link is not None:
-            self.run(self.link.client_lost())
+            self.run_actions(self.link.on_client_lost())
         super().connection_lost(exc)
 
     def wants_bytes(self) -> bool:
-        """Also false while the client does not read its answers, or asks more than is answered."""
+        """Returns whether to read from the client: not while a write buffer is full or the link is congested.
+
+        Always true in state LEFT. Without a link, true while the buffer of early bytes has room.
+        """
         if self.link is None:
             return super().wants_bytes()
         if self.link.state is LinkState.LEFT:
             # Our FIN is out. Requests that cross it need an answer on the next link, and the client's close must be seen.
             return True
-        blocked = self.write_paused or self.link.congested
+        blocked = self.write_paused or self.link.is_congested
         return not blocked and (self.server is None or not self.server.write_paused)
 
     def cut(self, *, shutdown: bool = False) -> None:
         """Makes the client reconnect. It returns at once: the link waits for a quiet moment, driven by ``tick``.
 
-        ``shutdown``: the endpoint is stopping, so the client's next link will be to another process.
+        A connection without a link just closes. ``shutdown``: the endpoint is stopping, so the client's next link will
+        be to another process.
         """
         if self.link is None:
             self.transport.close()
         else:
-            self.run(self.link.cut(time.monotonic(), shutdown=shutdown))
+            self.run_actions(self.link.cut(time.monotonic(), shutdown=shutdown))
 
     def tick(self, now: float) -> None:
+        """Runs the link's timeouts, and tells the owner if the server has fallen silent or was given up."""
         if self.link is not None:
             was_relaying = self.link.state is LinkState.RELAY
             was_silent = self.link.silent
             actions = self.link.tick(now)
-            self.run(actions)
+            self.run_actions(actions)
             gave_up_server = was_relaying and self.link.state is LinkState.ORPHAN
             fell_silent = self.link.silent and not was_silent
             if fell_silent or gave_up_server:
-                self._events.backend_lost()
+                self._events.on_server_lost()
             if not self.reading:
                 self.update_flow_control()
 
-    def run(self, actions: list[Action]) -> None:
-        """Carries out what the link decided. Consecutive frames for the client take one system call."""
+    def run_actions(self, actions: list[Action]) -> None:
+        """Executes the link's actions in order. Consecutive frames for the client take one system call."""
         # Only neighbours are grouped: a close or a FIN must stay behind the bytes before it.
         for kind, group in itertools.groupby(actions, type):
             if kind is SendClient:
                 self.write(b"".join([cast("SendClient", action).data for action in group]))
             else:
                 for action in group:
-                    self._run_one(action)
+                    self._run_action(action)
 
-    def _run_one(self, action: Action) -> None:
+    def _run_action(self, action: Action) -> None:
+        """Executes an action other than ``SendClient``: sends to the server, or closes either side.
+
+        Closing a provider's side records its list of keys as outdated, if a change of that list is unanswered.
+        """
         if isinstance(action, FinishClient | CloseClient):
-            self._client_leaves()
+            self._on_client_leaving()
         match action:
             case SendServer(data):
                 self._send_to_server(data)
             case DropServer() | RetireServer():
-                self._leave_server(action)
+                self._disconnect_server(action)
             case FinishClient():
                 if not self.transport.is_closing():
                     self.transport.write_eof()
@@ -180,14 +197,16 @@ class MetaConnection(ClientConnection):
                 raise AssertionError(action)
 
     def _send_to_server(self, data: bytes) -> None:
+        """Sends the bytes through the tap, or directly on a plain link. Drops them without a server."""
         if self.server is None or self.link is None or self._tap is None:
             return
         if self.link.state is LinkState.PLAIN:
             self.server.write(data)
         else:
-            self._tap.to_server(data)
+            self._tap.handle_client_frame(data)
 
-    def _leave_server(self, action: DropServer | RetireServer) -> None:
+    def _disconnect_server(self, action: DropServer | RetireServer) -> None:
+        """Closes the tap, and retires the server's connection or aborts it after failing its tapped requests."""
         server = self.server
         tap = self._tap
         self.server = None
@@ -196,20 +215,25 @@ class MetaConnection(ClientConnection):
         if server is None or tap is None:
             return
         if isinstance(action, RetireServer):
-            retire(
+            retire_connection(
                 server.transport,
-                RetireServer(action.rest, tap.unanswered(action.unanswered), tap.awaited(action.awaited)),
+                RetireServer(
+                    action.rest,
+                    tap.open_server_requests(action.unanswered),
+                    tap.awaited_requests(action.awaited),
+                ),
             )
             return
         # The MetaService would wait for a minute for what the gate holds; see ``retirement``.
-        for sequence, opcode in tap.unanswered(frozenset()):
+        for sequence, opcode in tap.open_server_requests(frozenset()):
             server.write(framing.error_answer(opcode, sequence, 0))
         server.abort()
 
-    def _client_leaves(self) -> None:
+    def _on_client_leaving(self) -> None:
+        """Records the provider's list of keys as outdated if a change of that list is unanswered."""
         if self._tap is not None and self.link is not None and self.link.owes_replication:
-            self._tap.list_may_change()
+            self._tap.mark_list_outdated()
 
-    def _deliver(self, answer: bytes) -> None:
+    def _deliver_carried_answer(self, answer: bytes) -> None:
         if self.link is not None:
-            self.run(self.link.deliver(answer))
+            self.run_actions(self.link.deliver_carried(answer))

@@ -18,18 +18,18 @@ RETIREMENT_SECONDS = 0.25  # the config-store connection of the same client brea
 MAX_ANSWERS = 16384
 
 
-class Retirement:
-    """Bytes from the MetaService in, answers out. No I/O, no clock."""
+class DeadClientResponder:
+    """Makes error answers to the MetaService's requests to a dead client. No I/O, no clock."""
 
     def __init__(self, start: RetireServer) -> None:
         self._awaited = start.awaited
         self._decoder = framing.FrameDecoder()
         self._answers_left = MAX_ANSWERS
         answers = [framing.error_answer(opcode, sequence, 0) for sequence, opcode in sorted(start.unanswered)]
-        self.first = b"".join(answers) + self.feed(start.rest)
+        self.first_answers = b"".join(answers) + self.feed(start.rest)
 
     def feed(self, data: bytes) -> bytes:
-        """The answers to the requests that these bytes complete; what the dead client had asked for is dropped.
+        """Returns error answers to the requests that these bytes complete; drops answers to the dead client.
 
         Raises:
             FramingError: this is not the protocol, or more is asked than is answered.
@@ -48,11 +48,12 @@ class Retirement:
 class _RetiredServer(asyncio.Protocol):
     """The connection to the MetaService, without a client behind it."""
 
-    def __init__(self, transport: asyncio.Transport, retirement: Retirement) -> None:
+    def __init__(self, transport: asyncio.Transport, retirement: DeadClientResponder) -> None:
         self._transport = transport
         self._retirement = retirement
 
     def data_received(self, data: bytes) -> None:
+        """Answers the MetaService's requests with errors, or aborts the connection on a ``FramingError``."""
         try:
             answers = self._retirement.feed(data)
         except framing.FramingError:
@@ -65,12 +66,15 @@ class _RetiredServer(asyncio.Protocol):
         return False
 
 
-def retire(transport: asyncio.Transport, start: RetireServer) -> None:
-    """Takes the connection over and closes it when its time is up."""
+def retire_connection(transport: asyncio.Transport, start: RetireServer) -> None:
+    """Answers the MetaService's requests with errors for ``RETIREMENT_SECONDS``, then aborts the connection.
+
+    Returns at once.
+    """
     if transport.is_closing():
         return
     try:
-        retirement = Retirement(start)
+        retirement = DeadClientResponder(start)
     except framing.FramingError:
         transport.abort()
         return
@@ -78,6 +82,6 @@ def retire(transport: asyncio.Transport, start: RetireServer) -> None:
     # Back-pressure from the dead client may have paused it.
     if not transport.is_reading():
         transport.resume_reading()
-    if retirement.first:
-        transport.write(retirement.first)
+    if retirement.first_answers:
+        transport.write(retirement.first_answers)
     asyncio.get_running_loop().call_later(RETIREMENT_SECONDS, transport.abort)

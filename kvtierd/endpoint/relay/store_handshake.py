@@ -24,14 +24,17 @@ class StoreHandshake:
         self.answered = False
 
     def feed(self, data: bytes) -> bytes:
-        """Bytes from the server; gives those for the client now."""
+        """Buffers the server's bytes, and returns the two-byte reply once, as soon as it is found.
+
+        Other bytes wait for ``take_rest``. A refusal or an unknown protocol is returned whole.
+        """
         self._buffer += data
         if self.answered:
             return b""
         if not framing.HANDSHAKE_ACCEPTED.startswith(self._buffer[: framing.SERVER_HANDSHAKE_BYTES]):
             self.answered = True  # a refusal, or a protocol not known here: nothing to put in order
-            return self.finish()
-        start = self._answer_at()
+            return self.take_rest()
+        start = self._find_reply_offset()
         if start is None:
             return b""
         end = start + framing.SERVER_HANDSHAKE_BYTES
@@ -40,13 +43,14 @@ class StoreHandshake:
         self.answered = True
         return answer
 
-    def finish(self) -> bytes:
-        """Returns the bytes that were held back."""
+    def take_rest(self) -> bytes:
+        """Removes and returns the bytes that were kept back."""
         rest = self._buffer
         self._buffer = b""
         return rest
 
-    def _answer_at(self) -> int | None:
+    def _find_reply_offset(self) -> int | None:
+        """Returns where the two-byte reply begins in the buffer, or ``None`` if more bytes are needed."""
         size = len(self._buffer)
         if size == framing.SERVER_HANDSHAKE_BYTES:
             return 0

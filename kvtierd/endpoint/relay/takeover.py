@@ -19,14 +19,15 @@ _SERVER_REQUESTS = frozenset(
 )
 
 
-async def take_over(backend: socket.socket) -> None:
+async def retire_socket(meta_socket: socket.socket) -> None:
+    """Answers the MetaService's requests with errors for ``RETIREMENT_SECONDS``, then closes the socket."""
     loop = asyncio.get_running_loop()
     decoder = framing.FrameDecoder()
-    with backend, contextlib.suppress(OSError, framing.FramingError):
+    with meta_socket, contextlib.suppress(OSError, framing.FramingError):
         async with asyncio.timeout(RETIREMENT_SECONDS):
-            while data := await loop.sock_recv(backend, 65536):
+            while data := await loop.sock_recv(meta_socket, 65536):
                 for frame in decoder.feed(data):
                     if frame.opcode in _SERVER_REQUESTS:
                         await loop.sock_sendall(
-                            backend, framing.error_answer(frame.opcode, frame.sequence, 0)
+                            meta_socket, framing.error_answer(frame.opcode, frame.sequence, 0)
                         )

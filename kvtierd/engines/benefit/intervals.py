@@ -38,24 +38,28 @@ class Interval(NamedTuple):
     lookup_seconds: float = 0.0
 
     @property
-    def saturated(self) -> bool:
-        """Whether requests queued all the time.
+    def is_saturated(self) -> bool:
+        """Whether requests queued for more than 90 % of the interval.
 
         TTFT then follows the backlog, so the time per request is compared instead.
         """
         return self.saturated_seconds > 0.9 * self.seconds
 
     def mean_seconds(self, *, saturated: bool = False) -> float:
+        """Returns the mean TTFT or, with ``saturated``, the interval's duration per request."""
         return (self.seconds if saturated else self.ttft_seconds) / self.requests
 
 
-def total(intervals: Sequence[Interval]) -> Interval:
-    """Joins one or more intervals. It relies on ``at_seconds`` being the first field, and all others being sums."""
+def sum_intervals(intervals: Sequence[Interval]) -> Interval:
+    """Returns the sum of one or more intervals, with the end time of the last.
+
+    It relies on ``at_seconds`` being the first field, and all others being sums.
+    """
     at_seconds, *amounts = zip(*intervals, strict=True)
     return Interval(at_seconds[-1], *map(sum, amounts))
 
 
-class _Means(NamedTuple):
+class _RegressionVariables(NamedTuple):
     """The variables of the regression for one interval. The first three are per request."""
 
     loaded_tokens: float
@@ -66,8 +70,8 @@ class _Means(NamedTuple):
     computed_per_second: float
 
 
-def _means(interval: Interval, *, saturated: bool) -> _Means:
-    return _Means(
+def _regression_variables(interval: Interval, *, saturated: bool) -> _RegressionVariables:
+    return _RegressionVariables(
         loaded_tokens=interval.loaded_tokens / interval.requests,
         seconds=interval.mean_seconds(saturated=saturated),
         tokens=interval.tokens / interval.requests,
@@ -78,7 +82,7 @@ def _means(interval: Interval, *, saturated: bool) -> _Means:
 
 
 def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Saving | None:
-    """The saving of the mean request.
+    """Estimates the seconds that the pool saves the mean request, from intervals with L3 on.
 
     Regresses the mean time on the loaded tokens, with length and request rate held equal. It uses differences between
     neighbouring intervals, so that slow changes of traffic and host cancel out.
@@ -88,8 +92,11 @@ def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Savi
     """
     if len(intervals) < 2 * MIN_HARMLESS_PAIRS:
         return None
-    means = [_means(interval, saturated=saturated) for interval in intervals]
-    steps = [_Means(*map(operator.sub, earlier, later)) for earlier, later in itertools.pairwise(means)]
+    means = [_regression_variables(interval, saturated=saturated) for interval in intervals]
+    steps = [
+        _RegressionVariables(*map(operator.sub, earlier, later))
+        for earlier, later in itertools.pairwise(means)
+    ]
     median_step = sorted(abs(step.loaded_tokens) for step in steps)[len(steps) // 2]
     chance_steps = [step for step in steps if abs(step.loaded_tokens) <= MAX_STEP_MEDIANS * median_step]
     loaded = [step.loaded_tokens for step in chance_steps]
@@ -98,25 +105,25 @@ def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Savi
     rate = [step.requests_per_second for step in chance_steps]
     loading = [step.loaded_per_second for step in chance_steps]
     computing = [step.computed_per_second for step in chance_steps]
-    other_rate = _residual(rate, length)
+    other_rate = _residuals(rate, length)
     # What length and rate explain is taken out of both sides before the slope is fitted.
-    loaded_residuals = _residual(_residual(loaded, length), other_rate)
-    time_residuals = _residual(_residual(seconds, length), other_rate)
-    variance = _dot(loaded_residuals, loaded_residuals)
-    if variance <= MIN_INDEPENDENT_VARIANCE * _dot(loaded, loaded):
+    loaded_residuals = _residuals(_residuals(loaded, length), other_rate)
+    time_residuals = _residuals(_residuals(seconds, length), other_rate)
+    variance = _dot_product(loaded_residuals, loaded_residuals)
+    if variance <= MIN_INDEPENDENT_VARIANCE * _dot_product(loaded, loaded):
         return None
-    whole = total(intervals)
+    whole = sum_intervals(intervals)
     # The slope is the covariance over the variance, in seconds a token. The mean request loads this many tokens.
     scale = whole.loaded_tokens / whole.requests / variance
-    saved = -scale * _dot(loaded_residuals, time_residuals)
+    saved = -scale * _dot_product(loaded_residuals, time_residuals)
     # Requests that come in bursts wait for each other: the kind that looks slower must not be the burstier one.
-    hit_dispersion = _dot(loading, loading) / whole.loaded_tokens
-    miss_dispersion = _dot(computing, computing) / max(1.0, whole.tokens - whole.loaded_tokens)
+    hit_dispersion = _dot_product(loading, loading) / whole.loaded_tokens
+    miss_dispersion = _dot_product(computing, computing) / max(1.0, whole.tokens - whole.loaded_tokens)
     slower, faster = (miss_dispersion, hit_dispersion) if saved > 0 else (hit_dispersion, miss_dispersion)
     if slower > MAX_DISPERSION_RATIO * faster:
         return None
     # Three robust standard errors. Each interval is in two steps, which adds half to the variance.
-    unexplained = _residual(time_residuals, loaded_residuals)
+    unexplained = _residuals(time_residuals, loaded_residuals)
     spread = math.hypot(*map(operator.mul, loaded_residuals, unexplained))
     return Saving(
         seconds=saved,
@@ -127,22 +134,27 @@ def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Savi
 
 
 def trial_saving(with_l3: Sequence[Interval], without_l3: Sequence[Interval]) -> Saving | None:
-    """The saving of the mean request against L3 off, by the method of batch means."""
+    """Estimates the seconds that the mean request saves against L3 off, by the method of batch means.
+
+    Returns ``None`` if either period is too short, or if the slower period's higher load could explain any difference.
+    """
     count = min(len(with_l3), len(without_l3))
     if count < max(MIN_HARMLESS_PAIRS, TRIAL_BATCHES):  # no batch may be empty
         return None
-    on = total(with_l3)
-    off = total(without_l3)
+    on = sum_intervals(with_l3)
+    off = sum_intervals(without_l3)
     if min(on.seconds, off.seconds) < MIN_TRIAL_SECONDS:
         return None
-    saturated = on.saturated and off.saturated
+    saturated = on.is_saturated and off.is_saturated
     mean_on = on.mean_seconds(saturated=saturated)
     mean_off = off.mean_seconds(saturated=saturated)
     variance = 0.0
     for intervals, mean in ((with_l3, mean_on), (without_l3, mean_off)):
         edges = [len(intervals) * index // TRIAL_BATCHES for index in range(TRIAL_BATCHES + 1)]
         for start, end in itertools.pairwise(edges):
-            variance += (total(intervals[start:end]).mean_seconds(saturated=saturated) / mean - 1) ** 2
+            variance += (
+                sum_intervals(intervals[start:end]).mean_seconds(saturated=saturated) / mean - 1
+            ) ** 2
     # As a factor, since waiting times are skewed.
     uncertainty = math.exp(TRIAL_STANDARD_ERRORS * math.sqrt(variance / TRIAL_BATCHES / (TRIAL_BATCHES - 1)))
     # The slower period may just have had longer prompts or more of them. Allow for that as in an M/M/1 queue.
@@ -163,7 +175,7 @@ def trial_saving(with_l3: Sequence[Interval], without_l3: Sequence[Interval]) ->
 
 
 def _queue_headroom(slower: Interval, faster: Interval, fixed_seconds: float) -> float:
-    """The share of the faster period's idle time that would be left under the slower period's load.
+    """Returns the share of the faster period's idle time that would be left under the slower period's load.
 
     In an M/M/1 queue that holds N requests on average, a load that is higher by the share x divides the time of a
     request by 1 - x * N. ``fixed_seconds`` is the time of a request that does not wait.
@@ -174,11 +186,11 @@ def _queue_headroom(slower: Interval, faster: Interval, fixed_seconds: float) ->
     return 1 - extra_load * requests_in_system
 
 
-def _dot(left: Sequence[float], right: Sequence[float]) -> float:
+def _dot_product(left: Sequence[float], right: Sequence[float]) -> float:
     return float(sum(map(operator.mul, left, right)))
 
 
-def _residual(values: Sequence[float], regressor: Sequence[float]) -> list[float]:
-    """What is left of ``values`` after a least-squares line through the origin is subtracted."""
-    slope = _dot(values, regressor) / (_dot(regressor, regressor) or 1.0)
+def _residuals(values: Sequence[float], regressor: Sequence[float]) -> list[float]:
+    """Returns ``values`` minus their least-squares fit on ``regressor``, a line through the origin."""
+    slope = _dot_product(values, regressor) / (_dot_product(regressor, regressor) or 1.0)
     return [value - slope * predictor for value, predictor in zip(values, regressor, strict=True)]

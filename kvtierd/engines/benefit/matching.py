@@ -30,7 +30,7 @@ class Prefills(NamedTuple):
         queued: They waited for other requests.
     """
 
-    # ``at_seconds`` must stay first, since ``_pairs`` sorts samples as tuples. ``BenefitTracker._add`` fills the fields
+    # ``at_seconds`` must stay first, since ``_match_pairs`` sorts samples as tuples. The tracker fills the fields
     # by position. It makes ``requests``, ``tokens`` and ``prompt_tokens`` at least 1, which the logarithms and divisions
     # in this module need.
     at_seconds: float
@@ -53,7 +53,8 @@ class Saving(NamedTuple):
 
     @property
     def verdict(self) -> BenefitVerdict:
-        # Each verdict must hold over the whole range of the error. Harm is tested first, since it needs fewer pairs.
+        """The verdict that is true over the whole range of the error; ``UNKNOWN`` if there is none, or too few pairs."""
+        # Harm is tested first, since it needs fewer pairs.
         margin = MIN_EFFECT * self.baseline_seconds
         if self.seconds + self.error_seconds < -margin:
             return BenefitVerdict.HARMS
@@ -80,19 +81,20 @@ class MatchedPairs:
     ) -> None:
         # The treated requests are those that may have saved time (hits, or all with L3 on); the controls are misses, or
         # requests with L3 off. A pair is (treated, control), and is in the band of its treated request.
-        def band(sample: Prefills) -> int:
+        def band_of(sample: Prefills) -> int:
+            """Returns the sample's length, rounded down to a power of two."""
             return 1 << int(math.log2(max(1.0, length(sample))))
 
         self._requests: collections.Counter[int] = collections.Counter()
         for sample in treated:
-            self._requests[band(sample)] += sample.requests
+            self._requests[band_of(sample)] += sample.requests
         self._pairs: dict[int, list[tuple[Prefills, Prefills]]] = {}
-        for pair in _pairs(treated, controls):
-            self._pairs.setdefault(band(pair[0]), []).append(pair)
+        for pair in _match_pairs(treated, controls):
+            self._pairs.setdefault(band_of(pair[0]), []).append(pair)
         self.bands = sorted(b for b, pairs in self._pairs.items() if len(pairs) >= MIN_BAND_PAIRS)
 
-    def saving(self, from_tokens: float = 0, below_tokens: float = math.inf) -> Saving | None:
-        """The saving in this range of bands; ``None`` without enough pairs."""
+    def estimate_saving(self, from_tokens: float = 0, below_tokens: float = math.inf) -> Saving | None:
+        """Returns the mean saving of a treated request in this range of bands; ``None`` without enough pairs."""
         wanted = {b: count for b, count in self._requests.items() if from_tokens <= b < below_tokens}
         paired_bands = {b: count for b, count in wanted.items() if b in self.bands}
         count = sum(len(self._pairs[b]) for b in paired_bands)
@@ -121,8 +123,13 @@ class MatchedPairs:
         return Saving(seconds, math.sqrt(variance) + abs(scaling), baseline, count)
 
 
-def _pairs(treated: Sequence[Prefills], controls: Sequence[Prefills]) -> Iterator[tuple[Prefills, Prefills]]:
-    """Pairs each request that did not queue with the latest unpaired request of the other group in the same class."""
+def _match_pairs(
+    treated: Sequence[Prefills], controls: Sequence[Prefills]
+) -> Iterator[tuple[Prefills, Prefills]]:
+    """Yields (treated, control) pairs of similar size and load that are close in time.
+
+    Each request that did not queue is paired with the latest unpaired request of the other group in the same class.
+    """
     unpaired: dict[tuple[object, bool], list[Prefills]] = collections.defaultdict(list)
     for sample, is_treated in sorted([(t, True) for t in treated] + [(c, False) for c in controls]):
         if sample.queued:

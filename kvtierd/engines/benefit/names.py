@@ -26,7 +26,7 @@ class BenefitReason(enum.StrEnum):
     SLOW_BUT_BUSY = "slow-but-busy"
 
 
-class Method(enum.StrEnum):
+class EstimationMethod(enum.StrEnum):
     """How a saving was estimated. A trial compares with L3 off; the others compare hits with misses."""
 
     PAIRS = "pairs"

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvtierd.base.wording import unit_name
-from kvtierd.engines.benefit.names import BenefitReason, BenefitVerdict, Method
+from kvtierd.engines.benefit.names import BenefitReason, BenefitVerdict, EstimationMethod
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.quantities import format_size
@@ -15,14 +15,14 @@ from kvtierd.quantities import format_size
 # Differences of the hit rate: the least that a larger pool must add, and the most that half the pool may lose.
 GROW_GAIN: Final = 0.05
 SHRINK_LOSS: Final = 0.01
-_TRIAL: Final = "compare with L3 off during usual traffic, for ten minutes to an hour: {off}"
+_TRIAL_ADVICE: Final = "compare with L3 off during usual traffic, for ten minutes to an hour: {off}"
 METHODS: Final[dict[str, str]] = {
-    Method.PAIRS: "a request on average",
-    Method.REGRESSION: "a request on average, estimated from how TTFT varies with the hits",
-    Method.SATURATED_REGRESSION: "of engine time a request, estimated from how throughput varies with the hits",
-    Method.TRIAL: "a request, against L3 off",
-    Method.PAIRED_TRIAL: "a request, against L3 off",
-    Method.SATURATED_TRIAL: "of engine time a request, against L3 off",
+    EstimationMethod.PAIRS: "a request on average",
+    EstimationMethod.REGRESSION: "a request on average, estimated from how TTFT varies with the hits",
+    EstimationMethod.SATURATED_REGRESSION: "of engine time a request, estimated from how throughput varies with the hits",
+    EstimationMethod.TRIAL: "a request, against L3 off",
+    EstimationMethod.PAIRED_TRIAL: "a request, against L3 off",
+    EstimationMethod.SATURATED_TRIAL: "of engine time a request, against L3 off",
 }
 # For each reason, its explanation and the advice.
 # ``advise`` fills in ``{unit}`` and ``{off}`` (how to turn L3 off); any other brace in the advice would raise there.
@@ -36,12 +36,12 @@ REASONS: Final[dict[str, tuple[str, str]]] = {
         "too few requests hit in the pool",
         "if prompts repeat, run kvtierctl verify {unit}",
     ),
-    BenefitReason.FEW_MISSES: ("too few requests were computed in full", _TRIAL),
-    BenefitReason.UNLIKE: ("too few hits and misses of like length and load", f"wait, or {_TRIAL}"),
-    BenefitReason.NOISY: ("the comparisons so far are too few or vary too much", f"wait, or {_TRIAL}"),
+    BenefitReason.FEW_MISSES: ("too few requests were computed in full", _TRIAL_ADVICE),
+    BenefitReason.UNLIKE: ("too few hits and misses of like length and load", f"wait, or {_TRIAL_ADVICE}"),
+    BenefitReason.NOISY: ("the comparisons so far are too few or vary too much", f"wait, or {_TRIAL_ADVICE}"),
     BenefitReason.BUSY: (
         "requests overlap, and the hits' effect does not stand out",
-        f"if that lasts for an hour, {_TRIAL}",
+        f"if that lasts for an hour, {_TRIAL_ADVICE}",
     ),
     BenefitReason.INCONCLUSIVE: (
         "against L3 off, the difference is smaller than the traffic's own variation",
@@ -49,10 +49,10 @@ REASONS: Final[dict[str, tuple[str, str]]] = {
     ),
     BenefitReason.SLOW_BUT_BUSY: (
         "hits are no faster, but may shorten the queue; only L3 off can show which weighs more",
-        _TRIAL,
+        _TRIAL_ADVICE,
     ),
 }
-_HEADS: Final[dict[str, str]] = {
+_HEADLINES: Final[dict[str, str]] = {
     BenefitVerdict.PAYS: "the pool pays",
     BenefitVerdict.NEUTRAL: "the pool makes no difference",
     BenefitVerdict.HARMS: "the pool harms",
@@ -70,7 +70,7 @@ class BenefitReport:
 
 
 def benefit_reports(snapshot: Snapshot) -> list[BenefitReport]:
-    """A report for each engine that has a verdict."""
+    """Returns a report for each engine that has a ``Benefit``, even with an unknown verdict."""
     reports = []
     price_bytes = _bytes_per_saved_hour(snapshot)
     curve = snapshot.curve
@@ -86,38 +86,54 @@ def benefit_reports(snapshot: Snapshot) -> list[BenefitReport]:
 
 
 def summarize(benefit: Benefit, price_bytes: int | None = None) -> str:
+    """Returns one line with the verdict and its figures, or with the reason why there is no verdict.
+
+    ``price_bytes`` is the pool memory that saves an hour of engine time in each hour. It is shown only if the pool
+    pays.
+    """
     parts = []
-    if benefit.verdict not in _HEADS:
+    if benefit.verdict not in _HEADLINES:
         explanation, _ = REASONS.get(benefit.reason, REASONS[BenefitReason.NOISY])
         parts.append(explanation)
     if benefit.net_saving_seconds is not None:
-        error = _seconds(benefit.error_seconds or 0.0)
+        error = _format_seconds(benefit.error_seconds or 0.0)
         parts.append(
-            f"{_saves(benefit.net_saving_seconds)} (+/- {error}) {METHODS.get(benefit.method, 'a request')}"
+            f"{_format_saving(benefit.net_saving_seconds)} (+/- {error}) {METHODS.get(benefit.method, 'a request')}"
         )
     if benefit.hit_saving_seconds is not None:
         parts.append(
-            f"a hit {_saves(benefit.hit_saving_seconds)} against a miss, on {benefit.hit_share or 0:.0%} of the requests"
+            f"a hit {_format_saving(benefit.hit_saving_seconds)} against a miss,"
+            f" on {benefit.hit_share or 0:.0%} of the requests"
         )
     if benefit.miss_cost_seconds is not None and benefit.miss_cost_seconds >= 0.001:
-        parts.append(f"a miss takes {_seconds(benefit.miss_cost_seconds)} longer than without the pool")
+        parts.append(
+            f"a miss takes {_format_seconds(benefit.miss_cost_seconds)} longer than without the pool"
+        )
     if benefit.verdict == BenefitVerdict.PAYS and price_bytes:
-        parts.append(f"{format_size(price_bytes)} of DRAM for an hour saves an engine-hour")
-    by_trial = benefit.method in {Method.TRIAL, Method.PAIRED_TRIAL, Method.SATURATED_TRIAL}
+        parts.append(f"at this rate, {format_size(price_bytes)} of pool save the time of one busy engine")
+    by_trial = benefit.method in {
+        EstimationMethod.TRIAL,
+        EstimationMethod.PAIRED_TRIAL,
+        EstimationMethod.SATURATED_TRIAL,
+    }
     if benefit.verdict == BenefitVerdict.PAYS and not by_trial and benefit.miss_cost_seconds is None:
         parts.append("its cost to misses is not measured")
-    return f"{_HEADS.get(benefit.verdict, 'cannot tell yet whether the pool pays')}: {'; '.join(parts)}"
+    return f"{_HEADLINES.get(benefit.verdict, 'cannot tell yet whether the pool pays')}: {'; '.join(parts)}"
 
 
 def advise(engine: EngineSnapshot, benefit: Benefit, hit_rates: Mapping[float, float]) -> str:
     """Returns advice for the operator, or "". ``hit_rates`` are those predicted for multiples of the pool's size."""
     name = engine.unit.removeprefix("kvtier-engine-")
     unit = unit_name(engine.unit)
-    for_good = f'set args.l3 = "off" for engine {name} and run kvtierctl apply'
-    how_to_turn_off = f"kvtierctl l3 detach {unit}" if engine.can_switch_l3 else for_good
+    how_to_keep_off = f'set args.l3 = "off" for engine {name} and run kvtierctl apply'
+    how_to_turn_off = f"kvtierctl l3 detach {unit}" if engine.can_switch_l3 else how_to_keep_off
     if engine.l3_detached or not engine.uses_pool:
         if benefit.verdict in {BenefitVerdict.HARMS, BenefitVerdict.NEUTRAL}:
-            return f"to keep L3 off after a restart, remove l3_switch, {for_good}" if engine.uses_pool else ""
+            return (
+                f"to keep L3 off after a restart, remove l3_switch, {how_to_keep_off}"
+                if engine.uses_pool
+                else ""
+            )
         how_to_turn_on = (
             f"kvtierctl l3 attach {unit}" if engine.uses_pool else "remove args.l3 and run kvtierctl apply"
         )
@@ -138,6 +154,7 @@ def advise(engine: EngineSnapshot, benefit: Benefit, hit_rates: Mapping[float, f
 
 
 def _size_advice(hit_rates: Mapping[float, float]) -> str:
+    """Returns advice to grow or shrink the pool, or "". ``hit_rates`` are by multiple of the present size."""
     if (current_rate := hit_rates.get(1)) is None:
         return ""
     for factor in (2, 4):
@@ -149,9 +166,9 @@ def _size_advice(hit_rates: Mapping[float, float]) -> str:
 
 
 def _bytes_per_saved_hour(snapshot: Snapshot) -> int | None:
-    """Returns what an hour of saved time costs in pool memory.
+    """Returns the bytes of pool that save an hour of engine time in each hour, or ``None``.
 
-    It is known only if all engines that share the pool are on this node and have a verdict.
+    The figure is known only if all engines that share the pool are on this node, have a verdict, and save time in sum.
     """
     ratios = [engine.benefit.saved_ratio for engine in snapshot.engines if engine.benefit]
     saved = sum(ratio or 0.0 for ratio in ratios)
@@ -161,9 +178,10 @@ def _bytes_per_saved_hour(snapshot: Snapshot) -> int | None:
     return round((snapshot.pool.capacity_bytes or 0) / saved)
 
 
-def _saves(seconds: float) -> str:
-    return f"{'saves' if seconds >= 0 else 'costs'} {_seconds(abs(seconds))}"
+def _format_saving(seconds: float) -> str:
+    """Returns a phrase such as "saves 120 ms", or "costs 1.5 s" for a negative saving."""
+    return f"{'saves' if seconds >= 0 else 'costs'} {_format_seconds(abs(seconds))}"
 
 
-def _seconds(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"

@@ -14,10 +14,10 @@ import collections
 import math
 from typing import Final, NamedTuple
 
-from kvtierd.engines.benefit.intervals import MIN_REQUESTS, MIN_SECONDS, Interval, total
+from kvtierd.engines.benefit.intervals import MIN_REQUESTS, MIN_SECONDS, Interval, sum_intervals
 from kvtierd.engines.benefit.matching import Prefills
 from kvtierd.engines.benefit.names import BenefitReason
-from kvtierd.engines.benefit.verdict import judge
+from kvtierd.engines.benefit.verdict import judge_benefit
 from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.counters import MAX_COUNT
@@ -29,8 +29,8 @@ MAX_AGE_SECONDS: Final = 6 * 3600.0
 REFRESH_SECONDS: Final = 60.0
 
 
-class _Totals(NamedTuple):
-    # An engine's running totals, in the order in which ``_totals`` lists them: first tokens, the sum of their TTFT, and
+class _PrefillTotals(NamedTuple):
+    # An engine's running totals, in the order in which ``_read_totals`` lists them: first tokens, the sum of their TTFT, and
     # the prompt tokens that were computed, loaded from L3, or found in the engine's own tiers.
     requests: float
     seconds: float
@@ -39,14 +39,14 @@ class _Totals(NamedTuple):
     local: float
 
 
-class _Scrape(NamedTuple):
+class _LoadAtScrape(NamedTuple):
     at_seconds: float
     running: int
     has_queue: bool
 
 
 class BenefitTracker:
-    """The recent requests of one engine. ``benefit`` is ``None`` while there are none."""
+    """Samples of one engine's recent requests. ``benefit`` is their verdict, or ``None`` without samples."""
 
     def __init__(self) -> None:
         self.benefit: Benefit | None = None
@@ -56,7 +56,7 @@ class BenefitTracker:
         self._intervals_on: collections.deque[Interval] = collections.deque(maxlen=MAX_SAMPLES)
         self._intervals_off: collections.deque[Interval] = collections.deque(maxlen=MAX_SAMPLES)
         # Each is oldest first. They must be changed in place, or this tuple would refer to the old ones.
-        self._histories = (
+        self._sample_queues = (
             self._singles,
             self._with_l3,
             self._without_l3,
@@ -66,16 +66,18 @@ class BenefitTracker:
         self._interval = Interval()  # not complete yet
         self._lookups: tuple[int, float] | None = None
         self._min_queued = math.inf  # since the last first token
-        self._scrapes: collections.deque[_Scrape] = collections.deque(maxlen=MAX_SCRAPES)
+        self._scrapes: collections.deque[_LoadAtScrape] = collections.deque(maxlen=MAX_SCRAPES)
         # The instance, ``uses_pool`` and ``detached`` of the last scrape.
         self._mode: tuple[str | None, bool, bool] = (None, True, False)
-        self._previous: _Totals | None = None
-        self._counted: _Totals | None = None  # at the last first token: SGLang counts tokens chunk by chunk
+        self._previous_totals: _PrefillTotals | None = None
+        self._totals_at_first_token: _PrefillTotals | None = (
+            None  # at the last first token: SGLang counts tokens chunk by chunk
+        )
         # How many samples were added, and how many samples and intervals expired, since the last verdict.
         self._changes = 0
         self._judged_seconds = -math.inf
 
-    def take(
+    def record_scrape(
         self,
         at_seconds: float,
         observation: EngineObservation,
@@ -85,18 +87,22 @@ class BenefitTracker:
         detached: bool = False,
         lookups: tuple[int, float] | None = None,
     ) -> None:
-        """Records one scrape. ``lookups`` are running totals: the node's calls, and their seconds."""
+        """Samples the requests since the previous scrape, and updates ``benefit`` if that is due.
+
+        Requests as short as a probe are left out. A new ``instance`` discards all samples, unless ``uses_pool`` has
+        changed too. ``lookups`` are running totals: the node's calls, and their seconds.
+        """
         if (instance, uses_pool, detached) != self._mode:
             self._change_mode(instance, uses_pool=uses_pool, detached=detached)
-        totals = _totals(observation)
-        previous = self._previous
-        self._previous = totals
+        totals = _read_totals(observation)
+        previous = self._previous_totals
+        self._previous_totals = totals
         if totals is None:
             self.benefit = self.benefit or Benefit(reason=BenefitReason.NO_METRICS)
             return
         if previous is None or any(now < before for now, before in zip(totals, previous, strict=True)):
             # Counting starts anew. With ``previous`` equal to ``totals``, this scrape yields no sample below.
-            self._counted = previous = totals
+            self._totals_at_first_token = previous = totals
             self._scrapes.clear()
             self._interval = Interval(at_seconds)
             self._lookups = lookups
@@ -108,33 +114,36 @@ class BenefitTracker:
             queue_length = observation.waiting or 0
             loading_requests = 1 if totals.computed == previous.computed else 0
             has_queue = queue_length > loading_requests
-        self._scrapes.append(_Scrape(at_seconds, observation.running or 0, has_queue))
+        self._scrapes.append(_LoadAtScrape(at_seconds, observation.running or 0, has_queue))
         self._min_queued = min(self._min_queued, queue_length)
-        if self._counted is not None and totals.requests > previous.requests:
-            increase = _Totals(*(now - before for now, before in zip(totals, self._counted, strict=True)))
-            self._counted = totals
+        if self._totals_at_first_token is not None and totals.requests > previous.requests:
+            increase = _PrefillTotals(
+                *(now - before for now, before in zip(totals, self._totals_at_first_token, strict=True))
+            )
+            self._totals_at_first_token = totals
             # Requests that are this short may be kvtierd's own probes for hangs.
             if increase.computed + increase.loaded + increase.local > MAX_PROBE_TOKENS * increase.requests:
-                self._add(increase, has_l3=uses_pool and not detached)
+                self._add_sample(increase, has_l3=uses_pool and not detached)
                 self._add_to_interval(at_seconds, increase, lookups, has_l3=uses_pool and not detached)
-        self._refresh(at_seconds)
+        self._refresh_verdict(at_seconds)
 
     def _change_mode(self, instance: str | None, *, uses_pool: bool, detached: bool) -> None:
-        """Discards all samples after a restart, which may have changed model and settings.
+        """Records a new instance or L3 state, and restarts the counting.
 
-        They are kept if the restart only switched L3 for a comparison.
+        All samples are discarded after a restart, which may have changed model and settings. They are kept if the
+        restart only switched L3 for a comparison.
         """
         previous_instance, used_pool, _ = self._mode
         if instance != previous_instance and uses_pool == used_pool:
-            for samples in self._histories:
+            for samples in self._sample_queues:
                 samples.clear()
             self.benefit = None
         self._mode = (instance, uses_pool, detached)
-        self._previous = None
+        self._previous_totals = None
 
-    def _add(self, increase: _Totals, *, has_l3: bool) -> None:
+    def _add_sample(self, increase: _PrefillTotals, *, has_l3: bool) -> None:
         """Records the requests that got their first token since the last scrape, as one sample of their means."""
-        # ``take`` calls this only if the count of requests rose between two scrapes, and both are in ``_scrapes``.
+        # This is called only if the count of requests rose between two scrapes, and both are in ``_scrapes``.
         seconds = increase.seconds / increase.requests
         computed = increase.computed / increase.requests
         loaded = increase.loaded / increase.requests
@@ -175,8 +184,9 @@ class BenefitTracker:
         self._changes += 1
 
     def _add_to_interval(
-        self, at_seconds: float, increase: _Totals, lookups: tuple[int, float] | None, *, has_l3: bool
+        self, at_seconds: float, increase: _PrefillTotals, lookups: tuple[int, float] | None, *, has_l3: bool
     ) -> None:
+        """Adds the requests to the open interval, and stores that once it has enough seconds and requests."""
         seconds = at_seconds - self._interval.at_seconds
         calls = 0
         call_seconds = 0.0
@@ -198,7 +208,7 @@ class BenefitTracker:
             lookup_seconds=call_seconds if lookups_are_valid else 0.0,
         )
         self._min_queued = math.inf
-        interval = self._interval = total((self._interval, step))
+        interval = self._interval = sum_intervals((self._interval, step))
         # ``intervals`` and ``verdict`` divide by the seconds, requests, tokens and TTFT of what is kept here.
         if interval.seconds >= MIN_SECONDS and interval.requests >= MIN_REQUESTS:
             if interval.ttft_seconds > 0:
@@ -206,9 +216,12 @@ class BenefitTracker:
                 intervals.append(interval)
             self._interval = Interval(at_seconds)
 
-    def _refresh(self, now_seconds: float) -> None:
-        """Renews the verdict when a sixteenth of the samples is new, or when any is new after ``REFRESH_SECONDS``."""
-        for samples in self._histories:
+    def _refresh_verdict(self, now_seconds: float) -> None:
+        """Drops expired samples, and recomputes ``benefit`` if enough has changed.
+
+        That is when a sixteenth of the samples is new, or when any is new after ``REFRESH_SECONDS``.
+        """
+        for samples in self._sample_queues:
             while samples and now_seconds - samples[0].at_seconds > MAX_AGE_SECONDS:
                 samples.popleft()
                 self._changes += 1
@@ -218,7 +231,7 @@ class BenefitTracker:
         elif self._changes > (0 if due else len(self._with_l3) // 16):
             self._changes = 0
             self._judged_seconds = now_seconds
-            self.benefit = judge(
+            self.benefit = judge_benefit(
                 self._singles,
                 self._with_l3,
                 self._without_l3,
@@ -227,7 +240,8 @@ class BenefitTracker:
             )
 
 
-def _totals(observation: EngineObservation) -> _Totals | None:
+def _read_totals(observation: EngineObservation) -> _PrefillTotals | None:
+    """Returns the engine's TTFT and prefill counters; ``None`` if any is missing or out of range."""
     values = (
         observation.ttft_count,
         observation.ttft_sum_seconds,
@@ -236,4 +250,4 @@ def _totals(observation: EngineObservation) -> _Totals | None:
         observation.prefill_local_tokens,
     )
     valid = [value for value in values if value is not None and 0 <= value <= MAX_COUNT]
-    return _Totals(*valid) if len(valid) == len(values) else None
+    return _PrefillTotals(*valid) if len(valid) == len(values) else None

@@ -10,9 +10,9 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Final
 
-from kvtierd.engines.benefit.intervals import Interval, regression_saving, total, trial_saving
+from kvtierd.engines.benefit.intervals import Interval, regression_saving, sum_intervals, trial_saving
 from kvtierd.engines.benefit.matching import MIN_PAIRS, MatchedPairs, Prefills, Saving
-from kvtierd.engines.benefit.names import BenefitReason, BenefitVerdict, Method
+from kvtierd.engines.benefit.names import BenefitReason, BenefitVerdict, EstimationMethod
 from kvtierd.observe.benefit import Benefit
 
 # A trial without a verdict is inconclusive after this long. The advice in ``report`` calls it "an hour". It must exceed
@@ -20,28 +20,35 @@ from kvtierd.observe.benefit import Benefit
 MAX_TRIAL_SECONDS: Final = 3600.0
 MAX_UTILIZATION: Final = 0.7
 """If an engine could be busier than this without the pool, even slow loads may pay by shortening its queue."""
-_NEVER_NEUTRAL: Final = (Method.REGRESSION, Method.SATURATED_REGRESSION, Method.SATURATED_TRIAL)
+_NEVER_NEUTRAL: Final = (
+    EstimationMethod.REGRESSION,
+    EstimationMethod.SATURATED_REGRESSION,
+    EstimationMethod.SATURATED_TRIAL,
+)
 """These also find no difference if the counters lag, or if the arrivals set the throughput."""
 
 
-def judge(
+def judge_benefit(
     singles: Sequence[Prefills],
     with_l3: Sequence[Prefills],
     without_l3: Sequence[Prefills],
     intervals_on: Sequence[Interval],
     intervals_off: Sequence[Interval],
 ) -> Benefit:
-    """Decides whether the pool saves this engine time. ``singles`` are the samples with L3 that hold one request each."""
+    """Returns the verdict of the most trusted clear estimate, or "unknown" with the reason.
+
+    ``singles`` are the samples with L3 that hold one request each.
+    """
     if not intervals_on:
         return Benefit(reason=BenefitReason.FEW_REQUESTS)
     # The tracker keeps only intervals that have seconds and requests, so both are safe to divide by.
-    whole = total(intervals_on)
+    whole = sum_intervals(intervals_on)
     per_second = whole.requests / whole.seconds
     hits = [sample for sample in singles if sample.loaded_tokens]
     misses = [sample for sample in singles if not sample.loaded_tokens]
-    reason = _obstacle(singles, hits, misses, with_l3)
+    reason = _why_not_comparable(singles, hits, misses, with_l3)
     by_load = MatchedPairs(hits, misses, lambda sample: sample.loaded_tokens)
-    hit_saving = None if reason else by_load.saving()
+    hit_saving = None if reason else by_load.estimate_saving()
     # This reason is reported only if no estimate below gives a verdict.
     benefit = Benefit(
         reason=reason or (BenefitReason.NOISY if hit_saving else BenefitReason.UNLIKE),
@@ -51,19 +58,24 @@ def judge(
         else None,
         min_load_tokens=None if reason else _break_even_tokens(by_load),
     )
-    estimates: list[tuple[Method, Saving | None]] = []  # the most trusted first; the first clear one decides
+    estimates: list[
+        tuple[EstimationMethod, Saving | None]
+    ] = []  # the most trusted first; the first clear one decides
     # By method, the estimated TTFT of a request that is computed in full.
     computed_seconds: dict[str, float] = {}  # for the methods that cannot see the queue without L3
     if intervals_off:
-        saturated = whole.saturated and total(intervals_off).saturated
-        net_saving = MatchedPairs(with_l3, without_l3, lambda sample: sample.tokens).saving()
-        miss_saving = MatchedPairs(misses, without_l3, lambda sample: sample.tokens).saving()
+        saturated = whole.is_saturated and sum_intervals(intervals_off).is_saturated
+        net_saving = MatchedPairs(with_l3, without_l3, lambda sample: sample.tokens).estimate_saving()
+        miss_saving = MatchedPairs(misses, without_l3, lambda sample: sample.tokens).estimate_saving()
         estimates.append(
-            (Method.SATURATED_TRIAL if saturated else Method.TRIAL, trial_saving(intervals_on, intervals_off))
+            (
+                EstimationMethod.SATURATED_TRIAL if saturated else EstimationMethod.TRIAL,
+                trial_saving(intervals_on, intervals_off),
+            )
         )
         if net_saving and reason != BenefitReason.BUSY:
-            estimates.append((Method.PAIRED_TRIAL, net_saving))
-            computed_seconds[Method.PAIRED_TRIAL] = net_saving.baseline_seconds
+            estimates.append((EstimationMethod.PAIRED_TRIAL, net_saving))
+            computed_seconds[EstimationMethod.PAIRED_TRIAL] = net_saving.baseline_seconds
         if miss_saving and miss_saving.verdict != BenefitVerdict.UNKNOWN:
             benefit = dataclasses.replace(benefit, miss_cost_seconds=max(0.0, -miss_saving.seconds))
     often_in_groups = sum(sample.requests > 1 for sample in with_l3) > len(with_l3) / 4
@@ -71,7 +83,8 @@ def judge(
         hit_saving = None  # tokens that are counted before their first token blur any difference
     cost_seconds = benefit.miss_cost_seconds or 0.0
     if hit_saving:
-        # Turns the saving of a hit into that of the mean request. ``_obstacle`` has ensured that there are singles.
+        # Turns the saving of a hit into that of the mean request. ``_why_not_comparable`` has ensured that there are
+        # singles.
         share = len(hits) / len(singles)
         mean = Saving(
             share * hit_saving.seconds,
@@ -79,16 +92,16 @@ def judge(
             share * hit_saving.baseline_seconds,
             hit_saving.pairs,
         )
-        estimates.append((Method.PAIRS, _less_lookups(mean, cost_seconds, whole)))
-        computed_seconds[Method.PAIRS] = hit_saving.baseline_seconds - cost_seconds
+        estimates.append((EstimationMethod.PAIRS, _subtract_lookup_time(mean, cost_seconds, whole)))
+        computed_seconds[EstimationMethod.PAIRS] = hit_saving.baseline_seconds - cost_seconds
         if hit_saving.verdict != BenefitVerdict.UNKNOWN:
             benefit = dataclasses.replace(benefit, hit_saving_seconds=hit_saving.seconds, hit_share=share)
-    slope = regression_saving(intervals_on, saturated=whole.saturated)
+    slope = regression_saving(intervals_on, saturated=whole.is_saturated)
     if slope:
-        method = Method.SATURATED_REGRESSION if whole.saturated else Method.REGRESSION
-        estimates.append((method, _less_lookups(slope, cost_seconds, whole)))
+        method = EstimationMethod.SATURATED_REGRESSION if whole.is_saturated else EstimationMethod.REGRESSION
+        estimates.append((method, _subtract_lookup_time(slope, cost_seconds, whole)))
         # Only under this key: the saturated regression measures the engine's time, so the utilization test skips it.
-        computed_seconds[Method.REGRESSION] = whole.mean_seconds() + slope.seconds - cost_seconds
+        computed_seconds[EstimationMethod.REGRESSION] = whole.mean_seconds() + slope.seconds - cost_seconds
     rates = sorted(interval.requests / interval.seconds for interval in intervals_on)
     peak_per_second = rates[len(rates) * 4 // 5]  # the 80th percentile
     for method, saving in estimates:
@@ -118,14 +131,15 @@ def judge(
     return dataclasses.replace(benefit, hit_saving_seconds=None, hit_share=None)
 
 
-def _less_lookups(saving: Saving, lookup_seconds: float, whole: Interval) -> Saving:
-    """Subtracts the lookup time, which hits and misses both pay.
+def _subtract_lookup_time(saving: Saving, lookup_seconds: float, whole: Interval) -> Saving:
+    """Returns the saving minus the lookup time, which hits and misses both pay.
 
-    The result is a range, since a lookup may or may not block the engine.
+    The error grows, since a lookup may or may not block the engine. ``whole`` gives the queue that multiplies the cost
+    of a blocking lookup.
     """
     low = 0.0
     high = lookup_seconds
-    if not whole.saturated:  # if it blocks, the queue multiplies it (M/M/1)
+    if not whole.is_saturated:  # if it blocks, the queue multiplies it (M/M/1)
         low = lookup_seconds
         # TTFT per second is N, the mean number of requests that await their first token (Little's law). In such a queue,
         # a little more work for each request lengthens the TTFT by (1 + N) squared times as much.
@@ -135,13 +149,13 @@ def _less_lookups(saving: Saving, lookup_seconds: float, whole: Interval) -> Sav
     )
 
 
-def _obstacle(
+def _why_not_comparable(
     singles: Sequence[Prefills],
     hits: Sequence[Prefills],
     misses: Sequence[Prefills],
     all_samples: Sequence[Prefills],
 ) -> str:
-    """Why hits cannot be compared with misses, or ""."""
+    """Returns the ``BenefitReason`` why hits cannot be compared with misses, or ""."""
     if len(all_samples) < 2 * MIN_PAIRS:
         return BenefitReason.FEW_REQUESTS
     loaded = _loaded_share(all_samples)
@@ -165,17 +179,18 @@ def _obstacle(
 
 
 def _loaded_share(samples: Sequence[Prefills]) -> float:
+    """Returns the share of the samples' tokens that was loaded from L3."""
     tokens = sum(sample.requests * sample.tokens for sample in samples)
     return sum(sample.requests * sample.loaded_tokens for sample in samples) / max(1.0, tokens)
 
 
 def _break_even_tokens(by_load: MatchedPairs) -> int | None:
-    """The length below which loads lose time and from which on they save it, if there is one."""
+    """Returns the length below which loads lose time and from which on they save time, or ``None``."""
     # Tries the boundary between each two successive bands, the longest first.
     for lower, band in reversed(list(zip(by_load.bands, by_load.bands[1:], strict=False))):
-        nearest = by_load.saving(lower, band)
-        below = by_load.saving(0, band)
-        above = by_load.saving(band)
+        nearest = by_load.estimate_saving(lower, band)
+        below = by_load.estimate_saving(0, band)
+        above = by_load.estimate_saving(band)
         if nearest is None or below is None or above is None:
             continue
         if (

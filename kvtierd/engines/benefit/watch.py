@@ -22,16 +22,19 @@ class BenefitWatch:
         self._pool = pool
         self._trackers: dict[str, BenefitTracker] = {}
 
-    def of(self, unit: UnitSpec) -> Benefit | None:
-        """What the pool does for this engine; ``None`` without recent requests that could use it."""
+    def benefit_of(self, unit: UnitSpec) -> Benefit | None:
+        """Returns what the pool does for this engine; ``None`` without recent requests that could use the pool."""
         benefit = self._trackers[unit.id].benefit if unit.id in self._trackers else None
         if benefit is None or (benefit.reason == BenefitReason.NO_METRICS and not unit.uses_pool):
             return None
         setting = getattr(self._node.plugins.drivers.get(unit.plugin or ""), "min_load_setting", "")
         return dataclasses.replace(benefit, min_load_setting=str(setting))
 
-    def take(self, unit_id: str, sample: TimedObservation) -> None:
-        """Passes a new observation to the engine's tracker."""
+    def record_sample(self, unit_id: str, sample: TimedObservation) -> None:
+        """Passes a new observation to the engine's tracker, which is created at the engine's first real request.
+
+        Does nothing without a pool.
+        """
         node = self._node
         observation = sample.observation
         if node.plan is None or (
@@ -51,11 +54,11 @@ class BenefitWatch:
         lookups = None
         if status is not None and status.timed_lookups is not None:  # not from an endpoint of version 0.1.0
             lookups = status.timed_lookups, status.lookup_microseconds / 1e6
-        self._trackers[unit_id].take(
+        self._trackers[unit_id].record_scrape(
             sample.at_seconds,
             observation,
             instance=view.instance,
             uses_pool=node.supervisor.running_spec(spec).uses_pool,
-            detached=node.detached.is_off(unit_id, view.instance),
+            detached=node.detached.is_detached(unit_id, view.instance),
             lookups=lookups,
         )

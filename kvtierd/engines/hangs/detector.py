@@ -34,7 +34,7 @@ class HangLimits:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Activity:
+class ProcessActivity:
     """What an engine's processes do. ``stopped`` names one that a signal has stopped; ``busy``: it may be computing."""
 
     stopped: str = ""
@@ -42,7 +42,10 @@ class Activity:
 
 
 class HangDetector:
-    """Call ``check`` every few seconds, and report probes with ``probe_sent`` and ``probe_ended``."""
+    """Decides whether one engine instance, or one of its ranks, hangs.
+
+    Call ``check`` every few seconds, and report probes with ``record_probe_sent`` and ``record_probe_end``.
+    """
 
     def __init__(self, now_seconds: float) -> None:
         # ``_quiet_since`` is the last progress or end of a probe, and times the next probe. ``_stalled_since`` is set
@@ -50,19 +53,19 @@ class HangDetector:
         self._checked_at = self._quiet_since = now_seconds
         self._stalled_since: float | None = None
         self._excused_until = -math.inf
-        self._probe_waits = False
+        self._is_probe_pending = False
         self._counters: tuple[object, ...] | None = None
-        self._activity: deque[tuple[float, Activity]] = deque()
+        self._activity: deque[tuple[float, ProcessActivity]] = deque()
         self._paused = False
         self._verdict = ""  # holds until the stall ends: a busy moment is no recovery
 
     @property
-    def stalled(self) -> bool:
+    def is_stalled(self) -> bool:
         """Whether requests wait while no counter moves. Only then does ``check`` need the processes' activity."""
         return self._stalled_since is not None
 
     def suspicion(self, now_seconds: float, limits: HangLimits) -> str:
-        """Why the engine may be hung although there is no verdict yet; else ""."""
+        """Returns why the engine may be hung although there is no verdict yet, or ""."""
         if self._stalled_since is None:
             return ""
         if self._activity:
@@ -73,37 +76,44 @@ class HangDetector:
             return f"nothing has moved in it for over {format_duration(limits.short_seconds)}"
         return ""
 
-    def probe_due(self, now_seconds: float, limits: HangLimits) -> bool:
-        """Whether to send a probe now. In a stall it goes out early enough to be answered within the short limit."""
-        if not limits.probe_seconds or self._probe_waits or self._paused:
+    def is_probe_due(self, now_seconds: float, limits: HangLimits) -> bool:
+        """Returns whether the engine has been quiet long enough for a probe.
+
+        Returns false if probes are off, a probe is pending or the engine is paused. In a stall, the probe is due early
+        enough for an answer within the short limit.
+        """
+        if not limits.probe_seconds or self._is_probe_pending or self._paused:
             return False
-        wait_seconds = min(limits.probe_seconds, limits.short_seconds / 2 if self.stalled else math.inf)
+        wait_seconds = min(limits.probe_seconds, limits.short_seconds / 2 if self.is_stalled else math.inf)
         return now_seconds - self._quiet_since >= wait_seconds
 
-    def probe_sent(self) -> None:
+    def record_probe_sent(self) -> None:
         """Records that a request is now certainly pending."""
-        self._probe_waits = True
+        self._is_probe_pending = True
 
-    def probe_ended(self, now_seconds: float, *, answered: bool) -> None:
+    def record_probe_end(self, now_seconds: float, *, answered: bool) -> None:
         """Records the end of a probe.
 
         An answer counts as progress; a refusal, such as 429, comes from the API server and proves nothing.
         """
-        self._probe_waits = False
+        self._is_probe_pending = False
         self._quiet_since = now_seconds
         if answered:
-            self._reset(now_seconds)
+            self._end_stall(now_seconds)
 
     def check(
         self,
         now_seconds: float,
         observation: EngineObservation | None,
-        activity: Activity,
+        activity: ProcessActivity,
         limits: HangLimits,
         *,
         pool_away: bool = False,
     ) -> str:
-        """Why the engine counts as hung; "" when it does not.
+        """Updates the stall timer from an observation, and returns why the engine counts as hung, or "".
+
+        A stall is a hang after the short limit if a process is stopped, or if the processes idle while a probe waits.
+        Otherwise it takes the long limit and a progress counter. An absent pool excuses all but a stopped process.
 
         Args:
             now_seconds: A monotonic clock.
@@ -114,10 +124,10 @@ class HangDetector:
         """
         counters = self._counters
         if observation is not None:
-            counters = _counters(observation)
+            counters = _progress_counters(observation)
             self._paused = observation.paused is not None
         if counters != self._counters or self._paused or now_seconds - self._checked_at > MAX_GAP_SECONDS:
-            self._reset(now_seconds)
+            self._end_stall(now_seconds)
             self._counters = counters
             self._checked_at = now_seconds
             return ""
@@ -125,7 +135,7 @@ class HangDetector:
         if pool_away:
             self._excused_until = now_seconds + POOL_GRACE_SECONDS
         has_requests = observation is not None and bool(observation.running or observation.waiting)
-        if not has_requests and not self._probe_waits:
+        if not has_requests and not self._is_probe_pending:
             self._stalled_since = None
             return ""
         if self._stalled_since is None:
@@ -149,7 +159,7 @@ class HangDetector:
         # Negative while the pool's absence excuses the stall; the limits count from the end of the excuse.
         stalled_seconds = now_seconds - max(self._stalled_since, self._excused_until)
         idle = 2 * sum(a.busy for a in recent) < len(recent)  # answering a scrape makes it busy for a moment
-        if stalled_seconds >= limits.short_seconds and idle and self._probe_waits:
+        if stalled_seconds >= limits.short_seconds and idle and self._is_probe_pending:
             self._verdict = f"its processes are idle; {short_stall_text}"
         # Without a progress counter a long queue is indistinguishable from a deadlock that spins.
         elif (
@@ -160,13 +170,14 @@ class HangDetector:
             self._verdict = f"{what} and nothing has moved for over {format_duration(limits.long_seconds)}"
         return self._verdict
 
-    def _reset(self, now_seconds: float) -> None:
+    def _end_stall(self, now_seconds: float) -> None:
+        """Ends any stall, forgets a pending probe, and restarts the timer of the next probe."""
         self._quiet_since = now_seconds
         self._stalled_since = None
-        self._probe_waits = False
+        self._is_probe_pending = False
 
 
-def _counters(observation: EngineObservation) -> tuple[object, ...]:
+def _progress_counters(observation: EngineObservation) -> tuple[object, ...]:
     """Returns the figures that only a working scheduler changes.
 
     L1's use is one, since it grows with each chunk of a prefill; the queue is not, since it grows in a hang too.

@@ -12,7 +12,9 @@ from typing import Final
 from kvtierd.plan.engine import EngineObservation
 
 MAX_PROBE_TOKENS: Final = 64
-_TOKENS: Final = tuple(f"{tier}_{kind}_tokens" for tier in ("l1", "l2", "l3") for kind in ("query", "hit"))
+_TOKEN_FIELDS: Final = tuple(
+    f"{tier}_{kind}_tokens" for tier in ("l1", "l2", "l3") for kind in ("query", "hit")
+)
 
 
 class ProbeFilter:
@@ -31,12 +33,14 @@ class ProbeFilter:
         self._ttft_due = min(self._ttft_due + 1, 2)
 
     def apply(self, observation: EngineObservation) -> EngineObservation:
-        """Returns the observation with the probes' tokens and requests subtracted."""
+        """Records what an expected probe has added to the counters, and returns the observation less all probes."""
         if observation is self._last:  # the scrape has not changed
             return self._filtered
         last = self._last
         self._last = observation
-        increase = {name: (getattr(observation, name) or 0) - (getattr(last, name) or 0) for name in _TOKENS}
+        increase = {
+            name: (getattr(observation, name) or 0) - (getattr(last, name) or 0) for name in _TOKEN_FIELDS
+        }
         if self._tokens_due and increase["l1_query_tokens"]:
             self._tokens_due -= 1
             if 0 < increase["l1_query_tokens"] <= MAX_PROBE_TOKENS:
@@ -57,12 +61,13 @@ class ProbeFilter:
                 b: max(0, n - self._buckets[b]) for b, n in observation.ttft_buckets.items()
             }
         if observation.responses and self._buckets:
-            update["responses"] = _without_successes(observation.responses, max(self._buckets.values()))
+            update["responses"] = _without_probe_responses(observation.responses, max(self._buckets.values()))
         self._filtered = observation.model_copy(update=update)
         return self._filtered
 
 
-def _without_successes(responses: dict[str, int], probes: int) -> dict[str, int]:
+def _without_probe_responses(responses: dict[str, int], probes: int) -> dict[str, int]:
+    """Returns the counts by HTTP status, with ``probes`` subtracted from the successes."""
     return {
         status: max(0, count - probes) if status in {"200", "2xx"} else count
         for status, count in responses.items()

@@ -9,8 +9,8 @@ import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable
 
-from kvtierd.base.tasks import spawn, suppressed
-from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
+from kvtierd.base.tasks import spawn, suppress_and_log
+from kvtierd.engines.hangs.detector import HangDetector, HangLimits, ProcessActivity
 from kvtierd.errors import UnitError
 from kvtierd.plan.engine import EngineObservation
 
@@ -18,12 +18,12 @@ MAX_RANKS = 1024
 
 
 @dataclasses.dataclass(slots=True)
-class _Rank:
+class _WatchedRank:
     detector: HangDetector
     probe: asyncio.Task[None] | None = None
 
 
-class RankHangs:
+class RankHangWatch:
     """One hang detector for each rank of an engine instance.
 
     Args:
@@ -38,41 +38,50 @@ class RankHangs:
         self._unit = unit
         self._ask = ask
         self._now = now
-        self._ranks: dict[str, _Rank] = {}
+        self._ranks: dict[str, _WatchedRank] = {}
         self._probe_at_seconds = now()
 
     def check(
-        self, observation: EngineObservation, activity: Activity, limits: HangLimits, *, pool_away: bool
+        self,
+        observation: EngineObservation,
+        activity: ProcessActivity,
+        limits: HangLimits,
+        *,
+        pool_away: bool,
     ) -> str:
-        """Returns why a rank counts as hung, else "". It sends at most one probe in each ``idle_probe``."""
+        """Updates each rank's detector, and returns why a rank counts as hung, or "".
+
+        It also starts a probe that is due, at most one in each ``idle_probe``.
+        """
         now = self._now()
         reasons = []
         due = []
         for name, progress in list((observation.rank_progress or {}).items())[:MAX_RANKS]:
-            rank = self._ranks.setdefault(name, _Rank(HangDetector(now)))
+            rank = self._ranks.setdefault(name, _WatchedRank(HangDetector(now)))
             rank_observation = EngineObservation(progress=progress, paused=observation.paused)
             if reason := rank.detector.check(now, rank_observation, activity, limits, pool_away=pool_away):
                 reasons.append(f"on data-parallel rank {name}, {reason}")
-            if rank.detector.probe_due(now, limits):
+            if rank.detector.is_probe_due(now, limits):
                 due.append(name)
         if due and now - self._probe_at_seconds >= limits.probe_seconds:
             name = next(name for name in self._ranks if name in due)
             rank = self._ranks[name] = self._ranks.pop(name)  # the others come first next time
             if rank.probe is not None:
                 rank.probe.cancel()
-            rank.detector.probe_sent()
-            rank.probe = spawn(f"probe rank {name} of {self._unit}", self._probe(name))
+            rank.detector.record_probe_sent()
+            rank.probe = spawn(f"probe rank {name} of {self._unit}", self._probe_rank(name))
             self._probe_at_seconds = now
         return reasons[0] if reasons else ""
 
-    def cancel(self) -> None:
+    def cancel_probes(self) -> None:
         for rank in self._ranks.values():
             if rank.probe is not None:
                 rank.probe.cancel()
 
-    async def _probe(self, name: str) -> None:
+    async def _probe_rank(self, name: str) -> None:
+        """Asks a rank for one token, and tells the rank's detector whether an answer came."""
         answered = False
-        with suppressed(f"probe rank {name} of {self._unit}", UnitError):
+        with suppress_and_log(f"probe rank {name} of {self._unit}", UnitError):
             await self._ask(name)
             answered = True
-        self._ranks[name].detector.probe_ended(self._now(), answered=answered)
+        self._ranks[name].detector.record_probe_end(self._now(), answered=answered)

@@ -1,6 +1,6 @@
 """Watches the running engines for hangs: probes them, degrades one that hangs and dumps its stacks.
 
-It restarts nothing: the rule ``engine-hung`` does, by ``HangWatch.reason``.
+It restarts nothing: the rule ``engine-hung`` does, by ``HangWatch.hang_reason``.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ import structlog
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.foreign import describe_exception
-from kvtierd.base.tasks import sleep_to_tick, spawn, surviving
-from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
+from kvtierd.base.tasks import sleep_to_tick, spawn, survive_errors
+from kvtierd.engines.hangs.detector import HangDetector, HangLimits, ProcessActivity
 from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.engines.hangs.processes import EngineProcesses
-from kvtierd.engines.hangs.ranks import RankHangs
+from kvtierd.engines.hangs.ranks import RankHangWatch
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.scraper import EngineScraper
 from kvtierd.errors import KvtierError, UnitError
@@ -48,8 +48,11 @@ class HangWatch:
         self._pool_away = pool_away
         self._watches: dict[tuple[str, str | None], _InstanceWatch] = {}  # by unit and instance
 
-    def round(self, plan: NodePlan) -> None:
-        """Starts watching engines that became ready, and stops watching instances that ended."""
+    def run_round(self, plan: NodePlan) -> None:
+        """Starts watching engines that became ready, and stops watching instances that ended.
+
+        A watch runs in the background: it sends probes, and degrades a hung engine and dumps its stacks.
+        """
         # Each watch that is still needed moves to the new table. Those left in ``before`` are cancelled with their tasks.
         before = self._watches
         self._watches = {}
@@ -67,26 +70,27 @@ class HangWatch:
         for watch in before.values():
             watch.cancel()
 
-    def reason(self, unit_id: str) -> str:
-        """Why the engine's current instance counts as hung, once its stacks are dumped; else ""."""
-        watch = self._current(unit_id)
+    def hang_reason(self, unit_id: str) -> str:
+        """Returns why the engine's current instance counts as hung, once its stacks are dumped; else ""."""
+        watch = self._find_current_watch(unit_id)
         return watch.reason if watch is not None else ""
 
     def suspicion(self, unit_id: str) -> str:
-        """Why the engine's current instance may be hung; else ""."""
-        watch = self._current(unit_id)
+        """Returns why the engine's current instance may be hung, or ""."""
+        watch = self._find_current_watch(unit_id)
         return watch.suspicion if watch is not None else ""
 
     def without_probes(self, unit_id: str, observation: EngineObservation) -> EngineObservation:
-        """A new observation of an engine, without what the probes have added to its counters."""
-        watch = self._current(unit_id)
+        """Passes a new observation through the engine's ``ProbeFilter``, which subtracts kvtierd's own probes."""
+        watch = self._find_current_watch(unit_id)
         return watch.filter.apply(observation) if watch is not None else observation
 
     def cancel(self) -> None:
+        """Stops watching all engines, and clears their hang problems."""
         while self._watches:
             self._watches.popitem()[1].cancel()
 
-    def _current(self, unit_id: str) -> _InstanceWatch | None:
+    def _find_current_watch(self, unit_id: str) -> _InstanceWatch | None:
         return self._watches.get((unit_id, self._node.supervisor.instance(unit_id)))
 
 
@@ -111,39 +115,45 @@ class _InstanceWatch:
         self._pool_away = pool_away
         self._processes = EngineProcesses(spec, pid)
         self._detector = HangDetector(boottime_seconds())
-        self._ranks = RankHangs(self._ask_rank, boottime_seconds, spec.id)
+        self._ranks = RankHangWatch(self._send_probe_to_rank, boottime_seconds, spec.id)
         self._rank_header = getattr(node.plugins.drivers.get(spec.plugin or ""), "rank_header", "")
         self._dumped = False  # in this stall
         self._probing: asyncio.Task[None] | None = None
-        self._watching = spawn(f"hang watch {spec.id}", self._watch())
+        self._watching = spawn(f"hang watch {spec.id}", self._check_periodically())
 
     def cancel(self) -> None:
+        """Cancels the watch and its probes, and clears the unit's hang problem."""
         self._watching.cancel()
         self._cancel_probe()
-        self._ranks.cancel()
+        self._ranks.cancel_probes()
         self._node.supervisor.set_problem(self._spec.id, PROBLEM_SOURCE, None)
 
-    async def _watch(self) -> None:
+    async def _check_periodically(self) -> None:
         while True:
             await sleep_to_tick(CHECK_SECONDS)
-            with surviving(f"check {self._spec.id} for a hang"):
+            with survive_errors(f"check {self._spec.id} for a hang"):
                 await self._check_and_report()
 
     async def _check_and_report(self) -> None:
+        """Checks for a hang and publishes the verdict, or withdraws it if the rule is off or the check raises.
+
+        The check may send probes. A hang degrades the unit, dumps its stacks and adds an error event.
+        """
         if "engine-hung" in self._node.settings.policy.off:
             await self._withdraw_verdict()
             return
         try:
-            await self._report(await self._check())
+            await self._publish_verdict(await self._check_for_hang())
         except Exception:
             await self._withdraw_verdict()  # a bug here must not restart an engine
             raise
 
     async def _withdraw_verdict(self) -> None:
         self.suspicion = ""
-        await self._report("")
+        await self._publish_verdict("")
 
-    async def _check(self) -> str:
+    async def _check_for_hang(self) -> str:
+        """Returns why the engine or one of its ranks hangs, or "". Also updates ``suspicion`` and starts due probes."""
         node = self._node
         spec = self._spec
         detector = self._detector
@@ -152,36 +162,41 @@ class _InstanceWatch:
             node.settings.policy.engine_hung_busy,
             next((e.idle_probe for e in node.engine_settings() if e.name == spec.name), 0.0),
         )
-        activity = Activity()
-        if detector.stalled:
+        activity = ProcessActivity()
+        if detector.is_stalled:
             engines = [(v.id, v.pid) for v in node.supervisor.views() if v.kind == "engine" and v.pid]
-            activity = await asyncio.to_thread(self._processes.activity, engines)
+            activity = await asyncio.to_thread(self._processes.sample_activity, engines)
         if node.plan is None or not node.plan.emulated:  # an NPU may compute while the host sleeps
             activity = dataclasses.replace(activity, busy=True)
-        observation = await self._observation(
-            fresh=detector.stalled or detector.probe_due(boottime_seconds(), limits)
+        observation = await self._get_observation(
+            fresh=detector.is_stalled or detector.is_probe_due(boottime_seconds(), limits)
         )
         # After the waits above, during which a probe may have ended and given the detector a later time.
         now = boottime_seconds()
         pool_away = spec.uses_pool and self._pool_away()
         reason = detector.check(now, observation, activity, limits, pool_away=pool_away)
         self.suspicion = detector.suspicion(now, limits)
-        if spec.talk is not None and spec.talk.generation is not None and detector.probe_due(now, limits):
+        if spec.talk is not None and spec.talk.generation is not None and detector.is_probe_due(now, limits):
             self._cancel_probe()  # one that other requests have overtaken
-            detector.probe_sent()
+            detector.record_probe_sent()
             self.filter.expect_probe()
-            self._probing = spawn(f"ask {spec.id} for a token", self._probe())
+            self._probing = spawn(f"ask {spec.id} for a token", self._probe_engine())
         if observation is not None and self._rank_header:
             # The rank may be on another host, so the processes here say nothing about it.
-            reason = reason or self._ranks.check(observation, Activity(), limits, pool_away=pool_away)
+            reason = reason or self._ranks.check(observation, ProcessActivity(), limits, pool_away=pool_away)
         return reason
 
-    async def _ask_rank(self, rank: str) -> None:
+    async def _send_probe_to_rank(self, rank: str) -> None:
+        """Asks the rank for one token, and tells ``filter`` of the probe. Does nothing without ``talk.generation``."""
         if self._spec.talk is not None and self._spec.talk.generation is not None:
             self.filter.expect_probe()
             await self._send_probe(headers={self._rank_header: rank})
 
-    async def _observation(self, *, fresh: bool) -> EngineObservation | None:
+    async def _get_observation(self, *, fresh: bool) -> EngineObservation | None:
+        """Returns the engine's latest metrics; ``None`` if they cannot be read.
+
+        ``fresh`` scrapes again if they are old.
+        """
         scraper = self._scraper
         unit_id = self._spec.id
         sample = scraper.samples.get(unit_id)
@@ -191,7 +206,8 @@ class _InstanceWatch:
             return await scraper.observe_now(unit_id)
         return sample.observation
 
-    async def _probe(self) -> None:
+    async def _probe_engine(self) -> None:
+        """Sends a probe, and tells the detector whether an answer came."""
         answered = False
         try:
             await self._send_probe()
@@ -199,19 +215,23 @@ class _InstanceWatch:
         except UnitError as error:
             log.debug("hang-watch.probe-failed", unit=self._spec.id, error=error.message)
         # A cancelled probe must not get here: it would mark the probe that replaced it as ended.
-        self._detector.probe_ended(boottime_seconds(), answered=answered)
+        self._detector.record_probe_end(boottime_seconds(), answered=answered)
 
     def _cancel_probe(self) -> None:
         if self._probing is not None:
             self._probing.cancel()
 
-    async def _report(self, reason: str) -> None:
+    async def _publish_verdict(self, reason: str) -> None:
+        """Sets ``reason`` and the unit's hang problem; "" clears both.
+
+        Once in each hang, it also dumps the stacks and adds an error event.
+        """
         node = self._node
         unit_id = self._spec.id
         node.supervisor.set_problem(
             unit_id, PROBLEM_SOURCE, f"hung: {reason}" if reason else None, outage=True, has_event=True
         )
-        if not self._detector.stalled and not reason:
+        if not self._detector.is_stalled and not reason:
             self._dumped = False
         if reason and not self._dumped:
             self._dumped = True

@@ -39,7 +39,7 @@ class Position(NamedTuple):
 
     @classmethod
     def from_json(cls, value: Any) -> Self | None:
-        """The inverse of ``to_json``; ``None`` for invalid input."""
+        """Returns the position that ``to_json`` has encoded; ``None`` for invalid input."""
         try:
             inode, offset, length, checksum, inside = (int(value[name]) for name in _FIELDS)
         except (TypeError, KeyError, ValueError, OverflowError):
@@ -76,7 +76,7 @@ class LogFollower:
         self.cut_lines = self.truncations = self.gaps = 0
         self.problem = ""
         self._path = path
-        self._open: _OpenLog | None = None
+        self._open_log: _OpenLog | None = None
         self._newer_files: list[_OpenLog] = []  # newer files, the oldest last: read after this one
         self._partial_line = b""
         self._skipping_long_line = False
@@ -84,52 +84,53 @@ class LogFollower:
             self._resume_at(position)
         elif not from_start and (opened := self._try_open(path)) is not None:
             opened.offset = os.fstat(opened.descriptor).st_size
-            self._open = opened
+            self._open_log = opened
             # A line that is half written is skipped like the rest of an overlong one.
             self._skipping_long_line = (
                 opened.offset > 0 and os.pread(opened.descriptor, 1, opened.offset - 1) != b"\n"
             )
 
     def read(self) -> bytes:
-        """New complete lines, each with its newline, about 256 KiB of them at most; empty when there is nothing new.
+        """Returns new complete lines, each with its newline, about 256 KiB at most; empty when there is nothing new.
 
         Raises nothing: what is wrong is in ``problem``.
         """
         for _ in range(_MAX_READS_PER_CALL):
             try:
-                data = self._read_some()
+                data = self._read_next_bytes()
             except OSError as error:
                 self.problem = f"{self._path} cannot be read: {error.strerror or error}"
                 return b""
             if data is None:
                 return b""
-            lines = self._lines_of(data)
+            lines = self._extract_complete_lines(data)
             if lines:
                 return lines
         return b""
 
     @property
     def position(self) -> Position | None:
-        """Up to where lines were handed out; ``None`` while there is no file."""
-        if self._open is None:
+        """The position up to which ``read`` has returned lines; ``None`` while there is no file."""
+        if self._open_log is None:
             return None
         return Position(
-            self._open.inode,
-            self._open.offset - len(self._partial_line),
-            self._open.mark,
+            self._open_log.inode,
+            self._open_log.offset - len(self._partial_line),
+            self._open_log.mark,
             self._skipping_long_line,
         )
 
     def close(self) -> None:
-        for opened in (self._open, *self._newer_files):
+        for opened in (self._open_log, *self._newer_files):
             if opened is not None:
                 os.close(opened.descriptor)
-        self._open = None
+        self._open_log = None
         self._newer_files = []
 
     # -- lines
 
-    def _lines_of(self, data: bytes) -> bytes:
+    def _extract_complete_lines(self, data: bytes) -> bytes:
+        """Returns the lines that ``data`` completes, with overlong lines truncated, and buffers the unfinished rest."""
         if self._skipping_long_line:
             _, end, data = data.partition(b"\n")
             if not end:
@@ -149,6 +150,7 @@ class LogFollower:
         return lines
 
     def _truncate_long_lines(self, lines: bytes) -> bytes:
+        """Returns the lines, each cut to ``MAX_LINE_BYTES``, and counts the truncated lines in ``cut_lines``."""
         parts: list[bytes] = []
         copied_until = at = 0
         while at + MAX_LINE_BYTES < len(lines):
@@ -164,16 +166,19 @@ class LogFollower:
 
     # -- files
 
-    def _read_some(self) -> bytes | None:
-        """The next bytes, or ``None`` if there are none. Empty bytes mean that it moved on to an empty file: read again."""
-        opened = self._open
+    def _read_next_bytes(self) -> bytes | None:
+        """Returns the log's next bytes, following truncation and rotation; ``None`` if there are none.
+
+        Empty bytes mean that the follower has moved on to an empty file: read again.
+        """
+        opened = self._open_log
         if opened is None:
-            opened = self._open = self._try_open(self._path)
+            opened = self._open_log = self._try_open(self._path)
             if opened is None:
                 return None
         size = os.fstat(opened.descriptor).st_size
         # A file that was truncated may have grown past our offset since; then only its first bytes tell.
-        was_rewritten = size > opened.offset and not opened.is_same()
+        was_rewritten = size > opened.offset and not opened.verify_and_extend_mark()
         if size < opened.offset or was_rewritten:
             self.truncations += 1
             opened.rewind()
@@ -187,7 +192,7 @@ class LogFollower:
         if self._newer_files:
             return self._switch_to(self._newer_files.pop())
         if not self._is_current(opened):
-            files = self._newer_than(opened)
+            files = self._open_newer_files(opened)
             if files:
                 # After our read found nothing, the writer may have added lines and then rotated the file.
                 # Switching now would lose them, so the old file is read once more.
@@ -202,29 +207,37 @@ class LogFollower:
         return None
 
     def _switch_to(self, following: _OpenLog) -> bytes:
-        """Switches to the next file, terminating the previous file's last line if necessary."""
-        assert self._open is not None
-        os.close(self._open.descriptor)
-        self._open = following
-        return b"\n" if self._partial_line or self._skipping_long_line else self._first_of(following)
+        """Closes the open file, switches to ``following``, and returns that file's first block.
+
+        Returns a newline instead if the previous file's last line is unfinished.
+        """
+        assert self._open_log is not None
+        os.close(self._open_log.descriptor)
+        self._open_log = following
+        return b"\n" if self._partial_line or self._skipping_long_line else self._read_block(following)
 
     @staticmethod
-    def _first_of(opened: _OpenLog) -> bytes:
+    def _read_block(opened: _OpenLog) -> bytes:
+        """Returns up to ``BLOCK_BYTES`` from the file's offset, and advances the offset."""
         data = os.pread(opened.descriptor, BLOCK_BYTES, opened.offset)
         opened.offset += len(data)
         return data
 
     def _is_current(self, opened: _OpenLog) -> bool:
+        """Returns whether the followed path still names this file, or names no file for the moment."""
         try:
             file_stat = self._path.stat()
         except FileNotFoundError:  # between the rename and the first byte of the next
             return True
         return (file_stat.st_dev, file_stat.st_ino) == (opened.device, opened.inode)
 
-    def _newer_than(self, opened: _OpenLog) -> list[_OpenLog]:
-        """The files newer than this one, oldest last; only the current file if this one was deleted."""
+    def _open_newer_files(self, opened: _OpenLog) -> list[_OpenLog]:
+        """Opens and returns the files that are newer than ``opened``, oldest last.
+
+        If ``opened`` was deleted, returns only the current file, and counts a gap if there are rotated files.
+        """
         newer: list[_OpenLog] = []
-        for path in (self._path, *_rotated(self._path)):
+        for path in (self._path, *_find_rotated_files(self._path)):
             file = self._try_open(path)
             if file is None:
                 continue
@@ -239,8 +252,12 @@ class LogFollower:
         return newer[:1]
 
     def _resume_at(self, position: Position) -> None:
+        """Opens the file that ``position`` refers to at the saved offset, even if it was rotated, and the newer files.
+
+        If that file is gone, counts a gap and opens the current file.
+        """
         newer: list[_OpenLog] = []
-        for path in (self._path, *_rotated(self._path)):
+        for path in (self._path, *_find_rotated_files(self._path)):
             file = self._try_open(path)
             if file is None:
                 continue
@@ -251,7 +268,7 @@ class LogFollower:
                 else:
                     file.offset = position.offset
                     self._skipping_long_line = position.inside
-                self._open = file
+                self._open_log = file
                 self._newer_files = newer
                 return
             newer.append(file)
@@ -259,9 +276,10 @@ class LogFollower:
         self.gaps += 1
         for file in newer[1:]:
             os.close(file.descriptor)
-        self._open = newer[0] if newer else None
+        self._open_log = newer[0] if newer else None
 
     def _try_open(self, path: Path) -> _OpenLog | None:
+        """Opens a log file, or returns ``None``. An error other than a missing file is stored in ``problem``."""
         try:
             return _OpenLog(opener(str(path), os.O_RDONLY | os.O_CLOEXEC))
         except FileNotFoundError:
@@ -281,33 +299,36 @@ class _OpenLog:
         self.inode = file_stat.st_ino
         self.offset = 0
         self.mark = (0, 0)
-        self._take_mark()
+        self._update_mark()
 
     def matches(self, mark: tuple[int, int]) -> bool:
+        """Returns whether the file's first bytes have the length and checksum in ``mark``."""
         length_bytes, _ = mark
         head = os.pread(self.descriptor, length_bytes, 0)
         return (len(head), zlib.crc32(head)) == mark
 
-    def is_same(self) -> bool:
-        """Whether the fingerprint still matches; extends it as the file grows."""
+    def verify_and_extend_mark(self) -> bool:
+        """Returns whether the file still begins as before, and if so extends a short fingerprint."""
         if not self.matches(self.mark):
             return False
         length_bytes, _ = self.mark
         if length_bytes < _MARK_BYTES:
-            self._take_mark()
+            self._update_mark()
         return True
 
     def rewind(self) -> None:
+        """Resets the offset to 0, and takes a new fingerprint."""
         self.offset = 0
-        self._take_mark()
+        self._update_mark()
 
-    def _take_mark(self) -> None:
+    def _update_mark(self) -> None:
+        """Sets ``mark`` to the length and checksum of the file's first bytes."""
         head = os.pread(self.descriptor, _MARK_BYTES, 0)
         self.mark = (len(head), zlib.crc32(head))
 
 
-def _rotated(path: Path) -> list[Path]:
-    """The rotated files that are there, newest first, at most 100."""
+def _find_rotated_files(path: Path) -> list[Path]:
+    """Returns the existing rotated files of a log, newest first, at most 100."""
     form = re.compile(
         rf"{re.escape(path.stem)}\.(\d{{1,4}}){re.escape(path.suffix)}|{re.escape(path.name)}\.(\d{{1,4}})"
     )
@@ -332,11 +353,14 @@ class PositionStore:
         self.problem = self._file.problem
 
     def get(self, path: Path) -> Position | None:
-        """Where this file was read up to."""
+        """Returns the saved position of a log file, or ``None``."""
         return Position.from_json(self._saved.get(str(path)))
 
     def save(self, followers: dict[Path, LogFollower], now_seconds: float, *, at_once: bool = False) -> None:
-        """Writes where these followers are, if it is time and something has changed."""
+        """Writes the followers' positions if they have changed: at most every 30 s, unless ``at_once`` is set.
+
+        The saved positions of all other files are dropped. A failure only sets ``problem``.
+        """
         if now_seconds < self._next_seconds and not at_once:
             return
         self._next_seconds = now_seconds + SAVE_SECONDS

@@ -72,30 +72,32 @@ class MetaLogCounts:
     readable: bool = False
 
     def add(self, lines: bytes) -> None:
-        """Counts whole lines, in any encoding."""
+        """Counts the evictions and errors in complete log lines of any encoding, and records reloaded thresholds."""
         for word in _EVICTIONS:
             for text in _matching_lines(lines, word, _INFO):
                 if match := _EVICTED.match(text):
-                    self._add_evicted(match)
+                    self._count_evicted_line(match)
                 elif match := _TOUCHED.match(text):
-                    self._count(int(match[2]))
+                    self._count_eviction(int(match[2]))
         for text in _matching_lines(lines, _RELOADED, _ANY_LEVEL):
             if match := _THRESHOLDS.search(text):
                 self.thresholds = (int(match[1]), int(match[2]))
         for word in _ERRORS:
             for text in _matching_lines(lines, word, _BEFORE_LEVEL):
-                self.errors[_kind(text)] += 1
+                self.errors[_classify_error(text)] += 1
                 self.failed_allocations += bool(_FAILED_ALLOCATION.match(text))
 
-    def _add_evicted(self, match: re.Match[bytes]) -> None:
+    def _count_evicted_line(self, match: re.Match[bytes]) -> None:
+        """Counts an "Evicted" line with its keys, or as odd if the logged number of keys has underflowed."""
         evicted, _, keys_before, keys_after = match.groups()
         if keys_before is not None and int(keys_after) > int(keys_before):  # 0 => 18446744073709551615
             self.evictions += 1
             self.odd_evictions += 1
         else:
-            self._count(int(evicted))
+            self._count_eviction(int(evicted))
 
-    def _count(self, keys: int) -> None:
+    def _count_eviction(self, keys: int) -> None:
+        """Counts one eviction of so many keys, or as odd if the number is implausibly large."""
         self.evictions += 1
         if keys < _MAX_KEYS:
             self.evicted_keys += keys
@@ -104,7 +106,7 @@ class MetaLogCounts:
 
 
 def _matching_lines(lines: bytes, word: bytes, header: re.Pattern[bytes]) -> Iterator[bytes]:
-    """The text from ``word`` to the line's end, for each line that has nothing but this header in front of it."""
+    """Yields the text from ``word`` to the line's end, for each line in which only ``header`` precedes the word."""
     at = 0
     while (at := lines.find(word, at)) >= 0:
         if header.fullmatch(lines, lines.rfind(b"\n", 0, at) + 1, at):
@@ -116,6 +118,7 @@ def _matching_lines(lines: bytes, word: bytes, header: re.Pattern[bytes]) -> Ite
             at += len(word)
 
 
-def _kind(text: bytes) -> str:
+def _classify_error(text: bytes) -> str:
+    """Returns the member of ``ERROR_KINDS`` that an error line belongs to."""
     text = text[:2048]
     return next((kind for kind, pattern in _KINDS if pattern.search(text)), "other")

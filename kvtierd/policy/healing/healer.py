@@ -10,62 +10,62 @@ from collections.abc import Callable
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import HEALING
-from kvtierd.base.tasks import suppressed
-from kvtierd.base.wording import listed, unit_name
+from kvtierd.base.tasks import suppress_and_log
+from kvtierd.base.wording import join_names, unit_name
 from kvtierd.cluster.peers.facts import Incident, NodeFacts
 from kvtierd.engines.failed_loads import FailedLoads
-from kvtierd.engines.keys import KeyKeeper
+from kvtierd.engines.identity import IdentityController
 from kvtierd.errors import StateError
-from kvtierd.node.identities import UnprovenLoad
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
+from kvtierd.node.stores.identities import UnprovenLoad
 from kvtierd.observe.snapshot import HealingSnapshot
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.record import Record
 from kvtierd.plan.units import engine_id
-from kvtierd.policy.healing.incidents import EngineRun, Incidents, remaining_on, takes_part
+from kvtierd.policy.healing.incidents import EngineRun, Incidents, is_tracking_incident, suspects_on_peer
 from kvtierd.policy.healing.quarantine import Quarantine
 from kvtierd.policy.healing.replaced_weights import ReplacedRun, ReplacedWeights
-from kvtierd.policy.healing.unconfirmed import UnconfirmedLoad, UnconfirmedLoads
+from kvtierd.policy.healing.unconfirmed_loads import UnconfirmedLoad, UnconfirmedLoads
 from kvtierd.policy.rules.healing import why_not_heal
 from kvtierd.pool.link import PoolLink
 
-FRESH_SECONDS = (
+PEER_FACTS_MAX_AGE_SECONDS = (
     30.0  # a peer that has been silent for longer counts as gone, unless its clients are connected
 )
 POLL_SECONDS = 5.0  # between the master's heartbeats while an incident is open
 
 
-class _Stored(Record):
+class _StoredHealingState(Record):
     incidents: tuple[Incident, ...] = ()
-    counted_lines: dict[str, tuple[str, list[int]]] = {}  # noqa: RUF012 - see ``FailedLoads.save``
+    counted_lines: dict[str, tuple[str, list[int]]] = {}  # noqa: RUF012 - see ``FailedLoads.export_state``
     unconfirmed_loads: tuple[UnconfirmedLoad, ...] = ()
     replaced_weights: dict[str, ReplacedRun] = {}  # noqa: RUF012 - by unit
 
 
 class Healer:
-    """Call ``round`` before and after the supervisor's step.
+    """Tracks this node's incidents of wrong blocks. Call ``run_round`` before and after the supervisor's step.
 
     Args:
-        why_policy_waits: Returns the limit that holds the rule back, or "".
+        why_policy_waits: Returns the limit that blocks the rule ``wrong-blocks``, or "".
     """
 
     def __init__(
         self,
         node: Node,
         pool: PoolLink,
-        keys: KeyKeeper,
+        keys: IdentityController,
         failed_loads: FailedLoads,
         replaced: ReplacedWeights,
         why_policy_waits: Callable[[], str],
     ) -> None:
         self._node = node
         self._pool = pool
-        self._keys = keys
+        self._identities = keys
         self._failed_loads = failed_loads
         self._why_policy_waits = why_policy_waits
-        self._file = StateFile(node.state / HEALING.name, HEALING, node.events.damaged)
-        self._saved = self._file.load(_Stored.from_stored, _Stored())
+        self._file = StateFile(node.state_dir / HEALING.name, HEALING, node.events.report_damaged_file)
+        self._saved = self._file.load(_StoredHealingState.from_stored, _StoredHealingState())
         failed_loads.restore(self._saved.counted_lines)
         self.replaced = replaced
         replaced.runs = self._saved.replaced_weights
@@ -79,60 +79,65 @@ class Healer:
             describe_remedy=self._describe_remedy_by_hand,
         )
         self.incidents = Incidents(self._saved.incidents)
-        self.quarantine = Quarantine(pool, self._update)
+        self.quarantine = Quarantine(pool, self._update_incidents)
         # Each unit's last run outlives its process, since its last lines may be read later.
         self._last_runs: dict[str, EngineRun] = {}
-        self._ignoring: dict[str, bool] = {}  # unit -> whether that run ignores failed loads
+        self._ignores_failed_loads: dict[str, bool] = {}  # unit -> whether that run ignores failed loads
         self._flushes: dict[Restart, bool] = {}  # pending request -> whether its engine was exposed meanwhile
         self._purgeable_since: dict[tuple[int, str], float] = {}  # by an incident's id
         self._announced: tuple[Incident, ...] = ()
         self._next_poll_seconds = 0.0
 
-    def round(self) -> None:
-        self._update()
+    def run_round(self) -> None:
+        """Updates the incidents and the quarantine, isolates engines with replaced weights, and tells the peers."""
+        self._update_incidents()
         is_wanted = bool(self.incidents.open) and why_not_heal(self._node.settings.policy) is None
-        self.quarantine.round(wanted=is_wanted)
-        self.replaced.round()
-        self._tell_peers()
+        self.quarantine.run_round(wanted=is_wanted)
+        self.replaced.run_round()
+        self._announce_incidents()
 
-    def weights_changed(self, unit: str, load: UnprovenLoad, why: str) -> None:
-        """Opens an incident for the keys of a run that has ended, and whose weights changed during its start."""
+    def report_changed_weights(self, unit: str, load: UnprovenLoad, why: str) -> None:
+        """Opens and saves an incident, with an error event, for an ended run whose weights changed during its start."""
         node = self._node
         node.events.add(
             "error", "engine.weights-changed", f"it may have saved wrong blocks: {why}", unit=unit
         )
         ended = EngineRun(unit, "", load.plugin, load.running_id)
-        self.incidents.weights_changed(node.name, ended, self._read_runs())
+        self.incidents.record_changed_weights(node.name, ended, self._refresh_runs())
         self._save()
 
-    def _update(self) -> None:
+    def _update_incidents(self) -> None:
+        """Opens, advances and heals incidents from what engines, peers and pool report, adds events, and saves.
+
+        Does nothing until the keys of the planned engines are known.
+        """
         node = self._node
-        if not self._keys.own and self._planned_engines():
+        if not self._identities.local_keys and self._planned_engines():
             return  # the first round has not found the engines' keys yet
         was_open = self.incidents.open
         # Before the runs are read again: a unit may have a new one by now.
-        earlier_runs = self._ignoring_runs()
+        earlier_runs = self._runs_ignoring_failed_loads()
         newly_replaced = self.replaced.update()
-        runs = self._read_runs()
+        runs = self._refresh_runs()
         for run in filter(None, map(self._last_runs.get, newly_replaced)):
             text = (
                 "its weights were replaced through its API: its answers and the blocks it saves may be wrong"
             )
             node.events.add("error", "engine.weights-changed", text, unit=run.unit)
-            self.incidents.weights_changed(node.name, run, runs)
-        ignoring_runs = self._ignoring_runs() | earlier_runs
+            self.incidents.record_changed_weights(node.name, run, runs)
+        ignoring_runs = self._runs_ignoring_failed_loads() | earlier_runs
         failed = self._failed_loads.take_failed_runs()
         ignored = [run for key, run in ignoring_runs.items() if key in failed]
-        self._take_flushes()
+        self._record_finished_flushes()
         for run in ignored:
-            is_new = self.incidents.load_ignored(node.name, run, runs)
+            is_new = self.incidents.record_ignored_load(node.name, run, runs)
             if is_new:
                 text = "it has ignored a failed load from the pool: its answers and the blocks it saves may be wrong"
                 node.events.add("error", "engine.loads-ignored", text, unit=run.unit)
         self.incidents.update(
-            node.name, runs, self._peers(), pool_is_readable=self.quarantine.in_force is False
+            node.name, runs, self._fresh_peer_facts(), pool_is_readable=self.quarantine.in_force is False
         )
-        self._take_purge()
+        self._heal_purged_incidents()
         if node.plan is not None:  # without a plan, no engine and no provider would seem to run
             self.unconfirmed.update(runs, ignoring_runs, self.incidents.open)
         if was_open and not self.incidents.open:
@@ -146,10 +151,11 @@ class Healer:
         plan = self._node.plan
         return [unit for unit in plan.units if unit.kind == "engine"] if plan is not None else []
 
-    def _read_runs(self) -> list[EngineRun]:
+    def _refresh_runs(self) -> list[EngineRun]:
+        """Returns the running engines that can get KV from others, and records each as its unit's last run."""
         node = self._node
         roles = {engine_id(engine.name): engine.role for engine in node.engine_settings()}
-        weights_by_unit = {keys.unit: keys.in_use for keys in self._keys.own}
+        weights_by_unit = {keys.unit: keys.id_in_use for keys in self._identities.local_keys}
         runs = []
         for planned in self._planned_engines():
             view = node.view(planned.id)
@@ -167,32 +173,38 @@ class Healer:
             outcome = spec.on_failed_load
             if outcome == "unknown" and not view.stale:
                 outcome = planned.on_failed_load  # an earlier release has started it from the same settings
-            self._ignoring[spec.id] = outcome == "ignores"
+            self._ignores_failed_loads[spec.id] = outcome == "ignores"
             self._last_runs[spec.id] = EngineRun(spec.id, view.instance, spec.plugin or "", weights, role)
             runs.append(self._last_runs[spec.id])
         return runs
 
-    def _ignoring_runs(self) -> dict[tuple[str, str], EngineRun]:
+    def _runs_ignoring_failed_loads(self) -> dict[tuple[str, str], EngineRun]:
         """Returns the last runs that ignore failed loads, by unit and instance."""
-        return {(unit, run.instance): run for unit, run in self._last_runs.items() if self._ignoring[unit]}
+        return {
+            (unit, run.instance): run
+            for unit, run in self._last_runs.items()
+            if self._ignores_failed_loads[unit]
+        }
 
-    def _peers(self) -> list[NodeFacts]:
-        return list(self._node.membership.peer_facts(FRESH_SECONDS).values())
+    def _fresh_peer_facts(self) -> list[NodeFacts]:
+        return list(self._node.membership.peer_facts(PEER_FACTS_MAX_AGE_SECONDS).values())
 
-    def _take_flushes(self) -> None:
+    def _record_finished_flushes(self) -> None:
+        """Tracks the restart queue's healing flushes, and clears each suspect that was flushed while not exposed."""
         for request in self._node.restarts.requests:
-            if request.pending and request.heals:
+            if request.is_pending and request.heals:
                 self._flushes.setdefault(request, False)
         for request in list(self._flushes):
             self._flushes[request] |= request.unit in self.incidents.exposed
-            if request.pending:
+            if request.is_pending:
                 continue
             was_exposed = self._flushes.pop(request)
             if request.flushed and request.before is not None and not was_exposed:
-                self.incidents.emptied(request.unit, request.before.instance or "")
+                self.incidents.record_flush(request.unit, request.before.instance or "")
 
-    def _take_purge(self) -> None:
-        keeper = self._pool.keeper
+    def _heal_purged_incidents(self) -> None:
+        """Notes since when a purge would heal each open incident, and marks it healed if a purge began after that."""
+        keeper = self._pool.controller
         earlier = self._purgeable_since
         self._purgeable_since = {}
         for incident in self.incidents.open:
@@ -200,71 +212,75 @@ class Healer:
                 continue
             since = earlier.get(incident.id, monotonic_seconds())
             if keeper.purge_began_seconds > since:
-                self.incidents.purged(incident)
+                self.incidents.record_purge(incident)
             else:
                 self._purgeable_since[incident.id] = since
 
     def _why_not_purge(self, incident: Incident) -> str | None:
-        """Why a purge from this node would not heal the incident now."""
+        """Returns why a purge from this node would not heal the incident now, or ``None``."""
         why_not_here = None if self._node.membership.is_master else "the master purges the pool"
         return self._why_purge_is_early(incident) or why_not_here
 
     def _why_purge_is_early(self, incident: Incident) -> str | None:
-        """Why the incident's blocks could return after a purge now."""
+        """Returns why the incident's blocks could come back after a purge now, or ``None``."""
         engines = sorted(incident.suspects)
         engines += [
-            f"{unit} on {peer.node}" for peer in self._peers() for unit in remaining_on(peer, incident)
+            f"{unit} on {peer.node}"
+            for peer in self._fresh_peer_facts()
+            for unit in suspects_on_peer(peer, incident)
         ]
         if engines:
-            return f"not emptied yet: {listed(engines)}"
+            return f"not emptied yet: {join_names(engines)}"
         if silent := self._silent_peers():
-            return f"kvtierd does not answer on {listed(silent)}"
-        if not self._pool_serves() or self.quarantine.in_force is None:
+            return f"kvtierd does not answer on {join_names(silent)}"
+        if not self._is_pool_serving() or self.quarantine.in_force is None:
             return "the pool is not ready"  # and its holders may yet replay their keys
         return None
 
     def _is_pool_empty(self) -> bool:
-        """Whether every node is known to run no member of the pool, as after a reboot."""
-        peers = self._peers()
+        """Returns whether it is known that no member of the pool is running now on any node, as after a reboot."""
+        peers = self._fresh_peer_facts()
         knows_all_peers = len(peers) == len(self._node.membership.network.links)
         members_run = self._node.pool_members() or any(peer.members_run or peer.ranks for peer in peers)
         return knows_all_peers and not members_run
 
-    def _pool_serves(self) -> bool:
-        tier = self._pool.tier
+    def _is_pool_serving(self) -> bool:
+        tier = self._pool.pool_view
         return tier.phase == "serving" and tier.state != "down"
 
     def _silent_peers(self) -> list[str]:
-        """Nodes whose clients use the pool while their daemon says nothing of them."""
+        """Returns the nodes whose clients are connected to the pool but whose daemon sent no recent heartbeat."""
         status = self._pool.status
         connected = {peer.name for peer in status.peers if peer.links} if status is not None else set()
-        return sorted(connected - {peer.node for peer in self._peers()})
+        return sorted(connected - {peer.node for peer in self._fresh_peer_facts()})
 
     # -- what others are told
 
     def _save(self) -> None:
+        """Writes the healing state to its file if it has changed. A failed write is not raised."""
         # In one file, so that no line counts as seen while its incident is lost.
-        counted_lines = self._failed_loads.save()
-        loads = self.unconfirmed.lasting
+        counted_lines = self._failed_loads.export_state()
+        loads = self.unconfirmed.persistent_loads
         saved = (self._saved.incidents, self._saved.counted_lines, self._saved.unconfirmed_loads)
         replaced = dict(self.replaced.runs)
         if (self.incidents.all, counted_lines, loads) == saved and replaced == self._saved.replaced_weights:
             return
-        stored = _Stored(
+        stored = _StoredHealingState(
             incidents=self.incidents.all,
             counted_lines=counted_lines,
             unconfirmed_loads=loads,
             replaced_weights=replaced,
         )
-        with suppressed("save the state of healing", StateError):  # the status reports a full directory
+        with suppress_and_log("save the state of healing", StateError):  # the status reports a full directory
             self._file.write(stored.model_dump(mode="json"))
             self._saved = stored
 
-    def _tell_peers(self) -> None:
+    def _announce_incidents(self) -> None:
+        """Sends heartbeats when the incidents change, and on the master periodically while an incident is open."""
         membership = self._node.membership
         now = monotonic_seconds()
         poll_is_due = membership.is_master and bool(self.incidents.open) and now >= self._next_poll_seconds
-        if not membership.clustered or (self.incidents.all == self._announced and not poll_is_due):
+        if not membership.is_clustered or (self.incidents.all == self._announced and not poll_is_due):
             return
         is_sent = membership.send_heartbeats()
         if is_sent:
@@ -272,27 +288,28 @@ class Healer:
             self._next_poll_seconds = now + POLL_SECONDS
 
     def snapshot(self) -> HealingSnapshot | None:
-        """What is left to do; ``None`` if no incident is open."""
+        """Returns the suspects that are left to empty and why the purge must wait; ``None`` if no incident is open."""
         incidents = self.incidents.open
         if not incidents:
             return None
         suspects = {
-            unit: self._why_not_empty(unit) or "" for incident in incidents for unit in incident.suspects
+            unit: self._why_not_flush(unit) or "" for incident in incidents for unit in incident.suspects
         }
         reasons = filter(None, map(self._why_not_purge, incidents))
         number, opened_by = min(incident.id for incident in incidents)
-        cause = listed([incident.cause for incident in incidents])
+        cause = join_names([incident.cause for incident in incidents])
         return HealingSnapshot(cause, suspects, next(reasons, ""), incident=f"{number} of {opened_by}")
 
     def is_suspect(self, node: str, unit: str) -> bool:
-        """Whether an engine of any node may hold the blocks of an incident that is open here."""
+        """Returns whether an engine of any node may hold the blocks of an incident that is open here."""
         incidents = self.incidents.open
         if node == self._node.name:
             return any(unit in incident.suspects for incident in incidents)
-        peers = [peer for peer in self._peers() if peer.node == node]
-        return any(unit in remaining_on(peer, incident) for peer in peers for incident in incidents)
+        peers = [peer for peer in self._fresh_peer_facts() if peer.node == node]
+        return any(unit in suspects_on_peer(peer, incident) for peer in peers for incident in incidents)
 
-    def _why_not_empty(self, unit: str) -> str | None:
+    def _why_not_flush(self, unit: str) -> str | None:
+        """Returns why a suspect's caches cannot be emptied yet, by flush or restart; ``None`` if they can."""
         if unit in self.replaced.runs:
             return "a restart would undo the replacement of its weights, so its L3 must be detached"
         if not self.quarantine.in_force:
@@ -303,43 +320,45 @@ class Healer:
             return "it is not ready"
         if unit in self.incidents.exposed:
             return "the prefill engines are emptied first"
-        if not self._pool_serves():
+        if not self._is_pool_serving():
             return "the pool is not ready"  # a restarted engine would wait for it
         return None
 
     def problems(self) -> list[str]:
+        """Returns a status line for each engine with replaced weights, open incident and unconfirmed failed load."""
         return [
             *self.replaced.problems(),
-            *map(self._describe, self.incidents.open),
+            *map(self._describe_incident, self.incidents.open),
             *self.unconfirmed.problems(),
         ]
 
     def _describe_remedy_by_hand(self, incident: Incident) -> str:
         """Returns the commands that heal an incident which is not open, and so has no quarantine."""
-        text = ", then ".join(self._commands(incident, must_stop=True))
-        if any(remaining_on(peer, incident) for peer in self._peers()):
+        text = ", then ".join(self._healing_commands(incident, must_stop=True))
+        if any(suspects_on_peer(peer, incident) for peer in self._fresh_peer_facts()):
             # This node learns of their stops only by heartbeat, and an earlier purge would not count.
             text += ". Purge only when this problem names no engine to stop"
         return text
 
-    def _describe(self, incident: Incident) -> str:
+    def _describe_incident(self, incident: Incident) -> str:
+        """Returns an open incident's status line: its cause, what blocks the policy, and how to heal it by hand."""
         text = f"{incident.cause}, so cached blocks and answers may be wrong"
         if self.quarantine.in_force:
             text += "; the pool gives no hits until they are gone"
         no_quarantine = why_not_heal(self._node.settings.policy) or self.quarantine.obstacle
         if why := no_quarantine or self._why_policy_waits():
             text += f"; the policy cannot remove them now ({why})"
-        commands = self._commands(incident, must_stop=bool(no_quarantine))
+        commands = self._healing_commands(incident, must_stop=bool(no_quarantine))
         return f"{text}. To remove them by hand: {', then '.join(commands)}"
 
-    def _commands(self, incident: Incident, *, must_stop: bool) -> list[str]:
-        """The steps that heal the incident, in order."""
+    def _healing_commands(self, incident: Incident, *, must_stop: bool) -> list[str]:
+        """Returns the operator's steps that heal the incident, in order. ``must_stop``: a restart is not enough."""
         verb = "stop" if must_stop else "restart --now"
         units = sorted(incident.suspects, key=lambda unit: (unit in self.incidents.exposed, unit))
         commands = [f"kvtierctl {verb} {unit_name(unit)}" for unit in units]
-        for peer in self._peers():
-            remaining = remaining_on(peer, incident)
-            if remaining and takes_part(peer, incident):
+        for peer in self._fresh_peer_facts():
+            remaining = suspects_on_peer(peer, incident)
+            if remaining and is_tracking_incident(peer, incident):
                 commands.append(f"empty the engines of {peer.node} as its status says")
             elif remaining:
                 commands += [f"kvtierctl stop {unit_name(unit)} on {peer.node}" for unit in remaining]

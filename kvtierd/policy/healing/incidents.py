@@ -30,7 +30,7 @@ from kvtierd.cluster.peers.facts import MAX_INCIDENTS, Incident, NodeFacts
 
 
 class EngineRun(NamedTuple):
-    """A running engine that can get KV from others. ``weights`` is the id in its keys, or "" if that is not known."""
+    """A running engine that can get KV from others. ``weights`` is its identity, or "" if that is not known."""
 
     unit: str
     instance: str
@@ -39,27 +39,29 @@ class EngineRun(NamedTuple):
     role: str = "both"
 
 
-def remaining_on(peer: NodeFacts, incident: Incident) -> list[str]:
-    """The engines of another node that may still hold the incident's blocks."""
-    report = _report_of(peer, incident)
+def suspects_on_peer(peer: NodeFacts, incident: Incident) -> list[str]:
+    """Returns the engines of another node that may still hold the incident's blocks.
+
+    On a peer that does not track the incident, each running engine that may have its identity counts.
+    """
+    report = _find_peer_report(peer, incident)
     if report is not None:
         return sorted(report.suspects)
     # It has not heard of the incident yet, or its release knows of none.
-    running = {keys.unit: keys.in_use for keys in peer.engine_keys if keys.in_use}
+    running = {keys.unit: keys.id_in_use for keys in peer.engine_keys if keys.id_in_use}
     members = {engine.unit for engine in peer.engines} & {rank.unit for rank in peer.ranks}
     units = members | running.keys()
-    return sorted(unit for unit in units if _may_be_equal(running.get(unit, ""), incident.weights))
+    return sorted(unit for unit in units if _may_be_same_identity(running.get(unit, ""), incident.weights))
 
 
-def takes_part(peer: NodeFacts, incident: Incident) -> bool:
-    """Whether another node tracks the incident."""
-    return _report_of(peer, incident) is not None
+def is_tracking_incident(peer: NodeFacts, incident: Incident) -> bool:
+    return _find_peer_report(peer, incident) is not None
 
 
 def assume_ignored_load(plugin: str, weights: str, runs: Sequence[EngineRun]) -> Incident:
     """Returns the incident that an ignored load under these keys would open, without opening it."""
     incident = Incident(plugin, weights)
-    return _with_suspects(incident, _sharing(incident, runs))
+    return _with_suspects(incident, _runs_sharing_identity(incident, runs))
 
 
 class Incidents:
@@ -70,76 +72,96 @@ class Incidents:
     """
 
     def __init__(self, stored: Iterable[Incident] = ()) -> None:
-        self._by_keys = {incident.keys: incident for incident in stored}
+        self._by_identity = {incident.keys: incident for incident in stored}
         self.exposed: set[str] = set()
 
     @property
     def all(self) -> tuple[Incident, ...]:
-        return tuple(self._by_keys.values())
+        return tuple(self._by_identity.values())
 
     @property
     def open(self) -> list[Incident]:
+        """The incidents that are not healed yet."""
         return [incident for incident in self.all if not incident.healed]
 
-    def load_ignored(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> bool:
-        """Records that the run has ignored a failed load. Returns whether that opens an incident."""
-        known = self._by_keys.get((run.plugin, run.weights))
+    def record_ignored_load(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> bool:
+        """Opens an incident for the run's ignored load, unless the run is a suspect. Returns whether it opened one.
+
+        The suspects are those of ``runs`` that may share the run's identity.
+        """
+        known = self._by_identity.get((run.plugin, run.weights))
         if known is not None and known.suspects.get(run.unit) == run.instance:
             return False
         cause = f"{run.unit} on {node} has ignored a failed load"
-        self._reopen(node, Incident(run.plugin, run.weights, cause=cause), runs)
+        self._open_with_next_number(node, Incident(run.plugin, run.weights, cause=cause), runs)
         return True
 
-    def weights_changed(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> None:
-        """Records that a run may have saved blocks of other weights than its keys name."""
-        cause = f"{run.unit} on {node} may have loaded other weights than its keys named"
-        self._reopen(node, Incident(run.plugin, run.weights, cause=cause), runs)
+    def record_changed_weights(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> None:
+        """Opens an incident for a run that may have saved blocks of other weights than its keys name.
 
-    def emptied(self, unit: str, instance: str) -> None:
-        """Records a flush. The unit must not have been ``exposed`` since the flush began."""
+        The suspects are those of ``runs`` that may share the run's identity.
+        """
+        cause = f"{run.unit} on {node} may have loaded other weights than its keys named"
+        self._open_with_next_number(node, Incident(run.plugin, run.weights, cause=cause), runs)
+
+    def record_flush(self, unit: str, instance: str) -> None:
+        """Removes a flushed run from all suspects. The unit must not have been ``exposed`` since the flush began."""
         for incident in self.open:
             if incident.suspects.get(unit) == instance:
                 others = {name: run for name, run in incident.suspects.items() if name != unit}
-                self._put(dataclasses.replace(incident, suspects=others))
+                self._store(dataclasses.replace(incident, suspects=others))
 
-    def purged(self, incident: Incident) -> None:
-        """Records a purge. No node may have had a suspect of this incident since the purge began."""
-        self._put(dataclasses.replace(incident, healed=True))
+    def record_purge(self, incident: Incident) -> None:
+        """Marks the incident as healed. No node may have had a suspect of it since the purge began."""
+        self._store(dataclasses.replace(incident, healed=True))
 
     def update(
         self, node: str, runs: Sequence[EngineRun], peers: Sequence[NodeFacts], *, pool_is_readable: bool
     ) -> None:
-        """Takes over what the peers report, and brings the suspects up to date."""
+        """Merges the incidents that the peers report, and brings the suspects and ``exposed`` up to date.
+
+        With ``pool_is_readable``, each run that may share an open incident's identity is a suspect. A missed healing,
+        or a new suspect of an incident that had none, opens a new incident in the name of ``node``.
+        """
         # Newest first, so that a healing which is already superseded is not taken for one that was missed.
         reports = [report for peer in peers for report in peer.incidents]
         for report in sorted(reports, key=lambda report: report.id, reverse=True):
-            self._learn(node, report, runs)
+            self._merge_peer_report(node, report, runs)
         self.exposed = set()
         for incident in self.open:
             self._update_suspects(node, incident, runs, peers, pool_is_readable)
 
-    def _learn(self, node: str, report: Incident, runs: Sequence[EngineRun]) -> None:
-        known = self._by_keys.get(report.keys)
+    def _merge_peer_report(self, node: str, report: Incident, runs: Sequence[EngineRun]) -> None:
+        """Adopts a peer's incident, with this node's suspects, if it is newer or heals the known incident.
+
+        A healing that this node has missed opens a new incident.
+        """
+        known = self._by_identity.get(report.keys)
         if known is not None and report.id <= known.id:
             if report.id == known.id and report.healed and not known.healed:
-                self._take_healing(node, report, runs, missed=bool(known.suspects))
+                self._adopt_healed_incident(node, report, runs, missed=bool(known.suspects))
             return
         was_forgotten = len(self.all) >= MAX_INCIDENTS and all(report.id < other.id for other in self.all)
         if report.healed and was_forgotten:
             return
         was_open = known is not None and not known.healed
         if report.healed:
-            self._take_healing(node, report, runs, missed=was_open or bool(_sharing(report, runs)))
+            self._adopt_healed_incident(
+                node, report, runs, missed=was_open or bool(_runs_sharing_identity(report, runs))
+            )
         elif known is not None and was_open:
             # What was emptied in the quarantine stays clean.
-            self._put(dataclasses.replace(report, suspects=known.suspects, hands_over=known.hands_over))
+            self._store(dataclasses.replace(report, suspects=known.suspects, hands_over=known.hands_over))
         else:
-            self._put(_with_suspects(report, _sharing(report, runs)))
+            self._store(_with_suspects(report, _runs_sharing_identity(report, runs)))
 
-    def _take_healing(self, node: str, report: Incident, runs: Sequence[EngineRun], *, missed: bool) -> None:
-        self._put(_with_suspects(report, ()))
+    def _adopt_healed_incident(
+        self, node: str, report: Incident, runs: Sequence[EngineRun], *, missed: bool
+    ) -> None:
+        """Stores a peer's healed incident, and opens a new incident if this node has ``missed`` the healing."""
+        self._store(_with_suspects(report, ()))
         if missed:
-            self._reopen(node, report, runs)
+            self._open_with_next_number(node, report, runs)
 
     def _update_suspects(
         self,
@@ -149,7 +171,11 @@ class Incidents:
         peers: Sequence[NodeFacts],
         pool_is_readable: bool,
     ) -> None:
-        sharing = _sharing(incident, runs)
+        """Drops the incident's ended suspects, and adds the runs that can get wrong blocks, also to ``exposed``.
+
+        An incident that had no suspects and gains some is opened again under a higher number.
+        """
+        sharing = _runs_sharing_identity(incident, runs)
         remaining = [run for run in sharing if incident.suspects.get(run.unit) == run.instance]
         hands_over_here = any(run.role == "prefill" for run in remaining)
         hands_over = hands_over_here or any(_may_hand_over(peer, incident) for peer in peers)
@@ -157,33 +183,37 @@ class Incidents:
         self.exposed |= {run.unit for run in exposed}
         suspects = [*remaining, *exposed]
         if suspects and not incident.suspects:
-            self._reopen(node, incident, suspects)  # the master may be purging already
+            self._open_with_next_number(node, incident, suspects)  # the master may be purging already
         else:
-            self._put(_with_suspects(incident, suspects))
+            self._store(_with_suspects(incident, suspects))
 
-    def _reopen(self, node: str, incident: Incident, runs: Sequence[EngineRun]) -> None:
+    def _open_with_next_number(self, node: str, incident: Incident, runs: Sequence[EngineRun]) -> None:
+        """Stores the incident as open under a new number. The runs that may share its identity are the suspects."""
         number = max((known.number for known in self.all), default=0) + 1
         newer = dataclasses.replace(incident, number=number, opened_by=node, healed=False)
-        self._put(_with_suspects(newer, _sharing(incident, runs)))
+        self._store(_with_suspects(newer, _runs_sharing_identity(incident, runs)))
 
-    def _put(self, incident: Incident) -> None:
-        self._by_keys[incident.keys] = incident
-        if len(self._by_keys) > MAX_INCIDENTS:
+    def _store(self, incident: Incident) -> None:
+        """Stores the incident by plugin and identity. Beyond ``MAX_INCIDENTS``, drops the oldest, healed first."""
+        self._by_identity[incident.keys] = incident
+        if len(self._by_identity) > MAX_INCIDENTS:
             oldest = min(self.all, key=lambda known: (not known.healed, known.id))
-            del self._by_keys[oldest.keys]
+            del self._by_identity[oldest.keys]
 
 
-def _may_be_equal(weights: str, other: str) -> bool:
+def _may_be_same_identity(weights: str, other: str) -> bool:
+    """Returns whether two identities are equal or either is unknown ("")."""
     return weights == other or "" in {weights, other}
 
 
-def _sharing(incident: Incident, runs: Sequence[EngineRun]) -> list[EngineRun]:
-    """The runs that may have the incident's keys."""
+def _runs_sharing_identity(incident: Incident, runs: Sequence[EngineRun]) -> list[EngineRun]:
+    """Returns the runs that have the incident's plugin and may have its identity."""
     of_plugin = [run for run in runs if run.plugin == incident.plugin]
-    return [run for run in of_plugin if _may_be_equal(run.weights, incident.weights)]
+    return [run for run in of_plugin if _may_be_same_identity(run.weights, incident.weights)]
 
 
 def _with_suspects(incident: Incident, runs: Sequence[EngineRun]) -> Incident:
+    """Returns a copy of the incident with these runs as suspects, and ``hands_over`` if any is a prefill run."""
     return dataclasses.replace(
         incident,
         suspects={run.unit: run.instance for run in runs},
@@ -191,10 +221,15 @@ def _with_suspects(incident: Incident, runs: Sequence[EngineRun]) -> Incident:
     )
 
 
-def _report_of(peer: NodeFacts, incident: Incident) -> Incident | None:
+def _find_peer_report(peer: NodeFacts, incident: Incident) -> Incident | None:
+    """Returns the peer's own record of this incident; ``None`` if the peer does not track it."""
     return next((r for r in peer.incidents if (r.keys, r.id) == (incident.keys, incident.id)), None)
 
 
 def _may_hand_over(peer: NodeFacts, incident: Incident) -> bool:
-    report = _report_of(peer, incident)
-    return bool(remaining_on(peer, incident)) if report is None else report.hands_over
+    """Returns whether a suspect on the peer may hand wrong KV to a decode engine.
+
+    On a peer that does not track the incident, a suspect of any role counts.
+    """
+    report = _find_peer_report(peer, incident)
+    return bool(suspects_on_peer(peer, incident)) if report is None else report.hands_over

@@ -13,14 +13,14 @@ from typing import Final
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
+from kvtierd.engines.client import call_engine
 from kvtierd.engines.flush import flush_caches
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.l3_switch import CALL_SECONDS
 from kvtierd.engines.scraper import EngineScraper
-from kvtierd.engines.talk import ask
 from kvtierd.errors import UnitError
-from kvtierd.node.detached import WEIGHTS_GUARD
 from kvtierd.node.state import Node
+from kvtierd.node.stores.detached_engines import WEIGHTS_GUARD
 from kvtierd.plan.model import EngineTalk, UnitSpec
 from kvtierd.plan.record import Record
 from kvtierd.policy.rules.healing import why_not_heal
@@ -38,7 +38,7 @@ class ReplacedRun(Record):
 
 
 class ReplacedWeights:
-    """Finds such runs, detaches their L3, and empties their own caches.
+    """Finds the engine runs with replaced weights, detaches their L3, and empties their own caches.
 
     Attributes:
         runs: By unit. The healer saves them: a new daemon must spare these runs before it has scraped them.
@@ -54,7 +54,7 @@ class ReplacedWeights:
         self._next_try_seconds = 0.0
 
     def update(self) -> list[str]:
-        """Reads the latest scrapes. Returns the units that are newly found to have replaced weights and the pool."""
+        """Updates ``runs`` from the latest scrapes, and returns the newly found units that still use the pool."""
         supervisor = self._node.supervisor
         runs = {unit: run for unit, run in self.runs.items() if supervisor.instance(unit) == run.instance}
         found = []
@@ -63,26 +63,27 @@ class ReplacedWeights:
             # The sample of an ended run stays until the next scrape, and must not be taken for one of its successor.
             if unit in runs or view is None or view.instance is None or view.instance != sample.instance:
                 continue
-            runs[unit] = ReplacedRun(instance=view.instance, had_pool=self._has_pool(unit))
+            runs[unit] = ReplacedRun(instance=view.instance, had_pool=self._is_attached_to_pool(unit))
             self._errors.pop(unit, None)
             if runs[unit].had_pool:
                 found.append(unit)
         self.runs = runs
         return found
 
-    def round(self) -> None:
-        """Starts to detach and flush in the background, where the settings and the engine allow that."""
+    def run_round(self) -> None:
+        """Starts to detach and flush the affected engines in the background, where settings and engine allow that."""
         due = [unit for unit, run in self._list_affected_runs() if not run.is_flushed]
         possible = [unit for unit in due if not self._why_not_detach(unit)]
         if possible and not self.job.busy and monotonic_seconds() >= self._next_try_seconds:
             self.job.start(self._isolate_all, possible)
 
     def is_isolated(self, unit: str) -> bool:
-        """Whether the unit has replaced weights and exchanges no blocks with the pool."""
-        return unit in self.runs and not self._has_pool(unit)
+        """Returns whether the unit has replaced weights and exchanges no blocks with the pool."""
+        return unit in self.runs and not self._is_attached_to_pool(unit)
 
     def problems(self) -> list[str]:
-        return [self._describe(unit, run) for unit, run in self._list_affected_runs()]
+        """Returns a status line for each running engine whose weights were replaced while it used the pool."""
+        return [self._describe_problem(unit, run) for unit, run in self._list_affected_runs()]
 
     def _list_affected_runs(self) -> list[tuple[str, ReplacedRun]]:
         """Returns the runs that had the pool and have not ended, with their units."""
@@ -91,9 +92,10 @@ class ReplacedWeights:
             (unit, run) for unit, run in with_pool if (view := self._node.view(unit)) and view.pid is not None
         ]
 
-    def _describe(self, unit: str, run: ReplacedRun) -> str:
+    def _describe_problem(self, unit: str, run: ReplacedRun) -> str:
+        """Returns the run's status line: how far it is isolated from the pool, and what the operator should do."""
         why = self._why_not_detach(unit) or self._errors.get(unit, "that is under way")
-        if self._has_pool(unit):
+        if self._is_attached_to_pool(unit):
             state = f"Its L3 is not detached ({why})"
         elif not run.is_flushed:
             state = (
@@ -108,7 +110,8 @@ class ReplacedWeights:
         )
 
     def _why_not_detach(self, unit: str) -> str | None:
-        spec = self._find_spec(unit)
+        """Returns what forbids detaching the engine's L3: no ``l3_switch``, a pause or the policy; else ``None``."""
+        spec = self._find_running_spec(unit)
         if spec is None or spec.talk is None or not spec.talk.l3_detach:
             return "it was started without l3_switch"
         if self._node.paused is not None:
@@ -116,6 +119,7 @@ class ReplacedWeights:
         return why_not_heal(self._node.settings.policy)
 
     async def _isolate_all(self, units: list[str]) -> None:
+        """Isolates the units one by one, records each ``UnitError``, and sets the time of the next try."""
         try:
             for unit in units:
                 try:
@@ -126,25 +130,27 @@ class ReplacedWeights:
             self._next_try_seconds = monotonic_seconds() + RETRY_SECONDS
 
     async def _isolate(self, unit: str) -> None:
+        """Detaches the engine's L3, flushes its own caches, and marks its run as flushed, unless the run has ended."""
         run = self.runs.get(unit)
-        spec = self._find_spec(unit)
+        spec = self._find_running_spec(unit)
         if run is None or spec is None:
             return  # it has ended while another engine was detached
-        if self._has_pool(unit):
+        if self._is_attached_to_pool(unit):
             await self._l3.switch(unit, on=False, wait_seconds=IDLE_WAIT_SECONDS, by=WEIGHTS_GUARD)
         # Until then it may have loaded blocks of the old weights.
-        send = functools.partial(ask, spec, timeout_seconds=CALL_SECONDS)
+        send = functools.partial(call_engine, spec, timeout_seconds=CALL_SECONDS)
         await flush_caches(
             spec.talk or EngineTalk(), send, functools.partial(self._scraper.observe_now, unit)
         )
         if self.runs.get(unit) == run:
             self.runs = {**self.runs, unit: run.model_copy(update={"is_flushed": True})}
 
-    def _has_pool(self, unit: str) -> bool:
-        spec = self._find_spec(unit)
-        is_detached = self._node.detached.is_off(unit, self._node.supervisor.instance(unit))
+    def _is_attached_to_pool(self, unit: str) -> bool:
+        spec = self._find_running_spec(unit)
+        is_detached = self._node.detached.is_detached(unit, self._node.supervisor.instance(unit))
         return spec is not None and spec.uses_pool and not is_detached
 
-    def _find_spec(self, unit: str) -> UnitSpec | None:
+    def _find_running_spec(self, unit: str) -> UnitSpec | None:
+        """Returns the spec that the unit runs with, or its planned spec while it is down; ``None`` if not planned."""
         planned = self._node.plan.unit(unit) if self._node.plan else None
         return self._node.supervisor.running_spec(planned) if planned else None

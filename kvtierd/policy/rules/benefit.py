@@ -6,15 +6,17 @@ from collections.abc import Iterator
 
 from kvtierd.engines.benefit.report import advise, summarize
 from kvtierd.observe.snapshot import Snapshot
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Advise, Proposal
 from kvtierd.policy.rules.readings import unit_group
 from kvtierd.settings.policy import PolicySettings
 
 
-def pool_harms(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """An engine's first token comes later with the pool than without."""
+def evaluate_pool_harms(
+    snapshot: Snapshot, _policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields a finding for each engine, with advice if its first token comes later with the pool than without."""
     rule = "pool-harms"
     for engine in snapshot.engines:
         benefit = engine.benefit

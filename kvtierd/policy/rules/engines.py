@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtierd.base.events import Severity
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import (
     POOL,
     Action,
@@ -25,7 +25,7 @@ from kvtierd.policy.proposals import (
     RestartUnit,
 )
 from kvtierd.policy.rules.healing import why_not_heal
-from kvtierd.policy.rules.readings import engine_problem, known, pool_of, unit_group
+from kvtierd.policy.rules.readings import pool_or_reason, unit_group, valid_reading, why_metrics_unusable
 from kvtierd.quantities import format_duration
 from kvtierd.settings.policy import PolicySettings
 
@@ -34,15 +34,19 @@ MAX_WAIT_SECONDS = 86400.0
 RECENT_SECONDS = 60
 
 
-def engine_unregistered(
+def evaluate_engine_unregistered(
     snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
 ) -> Iterator[Finding]:
-    """A ready engine that has no links with the MetaService."""
+    """Yields a finding for each engine, with a remedy if it is ready but not registered with the MetaService.
+
+    If several engines use the pool and all are unregistered, an engine that still dials only gets advice. Nothing is
+    proposed while there is no master or the MetaService does not answer.
+    """
     rule = "engine-unregistered"
     using = [e for e in snapshot.engines if e.uses_pool and not e.l3_detached and e.instance is not None]
     lost = [e for e in using if e.registered is False]
     for engine in snapshot.engines:
-        why = engine_problem(engine, snapshot, policy)
+        why = why_metrics_unusable(engine, snapshot, policy)
         if not engine.uses_pool or engine.l3_detached:
             yield Finding(rule, engine.unit, FindingState.CLEAR, "it does not use L3 now")
         elif why:
@@ -68,12 +72,12 @@ def engine_unregistered(
                     " MetaService, not the engines"
                 )
             else:
-                action = _remedy(
+                action = _choose_remedy(
                     engine,
                     policy.unregistered,
                     "it lost its registration: kvtierctl restart brings it back",
                 )
-            yield _finding(
+            yield _finding_with_proposal(
                 rule,
                 engine,
                 action,
@@ -85,6 +89,7 @@ def engine_unregistered(
 
 
 def _pool_problem(snapshot: Snapshot) -> str:
+    """Returns why the pool is unavailable, for lack of a master or of the MetaService's answer; else ""."""
     if not snapshot.master:
         return "there is no master"
     if snapshot.is_master and (snapshot.pool is None or snapshot.pool.hung_seconds):
@@ -92,8 +97,11 @@ def _pool_problem(snapshot: Snapshot) -> str:
     return ""
 
 
-def _remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
-    """The action for the setting ``how``. With "detach", an engine that cannot switch its L3 is restarted."""
+def _choose_remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
+    """Returns the action that the setting ``how`` asks for: advice, detaching L3, or a drained restart.
+
+    With "detach", an engine that cannot switch its L3 is restarted.
+    """
     if how == "advise":
         return Advise(f"{engine.unit}: {advice}")
     if how == "detach" and engine.can_switch_l3:
@@ -101,8 +109,11 @@ def _remedy(engine: EngineSnapshot, how: str, advice: str) -> Action:
     return RestartUnit(engine.unit, drained=True, rolling=True)
 
 
-def _exemption(engine: EngineSnapshot, policy: PolicySettings) -> str:
-    """Why these rules leave an engine's failed loads alone, or ""."""
+def _why_exempt(engine: EngineSnapshot, policy: PolicySettings) -> str:
+    """Returns why these rules leave an engine's failed loads alone, or "".
+
+    An engine is exempt if it does not use L3, or if it ignores failed loads and ``wrong-blocks`` may heal it.
+    """
     if not engine.uses_pool or engine.l3_detached:
         return "it does not use L3 now"
     if engine.ignores_failed_loads and why_not_heal(policy) is None:
@@ -110,12 +121,12 @@ def _exemption(engine: EngineSnapshot, policy: PolicySettings) -> str:
     return ""
 
 
-def _outlook(engine: EngineSnapshot, policy: PolicySettings) -> str:
-    """What the rule does if the engine's loads go on failing."""
+def _describe_next_step(engine: EngineSnapshot, policy: PolicySettings) -> str:
+    """Returns the advice that says what the rule will do if the engine's loads go on failing."""
     most = policy.failed_loads_most
     if policy.failed_loads == "advise":
         return f"kvtierctl logs {engine.unit} may say why"
-    if _awaits_lasting_failures(engine, policy):
+    if _needs_lasting_failures(engine, policy):
         return f"it is restarted only if that goes on: at {most} in the last minute and {most} before it"
     remedy = (
         "its L3 is detached"
@@ -125,7 +136,11 @@ def _outlook(engine: EngineSnapshot, policy: PolicySettings) -> str:
     return f"{remedy} at {most} or more"
 
 
-def _awaits_lasting_failures(engine: EngineSnapshot, policy: PolicySettings) -> bool:
+def _needs_lasting_failures(engine: EngineSnapshot, policy: PolicySettings) -> bool:
+    """Returns whether only lasting failures restart the engine: the policy says "detach", but it cannot.
+
+    That also needs a window longer than ``RECENT_SECONDS``.
+    """
     return (
         policy.failed_loads == "detach"
         and not engine.can_switch_l3
@@ -133,41 +148,50 @@ def _awaits_lasting_failures(engine: EngineSnapshot, policy: PolicySettings) -> 
     )
 
 
-def _failing(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSnapshot], int]:
-    """Engines whose loads keep failing, and the number of pool users with usable metrics."""
+def _find_failing_engines(snapshot: Snapshot, policy: PolicySettings) -> tuple[list[EngineSnapshot], int]:
+    """Returns the engines whose loads keep failing, and the number of non-exempt engines with usable metrics."""
     observed = [
-        e for e in snapshot.engines if not _exemption(e, policy) and not engine_problem(e, snapshot, policy)
+        e
+        for e in snapshot.engines
+        if not _why_exempt(e, policy) and not why_metrics_unusable(e, snapshot, policy)
     ]
     failing = [
         e
         for e in observed
-        if (known(e.failed_loads_windows.get(policy.window_seconds)) or 0) >= policy.failed_loads_most
+        if (valid_reading(e.failed_loads_windows.get(policy.window_seconds)) or 0) >= policy.failed_loads_most
     ]
     return failing, len(observed)
 
 
-def _spares_restart(engine: EngineSnapshot, policy: PolicySettings, failed: float) -> bool:
-    """Whether an engine that cannot detach its L3 keeps running, since one fault of the pool explains its failures.
+def _is_spared_restart(engine: EngineSnapshot, policy: PolicySettings, failed: float) -> bool:
+    """Returns whether an engine that cannot detach L3 keeps running, as one pool fault explains its failures.
+
+    ``failed`` counts the engine's failed loads in the policy's window.
 
     Such a fault fails all open loads at once. Loads keep failing if many did so both in the last minute and before.
     """
-    if not _awaits_lasting_failures(engine, policy):
+    if not _needs_lasting_failures(engine, policy):
         return False
-    recent = known(engine.failed_loads_windows.get(RECENT_SECONDS)) or 0
+    recent = valid_reading(engine.failed_loads_windows.get(RECENT_SECONDS)) or 0
     return min(recent, failed - recent) < policy.failed_loads_most
 
 
-def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Reports the first failed load from L3, and acts when failures continue."""
+def evaluate_failed_loads(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields two findings for each engine: advice at its first failed L3 load, and a remedy if failures go on.
+
+    An exempt engine gets neither. There is no remedy if all of several engines fail and the policy purges for that.
+    """
     rule = "failed-loads"
-    failing, engine_count = _failing(snapshot, policy)
+    failing, engine_count = _find_failing_engines(snapshot, policy)
     purge_instead = policy.failed_loads_everywhere == "purge" and len(failing) == engine_count > 1
     for engine in snapshot.engines:
         # Each engine has two findings: advice at its first failure, under this key, and the remedy for repeated ones.
         first_failure_key = f"{engine.unit} first"
-        why = engine_problem(engine, snapshot, policy)
-        failed = known(engine.failed_loads_windows.get(policy.window_seconds))
-        if exemption := _exemption(engine, policy):
+        why = why_metrics_unusable(engine, snapshot, policy)
+        failed = valid_reading(engine.failed_loads_windows.get(policy.window_seconds))
+        if exemption := _why_exempt(engine, policy):
             yield Finding(rule, engine.unit, FindingState.CLEAR, exemption)
             yield Finding(rule, engine.unit, FindingState.CLEAR, exemption, key=first_failure_key)
             continue
@@ -181,17 +205,17 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
                 key=first_failure_key,
             )
             continue
-        text = f"{counted(int(failed), 'KV load')} of {engine.unit} failed within {format_duration(policy.window_seconds)}"
+        text = f"{pluralize(int(failed), 'KV load')} of {engine.unit} failed within {format_duration(policy.window_seconds)}"
         numbers: dict[str, float | int | str] = {"failed_loads": int(failed)}
         if failed == 0:
             yield Finding(rule, engine.unit, FindingState.CLEAR, text, key=first_failure_key)
         else:
-            advice = Advise(_outlook(engine, policy))
-            yield _finding(rule, engine, advice, text, numbers, key=first_failure_key)
+            advice = Advise(_describe_next_step(engine, policy))
+            yield _finding_with_proposal(rule, engine, advice, text, numbers, key=first_failure_key)
         # The finding clears only at a quarter of the level at which it fires, so that it does not flap.
         if failed <= policy.failed_loads_most / 4:
             yield Finding(rule, engine.unit, FindingState.CLEAR, text)
-        elif failed < policy.failed_loads_most or _spares_restart(engine, policy, failed):
+        elif failed < policy.failed_loads_most or _is_spared_restart(engine, policy, failed):
             yield Finding(rule, engine.unit, FindingState.BETWEEN, text)
         elif purge_instead:
             yield Finding(
@@ -201,10 +225,10 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
                 f"{text}; all engines are affected: see failed-loads-everywhere",
             )
         else:
-            yield _finding(
+            yield _finding_with_proposal(
                 rule,
                 engine,
-                _remedy(
+                _choose_remedy(
                     engine, policy.failed_loads, "its KV loads fail: detach L3 (kvtierctl l3) or restart it"
                 ),
                 text,
@@ -216,12 +240,15 @@ def failed_loads(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
             )
 
 
-def failed_loads_everywhere(
+def evaluate_failed_loads_everywhere(
     snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
 ) -> Iterator[Finding]:
-    """All engines' loads fail: the pool is at fault."""
+    """Yields one finding, with a purge or advice if the loads of all engines, at least two, keep failing.
+
+    The pool is then at fault. A purge needs ``failed_loads_everywhere = "purge"``, the master, and a known pool.
+    """
     rule = "failed-loads-everywhere"
-    failing, engine_count = _failing(snapshot, policy)
+    failing, engine_count = _find_failing_engines(snapshot, policy)
     if not engine_count:
         yield Finding(rule, POOL, FindingState.UNKNOWN, "no engine that uses L3 can be seen")
         return
@@ -232,7 +259,7 @@ def failed_loads_everywhere(
     elif len(failing) < engine_count:
         yield Finding(rule, POOL, FindingState.BETWEEN, text)
     elif policy.failed_loads_everywhere == "purge" and snapshot.is_master:
-        pool = pool_of(snapshot, policy)
+        pool = pool_or_reason(snapshot, policy)
         if isinstance(pool, str):
             # Loads from a MetaService that does not answer fail as well, and what it holds is not at fault.
             yield Finding(rule, POOL, FindingState.UNKNOWN, f"{text}; but {pool}")
@@ -267,12 +294,17 @@ def failed_loads_everywhere(
         )
 
 
-def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
-    """Reattaches an L3 that a rule detached, with exponential back-off."""
+def evaluate_l3_attach(
+    snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields a finding for each engine, proposing to reattach an L3 that a rule detached.
+
+    The wait before that doubles with each detachment. Recent failed loads or an unavailable pool also delay it.
+    """
     rule = "l3-attach"
     for engine in snapshot.engines:
         detached = history.detached.get(engine.unit)
-        why = engine_problem(engine, snapshot, policy)
+        why = why_metrics_unusable(engine, snapshot, policy)
         if detached is None or detached.attached or not engine.l3_detached:
             yield Finding(rule, engine.unit, FindingState.CLEAR, "no rule has detached its L3")
             continue
@@ -288,11 +320,11 @@ def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
         wait = min(policy.attach_after * 2 ** min(detached.times - 1, 20), MAX_WAIT_SECONDS)
         elapsed = snapshot.now_seconds - detached.at_seconds
         text = f"{engine.unit} has been without L3 for {format_duration(max(elapsed, 0.0))} of {format_duration(wait)}"
-        failed = known(engine.failed_loads_windows.get(policy.window_seconds))
+        failed = valid_reading(engine.failed_loads_windows.get(policy.window_seconds))
         if elapsed < wait or failed:
             yield Finding(rule, engine.unit, FindingState.BETWEEN, text)
         else:
-            yield _finding(
+            yield _finding_with_proposal(
                 rule,
                 engine,
                 AttachL3(engine.unit),
@@ -304,7 +336,7 @@ def l3_attach(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
             )
 
 
-def _finding(
+def _finding_with_proposal(
     rule: str,
     engine: EngineSnapshot,
     action: Action,
@@ -317,6 +349,7 @@ def _finding(
     expected: str = "",
     verified_by: str = "",
 ) -> Finding:
+    """Returns a finding in the state ``HOLDS`` that proposes the action for the engine."""
     proposal = Proposal(
         rule,
         engine.unit,

@@ -7,20 +7,23 @@ from collections.abc import Iterator
 
 from kvtierd.observe.curve import FACTORS, PoolCurve
 from kvtierd.observe.snapshot import HostSnapshot, Snapshot
-from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.proposals import AddHolder
-from kvtierd.policy.rules.placement import place_for_holder, step_bytes
-from kvtierd.policy.rules.readings import known
+from kvtierd.policy.rules.placement import choose_holder_placement, growth_step_bytes
+from kvtierd.policy.rules.readings import valid_reading
 from kvtierd.quantities import format_size
 from kvtierd.settings.policy import PolicySettings
 
-MIN_STEP = 0.5  # of the step: a smaller holder is not worth a rank
+MIN_STEP_FRACTION = 0.5  # of the step: a smaller holder is not worth a rank
 MAX_STEPS = 64
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GrowthForecast:
-    """``steps``: the fewest added holders that gain ``grow_gain`` each on average; 0 if no number within reach does."""
+    """The predicted gain in hit rate from a larger pool.
+
+    ``steps`` is the fewest added holders that gain ``grow_gain`` each on average; 0 if no number within reach does.
+    """
 
     steps: int
     gain: float
@@ -29,62 +32,70 @@ class GrowthForecast:
 
 
 def forecast_addition(snapshot: Snapshot, capacity_bytes: int, added_bytes: int) -> GrowthForecast | None:
-    """Predicts what so much more memory would gain; ``None`` if there is no hit-rate curve for this pool."""
-    curve = curve_of(snapshot, capacity_bytes)
-    return None if curve is None else _forecast(curve, capacity_bytes + added_bytes)
+    """Predicts what ``added_bytes`` more would gain; ``None`` if there is no hit-rate curve for this pool."""
+    curve = usable_curve(snapshot, capacity_bytes)
+    return None if curve is None else _forecast_at_size(curve, capacity_bytes + added_bytes)
 
 
-def curve_of(snapshot: Snapshot, capacity_bytes: int) -> PoolCurve | None:
-    """The hit-rate curve, if there is one for a pool of this size and it knows the current hit rate."""
+def usable_curve(snapshot: Snapshot, capacity_bytes: int) -> PoolCurve | None:
+    """Returns the hit-rate curve if it is for a pool of this size and has the current hit rate; else ``None``."""
     curve = snapshot.curve
     if curve is None or not capacity_bytes or curve.capacity_bytes != capacity_bytes:
         return None
-    return None if _current_rate(curve) is None else curve
+    return None if _current_hit_rate(curve) is None else curve
 
 
-def _current_rate(curve: PoolCurve) -> float | None:
+def _current_hit_rate(curve: PoolCurve) -> float | None:
+    """Returns the hit rate at the pool's present size: measured if the pool has an SSD, else from the curve."""
     # What an SSD serves is a hit already.
-    return known(curve.measured_hit_rate if curve.ssd else curve.at(1))
+    return valid_reading(curve.measured_hit_rate if curve.ssd else curve.hit_rate_at(1))
 
 
-def _forecast(curve: PoolCurve, size_bytes: float, steps: int = 0) -> GrowthForecast:
-    current_rate = _current_rate(curve) or 0.0
-    # ``curve_of`` passes no curve of capacity 0. The curve ends at ``FACTORS[-1]`` times the pool's size, and
+def _forecast_at_size(curve: PoolCurve, size_bytes: float, steps: int = 0) -> GrowthForecast:
+    """Returns a forecast of the gain in hit rate, never negative, for a pool of ``size_bytes`` in all.
+
+    ``steps`` is only recorded, and named in the text. Beyond its last point, the curve counts as flat.
+    """
+    current_rate = _current_hit_rate(curve) or 0.0
+    # ``usable_curve`` passes no curve of capacity 0. The curve ends at ``FACTORS[-1]`` times the pool's size, and
     # counts as flat beyond.
     size_factor = min(size_bytes / curve.capacity_bytes, FACTORS[-1])
-    new_rate = max(current_rate, known(curve.at(size_factor)) or 0.0)
+    new_rate = max(current_rate, valid_reading(curve.hit_rate_at(size_factor)) or 0.0)
     added = format_size(int(size_bytes - curve.capacity_bytes))
     if steps > 1:
         added += f" in {steps} steps"
-    return GrowthForecast(steps, new_rate - current_rate, prediction(added, current_rate, new_rate))
+    return GrowthForecast(steps, new_rate - current_rate, format_prediction(added, current_rate, new_rate))
 
 
-def prediction(added: str, current_rate: float, new_rate: float) -> str:
+def format_prediction(added: str, current_rate: float, new_rate: float) -> str:
     return f"adding {added} would take the blocks' hit rate from {current_rate:.0%} to {new_rate:.0%}"
 
 
 def forecast_growth(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, capacity_bytes: int
 ) -> GrowthForecast | None:
-    """Predicts what a larger pool would gain; ``None`` if there is no hit-rate curve for this pool."""
-    curve = curve_of(snapshot, capacity_bytes)
+    """Returns the forecast for the fewest added holders that gain enough; ``None`` without a usable curve.
+
+    If no size within reach gains enough, the forecast has 0 steps.
+    """
+    curve = usable_curve(snapshot, capacity_bytes)
     if curve is None:
         return None
-    current_rate = _current_rate(curve) or 0.0
+    current_rate = _current_hit_rate(curve) or 0.0
     sizes = list(_reachable_sizes(snapshot, policy, history, capacity_bytes))
     # If no host has room, one step is judged anyway. So ``sizes`` is never empty.
-    sizes = sizes or [capacity_bytes + step_bytes(capacity_bytes, policy)]
+    sizes = sizes or [capacity_bytes + growth_step_bytes(capacity_bytes, policy)]
     for steps, size_bytes in enumerate(sizes, 1):  # a cliff may lie several steps away
-        forecast = _forecast(curve, size_bytes, steps)
+        forecast = _forecast_at_size(curve, size_bytes, steps)
         if forecast.gain >= steps * policy.grow_gain:
             return forecast
     # Beyond ``settled_factor`` the curve gives only lower bounds, so a small gain proves nothing yet.
     if sizes[0] > curve.settled_factor * capacity_bytes:
         return GrowthForecast(0, 0.0, "a larger pool would not have gained enough so far", settled=False)
     # No reachable size pays. The text also names one of the two largest factors, if that would gain clearly more.
-    first = _forecast(curve, sizes[0])
+    first = _forecast_at_size(curve, sizes[0])
     for factor in FACTORS[-2:]:
-        larger = _forecast(curve, factor * capacity_bytes)
+        larger = _forecast_at_size(curve, factor * capacity_bytes)
         if larger.gain >= first.gain + policy.grow_gain:
             return dataclasses.replace(
                 first, text=f"{first.text}, {factor:g} times the pool to {current_rate + larger.gain:.0%}"
@@ -95,11 +106,13 @@ def forecast_growth(
 def _reachable_sizes(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, capacity_bytes: int
 ) -> Iterator[int]:
-    """The pool's size after each holder that the hosts could take, as far as the curve goes."""
+    """Yields the pool's size after each further holder that the hosts could take, as far as the curve goes."""
     size_bytes = capacity_bytes
     for _ in range(MAX_STEPS):
-        step = step_bytes(size_bytes, policy)
-        place = place_for_holder(snapshot, policy, history, step, min_bytes=int(step * MIN_STEP))
+        step = growth_step_bytes(size_bytes, policy)
+        place = choose_holder_placement(
+            snapshot, policy, history, step, min_bytes=int(step * MIN_STEP_FRACTION)
+        )
         if isinstance(place, str) or size_bytes >= FACTORS[-1] * capacity_bytes:
             return
         size_bytes += place.bytes
@@ -112,9 +125,10 @@ def _reachable_sizes(
 
 
 def _with_holder(host: HostSnapshot, place: AddHolder) -> HostSnapshot:
+    """Returns a copy of the host with one more holder and less room, or the host itself if ``place`` is elsewhere."""
     if host.node != place.node:
         return host
-    # ``place_for_holder`` only counts the holders, so this one needs no name.
+    # ``choose_holder_placement`` only counts the holders, so this one needs no name.
     return dataclasses.replace(
         host, holders=(*host.holders, ""), room_bytes=(host.room_bytes or 0) - place.bytes
     )

@@ -6,17 +6,20 @@ from collections.abc import Iterator
 
 from kvtierd.base.wording import unit_name
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import HANDOVER_FAILING, Proposal, RestartUnit
 from kvtierd.policy.rules.readings import unit_group
 from kvtierd.settings.policy import PolicySettings
 
 
-def handover_failing(
+def evaluate_handover_failing(
     snapshot: Snapshot, _policy: PolicySettings, history: ActionHistory
 ) -> Iterator[Finding]:
-    """Restarts each such engine once. A further restart needs a handover that has succeeded since."""
+    """Yields a finding for each engine, proposing one restart if all handovers to the engine fail.
+
+    A further restart needs a handover that has succeeded since.
+    """
     for engine in snapshot.engines:
         if engine.handovers != "failing":
             yield Finding(
@@ -27,6 +30,7 @@ def handover_failing(
 
 
 def _judge_failing_engine(engine: EngineSnapshot, *, was_restarted: bool) -> Finding:
+    """Returns a finding that proposes an undrained restart, or that only waits if a restart has not helped."""
     text = f"every handover to {engine.unit} fails"
     if was_restarted:
         waiting = (

@@ -5,15 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtierd.observe.snapshot import Snapshot
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Proposal, RestartUnit
 from kvtierd.policy.rules.readings import unit_group
 from kvtierd.settings.policy import PolicySettings
 
 
-def engine_hung(snapshot: Snapshot, _policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Restarts without draining, since the engine's requests would never finish."""
+def evaluate_engine_hung(
+    snapshot: Snapshot, _policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields a finding for each engine, proposing a restart if the engine is hung.
+
+    The restart is not drained, since the engine's requests would never finish.
+    """
     rule = "engine-hung"
     for engine in snapshot.engines:
         if engine.instance is None:

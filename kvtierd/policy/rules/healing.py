@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtierd.observe.snapshot import Snapshot
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import POOL, WRONG_BLOCKS, Proposal, Purge, RestartUnit
 from kvtierd.policy.rules.readings import unit_group
 from kvtierd.settings.policy import PolicySettings
 
 
 def why_not_heal(policy: PolicySettings) -> str | None:
-    """The setting that leaves the healing to an operator."""
+    """Returns which setting leaves the healing to an operator; ``None`` if the policy may heal."""
     if WRONG_BLOCKS in policy.off:
         return f"[policy] off has {WRONG_BLOCKS}"
     if policy.failed_loads == "advise":
@@ -23,8 +23,14 @@ def why_not_heal(policy: PolicySettings) -> str | None:
     return None
 
 
-def wrong_blocks(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Empties the engines that may hold wrong blocks, and then the pool."""
+def evaluate_wrong_blocks(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields findings that propose to empty each suspect engine and then to purge the pool.
+
+    A finding has no proposal while its step must wait or the settings leave the healing to an operator. Yields one
+    clear finding if no incident is open.
+    """
     healing = snapshot.healing
     if healing is None:
         yield Finding(WRONG_BLOCKS, POOL, FindingState.CLEAR, "no ignored failed load has left wrong blocks")
@@ -45,7 +51,7 @@ def wrong_blocks(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
                 expected="it holds no wrong blocks",
                 verified_by="a flush while it is idle, or its new run",
             )
-            yield _finding(emptying, forbidden or healing.suspects[engine.unit])
+            yield _propose_unless_waiting(emptying, forbidden or healing.suspects[engine.unit])
     purge = Proposal(
         WRONG_BLOCKS,
         POOL,
@@ -57,9 +63,10 @@ def wrong_blocks(snapshot: Snapshot, policy: PolicySettings, _history: ActionHis
         expected="no wrong block is left, and the pool gives hits again",
         verified_by="the event tier.healed",
     )
-    yield _finding(purge, forbidden or healing.purge_waits)
+    yield _propose_unless_waiting(purge, forbidden or healing.purge_waits)
 
 
-def _finding(proposal: Proposal, waiting: str) -> Finding:
+def _propose_unless_waiting(proposal: Proposal, waiting: str) -> Finding:
+    """Returns a finding in the state ``HOLDS``, without the proposal if there is a reason to wait."""
     due = None if waiting else proposal
     return Finding(WRONG_BLOCKS, proposal.target, FindingState.HOLDS, proposal.reason, due, waiting=waiting)

@@ -9,10 +9,17 @@ import dataclasses
 from collections.abc import Iterable, Iterator
 
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import Advise, Proposal
-from kvtierd.policy.rules.readings import engine_problem, known, pool_of, tier_of, tokens, unit_group
+from kvtierd.policy.rules.readings import (
+    pool_or_reason,
+    tier_window,
+    token_counts,
+    unit_group,
+    valid_reading,
+    why_metrics_unusable,
+)
 from kvtierd.quantities import GIB, HOUR_SECONDS, format_size
 from kvtierd.settings.policy import PolicySettings
 
@@ -28,12 +35,14 @@ class _KeyParameters:
     block_tokens: int | None
 
 
-def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """L3 is asked for much and never hits, while L1 or L2 show that prefixes repeat."""
+def evaluate_zero_hits(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields a finding for each engine, with advice if many L3 lookups never hit although L1 or L2 do."""
     rule = "zero-hits"
     for engine in snapshot.engines:
-        why = engine_problem(engine, snapshot, policy)
-        queried, hit = tokens(tier_of(engine, HOUR_SECONDS, "L3"))
+        why = why_metrics_unusable(engine, snapshot, policy)
+        queried, hit = token_counts(tier_window(engine, HOUR_SECONDS, "L3"))
         if not engine.uses_pool or engine.l3_detached:
             yield Finding(rule, engine.unit, FindingState.CLEAR, "it does not use L3 now")
             continue
@@ -50,7 +59,7 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         if hit > 0 or queried < policy.zero_hits_tokens / 2:
             yield Finding(rule, engine.unit, FindingState.CLEAR, text)
             continue
-        repeats = _repeats(engine)
+        repeats = _prefix_repeat_rate(engine)
         if queried < policy.zero_hits_tokens or repeats is None or repeats < policy.repeat_hit_rate:
             repetition = "are not known to repeat" if repeats is None else f"repeat at {repeats:.0%}"
             yield Finding(rule, engine.unit, FindingState.BETWEEN, f"{text}; prefixes {repetition}")
@@ -74,19 +83,19 @@ def zero_hits(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         )
 
 
-def _repeats(engine: EngineSnapshot) -> float | None:
-    """How much prefixes repeat, judged by the better of the L1 and L2 hit rates in the last hour."""
+def _prefix_repeat_rate(engine: EngineSnapshot) -> float | None:
+    """Returns the better of the engine's L1 and L2 hit rates in the last hour; ``None`` if neither is known."""
     rates = []
     for tier in ("L1", "L2"):
-        queried_tokens, hit = tokens(tier_of(engine, HOUR_SECONDS, tier))
+        queried_tokens, hit = token_counts(tier_window(engine, HOUR_SECONDS, tier))
         if queried_tokens and hit is not None:
             rates.append(min(hit / queried_tokens, 1.0))
     return max(rates, default=None)
 
 
 def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
-    """The most certain of the detectable causes, as text."""
-    others = list(_others(engine, snapshot))
+    """Describes the most certain cause of no L3 hits: the hash seed, model name, block size or the pool's state."""
+    others = list(_other_engines_parameters(engine, snapshot))
     # A seed or block size of ``None`` and an empty model name are unknown, and never count as a cause.
     if engine.hash_seed in {"", "random"}:
         return (
@@ -112,7 +121,8 @@ def zero_hits_cause(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySe
     return _cause_in_pool(snapshot, policy)
 
 
-def _others(engine: EngineSnapshot, snapshot: Snapshot) -> Iterable[_KeyParameters]:
+def _other_engines_parameters(engine: EngineSnapshot, snapshot: Snapshot) -> Iterable[_KeyParameters]:
+    """Yields the parameters that go into the keys of every other engine, on this node and elsewhere."""
     for e in snapshot.engines:
         if e.unit != engine.unit:
             yield _KeyParameters(e.unit, e.group, e.hash_seed, e.model, e.block_tokens)
@@ -121,14 +131,15 @@ def _others(engine: EngineSnapshot, snapshot: Snapshot) -> Iterable[_KeyParamete
 
 
 def _cause_in_pool(snapshot: Snapshot, policy: PolicySettings) -> str:
-    pool = pool_of(snapshot, policy)
+    """Describes what in the pool's state explains zero hits, or what to compare if nothing does."""
+    pool = pool_or_reason(snapshot, policy)
     if not isinstance(pool, str):
         if pool.capacity_bytes == 0:
             return "the pool has no memory: no pool holder has joined"
         if pool.stored_keys == 0:
             return "nothing is stored in the pool: no engine writes to it, or its writes fail"
         hour = pool.windows.get(HOUR_SECONDS)
-        if hour is not None and known(hour.query_keys) == 0:
+        if hour is not None and valid_reading(hour.query_keys) == 0:
             return (
                 "the MetaService was asked for no key: the engine does not reach it, though it counts lookups"
             )
@@ -138,21 +149,23 @@ def _cause_in_pool(snapshot: Snapshot, policy: PolicySettings) -> str:
     )
 
 
-def l2_costs(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Host memory in L2 that hits far less than the same memory does in the pool.
+def evaluate_l2_costs(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields a finding for each engine, with advice if its L2 rarely hits, and far less per GiB than the pool.
 
     This node's hits are divided by the capacity of the whole pool, which favours L2 in a cluster.
     """
     rule = "l2-costs"
-    pool = pool_of(snapshot, policy)
+    pool = pool_or_reason(snapshot, policy)
     for engine in snapshot.engines:
         if not engine.l2_capacity_bytes:
             yield Finding(rule, engine.unit, FindingState.CLEAR, "it has no L2, or its size is not known")
             continue
-        why = engine_problem(engine, snapshot, policy)
-        queried_tokens, hit = tokens(tier_of(engine, HOUR_SECONDS, "L2"))
-        _, pool_hit = tokens(snapshot.tiers.get(HOUR_SECONDS, {}).get("L3"))
-        capacity = None if isinstance(pool, str) else known(pool.capacity_bytes)
+        why = why_metrics_unusable(engine, snapshot, policy)
+        queried_tokens, hit = token_counts(tier_window(engine, HOUR_SECONDS, "L2"))
+        _, pool_hit = token_counts(snapshot.tiers.get(HOUR_SECONDS, {}).get("L3"))
+        capacity = None if isinstance(pool, str) else valid_reading(pool.capacity_bytes)
         if why or queried_tokens is None or hit is None or pool_hit is None or not capacity:
             yield Finding(
                 rule,

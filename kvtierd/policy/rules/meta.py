@@ -10,10 +10,10 @@ from collections.abc import Iterator
 
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.units import META_ID
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import POOL, Advise, Proposal, RestartUnit
-from kvtierd.policy.rules.readings import known, share, watched_pool
+from kvtierd.policy.rules.readings import fraction_of, pool_and_window, valid_reading
 from kvtierd.policy.rules.thresholds import MIN_ALLOCATIONS
 from kvtierd.quantities import format_duration
 from kvtierd.settings.policy import PolicySettings
@@ -22,11 +22,13 @@ ROOM_SHARE = 0.8  # of evict_low: below it there is room, and no reason for an a
 DEFAULT_LOW_PERCENT = 80
 
 
-def meta_hung(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Restarts a MetaService that is running but does not respond."""
+def evaluate_meta_hung(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields one finding, proposing a restart if the MetaService has not answered for ``[policy] meta_hung``."""
     rule = "meta-hung"
     pool = snapshot.pool
-    hung = None if pool is None else known(pool.hung_seconds)
+    hung = None if pool is None else valid_reading(pool.hung_seconds)
     if not snapshot.is_master or hung is None:
         why = (
             "the MetaService has not answered yet" if snapshot.is_master else "no MetaService is wanted here"
@@ -58,24 +60,29 @@ def meta_hung(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
         )
 
 
-def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Allocations fail though there is room for them."""
+def evaluate_alloc_failing(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields one finding, proposing to restart the MetaService if allocations fail although there is room.
+
+    A pool without any memory only gets advice.
+    """
     rule = "alloc-failing"
-    watched = watched_pool(snapshot, policy, policy.window_seconds)
+    watched = pool_and_window(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
         yield Finding(rule, POOL, FindingState.UNKNOWN, watched)
         return
     pool, window = watched
-    capacity = known(pool.capacity_bytes)
-    allocations = known(window.allocations)
-    failed = known(window.failed_allocations)
+    capacity = valid_reading(pool.capacity_bytes)
+    allocations = valid_reading(window.allocations)
+    failed = valid_reading(window.failed_allocations)
     if capacity is None or allocations is None or failed is None:
         yield Finding(rule, POOL, FindingState.UNKNOWN, "capacity or allocations are not known")
         return
     if allocations < MIN_ALLOCATIONS:
         yield Finding(rule, POOL, FindingState.CLEAR, f"{allocations:.0f} allocations in the window")
         return
-    failing = share(failed, allocations) or 0.0
+    failing = fraction_of(failed, allocations) or 0.0
     text = f"{failing:.0%} of {allocations:.0f} allocations failed"
     numbers: dict[str, float | int | str] = {"failed_share": failing, "capacity_bytes": int(capacity)}
     # The finding clears at half the level at which it fires, so that it does not flap.
@@ -102,7 +109,7 @@ def alloc_failing(snapshot: Snapshot, policy: PolicySettings, _history: ActionHi
             ),
         )
         return
-    use = share(pool.used_bytes, pool.capacity_bytes)
+    use = fraction_of(pool.used_bytes, pool.capacity_bytes)
     low = pool.evict_low_percent or DEFAULT_LOW_PERCENT
     if use is None:
         yield Finding(rule, POOL, FindingState.UNKNOWN, f"{text}; how full the pool is is not known")

@@ -9,9 +9,9 @@ from kvtierd.observe.snapshot import (
     PoolSnapshot,
     Snapshot,
 )
-from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.proposals import AddHolder, RemoveHolder
-from kvtierd.policy.rules.readings import hosts_of, known
+from kvtierd.policy.rules.readings import fresh_hosts, valid_reading
 from kvtierd.quantities import GIB, MIB, align_down
 from kvtierd.settings.policy import PolicySettings
 
@@ -27,11 +27,12 @@ class HolderUsage:
 
     @property
     def removal(self) -> RemoveHolder:
+        """The action that removes this holder."""
         return RemoveHolder(self.node, self.unit, self.bytes)
 
 
-def holders_of(host: HostSnapshot, pool: PoolSnapshot) -> list[HolderUsage]:
-    """A host's added holders: the least used first, those without a known segment last."""
+def list_added_holders(host: HostSnapshot, pool: PoolSnapshot) -> list[HolderUsage]:
+    """Returns a host's added holders: the least used first, those without a known segment last."""
     segments = {(s.node, s.unit): s for s in pool.segments if s.unit}
     holders = []
     for unit in host.holders:
@@ -44,26 +45,28 @@ def holders_of(host: HostSnapshot, pool: PoolSnapshot) -> list[HolderUsage]:
     return sorted(holders, key=lambda h: (h.bytes == 0, h.used_bytes, h.unit))
 
 
-def holder_to_relieve(host: HostSnapshot, pool: PoolSnapshot, missing_bytes: float) -> HolderUsage | None:
-    """The smallest added holder that frees ``missing_bytes``, else the largest."""
-    holders = holders_of(host, pool)
+def choose_holder_to_remove(
+    host: HostSnapshot, pool: PoolSnapshot, missing_bytes: float
+) -> HolderUsage | None:
+    """Returns the smallest added holder that frees ``missing_bytes``, else the largest; ``None`` without any."""
+    holders = list_added_holders(host, pool)
     enough = [h for h in holders if h.bytes >= missing_bytes]
     if enough:
         return min(enough, key=lambda h: h.bytes)
     return max(holders, key=lambda h: h.bytes, default=None)
 
 
-def step_bytes(capacity_bytes: int, policy: PolicySettings) -> int:
-    """Size of one more holder: as the policy says, or a quarter of the pool."""
-    return aligned(policy.grow_step or capacity_bytes // 4)
+def growth_step_bytes(capacity_bytes: int, policy: PolicySettings) -> int:
+    """Returns the aligned size of one more holder: ``[policy] grow_step``, or else a quarter of the pool."""
+    return align_holder_size(policy.grow_step or capacity_bytes // 4)
 
 
-def aligned(size_bytes: int) -> int:
+def align_holder_size(size_bytes: int) -> int:
     """Rounds down to a size that MemCache accepts: a multiple of 1 GiB, or of 2 MiB below 1 GiB."""
     return align_down(size_bytes, GIB if size_bytes >= GIB else 2 * MIB)
 
 
-def place_for_holder(
+def choose_holder_placement(
     snapshot: Snapshot,
     policy: PolicySettings,
     history: ActionHistory,
@@ -72,7 +75,9 @@ def place_for_holder(
     min_bytes: int,
     exclude: str = "",
 ) -> AddHolder | str:
-    """Places a holder on the host with the most spare memory (this one on a tie), or says why none can take it.
+    """Returns the action that adds a holder where most memory is spare, or why no host can take a holder.
+
+    This host wins a tie. A pool with an SSD gets no holder, and no host more than ``[policy] grow_holders``.
 
     The holder gets ``size_bytes`` if that fits, and at least ``min_bytes``. The host ``exclude`` is skipped, and so
     are hosts that were recently short of memory.
@@ -82,23 +87,23 @@ def place_for_holder(
     reasons = []
     best = ""
     best_room = 0
-    for host in hosts_of(snapshot, policy):
+    for host in fresh_hosts(snapshot, policy):
         if host.node == exclude:
             continue
-        room = known(host.room_bytes)
+        room = valid_reading(host.room_bytes)
         if room is None:
             reasons.append(f"{host.node}: its spare memory is not known")
         elif host.node in history.short_nodes:
             reasons.append(f"{host.node} was short of memory not long ago")
         elif len(host.holders) >= policy.grow_holders:
             reasons.append(f"{host.node} has {len(host.holders)} added holders already")
-        # 2 MiB is the smallest size that ``aligned`` does not round to 0.
-        elif min(aligned(int(room)), size_bytes) < max(min_bytes, 2 * MIB):
+        # 2 MiB is the smallest size that ``align_holder_size`` does not round to 0.
+        elif min(align_holder_size(int(room)), size_bytes) < max(min_bytes, 2 * MIB):
             reasons.append(f"{host.node} has no room for another holder")
         elif room > best_room:
-            # ``hosts_of`` yields this host first, so the strict comparison lets it win a tie.
+            # ``fresh_hosts`` yields this host first, so the strict comparison lets it win a tie.
             best = host.node
             best_room = int(room)
     if not best:
         return "; ".join(reasons) or "no host's memory is known"
-    return AddHolder(best, min(aligned(best_room), size_bytes))
+    return AddHolder(best, min(align_holder_size(best_room), size_bytes))

@@ -1,7 +1,7 @@
 """Rules for the size of the pool and the hosts' memory.
 
 A pool is too small when it has both a high turnover and a low hit rate. A scan causes both in a pool of any size, so
-the hit-rate curve is asked first (``growth``), and each growth is evaluated afterwards (``history``): two in a row that
+the hit-rate curve is asked first (``growth``), and each growth is evaluated later (``action_history``): two in a row that
 do not raise the hit rate suspend growth. Where the memory lies does not matter: MemCache writes to any rank that has
 room, and evicts by the use of the whole pool.
 """
@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 
 from kvtierd.base.events import Severity
 from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import (
     POOL,
     Action,
@@ -24,36 +24,54 @@ from kvtierd.policy.proposals import (
     ResizeEngine,
     direction_of,
 )
-from kvtierd.policy.rules.growth import MIN_STEP, curve_of, forecast_addition, forecast_growth
-from kvtierd.policy.rules.placement import holder_to_relieve, holders_of, place_for_holder, step_bytes
-from kvtierd.policy.rules.readings import hit_rate, hosts_of, known, pool_of, share, watched_pool
-from kvtierd.policy.rules.shares import grow_engines, shrink_engine
+from kvtierd.policy.rules.growth import MIN_STEP_FRACTION, forecast_addition, forecast_growth, usable_curve
+from kvtierd.policy.rules.placement import (
+    choose_holder_placement,
+    choose_holder_to_remove,
+    growth_step_bytes,
+    list_added_holders,
+)
+from kvtierd.policy.rules.readings import (
+    fraction_of,
+    fresh_hosts,
+    hit_rate,
+    pool_and_window,
+    pool_or_reason,
+    valid_reading,
+)
+from kvtierd.policy.rules.shares import plan_engine_growth, plan_engine_shrink
 from kvtierd.quantities import HOUR_SECONDS, format_size
 from kvtierd.settings.policy import PolicySettings
 
 CLEAR_HIT_RATE = 0.05  # pool-small clears this far above grow_hit_rate
 IDLE_TURNOVERS = 0.05  # per hour; less counts as no eviction
 IDLE_USE_AFTER = 0.6  # maximum usage of the pool after a holder is removed
-SHORT_CLEAR = 1.25  # of the reserve
-UNFILLED = "the traffic has yet to fill a larger pool"
+HOST_SHORT_CLEAR_FACTOR = 1.25  # of the reserve
+UNFILLED_POOL_REASON = "the traffic has yet to fill a larger pool"
 
 Numbers = dict[str, float | int | str]
 
 
-def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
-    """Sustained turnover with a poor or falling hit rate."""
+def evaluate_pool_small(
+    snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields one finding, with a growth or advice if the pool turns over fast at a poor or falling hit rate.
+
+    A pool that engines hold also grows at a good hit rate, if a restart is predicted to pay. Nothing is proposed while
+    the last growth is on trial.
+    """
     rule = "pool-small"
-    watched = watched_pool(snapshot, policy, policy.window_seconds)
+    watched = pool_and_window(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
         yield Finding(rule, POOL, FindingState.UNKNOWN, watched)
         return
     pool, window = watched
     hour = pool.windows.get(HOUR_SECONDS) if policy.window_seconds < HOUR_SECONDS else None
     # Eviction comes in bursts of a tenth of the pool, which distorts short windows: prefer the hour.
-    turnovers = known((hour or window).turnovers_per_hour)
-    queries = known(window.query_keys)
+    turnovers = valid_reading((hour or window).turnovers_per_hour)
+    queries = valid_reading(window.query_keys)
     rate = hit_rate(window)
-    capacity = known(pool.capacity_bytes)
+    capacity = valid_reading(pool.capacity_bytes)
     if turnovers is None or queries is None or not capacity:
         yield Finding(rule, POOL, FindingState.UNKNOWN, "turnovers, lookups or capacity are not known")
         return
@@ -64,8 +82,8 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         return
     before = hit_rate(hour)
     drop = 0.0 if before is None else before - rate
-    curve = curve_of(snapshot, int(capacity))
-    hosts = list(hosts_of(snapshot, policy))
+    curve = usable_curve(snapshot, int(capacity))
+    hosts = list(fresh_hosts(snapshot, policy))
     text = f"the pool turns over {turnovers:.2f} times an hour"
     if curve is not None and curve.measured_hit_rate is not None:  # in the unit of the predictions
         text += f" at a hit rate of {curve.measured_hit_rate:.0%} of the blocks"
@@ -78,7 +96,11 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
     fine = rate >= policy.grow_hit_rate + CLEAR_HIT_RATE and drop < policy.grow_hit_rate_drop / 2
     # A share is pool memory that an engine holds. Such a pool grows by restarting engines, not by adding holders.
     by_engines = any(host.shares for host in hosts)
-    if curve and by_engines and isinstance(grow_engines(hosts, curve, policy, history).action, ResizeEngine):
+    if (
+        curve
+        and by_engines
+        and isinstance(plan_engine_growth(hosts, curve, policy, history).action, ResizeEngine)
+    ):
         # dram_max asks for any gain that is worth a restart.
         poor = True
         fine = False
@@ -86,7 +108,7 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         yield Finding(rule, POOL, FindingState.CLEAR, text)
     elif turnovers < policy.grow_turnovers or not poor:
         yield Finding(rule, POOL, FindingState.BETWEEN, text)
-    elif known(window.turnovers_per_hour) == 0:
+    elif valid_reading(window.turnovers_per_hour) == 0:
         yield Finding(rule, POOL, FindingState.BETWEEN, f"{text}, but nothing is evicted now")
     elif history.trial is not None:
         yield Finding(
@@ -106,11 +128,12 @@ def pool_small(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
             "capacity_bytes": int(capacity),
             "query_keys": int(queries),
         }
-        grow = _grow_engines if by_engines else _add_holder
+        grow = _propose_engine_growth if by_engines else _propose_new_holder
         yield grow(snapshot, policy, history, text, numbers)
 
 
 def _advice_against_growth(snapshot: Snapshot, history: ActionHistory) -> Advise | None:
+    """Returns advice if the pool only slows the engines down or recent growths were futile; else ``None``."""
     verdicts = {engine.benefit.verdict for engine in snapshot.engines if engine.benefit is not None}
     if "harms" in verdicts and "pays" not in verdicts:
         return Advise("the pool is not grown: it slows this node's engines down; see kvtierctl status")
@@ -122,10 +145,14 @@ def _advice_against_growth(snapshot: Snapshot, history: ActionHistory) -> Advise
     return None
 
 
-def _grow_engines(
+def _propose_engine_growth(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, text: str, numbers: Numbers
 ) -> Finding:
-    curve = curve_of(snapshot, int(numbers["capacity_bytes"]))
+    """Returns the finding for a small pool that engines hold: a resize, advice, or a wait for a prediction.
+
+    Adds the predicted gain to ``numbers``, and removes "hit_rate" if the growth needs no trial.
+    """
+    curve = usable_curve(snapshot, int(numbers["capacity_bytes"]))
     if curve is None:
         reason = snapshot.curve.reason if snapshot.curve is not None else ""
         # In these two cases a prediction comes with time. ``observe.curve.REASONS`` lists the others.
@@ -138,15 +165,15 @@ def _grow_engines(
                 waiting="there is no prediction for this size yet",
             )
         advice = "a larger [pool] dram may help, but its gain cannot be predicted, so no engine is restarted for it"
-        return _finding("pool-small", Advise(advice), text, numbers=numbers)
-    growth = grow_engines(list(hosts_of(snapshot, policy)), curve, policy, history)
+        return _finding_with_proposal("pool-small", Advise(advice), text, numbers=numbers)
+    growth = plan_engine_growth(list(fresh_hosts(snapshot, policy)), curve, policy, history)
     text = f"{text}; {growth.text}"
     if growth.action is None:
-        return Finding("pool-small", POOL, FindingState.HOLDS, text, waiting=UNFILLED)
+        return Finding("pool-small", POOL, FindingState.HOLDS, text, waiting=UNFILLED_POOL_REASON)
     numbers["predicted_gain"] = growth.gain
     if growth.gain < policy.grow_gain:
         del numbers["hit_rate"]  # no trial: a step towards a cliff gains nothing by itself
-    return _finding(
+    return _finding_with_proposal(
         "pool-small",
         _advice_against_growth(snapshot, history) or growth.action,
         text,
@@ -156,16 +183,20 @@ def _grow_engines(
     )
 
 
-def _add_holder(
+def _propose_new_holder(
     snapshot: Snapshot, policy: PolicySettings, history: ActionHistory, text: str, numbers: Numbers
 ) -> Finding:
+    """Returns the finding for a small pool of holders: one more holder, advice, or a wait for more data.
+
+    Adds the predicted gain to ``numbers``, and removes "hit_rate" if the growth needs no trial.
+    """
     action: Action
-    step = step_bytes(int(numbers["capacity_bytes"]), policy)
+    step = growth_step_bytes(int(numbers["capacity_bytes"]), policy)
     forecast = forecast_growth(snapshot, policy, history, int(numbers["capacity_bytes"]))
     if forecast is not None:
         text = f"{text}; {forecast.text}"
         if not forecast.settled:
-            return Finding("pool-small", POOL, FindingState.HOLDS, text, waiting=UNFILLED)
+            return Finding("pool-small", POOL, FindingState.HOLDS, text, waiting=UNFILLED_POOL_REASON)
         numbers["predicted_gain"] = forecast.gain
         if forecast.steps > 1:
             del numbers["hit_rate"]  # no trial: a step towards a cliff gains nothing by itself
@@ -176,14 +207,16 @@ def _add_holder(
             "the pool is not grown: the holders that the hosts have room for would each gain less than [policy] grow_gain"
         )
     else:
-        place = place_for_holder(snapshot, policy, history, step, min_bytes=int(step * MIN_STEP))
+        place = choose_holder_placement(
+            snapshot, policy, history, step, min_bytes=int(step * MIN_STEP_FRACTION)
+        )
         if isinstance(place, AddHolder):
             action = place
-        elif any(h.room_bytes is not None for h in hosts_of(snapshot, policy)):
-            action = Advise(_no_room_advice(hosts_of(snapshot, policy), step, place))
+        elif any(h.room_bytes is not None for h in fresh_hosts(snapshot, policy)):
+            action = Advise(_no_room_advice(fresh_hosts(snapshot, policy), step, place))
         else:
             return Finding("pool-small", POOL, FindingState.UNKNOWN, f"{text}; but {place}")
-    return _finding(
+    return _finding_with_proposal(
         "pool-small",
         action,
         text,
@@ -194,7 +227,10 @@ def _add_holder(
 
 
 def _no_room_advice(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: str) -> str:
-    """Tells a lack of memory from a pool that cannot take another holder."""
+    """Returns the advice when no holder can be placed: memory is lacking, or ``[pool] dram`` should be raised.
+
+    The latter needs a host with ``step_bytes`` to spare beyond twice its reserve. ``obstacle`` is only quoted.
+    """
     # Growth leaves a host twice its reserve; this must match ``NodeSources._room_bytes``.
     spare_bytes = max(((host.available_bytes or 0) - 2 * host.headroom_bytes for host in hosts), default=0)
     if spare_bytes < step_bytes:
@@ -206,16 +242,22 @@ def _no_room_advice(hosts: Iterable[HostSnapshot], step_bytes: int, obstacle: st
     )
 
 
-def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Proposes to remove an added holder when the pool is hardly used and evicts nothing."""
+def evaluate_pool_idle(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields one finding, proposing to remove an added holder if the pool is hardly used and evicts nothing.
+
+    Nothing is proposed if the pool would then be too full. Without an added holder, the finding advises a smaller
+    ``[pool] dram``.
+    """
     rule = "pool-idle"
-    watched = watched_pool(snapshot, policy, HOUR_SECONDS)
+    watched = pool_and_window(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):
         yield Finding(rule, POOL, FindingState.UNKNOWN, watched)
         return
     pool, window = watched
-    use = share(pool.used_bytes, pool.capacity_bytes)
-    turnovers = known(window.turnovers_per_hour)
+    use = fraction_of(pool.used_bytes, pool.capacity_bytes)
+    turnovers = valid_reading(window.turnovers_per_hour)
     if use is None or turnovers is None:
         yield Finding(rule, POOL, FindingState.UNKNOWN, "use or turnovers are not known")
         return
@@ -226,23 +268,23 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
     if use > policy.idle_use or turnovers > IDLE_TURNOVERS:
         yield Finding(rule, POOL, FindingState.BETWEEN, text)
         return
-    victims = (holder for host in hosts_of(snapshot, policy) for holder in holders_of(host, pool))
+    victims = (holder for host in fresh_hosts(snapshot, policy) for holder in list_added_holders(host, pool))
     # A size of 0 is unknown, and the use after that holder's removal could not be checked.
     victim = min((v for v in victims if v.bytes), key=lambda v: (v.used_bytes, v.unit), default=None)
     numbers: Numbers = {"use": use, "turnovers_per_hour": turnovers}
     if victim is None:
         advice = Advise("the pool is larger than its traffic needs: [pool] dram can be smaller")
-        yield _finding(rule, advice, text, numbers=numbers, severity="info")
+        yield _finding_with_proposal(rule, advice, text, numbers=numbers, severity="info")
         return
     capacity = pool.capacity_bytes or 0
     used = pool.used_bytes or 0
-    after = share(used, capacity - victim.bytes)
+    after = fraction_of(used, capacity - victim.bytes)
     if after is None or after > IDLE_USE_AFTER:
         yield Finding(
             rule, POOL, FindingState.HOLDS, f"{text}; but without {victim.unit} it would be too full"
         )
         return
-    yield _finding(
+    yield _finding_with_proposal(
         rule,
         victim.removal,
         text,
@@ -253,16 +295,21 @@ def pool_idle(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistor
     )
 
 
-def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
-    """Takes added memory back from a host whose available memory is below its reserve."""
+def evaluate_host_short(
+    snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields a finding for each host, proposing to take added memory back if the host is below its reserve.
+
+    Yields only one unknown finding if the pool is not known, as on a follower.
+    """
     # ``ActionHistory.record_success`` knows this name, and keeps growth away from such a host for a while.
     rule = "host-short"
-    pool = pool_of(snapshot, policy)
+    pool = pool_or_reason(snapshot, policy)
     if isinstance(pool, str):
         yield Finding(rule, POOL, FindingState.UNKNOWN, pool)
         return
-    for host in hosts_of(snapshot, policy):
-        available = known(host.available_bytes)
+    for host in fresh_hosts(snapshot, policy):
+        available = valid_reading(host.available_bytes)
         if available is None:
             yield Finding(
                 rule, POOL, FindingState.UNKNOWN, f"{host.node}: its memory is not known", key=host.node
@@ -272,14 +319,14 @@ def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
             f"{host.node} has {format_size(int(available))} available, {format_size(host.headroom_bytes)}"
             " must stay available"
         )
-        if available >= host.headroom_bytes * SHORT_CLEAR:
+        if available >= host.headroom_bytes * HOST_SHORT_CLEAR_FACTOR:
             yield Finding(rule, POOL, FindingState.CLEAR, text, key=host.node)
         elif available >= host.headroom_bytes:
             yield Finding(rule, POOL, FindingState.BETWEEN, text, key=host.node)
         else:
-            yield _finding(
+            yield _finding_with_proposal(
                 rule,
-                _relieve(host, pool, snapshot, policy, history),
+                _choose_memory_relief(host, pool, snapshot, policy, history),
                 text,
                 key=host.node,
                 severity="error",
@@ -290,41 +337,52 @@ def host_short(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
             )
 
 
-def _relieve(
+def _choose_memory_relief(
     host: HostSnapshot, pool: PoolSnapshot, snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
 ) -> Action:
-    victim = holder_to_relieve(
-        host, pool, host.headroom_bytes * SHORT_CLEAR - (known(host.available_bytes) or 0)
+    """Returns the action that frees the host's memory: move or remove a holder, shrink an engine, or advise."""
+    victim = choose_holder_to_remove(
+        host, pool, host.headroom_bytes * HOST_SHORT_CLEAR_FACTOR - (valid_reading(host.available_bytes) or 0)
     )
     if victim is None:
-        return shrink_engine(host, list(hosts_of(snapshot, policy))) or Advise(
+        return plan_engine_shrink(host, list(fresh_hosts(snapshot, policy))) or Advise(
             f"{host.node} is short of memory, and the policy has added none there: make [pool] dram smaller,"
             " or see what takes it"
         )
     window = pool.windows.get(policy.window_seconds)
-    turnovers = known(window.turnovers_per_hour) if window else None
+    turnovers = valid_reading(window.turnovers_per_hour) if window else None
     # A pool that evicts this much still needs the memory, so the holder moves to another host if one has room.
     if victim.bytes and turnovers is not None and turnovers >= policy.grow_turnovers / 2:
-        place = place_for_holder(
-            snapshot, policy, history, victim.bytes, min_bytes=int(victim.bytes * MIN_STEP), exclude=host.node
+        place = choose_holder_placement(
+            snapshot,
+            policy,
+            history,
+            victim.bytes,
+            min_bytes=int(victim.bytes * MIN_STEP_FRACTION),
+            exclude=host.node,
         )
         if isinstance(place, AddHolder):
             return Rebalance(place, victim.removal)
     return victim.removal
 
 
-def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory) -> Iterator[Finding]:
-    """Advises a larger pool when a host's memory stays unused while the pool evicts, unless it would gain too little."""
+def evaluate_idle_memory(
+    snapshot: Snapshot, policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields a finding for each host, advising a larger pool if its memory is unused while the pool evicts.
+
+    There is no advice if the hit-rate curve predicts too little gain.
+    """
     rule = "idle-memory"
-    watched = watched_pool(snapshot, policy, HOUR_SECONDS)
+    watched = pool_and_window(snapshot, policy, HOUR_SECONDS)
     if isinstance(watched, str):
         yield Finding(rule, POOL, FindingState.UNKNOWN, watched)
         return
     pool, window = watched
-    turnovers = known(window.turnovers_per_hour)
-    for host in hosts_of(snapshot, policy):
-        room = known(host.room_bytes)
-        room_share = share(host.room_bytes, host.total_bytes)
+    turnovers = valid_reading(window.turnovers_per_hour)
+    for host in fresh_hosts(snapshot, policy):
+        room = valid_reading(host.room_bytes)
+        room_share = fraction_of(host.room_bytes, host.total_bytes)
         if turnovers is None or room is None or room_share is None:
             yield Finding(
                 rule,
@@ -347,7 +405,7 @@ def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHist
         elif turnovers < policy.grow_turnovers / 4 or room_share < policy.idle_room:
             yield Finding(rule, POOL, FindingState.BETWEEN, text, key=host.node)
         else:
-            yield _finding(
+            yield _finding_with_proposal(
                 rule,
                 Advise(f"[pool] dram of {host.node} can be larger by up to {format_size(int(room))}"),
                 text,
@@ -357,7 +415,7 @@ def idle_memory(snapshot: Snapshot, policy: PolicySettings, _history: ActionHist
             )
 
 
-def _finding(
+def _finding_with_proposal(
     rule: str,
     action: Action,
     text: str,
@@ -369,6 +427,10 @@ def _finding(
     expected: str = "",
     verified_by: str = "",
 ) -> Finding:
+    """Returns a finding about the pool, in the state ``HOLDS``, that proposes the action.
+
+    The proposal of a resize has the engine as its target, not the pool.
+    """
     # An engine takes long to start, and must not hold up other actions on the pool, such as a MetaService's restart.
     target = f"{action.unit} on {action.node}" if isinstance(action, ResizeEngine) else POOL
     proposal = Proposal(

@@ -24,24 +24,24 @@ from kvtierd.settings.policy import PolicySettings
 _FUTURE_SECONDS = 1.0  # a sample from further in the future was timed by another clock
 
 
-def known(value: float | None) -> float | None:
-    """The value if it is finite and not negative, else ``None``."""
+def valid_reading(value: float | None) -> float | None:
+    """Returns the value if it is finite and not negative, else ``None``."""
     if value is None or not math.isfinite(value) or value < 0:
         return None
     return value
 
 
-def share(part: float | None, whole: float | None) -> float | None:
-    """``part / whole``, capped at 1; ``None`` if either is unknown or the whole is zero."""
-    part = known(part)
-    whole = known(whole)
+def fraction_of(part: float | None, whole: float | None) -> float | None:
+    """Returns ``part / whole``, capped at 1; ``None`` if either is unknown or the whole is zero."""
+    part = valid_reading(part)
+    whole = valid_reading(whole)
     if part is None or not whole:
         return None
     return min(part / whole, 1.0)
 
 
-def age_problem(what: str, at_seconds: float | None, snapshot: Snapshot, policy: PolicySettings) -> str:
-    """Why a sample is too old to act on; "" if it is fresh."""
+def why_stale(what: str, at_seconds: float | None, snapshot: Snapshot, policy: PolicySettings) -> str:
+    """Returns why a sample cannot be acted on, being missing, too old or from the future; "" if it is fresh."""
     if at_seconds is None or not math.isfinite(at_seconds):
         return f"{what} has not been seen yet"
     age = snapshot.now_seconds - at_seconds
@@ -52,73 +52,73 @@ def age_problem(what: str, at_seconds: float | None, snapshot: Snapshot, policy:
     return ""
 
 
-def pool_of(snapshot: Snapshot, policy: PolicySettings) -> PoolSnapshot | str:
-    """The pool as it is now, or why it is not known."""
+def pool_or_reason(snapshot: Snapshot, policy: PolicySettings) -> PoolSnapshot | str:
+    """Returns the pool's snapshot if it is fresh, this node is the master and the MetaService answers; else why not."""
     pool = snapshot.pool
     if not snapshot.is_master:
         return "the master decides about the pool"
     if pool is None:
         return "the MetaService has not answered yet"
     # An unknown value counts as hung too.
-    if known(pool.hung_seconds) != 0:
+    if valid_reading(pool.hung_seconds) != 0:
         return "the MetaService does not answer"
-    return age_problem("the pool", pool.at_seconds, snapshot, policy) or pool
+    return why_stale("the pool", pool.at_seconds, snapshot, policy) or pool
 
 
-def window_of(pool: PoolSnapshot, seconds: int) -> PoolWindow | str:
-    """The pool's figures over a window, or why there are none."""
+def window_or_reason(pool: PoolSnapshot, seconds: int) -> PoolWindow | str:
+    """Returns the pool's figures over a window, or why there are none."""
     window = pool.windows.get(seconds)
     return window if window is not None else f"it has not been watched for {format_duration(seconds)} yet"
 
 
-def watched_pool(
+def pool_and_window(
     snapshot: Snapshot, policy: PolicySettings, seconds: int
 ) -> tuple[PoolSnapshot, PoolWindow] | str:
-    """The pool as it is now and its figures over a window, or why either is not known."""
-    pool = pool_of(snapshot, policy)
+    """Returns the pool's fresh snapshot and its figures over a window, or why either is not known."""
+    pool = pool_or_reason(snapshot, policy)
     if isinstance(pool, str):
         return pool
-    window = window_of(pool, seconds)
+    window = window_or_reason(pool, seconds)
     return window if isinstance(window, str) else (pool, window)
 
 
 def hit_rate(window: PoolWindow | None) -> float | None:
-    """Keys found over keys looked up."""
-    return None if window is None else share(window.hit_keys, window.query_keys)
+    """Returns the keys found divided by the keys looked up; ``None`` if unknown or without lookups."""
+    return None if window is None else fraction_of(window.hit_keys, window.query_keys)
 
 
-def engine_problem(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
-    """Why an engine's metrics cannot be used now; "" if they can."""
+def why_metrics_unusable(engine: EngineSnapshot, snapshot: Snapshot, policy: PolicySettings) -> str:
+    """Returns why an engine's metrics cannot be used now; "" if they can."""
     if engine.instance is None:
         return "it does not run"
     if not engine.ready:
         return "it is not ready"
     if engine.problem:
         return f"its metrics cannot be read: {engine.problem}"
-    return age_problem("it", engine.at_seconds, snapshot, policy)
+    return why_stale("it", engine.at_seconds, snapshot, policy)
 
 
-def tier_of(engine: EngineSnapshot, seconds: int, tier: Tier) -> TierWindow | None:
-    """One tier of one engine over a window."""
+def tier_window(engine: EngineSnapshot, seconds: int, tier: Tier) -> TierWindow | None:
+    """Returns the engine's figures for one tier over a window; ``None`` if there are none."""
     return engine.windows.get(seconds, {}).get(tier)
 
 
-def tokens(window: TierWindow | None) -> tuple[float | None, float | None]:
-    """Queried and hit tokens, each ``None`` if unknown."""
+def token_counts(window: TierWindow | None) -> tuple[float | None, float | None]:
+    """Returns the numbers of queried and of hit tokens, each ``None`` if unknown."""
     if window is None:
         return None, None
-    return known(window.query_tokens), known(window.hit_tokens)
+    return valid_reading(window.query_tokens), valid_reading(window.hit_tokens)
 
 
-def hosts_of(snapshot: Snapshot, policy: PolicySettings) -> Iterator[HostSnapshot]:
-    """The hosts that have a fresh sample, this one first."""
+def fresh_hosts(snapshot: Snapshot, policy: PolicySettings) -> Iterator[HostSnapshot]:
+    """Yields the hosts that have a fresh sample: this host first, then the peers by name."""
     hosts = [snapshot.host] if snapshot.host else []
     hosts += sorted(snapshot.peers, key=lambda peer: peer.node)
     for host in hosts:
-        if not age_problem(host.node, host.at_seconds, snapshot, policy):
+        if not why_stale(host.node, host.at_seconds, snapshot, policy):
             yield host
 
 
 def unit_group(engine: EngineSnapshot) -> str:
-    """The group whose load it shares; an engine without one is its own."""
+    """Returns the group whose load the engine shares, or the engine's unit id if it has no group."""
     return engine.group or engine.unit

@@ -13,9 +13,9 @@ from kvtierd.mmc_conf.sizes import align_up
 from kvtierd.observe.curve import FACTORS, POINTS_PER_POOL, PoolCurve
 from kvtierd.observe.snapshot import HostSnapshot
 from kvtierd.plan.shares import EngineShare
-from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.proposals import Advise, ResizeEngine
-from kvtierd.policy.rules.growth import prediction
+from kvtierd.policy.rules.growth import format_prediction
 from kvtierd.quantities import align_down, format_size, size_setting
 from kvtierd.settings.policy import PolicySettings
 
@@ -38,7 +38,7 @@ class EngineGrowth:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Candidate:
+class _GrowthCandidate:
     """An engine that can be restarted now with up to ``room_bytes`` more."""
 
     node: str
@@ -59,14 +59,15 @@ class _HostSize:
 
     @property
     def fits_running_pool(self) -> bool:
+        """Whether the size is within the sum of the ceilings of the host's engines."""
         return self.dram_bytes <= sum(share.ceiling_bytes for share in self.host.shares)
 
 
-def grow_engines(
+def plan_engine_growth(
     hosts: Sequence[HostSnapshot], curve: PoolCurve, policy: PolicySettings, history: ActionHistory
 ) -> EngineGrowth:
     """Returns the next restart that pays, else advice with the size to write, else why the pool stays as it is."""
-    candidates = _candidates(hosts, history)
+    candidates = _find_growth_candidates(hosts, history)
     restart = _next_restart(candidates, curve, policy)
     if restart is not None:
         return restart
@@ -76,8 +77,11 @@ def grow_engines(
     return _explain_no_growth(hosts, curve, policy)
 
 
-def shrink_engine(host: HostSnapshot, hosts: Sequence[HostSnapshot]) -> ResizeEngine | Advise | None:
-    """Takes back from one engine of the host what the policy has added; ``None`` if it has added nothing."""
+def plan_engine_shrink(host: HostSnapshot, hosts: Sequence[HostSnapshot]) -> ResizeEngine | Advise | None:
+    """Returns the action that shrinks the host's most grown restartable engine to its minimum share.
+
+    Returns advice if no grown engine can be restarted, and ``None`` if the policy has grown no engine there.
+    """
     grown_shares = [share for share in host.shares if share.added_bytes > 0]
     if not grown_shares:
         return None
@@ -95,15 +99,15 @@ def shrink_engine(host: HostSnapshot, hosts: Sequence[HostSnapshot]) -> ResizeEn
 
 
 def _can_restart(share: EngineShare, hosts: Sequence[HostSnapshot]) -> bool:
-    """Whether the engine serves, and another one of its group does too."""
+    """Returns whether the engine serves, and another engine of its group does too."""
     if not share.serving or not share.group:
         return False
     group = [member for host in hosts for member in host.shares if member.group == share.group]
     return sum(member.serving for member in group) > 1
 
 
-def _candidates(hosts: Sequence[HostSnapshot], history: ActionHistory) -> list[_Candidate]:
-    """The engines that can grow now, the one with the most room first.
+def _find_growth_candidates(hosts: Sequence[HostSnapshot], history: ActionHistory) -> list[_GrowthCandidate]:
+    """Returns the engines that can grow now, sorted by their room, the largest first.
 
     A host's room is handed out only once, beginning with the engine that is furthest below its limit.
     """
@@ -117,7 +121,7 @@ def _candidates(hosts: Sequence[HostSnapshot], history: ActionHistory) -> list[_
             room_bytes = align_down(allowed_bytes, share.step_bytes)
             if room_bytes > 0 and _can_restart(share, hosts):
                 host_room_bytes -= room_bytes
-                candidates.append(_Candidate(host.node, share, room_bytes))
+                candidates.append(_GrowthCandidate(host.node, share, room_bytes))
     return sorted(candidates, key=lambda candidate: candidate.room_bytes, reverse=True)
 
 
@@ -126,9 +130,9 @@ def _bytes_below_limit(share: EngineShare) -> int:
 
 
 def _next_restart(
-    candidates: Sequence[_Candidate], curve: PoolCurve, policy: PolicySettings
+    candidates: Sequence[_GrowthCandidate], curve: PoolCurve, policy: PolicySettings
 ) -> EngineGrowth | None:
-    """The first restart of the shortest series that gains ``grow_gain`` per restart, if there is such a series.
+    """Returns the first restart of the shortest series that gains ``grow_gain`` per restart, or ``None``.
 
     A series is judged as a whole, because the curve may be flat at first and rise only after several restarts.
     """
@@ -139,19 +143,19 @@ def _next_restart(
     series_bytes = 0
     for restarts, candidate in enumerate(candidates, 1):
         series_bytes = min(wanted_bytes, series_bytes + candidate.room_bytes)
-        series_pays = _gain(curve, series_bytes) >= restarts * policy.grow_gain
+        series_pays = _hit_rate_gain(curve, series_bytes) >= restarts * policy.grow_gain
         if series_pays:
             # Only the first restart is proposed; the rule judges the rest again on later snapshots.
-            action = _resize(candidates[0], wanted_bytes)
-            text = _prediction(curve, series_bytes)
+            action = _build_resize_action(candidates[0], wanted_bytes)
+            text = _describe_gain(curve, series_bytes)
             if restarts > 1:
                 text += f" in {restarts} restarts"
-            return EngineGrowth(action, text, _gain(curve, action.bytes - action.before_bytes))
+            return EngineGrowth(action, text, _hit_rate_gain(curve, action.bytes - action.before_bytes))
     return None
 
 
-def _resize(candidate: _Candidate, added_bytes: int) -> ResizeEngine:
-    """The action that adds this much to the engine, rounded up to its step, as far as it has room."""
+def _build_resize_action(candidate: _GrowthCandidate, added_bytes: int) -> ResizeEngine:
+    """Returns the action that adds ``added_bytes`` to the engine, rounded up to its step, within its room."""
     share = candidate.share
     wanted_bytes = align_up(share.dram_bytes + added_bytes, share.step_bytes)
     largest_bytes = share.dram_bytes + candidate.room_bytes
@@ -161,33 +165,36 @@ def _resize(candidate: _Candidate, added_bytes: int) -> ResizeEngine:
 # -- reading the curve
 
 
-def _hit_rate(curve: PoolCurve, added_bytes: int) -> float:
-    """The predicted hit rate with this much more memory. Beyond its last point, the curve counts as flat."""
-    # Every curve in this module comes from ``growth.curve_of``, which passes none of capacity 0.
+def _predicted_hit_rate(curve: PoolCurve, added_bytes: int) -> float:
+    """Returns the hit rate with ``added_bytes`` more memory. Beyond its last point, the curve counts as flat."""
+    # Every curve in this module comes from ``growth.usable_curve``, which passes none of capacity 0.
     size_factor = 1 + added_bytes / curve.capacity_bytes
-    return curve.at(min(size_factor, FACTORS[-1])) or 0.0
+    return curve.hit_rate_at(min(size_factor, FACTORS[-1])) or 0.0
 
 
-def _gain(curve: PoolCurve, added_bytes: int) -> float:
-    return _hit_rate(curve, added_bytes) - _hit_rate(curve, 0)
+def _hit_rate_gain(curve: PoolCurve, added_bytes: int) -> float:
+    return _predicted_hit_rate(curve, added_bytes) - _predicted_hit_rate(curve, 0)
 
 
 def _worthwhile_bytes(curve: PoolCurve, most_bytes: int, policy: PolicySettings) -> int:
-    """The least memory that gains nearly as much as ``most_bytes`` would; 0 if that gains too little."""
-    best_gain = _gain(curve, most_bytes)
+    """Returns the least memory that gains nearly as much as ``most_bytes`` would; 0 if that gains too little."""
+    best_gain = _hit_rate_gain(curve, most_bytes)
     if best_gain <= 0 or best_gain < policy.grow_gain:
         return 0
     # Up to half of ``grow_gain`` is given up to save memory. The search goes from one point of the curve to the next.
     sufficient_gain = max(policy.grow_gain, best_gain - policy.grow_gain / 2)
     step_bytes = max(1, curve.capacity_bytes // POINTS_PER_POOL)
     for added_bytes in range(step_bytes, most_bytes, step_bytes):
-        if _gain(curve, added_bytes) >= sufficient_gain:
+        if _hit_rate_gain(curve, added_bytes) >= sufficient_gain:
             return added_bytes
     return most_bytes
 
 
-def _prediction(curve: PoolCurve, added_bytes: int) -> str:
-    return prediction(format_size(added_bytes), _hit_rate(curve, 0), _hit_rate(curve, added_bytes))
+def _describe_gain(curve: PoolCurve, added_bytes: int) -> str:
+    """Returns a sentence on how ``added_bytes`` more memory would change the hit rate."""
+    return format_prediction(
+        format_size(added_bytes), _predicted_hit_rate(curve, 0), _predicted_hit_rate(curve, added_bytes)
+    )
 
 
 # -- advice
@@ -196,46 +203,51 @@ def _prediction(curve: PoolCurve, added_bytes: int) -> str:
 def _advise_larger_setting(
     hosts: Sequence[HostSnapshot], curve: PoolCurve, policy: PolicySettings, *, has_candidates: bool
 ) -> EngineGrowth | None:
-    """Advises a larger ``[pool] dram``, if the hosts have room for one that gains enough."""
-    wanted_bytes = _worthwhile_bytes(curve, _spare_bytes(hosts), policy)
+    """Returns advice to raise ``[pool] dram`` if the hosts have room for a size that gains enough, or ``None``.
+
+    ``has_candidates`` only changes the wording.
+    """
+    wanted_bytes = _worthwhile_bytes(curve, _total_room_bytes(hosts), policy)
     if not wanted_bytes:
         return None
-    sizes = _host_sizes(hosts, wanted_bytes / curve.capacity_bytes)
+    sizes = _grown_host_sizes(hosts, wanted_bytes / curve.capacity_bytes)
     added_bytes = sum(size.added_bytes for size in sizes)
-    if _gain(curve, added_bytes) < policy.grow_gain:
+    if _hit_rate_gain(curve, added_bytes) < policy.grow_gain:
         return None
     advice = _advice_text(sizes, hosts, has_candidates=has_candidates)
-    return EngineGrowth(Advise(advice), _prediction(curve, added_bytes))
+    return EngineGrowth(Advise(advice), _describe_gain(curve, added_bytes))
 
 
 def _explain_no_growth(
     hosts: Sequence[HostSnapshot], curve: PoolCurve, policy: PolicySettings
 ) -> EngineGrowth:
-    """Says whether memory is lacking, it is too early to tell, or more memory would not help."""
+    """Returns advice that memory is lacking or would not help, or no action if it is too early to tell."""
     bytes_to_end_of_curve = int((FACTORS[-1] - 1) * curve.capacity_bytes)
     wanted_bytes = _worthwhile_bytes(curve, bytes_to_end_of_curve, policy)
     if wanted_bytes:
-        advice = f"the pool is too small, and the hosts have only {format_size(_spare_bytes(hosts))} to spare"
-        return EngineGrowth(Advise(advice), _prediction(curve, wanted_bytes))
+        advice = (
+            f"the pool is too small, and the hosts have only {format_size(_total_room_bytes(hosts))} to spare"
+        )
+        return EngineGrowth(Advise(advice), _describe_gain(curve, wanted_bytes))
     # More memory is called useless only once the traffic would have filled ``FACTORS[-2]`` times the pool.
     too_early_to_tell = curve.settled_factor < FACTORS[-2]
     if too_early_to_tell:
         return EngineGrowth(None, "a larger pool would not have gained enough so far")
     advice = "the pool is not grown: prefixes repeat too rarely, or too far apart"
-    return EngineGrowth(Advise(advice), _prediction(curve, curve.capacity_bytes))
+    return EngineGrowth(Advise(advice), _describe_gain(curve, curve.capacity_bytes))
 
 
-def _spare_bytes(hosts: Sequence[HostSnapshot]) -> int:
+def _total_room_bytes(hosts: Sequence[HostSnapshot]) -> int:
     return sum(host.room_bytes or 0 for host in hosts)
 
 
 def _held_bytes(host: HostSnapshot) -> int:
-    """How much of the pool the host's engines hold."""
+    """Returns the pool memory that the host's engines provide together."""
     return sum(share.dram_bytes for share in host.shares)
 
 
-def _host_sizes(hosts: Sequence[HostSnapshot], growth_fraction: float) -> list[_HostSize]:
-    """The new size of each host that can grow, if all grow by this fraction as far as they have room."""
+def _grown_host_sizes(hosts: Sequence[HostSnapshot], growth_fraction: float) -> list[_HostSize]:
+    """Returns the new size of each host that can grow, if all grow by this fraction as far as they have room."""
     sizes = []
     for host in hosts:
         if not host.shares:
@@ -252,7 +264,10 @@ def _host_sizes(hosts: Sequence[HostSnapshot], growth_fraction: float) -> list[_
 
 
 def _advice_text(sizes: Sequence[_HostSize], hosts: Sequence[HostSnapshot], *, has_candidates: bool) -> str:
-    """Says what to write and what that costs."""
+    """Returns the advice on which ``[pool] dram`` to write on each host, and which restarts that costs.
+
+    ``has_candidates`` only makes the text say to raise ``dram_max`` instead of to write it.
+    """
     values = [f'"{size_setting(size.dram_bytes)}" on {size.host.node}' for size in sizes[:MAX_NAMED_HOSTS]]
     advice = f"write [pool] dram = {', '.join(values)}"
     if len(sizes) > MAX_NAMED_HOSTS:

@@ -13,10 +13,10 @@ from collections.abc import Iterator
 
 from kvtierd.base.events import Severity
 from kvtierd.observe.snapshot import PoolSnapshot, PoolWindow, Snapshot
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
-from kvtierd.policy.history import ActionHistory
 from kvtierd.policy.proposals import POOL, Action, Advise, Proposal, SetThresholds, direction_of
-from kvtierd.policy.rules.readings import known, share, watched_pool
+from kvtierd.policy.rules.readings import fraction_of, pool_and_window, valid_reading
 from kvtierd.quantities import HOUR_SECONDS, format_size
 from kvtierd.settings.policy import PolicySettings
 
@@ -27,16 +27,21 @@ RAISE_MARGIN = 2.0  # this multiple of the needed headroom must stay free after 
 RAISE_TURNOVERS = 0.25  # per hour: a pool that evicts less gains nothing
 
 
-def thresholds(snapshot: Snapshot, policy: PolicySettings, history: ActionHistory) -> Iterator[Finding]:
-    """Lowers the thresholds when allocations fail, and raises them when they leave more free than is needed."""
-    watched = watched_pool(snapshot, policy, policy.window_seconds)
+def evaluate_thresholds(
+    snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields two findings: to lower the thresholds if allocations fail, and to raise them if memory is wasted.
+
+    Yields one unknown finding if the pool's figures are missing.
+    """
+    watched = pool_and_window(snapshot, policy, policy.window_seconds)
     if isinstance(watched, str):
         yield Finding(RULE, POOL, FindingState.UNKNOWN, watched, key="lower")
         return
     pool, window = watched
     high = pool.evict_high_percent
     low = pool.evict_low_percent
-    need = _need_percent(pool, policy)
+    need = _needed_headroom_percent(pool, policy)
     if high is None or low is None or need is None or not 0 < low < high < 100:
         yield Finding(
             RULE,
@@ -47,26 +52,30 @@ def thresholds(snapshot: Snapshot, policy: PolicySettings, history: ActionHistor
         )
         return
     # ``high``, ``low`` and ``need`` are percentages in both functions; ``use`` and ``failing`` are fractions.
-    yield _lower(pool, window, policy, high, low, need)
-    yield _raise(pool, window, policy, history, high, low, need)
+    yield _evaluate_lowering(pool, window, policy, high, low, need)
+    yield _evaluate_raising(pool, window, policy, history, high, low, need)
 
 
-def _need_percent(pool: PoolSnapshot, policy: PolicySettings) -> float | None:
-    """The room that values need above the threshold, in percent of the mean segment."""
-    mean = known(pool.mean_value_bytes)
+def _needed_headroom_percent(pool: PoolSnapshot, policy: PolicySettings) -> float | None:
+    """Returns the room that values need above the threshold, in percent of the mean segment; ``None`` if unknown."""
+    mean = valid_reading(pool.mean_value_bytes)
     sizes = [s.total_bytes for s in pool.segments if s.total_bytes > 0]
-    room = sum(sizes) / len(sizes) if sizes else known(pool.capacity_bytes)
+    room = sum(sizes) / len(sizes) if sizes else valid_reading(pool.capacity_bytes)
     if mean is None or not room:
         return None
     return 100.0 * policy.value_headroom * mean / room
 
 
-def _lower(
+def _evaluate_lowering(
     pool: PoolSnapshot, window: PoolWindow, policy: PolicySettings, high: int, low: int, need: float
 ) -> Finding:
-    allocations = known(window.allocations)
-    failing = share(window.failed_allocations, window.allocations or window.failed_allocations)
-    use = share(pool.used_bytes, pool.capacity_bytes)
+    """Returns a finding that proposes lower thresholds if allocations fail in a nearly full pool.
+
+    At the lowest threshold that the policy allows, the finding gives advice. ``need`` is the headroom in percent.
+    """
+    allocations = valid_reading(window.allocations)
+    failing = fraction_of(window.failed_allocations, window.allocations or window.failed_allocations)
+    use = fraction_of(pool.used_bytes, pool.capacity_bytes)
     if allocations is None or use is None or (failing is None and allocations > 0):
         return Finding(RULE, POOL, FindingState.UNKNOWN, "allocations or use are not known", key="lower")
     if failing is None or allocations < MIN_ALLOCATIONS:
@@ -92,9 +101,9 @@ def _lower(
             " (fewer holders of more memory), or smaller blocks"
         )
     else:
-        # Here and in ``_raise``, the low threshold keeps its distance from the high one, but is at least 1.
+        # Here and in ``_evaluate_raising``, the low threshold keeps its distance from the high one, but is at least 1.
         action = SetThresholds(wanted, max(1, wanted - (high - low)))
-    return _finding(
+    return _finding_with_proposal(
         action,
         "lower",
         text,
@@ -105,7 +114,7 @@ def _lower(
     )
 
 
-def _raise(
+def _evaluate_raising(
     pool: PoolSnapshot,
     window: PoolWindow,
     policy: PolicySettings,
@@ -114,14 +123,18 @@ def _raise(
     low: int,
     need: float,
 ) -> Finding:
+    """Returns a finding that proposes higher thresholds if the pool has evicted for an hour without failures.
+
+    Twice the headroom ``need``, in percent, must remain, and a pool that has flushed blocks to an SSD is left alone.
+    """
     if pool.totals.get("flushed_bytes"):
         return Finding(
             RULE, POOL, FindingState.CLEAR, "blocks that are read from the SSD need the room", key="raise"
         )
     hour = pool.windows.get(HOUR_SECONDS)
-    turnovers = known(hour.turnovers_per_hour) if hour else None
-    failed = known(hour.failed_allocations) if hour else None
-    if turnovers is None or failed is None or known(window.failed_allocations) is None:
+    turnovers = valid_reading(hour.turnovers_per_hour) if hour else None
+    failed = valid_reading(hour.failed_allocations) if hour else None
+    if turnovers is None or failed is None or valid_reading(window.failed_allocations) is None:
         return Finding(
             RULE,
             POOL,
@@ -149,7 +162,7 @@ def _raise(
         )
     if turnovers < RAISE_TURNOVERS:
         return Finding(RULE, POOL, FindingState.BETWEEN, text, key="raise")
-    return _finding(
+    return _finding_with_proposal(
         SetThresholds(wanted, wanted - min(high - low, wanted - 1)),
         "raise",
         text,
@@ -160,7 +173,7 @@ def _raise(
     )
 
 
-def _finding(
+def _finding_with_proposal(
     action: Action,
     key: str,
     text: str,
@@ -170,6 +183,10 @@ def _finding(
     expected: str,
     severity: Severity = "warning",
 ) -> Finding:
+    """Returns a finding about the pool, in the state ``HOLDS``, that proposes the action.
+
+    ``high`` is the present threshold, and only decides the proposal's direction.
+    """
     proposal = Proposal(
         RULE,
         POOL,

@@ -7,18 +7,18 @@ import dataclasses
 import re
 from collections.abc import Mapping, Sequence
 
-from kvtierd.host.links import connections_to
+from kvtierd.host.connections import connections_to
 from kvtierd.node.state import Node
 from kvtierd.plan.model import DirectPlan, NodePlan
 from kvtierd.pool.client_recovery import PoolClient
 from kvtierd.pool.endpoint_status import EndpointClient
 from kvtierd.pool.link import PoolLink
-from kvtierd.units.processes import root_pid, unit_processes
+from kvtierd.units.ownership.processes import root_pid, unit_processes
 from kvtierd.units.procfs import ancestry_table
 from kvtierd.units.views import UnitView
 
 TAIL_LINES = 500
-_RANK = re.compile(r"kvtierd-pool ready rank=(\d+)\b")
+_READY_RANK_PATTERN = re.compile(r"kvtierd-pool ready rank=(\d+)\b")
 
 
 class ProcessCache:
@@ -31,7 +31,10 @@ class ProcessCache:
     async def find(
         self, units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[EndpointClient]
     ) -> list[tuple[UnitView, int | None, set[int]]]:
-        """Returns the same as ``_find_processes``, from a cache. A result that lacks a unit's processes is not cached."""
+        """Returns (view, root pid, pids) for each unit, from the cache while units and clients are unchanged.
+
+        A result in which a unit has no processes is not reused.
+        """
         inputs = (units, [row.pid for row in rows])
         if inputs != self._inputs or not all(processes for _, _, processes in self._processes):
             self._processes = await asyncio.to_thread(_find_processes, units, rows)
@@ -51,7 +54,7 @@ async def find_clients(
     units = []
     for view in views:
         spec = plan.unit(view.id)
-        if spec is None or node.detached.is_off(view.id, view.instance):
+        if spec is None or node.detached.is_detached(view.id, view.instance):
             continue
         if not node.supervisor.running_spec(spec).awaits_pool:
             units.append((view, spec.argv))
@@ -59,11 +62,11 @@ async def find_clients(
     for view, pid, processes in await (cache or ProcessCache()).find(units, rows or ()):
         client = PoolClient(view.id, view.instance, holder=view.kind == "pool")
         if pid is not None and rows is not None:
-            client = _by_endpoint(client, {pid, *processes}, rows)
+            client = _with_state_from_endpoint(client, {pid, *processes}, rows)
         elif pid is not None and plan.direct is not None:
-            client = await _by_sockets(client, pid, plan.direct)
+            client = await _with_state_from_sockets(client, pid, plan.direct)
         if client.holder and not client.ranks:
-            client = dataclasses.replace(client, ranks=await _logged_rank(node, pool, client))
+            client = dataclasses.replace(client, ranks=await _read_logged_rank(node, pool, client))
         clients[view.id] = client
     return clients
 
@@ -71,13 +74,19 @@ async def find_clients(
 def _find_processes(
     units: Sequence[tuple[UnitView, Sequence[str]]], rows: Sequence[EndpointClient]
 ) -> list[tuple[UnitView, int | None, set[int]]]:
-    """Each unit with its root process, and its processes among the endpoint's clients and their ancestors."""
+    """Returns (view, root pid, pids) for each pair of a unit's view and argv.
+
+    Only the roots, the endpoint's clients (``rows``) and their ancestors are searched for a unit's pids.
+    """
     roots = [(view, root_pid(argv, view.pid)) for view, argv in units]
     table = ancestry_table(filter(None, [*(root for _, root in roots), *(row.pid for row in rows)]))
     return [(view, root, set(unit_processes(view.id, root, table))) for view, root in roots]
 
 
-def _by_endpoint(client: PoolClient, pids: set[int], rows: Sequence[EndpointClient]) -> PoolClient:
+def _with_state_from_endpoint(
+    client: PoolClient, pids: set[int], rows: Sequence[EndpointClient]
+) -> PoolClient:
+    """Returns the client with link state, pids, fencing and ranks from the endpoint's joined rows for ``pids``."""
     unit_rows = [row for row in rows if row.pid in pids and row.joined]
     return dataclasses.replace(
         client,
@@ -88,7 +97,11 @@ def _by_endpoint(client: PoolClient, pids: set[int], rows: Sequence[EndpointClie
     )
 
 
-async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolClient:
+async def _with_state_from_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolClient:
+    """Returns the client with ``linked`` set from its sockets to the master, and ``follows`` from the plan.
+
+    A client that ``direct`` does not list is returned unchanged.
+    """
     means = next((c.means for c in direct.clients if c.unit == client.unit), None)
     if means is None:
         return client
@@ -100,13 +113,16 @@ async def _by_sockets(client: PoolClient, pid: int, direct: DirectPlan) -> PoolC
     return dataclasses.replace(client, follows=means != "restart", linked=linked)
 
 
-async def _logged_rank(node: Node, pool: PoolLink, holder: PoolClient) -> Mapping[int, bool]:
-    """The rank that the pool holder logged when it joined; a client keeps its rank when it reconnects."""
+async def _read_logged_rank(node: Node, pool: PoolLink, holder: PoolClient) -> Mapping[int, bool]:
+    """Returns ``{rank: True}`` for the rank that a pool holder logged when it joined, or ``{}`` if none is found.
+
+    The last sample of the same run is reused, since a client keeps its rank when it reconnects.
+    """
     last_sample = pool.recovery.clients.get(holder.unit)
     if last_sample is not None and last_sample.instance == holder.instance:
         return last_sample.ranks
     lines = await node.backend.tail(holder.unit, TAIL_LINES)
     for line in reversed(lines):
-        if match := _RANK.search(line):
+        if match := _READY_RANK_PATTERN.search(line):
             return {int(match[1]): True}  # a holder's rank provides memory
     return {}

@@ -7,8 +7,8 @@ import asyncio
 import structlog
 
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.tasks import Job, surviving
-from kvtierd.cluster.peers.wire import malformed, seconds
+from kvtierd.base.tasks import Job, survive_errors
+from kvtierd.cluster.peers.wire import malformed_error, validate_seconds
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.endpoint.access_log import RING_BYTES, AccessLogReader
 from kvtierd.errors import ClusterError
@@ -57,15 +57,15 @@ class CurveFeed:
         # One key in ``2 ** level`` is sampled. A follower takes the level from the master's answers.
         self._level = 0
         self._received: list[KeyAccess] = []
-        self._taken_seconds = self._predicted_seconds = float("-inf")
+        self._sampled_seconds = self._predicted_seconds = float("-inf")
         self._predicted_for: object = None
         self._purged_seconds = 0.0
         self._problem = ""
 
-    def current(self) -> PoolCurve | None:
-        """The curve, or the reason why there is none; ``None`` without a pool."""
+    def current_curve(self) -> PoolCurve | None:
+        """Returns the latest curve, or an empty curve with the reason for that; ``None`` without a pool."""
         link = self._link
-        if link.keeper is None:
+        if link.controller is None:
             return None
         if not self._node.membership.is_master:
             return PoolCurve("not-master")
@@ -75,25 +75,30 @@ class CurveFeed:
             return PoolCurve("old-endpoint")
         return self._curve
 
-    def accept(self, request: pb.ReportAccessesRequest) -> int:
-        """Adds a peer's sample and returns the sampling level for its next one.
+    def accept_peer_sample(self, request: pb.ReportAccessesRequest) -> int:
+        """Queues a peer's sample for the model, and returns the sampling level for the peer's next sample.
 
-        Raises ``ClusterError`` if it is malformed.
+        The sample is dropped if this node is not master, or if the sample's ``asked_level`` is above the present level.
+        Raises ``ClusterError`` if the sample is malformed.
         """
         self._started = True
         if request.level > MAX_LEVEL:
-            raise malformed(f"a sampling level of {request.level}")
+            raise malformed_error(f"a sampling level of {request.level}")
         now = monotonic_seconds()
         accesses = [
-            KeyAccess(now - seconds("age", a.age_seconds), a.kind, a.key, a.amount) for a in request.accesses
+            KeyAccess(now - validate_seconds("age", a.age_seconds), a.kind, a.key, a.amount)
+            for a in request.accesses
         ]
         # A level from an earlier master or sample must not lower this one's rate.
         if self._node.membership.is_master and request.asked_level <= self._level:
-            self._receive(accesses, request.level)
+            self._queue_accesses(accesses, request.level)
         return self._level
 
     def poll(self, pool: PoolSnapshot | None) -> None:
-        """Starts the sampling and prediction that are due, in the background."""
+        """Starts the sampling and prediction that are due, in the background.
+
+        Does nothing without an access log, or until the pool has had traffic. A former master drops its model.
+        """
         status = self._link.status
         if status is None or status.access_log_bytes is None:
             return
@@ -110,32 +115,40 @@ class CurveFeed:
         if status.started_unix_seconds != self._endpoint_start:
             self._reader = None
             self._endpoint_start = status.started_unix_seconds
-        due = pool is not None or monotonic_seconds() - self._taken_seconds >= FOLLOWER_SECONDS
+        due = pool is not None or monotonic_seconds() - self._sampled_seconds >= FOLLOWER_SECONDS
         take = self._reader is None or self._reader.unread_bytes >= (1 if due else BUSY_BYTES)
-        if take or self._prediction_is_due():
-            self.job.start(self._work, take=take)
+        if take or self._is_prediction_due():
+            self.job.start(self._sample_and_predict, take=take)
 
     def _drop_model(self) -> None:
+        """Discards the model, and resets the curve to "little-traffic"."""
         self._model = None
         self._curve = PoolCurve("little-traffic")
 
-    async def _work(self, *, take: bool) -> None:
+    async def _sample_and_predict(self, *, take: bool) -> None:
+        """Samples the access log if ``take`` is set, repeatedly while it fills fast, and predicts if that is due.
+
+        After an error, drops the model and sleeps for ``IDLE_SECONDS``.
+        """
         succeeded = False
-        with surviving("predict hit rates"):
-            while take and await self._take() >= BUSY_BYTES:
-                await self._predict()
+        with survive_errors("predict hit rates"):
+            while take and await self._sample_access_log() >= BUSY_BYTES:
+                await self._predict_if_due()
                 await asyncio.sleep(BUSY_SECONDS)
-            await self._predict()
+            await self._predict_if_due()
             succeeded = True
         if not succeeded:
             # The model may be half updated, so a new one begins after a pause.
             self._drop_model()
             await asyncio.sleep(IDLE_SECONDS)
 
-    async def _take(self) -> int:
-        """Samples the log and delivers the sample; returns the bytes read. The model notices what gets lost."""
+    async def _sample_access_log(self) -> int:
+        """Samples the unread part of the access log, and queues the sample here or sends it to the master.
+
+        Returns the bytes read, or 0 after an error. The model notices samples that get lost.
+        """
         node = self._node
-        self._taken_seconds = monotonic_seconds()
+        self._sampled_seconds = monotonic_seconds()
         if self._link.endpoint is None:
             return 0
         try:
@@ -143,14 +156,14 @@ class CurveFeed:
                 opened = await asyncio.to_thread(AccessLogReader.open, self._link.endpoint.path)
                 self._reader = opened
             unread_bytes = self._reader.unread_bytes
-            oldest = max(self._since_seconds, self._taken_seconds - HALF_LIFE_SECONDS)
+            oldest = max(self._since_seconds, self._sampled_seconds - HALF_LIFE_SECONDS)
             # ``entry[0]`` is the request's monotonic time. The generator is lazy, so the log is read in the thread.
             recent = (entry for entry in self._reader.read() if oldest <= entry[0] <= monotonic_seconds())
             accesses, level = await asyncio.to_thread(sample_requests, recent, self._level)
             if node.membership.is_master:
-                self._receive(accesses, level)
+                self._queue_accesses(accesses, level)
             else:
-                await self._report(accesses, level)
+                await self._send_to_master(accesses, level)
         except (OSError, ClusterError) as error:
             if str(error) != self._problem:
                 _log.info("curve.sample-lost", error=str(error))
@@ -158,11 +171,19 @@ class CurveFeed:
             return 0
         return unread_bytes
 
-    def _receive(self, accesses: list[KeyAccess], level: int) -> None:
+    def _queue_accesses(self, accesses: list[KeyAccess], level: int) -> None:
+        """Queues accesses for the model, and raises the sampling level to ``level``.
+
+        If too many accesses wait, the level rises further and some are dropped.
+        """
         self._received += accesses
         self._level = thin_out(self._received, max(self._level, level))
 
-    async def _report(self, accesses: list[KeyAccess], level: int) -> None:
+    async def _send_to_master(self, accesses: list[KeyAccess], level: int) -> None:
+        """Sends sampled accesses to the master, if there is a link, and adopts the sampling level in the answer.
+
+        Sorts ``accesses`` in place.
+        """
         membership = self._node.membership
         # ``asked_level`` is the level that the master last asked for; ``level`` is higher if the sample was thinned.
         asked_level = self._level
@@ -176,27 +197,31 @@ class CurveFeed:
                 request.accesses.add(age_seconds=max(0.0, now - at), kind=kind, key=key, amount=amount)
             self._level = min(await link.report_accesses(request, REPORT_SECONDS), MAX_LEVEL)
 
-    def _prediction_is_due(self) -> bool:
+    def _is_prediction_due(self) -> bool:
+        """Returns whether the pool is known and the pause has passed, which is longer while nothing changes."""
         if self._pool is None:
             return False
         waiting = self._received or (self._model is not None and self._model.queued)
-        changed = waiting or _inputs(self._pool) != self._predicted_for
+        changed = waiting or _prediction_inputs(self._pool) != self._predicted_for
         return monotonic_seconds() - self._predicted_seconds >= (PREDICT_SECONDS if changed else IDLE_SECONDS)
 
-    async def _predict(self) -> None:
-        if self._pool is None or not self._prediction_is_due():
+    async def _predict_if_due(self) -> None:
+        """Feeds the queued accesses to the model and stores the new curve and sampling level, if that is due."""
+        if self._pool is None or not self._is_prediction_due():
             return
         self._predicted_seconds = monotonic_seconds()
-        self._predicted_for = _inputs(self._pool)
+        self._predicted_for = _prediction_inputs(self._pool)
         self._model = model = self._model or CurveModel(self._predicted_seconds)
-        if (keeper := self._link.keeper) is not None and keeper.purged_seconds > self._purged_seconds:
-            self._purged_seconds = keeper.purged_seconds  # kvtierd's own purges bypass the endpoint
-            self._received.append(KeyAccess(keeper.purged_seconds, AccessKind.PURGE))
-        # No await between these two lines: ``accept`` could add accesses, which would be lost.
+        if (
+            controller := self._link.controller
+        ) is not None and controller.purged_seconds > self._purged_seconds:
+            self._purged_seconds = controller.purged_seconds  # kvtierd's own purges bypass the endpoint
+            self._received.append(KeyAccess(controller.purged_seconds, AccessKind.PURGE))
+        # No await between these two lines: ``accept_peer_sample`` could add accesses, which would be lost.
         model.add(self._received, self._level)
         self._received = []
         level = self._level
-        delay_seconds = LATE_SECONDS if self._node.membership.clustered else LOCAL_DELAY_SECONDS
+        delay_seconds = LATE_SECONDS if self._node.membership.is_clustered else LOCAL_DELAY_SECONDS
         self._curve = await asyncio.to_thread(
             model.predict, self._pool, self._predicted_seconds, delay_seconds=delay_seconds
         )
@@ -204,5 +229,6 @@ class CurveFeed:
         self._level = model.level if model.level < level else max(model.level, self._level)
 
 
-def _inputs(pool: PoolSnapshot) -> object:
+def _prediction_inputs(pool: PoolSnapshot) -> object:
+    """Returns the figures of the pool whose change makes a new prediction due."""
     return pool.capacity_bytes, pool.evict_high_percent, pool.totals.get("looked_up_keys")

@@ -61,6 +61,7 @@ class _Tally:
         self.counts: dict[str, float] = collections.defaultdict(float)
 
     def add(self, other: _Tally, weight: float = 1.0) -> _Tally:
+        """Adds ``weight`` times the counts of ``other`` to this tally, and returns this tally."""
         # This takes every attribute, so each must be a defaultdict of counts.
         for name, mine in vars(self).items():
             for key, count in getattr(other, name).items():
@@ -68,14 +69,20 @@ class _Tally:
         return self
 
     def hit_rates(self, missing: float, sizes: Sequence[Sequence[float]]) -> list[float]:
-        """The mean hit rate over each set of sizes."""
-        hits = _distribution(self.depths, missing).hits
+        """Returns the mean hit rate over each set of pool sizes.
+
+        ``missing`` is the number of hits that the sample lacks.
+        """
+        hits = _depth_distribution(self.depths, missing).hits
         references = max(self.counts["references"] + missing, 1.0)
         return [min(1.0, sum(map(hits, size_set)) / len(size_set) / references) for size_set in sizes]
 
 
 class CurveModel:
-    """``add`` queues the accesses of all nodes, ``predict`` applies them. ``level`` is the one to sample at."""
+    """Predicts hit rates by pool size from the sampled accesses of all nodes.
+
+    ``add`` queues accesses, and ``predict`` applies them. ``level`` is the sampling level that the nodes should use.
+    """
 
     def __init__(self, now_seconds: float) -> None:
         self.level = 0
@@ -91,14 +98,18 @@ class CurveModel:
         self._clear_counts()
 
     def add(self, accesses: Sequence[KeyAccess], level: int) -> None:
+        """Queues accesses for ``predict``, and raises the sampling level to ``level``.
+
+        If too many accesses wait, the level rises further and some are dropped.
+        """
         self._lookups += sum(access.amount for access in accesses if access.kind == AccessKind.ALL_LOOKUPS)
         self.queued += accesses
         self.level = thin_out(self.queued, max(self.level, level))
 
     def predict(self, pool: PoolSnapshot, now_seconds: float, *, delay_seconds: float = 0.0) -> PoolCurve:
-        """Predicts hit rates by pool size.
+        """Applies the queued accesses, and returns the hit rates by pool size, or an empty curve with a reason.
 
-        Accesses are held for ``delay_seconds``, so that late ones are still applied in the order of their times.
+        Accesses stay queued for ``delay_seconds``, so that late ones are still applied in the order of their times.
         """
         if not pool.capacity_bytes:
             self.queued.clear()
@@ -107,8 +118,8 @@ class CurveModel:
         count = bisect.bisect(self.queued, now_seconds - delay_seconds, key=lambda access: access.at_seconds)
         due = self.queued[:count]
         self.queued = self.queued[count:]
-        self._age(due, now_seconds)
-        self._apply(due, pool)
+        self._age_counts(due, now_seconds)
+        self._apply_accesses(due, pool)
         sparse = self.level and len(self._stack.slots) < MAX_KEYS // 16
         if sparse and now_seconds - self._started_seconds > RESAMPLE_SECONDS:
             # A burst or a larger pool has lowered the rate, and only a new sample can have a higher one.
@@ -116,18 +127,18 @@ class CurveModel:
             self._stack = LruStack()
             self._started_seconds = now_seconds
             self._clear_counts()
-        if self._is_partial(pool, now_seconds):
+        if self._detect_partial_coverage(pool, now_seconds):
             self._clear_counts()
             return PoolCurve("partial")
-        return self._curve(pool) or PoolCurve("little-traffic")
+        return self._build_curve(pool) or PoolCurve("little-traffic")
 
     def _clear_counts(self) -> None:
         self._groups = [_Tally() for _ in range(GROUPS)]
         self._all_loads = 0.0
-        # Loads and stores so far, scaled up and never aged. It begins at 1 because ``_age`` divides by it.
+        # Loads and stores so far, scaled up and never aged. It begins at 1 because ``_age_counts`` divides by it.
         self._uses = 1
 
-    def _age(self, due: Sequence[KeyAccess], now_seconds: float) -> None:
+    def _age_counts(self, due: Sequence[KeyAccess], now_seconds: float) -> None:
         """Lowers the weight of old accesses. A young sample ages faster, since every first reference to a key is a miss."""
         before = self._uses
         self._uses += sum(access.kind in {AccessKind.LOAD, AccessKind.STORE} for access in due) << self.level
@@ -138,26 +149,31 @@ class CurveModel:
         self._groups = [_Tally().add(group, weight) for group in self._groups]
         self._all_loads *= weight
 
-    def _apply(self, accesses: Sequence[KeyAccess], pool: PoolSnapshot) -> None:
+    def _apply_accesses(self, accesses: Sequence[KeyAccess], pool: PoolSnapshot) -> None:
+        """Runs the accesses through the LRU stack and tallies them, compacting the stack when needed."""
         for _, kind, key, amount in accesses:
             # ``sizes`` grows with every use of a key, whereas ``slots`` has one entry a key. ``FACTORS`` ascends, so
             # the stack is cut at the largest pool that the curve shows.
             if self._stack_level != self.level or len(self._stack.sizes) > MAX_KEYS * 3 // 2:
-                self._compact(FACTORS[-1] * (pool.capacity_bytes or 0))
+                self._compact_stack(FACTORS[-1] * (pool.capacity_bytes or 0))
             if key >= key_limit(self.level):
                 continue
             if kind == AccessKind.LOOKUP:
                 if (depth := self._stack.touch(key)) is not None:
                     self._looked_up[key] = max(depth << self.level, self._looked_up.get(key, 0))
             elif kind in {AccessKind.LOAD, AccessKind.STORE}:
-                self._use(key, amount, pool, loaded=kind == AccessKind.LOAD)
+                self._record_load_or_store(key, amount, pool, loaded=kind == AccessKind.LOAD)
             elif kind == AccessKind.ALL_LOADS:
                 self._all_loads += amount
             elif kind == AccessKind.PURGE:
                 self._stack = LruStack()
                 self._looked_up = {}
 
-    def _use(self, key: int, size_bytes: int, pool: PoolSnapshot, *, loaded: bool) -> None:
+    def _record_load_or_store(self, key: int, size_bytes: int, pool: PoolSnapshot, *, loaded: bool) -> None:
+        """Moves a key to the top of the stack, and tallies a reference if the key is new or was looked up.
+
+        Any other load or store is another rank's repeat.
+        """
         tally = self._groups[key % GROUPS]
         weight = 1 << self.level
         tally.counts["loads"] += loaded * weight
@@ -166,18 +182,19 @@ class CurveModel:
             depth = self._stack.total_bytes * weight
             if loaded and depth < (pool.capacity_bytes or 0):  # if deeper, it came from an SSD
                 tally.counts["unexplained"] += weight
-                tally.depths[_bucket(depth)] += weight
+                tally.depths[_depth_bucket(depth)] += weight
             else:
-                tally.first[_bucket(depth)] += weight
+                tally.first[_depth_bucket(depth)] += weight
         elif key in self._looked_up:
-            tally.depths[_bucket(self._looked_up.pop(key))] += weight
+            tally.depths[_depth_bucket(self._looked_up.pop(key))] += weight
         else:
             return  # another rank's repeat
         tally.counts["references"] += weight
         tally.counts["hits"] += loaded * weight
         tally.counts["sampled"] += 1
 
-    def _compact(self, max_bytes: float) -> None:
+    def _compact_stack(self, max_bytes: float) -> None:
+        """Drops unsampled keys and keys deeper than ``max_bytes``, raising the level until ``MAX_KEYS`` fit."""
         while True:
             self._stack.compact(key_limit(self.level), max_bytes / (1 << self.level))
             if len(self._stack.slots) <= MAX_KEYS or self.level >= MAX_LEVEL:
@@ -186,25 +203,29 @@ class CurveModel:
         self._stack_level = self.level
         self._looked_up = {key: depth for key, depth in self._looked_up.items() if key in self._stack.slots}
 
-    def _is_partial(self, pool: PoolSnapshot, now_seconds: float) -> bool:
-        """Whether the MetaService has lately counted lookups that no node has delivered."""
-        history = self._coverage
+    def _detect_partial_coverage(self, pool: PoolSnapshot, now_seconds: float) -> bool:
+        """Records the lookup counts, and returns whether the nodes lately delivered less than ``MIN_COVERAGE``.
+
+        Returns false while the MetaService has counted too few lookups to tell.
+        """
+        samples = self._coverage
         if (counted := pool.totals.get("looked_up_keys")) is None:
             return False
-        history.append(_LookupCounts(now_seconds, counted, self._lookups))
-        # The entry just added is never too old, so the history cannot become empty.
-        while history[0].at_seconds < now_seconds - COVERAGE_SECONDS:
-            history.popleft()
-        oldest = history[0]
+        samples.append(_LookupCounts(now_seconds, counted, self._lookups))
+        # The entry just added is never too old, so the deque cannot become empty.
+        while samples[0].at_seconds < now_seconds - COVERAGE_SECONDS:
+            samples.popleft()
+        oldest = samples[0]
         # The MetaService's interval lies within ours, since both counts arrive late.
         from_seconds = oldest.at_seconds + LATE_SECONDS
         until_seconds = now_seconds - LATE_SECONDS
-        inner = [counts.at_meta for counts in history if from_seconds <= counts.at_seconds <= until_seconds]
+        inner = [counts.at_meta for counts in samples if from_seconds <= counts.at_seconds <= until_seconds]
         expected = inner[-1] - inner[0] if inner else 0
         delivered = self._lookups - oldest.delivered
         return expected >= MIN_REFERENCES and delivered < MIN_COVERAGE * expected
 
-    def _curve(self, pool: PoolSnapshot) -> PoolCurve | None:
+    def _build_curve(self, pool: PoolSnapshot) -> PoolCurve | None:
+        """Returns the curve from the tallies, or ``None`` if the sample is too small or too uncertain."""
         whole = _Tally()
         for group in self._groups:
             whole.add(group)
@@ -221,22 +242,24 @@ class CurveModel:
         factors = [point / POINTS_PER_POOL for point in range(1, int(FACTORS[-1] * POINTS_PER_POOL) + 1)]
         sizes = {factor: [factor * capacity_bytes * fill for fill in fills] for factor in factors}
 
-        def missing(tally: _Tally, share: float) -> float:
-            """The hits that the sample lacks, judged by its ``share`` of all loads; negative if it has too many."""
+        def missing_hits(tally: _Tally, share: float) -> float:
+            """Returns the hits that a tally lacks, judged by its ``share`` of all loads; negative for a surplus."""
             hits_per_load = counts["hits"] / counts["loads"] if counts["loads"] else 1.0
             return (self._all_loads * share - tally.counts["loads"]) * hits_per_load if self.level else 0.0
 
         # Each of ``FACTORS`` must be a multiple of ``1 / POINTS_PER_POOL``, or it is no key of ``sizes``.
         shown = [sizes[factor] for factor in FACTORS]
-        error = sampling_error(group.hit_rates(missing(group, 1 / GROUPS), shown) for group in self._groups)
+        error = sampling_error(
+            group.hit_rates(missing_hits(group, 1 / GROUPS), shown) for group in self._groups
+        )
         # The finite population correction: a sample of all keys has no sampling error.
         error *= math.sqrt(1 - rate)
         if error > MAX_ERROR:
             return None
         # ``unsure(size)`` counts the first references made before the stack had grown to that size. They count as
         # misses, though such a pool might have held their keys. ``sizes[f][0]`` below is the lowest fill level.
-        unsure = _distribution(whole.first).hits
-        adjustment = missing(whole, 1)
+        unsure = _depth_distribution(whole.first).hits
+        adjustment = missing_hits(whole, 1)
         return PoolCurve(
             capacity_bytes=capacity_bytes,
             hit_rates=(0.0, *(round(r, 4) for r in whole.hit_rates(adjustment, list(sizes.values())))),
@@ -250,12 +273,17 @@ class CurveModel:
         )
 
 
-def _bucket(depth_bytes: int) -> int:
+def _depth_bucket(depth_bytes: int) -> int:
+    """Returns the index of the logarithmic bucket for a stack depth."""
     # The scale is logarithmic: bucket b ends at ``2 ** (b / _BUCKETS_PER_OCTAVE)`` bytes.
     return math.ceil(math.log2(depth_bytes or 1) * _BUCKETS_PER_OCTAVE)
 
 
-def _distribution(counts: Mapping[int, float], missing: float = 0.0) -> DepthDistribution:
+def _depth_distribution(counts: Mapping[int, float], missing: float = 0.0) -> DepthDistribution:
+    """Converts counts by depth bucket to a cumulative distribution over depths in bytes.
+
+    ``missing`` is the number of hits that the sample lacks.
+    """
     # Each bucket's lower edge is added, so that its count is not spread over the empty buckets below it.
     edges = sorted({*counts, *(bucket - 1 for bucket in counts)})
     return DepthDistribution(

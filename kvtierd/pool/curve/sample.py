@@ -17,7 +17,10 @@ STEP_SECONDS: Final = 0.1  # the ranks of an engine begin a layer-wise load with
 
 
 class AccessKind(enum.IntEnum):
-    """The values are sent to peers. The last three have key 0, which is in every sample."""
+    """The type of an access.
+
+    The values are sent to peers. The last three have key 0, which is in every sample.
+    """
 
     LOOKUP = 0
     LOAD = 1
@@ -28,7 +31,7 @@ class AccessKind(enum.IntEnum):
 
 
 class KeyAccess(NamedTuple):
-    """``key`` is a 64-bit hash; ``kind`` is an ``AccessKind``, which says what ``amount`` means."""
+    """One sampled access. ``key`` is a 64-bit hash; ``kind`` is an ``AccessKind``, which says what ``amount`` means."""
 
     at_seconds: float
     kind: int
@@ -42,7 +45,7 @@ def key_limit(level: int) -> int:
 
 
 def thin_out(accesses: list[KeyAccess], level: int) -> int:
-    """Halves the rate in place until at most ``MAX_ACCESSES`` are left; returns the new level."""
+    """Halves the sampling rate, in place, until at most ``MAX_ACCESSES`` accesses are left; returns the new level."""
     while len(accesses) > MAX_ACCESSES and level < MAX_LEVEL:
         level += 1
         limit = key_limit(level)
@@ -52,7 +55,11 @@ def thin_out(accesses: list[KeyAccess], level: int) -> int:
 
 
 def sample_requests(requests: Iterable[tuple[float, int, bytes]], level: int) -> tuple[list[KeyAccess], int]:
-    """Samples requests (time, opcode, frame) at this level or a higher one, which is returned too."""
+    """Returns the sampled accesses of requests (time, opcode, frame), and the level used: ``level`` or higher.
+
+    The accesses end with the totals of lookups and loads in each second. A lookup that is part of a layer-wise load
+    counts only in the totals, and a removal of all keys becomes a ``PURGE``.
+    """
     accesses: list[KeyAccess] = []
     totals: collections.Counter[tuple[int, int]] = collections.Counter()
     leased_at_seconds = 0.0

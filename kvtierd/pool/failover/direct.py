@@ -1,6 +1,6 @@
 """Points this node's direct clients (those without an endpoint) at the master.
 
-``plan.direct`` decides how each client follows the master and ``reconcile`` when. This module rewrites
+``plan.network.direct`` decides how each client follows the master and ``reconcile`` when. This module rewrites
 the configuration files and the master's alias in the hosts file.
 """
 
@@ -10,14 +10,14 @@ import asyncio
 from pathlib import Path
 
 from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import DIRECT
+from kvtierd.base.state_formats import DIRECT_CLIENTS_MASTER
 from kvtierd.base.tasks import write_in_thread
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.errors import HostError
 from kvtierd.host.containers import container_hosts_file
 from kvtierd.host.hosts_file import HOSTS_FILE, point_alias
 from kvtierd.memcache.health import PoolState
-from kvtierd.node.carry_out import save_plan, sync_files
+from kvtierd.node.host_setup import save_plan, sync_files
 from kvtierd.node.state import Node
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import DirectPlan
@@ -38,7 +38,11 @@ class DirectClients:
         self._node = node
         self._recovery = recovery
         self._hosts_file = hosts_file
-        self._file = StateFile(node.state / DIRECT.name, DIRECT, node.events.damaged)
+        self._file = StateFile(
+            node.state_dir / DIRECT_CLIENTS_MASTER.name,
+            DIRECT_CLIENTS_MASTER,
+            node.events.report_damaged_file,
+        )
         self._epoch, self._master = self._file.load(
             lambda saved: (int(saved["epoch"]), str(saved["master"])), (0, "")
         )
@@ -50,7 +54,10 @@ class DirectClients:
 
     @property
     def target(self) -> ClientsTarget | None:
-        """The master that clients point at; its name is empty if a reload wrote files that point elsewhere."""
+        """The epoch and master that direct clients point at; ``None`` without direct clients.
+
+        The master's name is empty if a reload wrote files that point elsewhere.
+        """
         if self.plan is None:
             return None
         return ClientsTarget(self._epoch, self._master if self.plan.master == self._master else "")
@@ -61,12 +68,17 @@ class DirectClients:
         return f"epoch {self._epoch}"
 
     @property
-    def missing(self) -> int:
-        """Clients that are expected to come back by themselves and have not."""
+    def awaited_count(self) -> int:
+        """How many direct clients are expected to reconnect by themselves and have not done so yet."""
         return len(self._recovery.awaited) if self.plan is not None else 0
 
-    def gate(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
-        """Returns why no client may start now: it would connect to the wrong MetaService, or take a survivor's rank."""
+    def why_not_start(self, epoch: int, *, up: bool, is_open: bool) -> str | None:
+        """Returns why no direct client may start now, or ``None``.
+
+        Direct clients must point at the master of ``epoch``, whose MetaService must be up and open.
+
+        A client that starts too early would connect to the wrong MetaService, or take a survivor's rank.
+        """
         target = self.target
         if target is None:
             return None
@@ -76,11 +88,13 @@ class DirectClients:
             return f"waits for the MetaService of {target.master}"
         return None if is_open else "waits until the existing clients of the MetaService are back"
 
-    async def point(self, epoch: int, master: str) -> None:
-        """Points this node's clients at a master: files first, then the alias.
+    async def point_at_master(self, epoch: int, master: str) -> None:
+        """Points this node's clients at a master: rewrites their files, then the alias, and saves the new plan.
+
+        Adds an event. Does nothing without direct clients, and saves nothing if a reload replaces the plan meanwhile.
 
         Raises:
-            KvtierError: it failed and must be retried; completed steps are not undone.
+            KvtierError: ``master`` has no address in the plan, or a step failed. Retry; completed steps are not undone.
         """
         node = self._node
         plan = self._node.plan
@@ -93,7 +107,7 @@ class DirectClients:
         await self._point_alias(plan.direct, plan.direct.addresses[master])
         if node.plan is not plan:
             return  # a reload replaced the plan: the next round retries
-        node.put_plan(pointed)
+        node.set_plan(pointed)
         await write_in_thread(save_plan, node.settings, pointed)
         self._file.write({"epoch": epoch, "master": master})
         # Set only after all writes: ``reconcile`` repeats this call for as long as ``target`` shows the old values.
@@ -107,17 +121,19 @@ class DirectClients:
         )
 
     async def _point_alias(self, direct: DirectPlan, address: str) -> None:
+        """Maps the master's alias, if any, to ``address`` in the hosts files of the host and the clients' containers."""
         if not direct.alias:
             return
         await asyncio.to_thread(point_alias, direct.alias, address, path=self._hosts_file)
         for client in direct.clients:
-            if client.means == "alias" and (container := self._container(client.unit)) is not None:
+            if client.means == "alias" and (container := self._running_container(client.unit)) is not None:
                 file = await asyncio.to_thread(container_hosts_file, *container)
                 if file is None:
                     continue  # it does not run: docker copies the host's file when it starts
                 await asyncio.to_thread(point_alias, direct.alias, address, path=file, in_place=True)
 
-    def _container(self, unit_id: str) -> tuple[str, str] | None:
+    def _running_container(self, unit_id: str) -> tuple[str, str] | None:
+        """Returns the container's name and docker program, or ``None`` unless the unit is running in a container."""
         plan = self._node.plan
         view = self._node.view(unit_id)
         unit = plan.unit(unit_id) if plan is not None else None
@@ -125,7 +141,7 @@ class DirectClients:
 
 
 def pool_ranks(pool: PoolState | None) -> tuple[PoolRank, ...]:
-    """The pool's members for the other nodes, by rank; none if the MetaService does not list them all."""
+    """Returns the pool's members as published to other nodes; empty if the MetaService does not list them all."""
     if pool is None or pool.cluster.providers_only:
         return ()
     memory_bytes: dict[int, int] = {}

@@ -7,9 +7,9 @@ actions in order. The rules:
 - A deposed master kills it at once. That only saves time; the guard kills it in any case.
 - The target of a switchover starts its MetaService early, under a permit from the master that the guard enforces
   like a lease. No endpoint relays to it until it has a higher epoch.
-- The role "unknown" starts and stops nothing: not knowing the master is no reason to take the tier down.
+- The role "unknown" starts and stops nothing: not knowing the master is no reason to take the pool down.
 - An endpoint is never pointed at a lower epoch, and would refuse that itself.
-- An endpoint that holds its clients back is opened only for the MetaService instance that the master has opened.
+- An endpoint that is closed to clients is opened only for the MetaService instance that the master has opened.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class ReconcileInput:
         meta: The MetaService here.
         endpoint: The endpoint here; ``None`` when there is none or it does not answer.
         clients: Where clients here were directed; ``None`` where they have an endpoint.
-        tier_state: What this node reports about its tier.
-        tier_serving: It has opened the tier to everybody.
+        pool_state: The pool's state as this node's controller reports it.
+        pool_serving: This node has opened the pool to all clients.
         armed_until_seconds: The guard's present deadline.
         handing_over: This node is about to give mastership up: its MetaService has been stopped and stays so.
         permit_until_seconds: Until then a MetaService may run here for a switchover to this node, though it is not the
@@ -84,8 +84,8 @@ class ReconcileInput:
     meta: MetaSample = MetaSample()
     endpoint: EndpointSample | None = None
     clients: ClientsTarget | None = None
-    tier_state: str = "down"
-    tier_serving: bool = False
+    pool_state: str = "down"
+    pool_serving: bool = False
     armed_until_seconds: float = 0.0
     handing_over: bool = False
     permit_until_seconds: float = 0.0
@@ -98,7 +98,7 @@ class ReconcileInput:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ArmGuard:
-    """The MetaService may run until then."""
+    """Set the guard's deadline: the MetaService may run until ``until_seconds``."""
 
     until_seconds: float
 
@@ -112,7 +112,7 @@ class KillMeta:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class WantMeta:
-    """The MetaService is wanted here."""
+    """Let the MetaService run on this node."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -124,7 +124,7 @@ class SuspendMeta:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PointEndpoint:
-    """The local endpoint relays to this node's MetaService (this node: its own)."""
+    """Have the local endpoint relay to the MetaService of ``node``, which may be this node."""
 
     epoch: int
     node: str
@@ -132,7 +132,7 @@ class PointEndpoint:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PointClients:
-    """Clients without an endpoint are redirected to this node's MetaService: by their files, by the host name."""
+    """Redirect the clients without an endpoint to the MetaService of ``node``, by their files or the host name."""
 
     epoch: int
     node: str
@@ -166,10 +166,12 @@ def reconcile(inputs: ReconcileInput) -> tuple[ReconcileAction, ...]:
 
 
 def _is_master(inputs: ReconcileInput) -> bool:
+    """Returns whether this node has the master's role and its lease has not ended."""
     return inputs.leadership.role == "master" and inputs.now_seconds < inputs.leadership.until_seconds
 
 
 def _master_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
+    """Returns the master's due actions: arm the guard, run the MetaService, point endpoint and clients, publish."""
     leadership = inputs.leadership
     endpoint = inputs.endpoint
     actions: list[ReconcileAction] = []
@@ -191,24 +193,30 @@ def _master_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
         if is_later_epoch or (leadership.epoch == endpoint.epoch and endpoint.target != inputs.node):
             actions.append(PointEndpoint(leadership.epoch, inputs.node))
     if not inputs.handing_over:
-        actions += _redirect_clients(inputs, leadership.epoch, inputs.node)
-    actions.append(Publish(leadership.epoch, _tier_state(inputs), _served_instance_id(inputs)))
+        actions += _redirect_actions(inputs, leadership.epoch, inputs.node)
+    actions.append(Publish(leadership.epoch, _pool_state_to_publish(inputs), _served_instance_id(inputs)))
     return actions
 
 
-def _redirect_clients(inputs: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
-    """Redirects clients, never to a lower epoch. No delay is needed: a client stays until its MetaService ends."""
+def _redirect_actions(inputs: ReconcileInput, epoch: int, master: str) -> list[ReconcileAction]:
+    """Returns a ``PointClients`` action if direct clients point at an earlier epoch, or at another master in this one.
+
+    No delay is needed: a client stays until its MetaService ends.
+    """
     clients = inputs.clients
     if clients is None or epoch < clients.epoch or (epoch, master) == (clients.epoch, clients.master):
         return []
     return [PointClients(epoch, master)]
 
 
-def _tier_state(inputs: ReconcileInput) -> str:
-    """The tier state to publish. A MetaService is up once it answers, so that clients can reconnect early."""
+def _pool_state_to_publish(inputs: ReconcileInput) -> str:
+    """Returns the pool's state for the peers.
+
+    A MetaService counts as up once it answers, so that clients can reconnect early.
+    """
     endpoint = inputs.endpoint
     if inputs.now_seconds < inputs.leadership.serve_after_seconds and not inputs.meta.running:
-        return "down"  # the tier state may be left from an earlier term of this node
+        return "down"  # the pool's state may be left from an earlier term of this node
     if inputs.clients_connect_directly:
         meta_answers = inputs.meta.ready
     elif endpoint is None:
@@ -218,19 +226,19 @@ def _tier_state(inputs: ReconcileInput) -> str:
         # The endpoint keeps the id of a MetaService that has died until it reaches the next one.
         is_reached = bool(endpoint.instance_id) and not inputs.meta.down_after_crash
         meta_answers = points_here and (is_reached or inputs.meta.ready)
-    if meta_answers and inputs.tier_state == "down" and not inputs.handing_over:
+    if meta_answers and inputs.pool_state == "down" and not inputs.handing_over:
         return "meta_up"
-    return inputs.tier_state
+    return inputs.pool_state
 
 
 def _served_instance_id(inputs: ReconcileInput) -> str:
-    """The instance id of the MetaService that is open to all clients, or ""."""
+    """Returns the instance id of the MetaService that is open to all clients, or ""."""
     endpoint = inputs.endpoint
     if inputs.clients_connect_directly:
-        # No endpoint reports an instance id, so the epoch stands in: any text tells the peers that the tier is open.
-        return f"epoch {inputs.leadership.epoch}" if inputs.tier_serving and inputs.meta.running else ""
+        # No endpoint reports an instance id, so the epoch stands in: any text tells the peers that the pool is open.
+        return f"epoch {inputs.leadership.epoch}" if inputs.pool_serving and inputs.meta.running else ""
     opened = (
-        inputs.tier_serving
+        inputs.pool_serving
         and endpoint is not None
         and endpoint.epoch == inputs.leadership.epoch
         and endpoint.mode == "serve"
@@ -240,6 +248,10 @@ def _served_instance_id(inputs: ReconcileInput) -> str:
 
 
 def _follower_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
+    """Returns a follower's due actions: stop its MetaService, point clients and endpoint, open the endpoint.
+
+    Under a switchover's permit, the MetaService runs instead. With the role "unknown", a running MetaService stays.
+    """
     leadership = inputs.leadership
     view = inputs.view
     endpoint = inputs.endpoint
@@ -256,7 +268,7 @@ def _follower_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
             actions.append(SuspendMeta(_standby_reason(inputs)))
     if view is None or view.master == inputs.node:
         return actions
-    actions += _redirect_clients(inputs, view.epoch, view.master)
+    actions += _redirect_actions(inputs, view.epoch, view.master)
     if endpoint is None:
         return actions
     is_later_epoch = view.epoch > endpoint.epoch
@@ -274,6 +286,7 @@ def _follower_actions(inputs: ReconcileInput) -> list[ReconcileAction]:
 
 
 def _standby_reason(inputs: ReconcileInput) -> str:
+    """Returns why no MetaService may run on this node."""
     leadership = inputs.leadership
     view = inputs.view
     if leadership.role == "master":

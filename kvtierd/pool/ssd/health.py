@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 
-from kvtierd.base.wording import counted
+from kvtierd.base.wording import pluralize
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DiskHealth:
-    """``None`` stands for a figure that the disk does not report; ``problem`` says why there is none at all.
+    """A disk's SMART figures. ``None`` is a figure that it does not report; ``problem`` says why there is none at all.
 
     Attributes:
         passed: The disk does not report that it fails. A temperature or another warning alone is no failure.
@@ -26,18 +26,18 @@ class DiskHealth:
     media_errors: int | None = None  # NVMe only, since the disk was made
 
 
-def complaints(health: DiskHealth) -> str:
-    """Everything that the disk reports as wrong, or ""."""
+def describe_complaints(health: DiskHealth) -> str:
+    """Returns everything that the disk reports as wrong in one line, or ""."""
     texts = list(health.warnings)
     if health.temperature_ok is False:
         texts.append("its temperature is outside its limits")
     if health.media_errors:
-        texts.append(f"it has had {counted(health.media_errors, 'media error')}")
+        texts.append(f"it has had {pluralize(health.media_errors, 'media error')}")
     return "; ".join(texts)
 
 
 def life_left_days(health: DiskHealth, written_bytes_per_day: float) -> float | None:
-    """Days until the rated endurance is used up, if a byte wears the disk as much as it has so far.
+    """Returns the days until the rated endurance is used up, if a byte wears the disk as much as it has so far.
 
     Disks count wear in whole percent, so the next percent is assumed and the estimate errs on the short side.
     ``None`` without writes, and until the disk reports its first percent.

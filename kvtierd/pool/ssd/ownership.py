@@ -8,8 +8,8 @@ from kvtierd.errors import HostError
 from kvtierd.host import disks
 from kvtierd.host.disk_ledger import DiskLedger
 from kvtierd.host.view import HostView
-from kvtierd.plan.disks import prepare_command, prepare_refusal
 from kvtierd.plan.inventory import Disk
+from kvtierd.plan.pool.disks import prepare_command, why_not_preparable
 from kvtierd.quantities import format_size
 
 ERASE_SECONDS = 60.0
@@ -20,12 +20,13 @@ async def prepare(
 ) -> Disk:
     """Erases a disk's signatures and records it as ours. Returns the disk as it was before.
 
-    ``identity`` is that of the disk which the operator has seen under this name.
+    ``identity`` is that of the disk which the operator has seen under this name. Raises ``HostError`` without
+    ``confirmed``, for an unsuitable disk or another identity, and if the erasure fails.
     """
     disk = _with_openers(view, await disks.inspect_disk(view, name, state_dir))
-    if refused := prepare_refusal(disk):
+    if refused := why_not_preparable(disk):
         raise refused
-    # ``prepare_refusal`` refuses a disk without an identity or a path; ``_erase`` relies on the path.
+    # ``why_not_preparable`` refuses a disk without an identity or a path; ``_erase_disk`` relies on the path.
     assert disk.identity is not None
     if identity not in {None, disk.identity}:
         raise HostError(
@@ -48,7 +49,7 @@ async def prepare(
         entries.pop(disk.identity, None)
         ledger.write(entries)
         try:
-            await _erase(view, disk)
+            await _erase_disk(view, disk)
             after = await disks.inspect_disk(view, name, state_dir)
             if after.holds or after.problem:
                 raise OSError(after.problem or f"it still holds {', '.join(after.holds)}")
@@ -64,10 +65,13 @@ async def prepare(
 
 
 def release(view: HostView, name: str, state_dir: str, configured: tuple[str, ...]) -> str:
-    """Removes a disk, given by path or identity, from the ledger and returns its identity. Writes nothing to it."""
+    """Removes a disk, given by path or identity, from the ledger and returns its identity. Writes nothing to it.
+
+    Raises ``HostError`` if the disk is not prepared, is among ``configured``, or is open in a process.
+    """
     ledger = DiskLedger(state_dir)
     with ledger.locked() as entries:
-        identity = name if name in entries else disks.describe(view, name).identity
+        identity = name if name in entries else disks.describe_disk(view, name).identity
         if identity is None or identity not in entries:
             raise HostError(
                 f"{name} is not a prepared disk",
@@ -75,8 +79,8 @@ def release(view: HostView, name: str, state_dir: str, configured: tuple[str, ..
                 code="ssd.not-prepared",
             )
         uses = ["listed in [pool] ssd" for path in configured if disks.is_same_disk(view, path, identity)]
-        for path in disks.paths_of(view, identity):
-            uses += disks.openers(view, path)
+        for path in disks.devices_with_identity(view, identity):
+            uses += disks.describe_openers(view, path)
         if uses:
             raise HostError(
                 f"{name} is in use: {', '.join(uses)}",
@@ -89,11 +93,15 @@ def release(view: HostView, name: str, state_dir: str, configured: tuple[str, ..
 
 
 def _with_openers(view: HostView, disk: Disk) -> Disk:
-    return disk.model_copy(update={"used_by": (*disk.used_by, *disks.openers(view, disk.name))})
+    """Returns a copy of the disk whose ``used_by`` also names the processes that have it open."""
+    return disk.model_copy(update={"used_by": (*disk.used_by, *disks.describe_openers(view, disk.name))})
 
 
-async def _erase(view: HostView, disk: Disk) -> None:
-    async def run(program: str, *words: str) -> None:
+async def _erase_disk(view: HostView, disk: Disk) -> None:
+    """Wipes the signatures, first bytes and partitions of a disk. Raises ``OSError``."""
+
+    async def run_program(program: str, *words: str) -> None:
+        """Runs a system program, and raises ``OSError`` if it fails."""
         argv = [disks.system_program(view, program), *words]
         result = await view.runner.run(argv, timeout_seconds=ERASE_SECONDS)
         if not result.ok:
@@ -104,14 +112,14 @@ async def _erase(view: HostView, disk: Disk) -> None:
     with os.fdopen(os.open(disk.path, os.O_WRONLY | os.O_EXCL), "wb") as stream:
         if not disks.is_same_disk(view, disk.path, disk.identity):
             raise OSError("another disk has taken its place")
-        parts = disks.partitions(view, disk.path)
+        parts = disks.list_partitions(view, disk.path)
         # A partition's identity begins with its disk's and "@", so no partition of another disk is wiped.
         verified_partitions = [
-            p for p in parts if (disks.describe(view, p).identity or "").startswith(f"{disk.identity}@")
+            p for p in parts if (disks.describe_disk(view, p).identity or "").startswith(f"{disk.identity}@")
         ]
-        await run("wipefs", "--all", "--force", *verified_partitions, disk.path)
+        await run_program("wipefs", "--all", "--force", *verified_partitions, disk.path)
         stream.write(bytes(disks.MIN_BYTES))  # headers that libblkid does not know
         stream.flush()
         os.fsync(stream)
         if parts:
-            await run("partx", "--delete", disk.path)
+            await run_program("partx", "--delete", disk.path)

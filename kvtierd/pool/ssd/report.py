@@ -6,8 +6,8 @@ from kvtierd.observe.snapshot import DiskSnapshot, Snapshot, SsdSnapshot
 from kvtierd.quantities import format_duration, format_size
 
 
-def tier_figures(snapshot: Snapshot) -> SsdSnapshot:
-    """The tier's figures. They are unknown except on a master whose MetaService answers."""
+def ssd_tier_figures(snapshot: Snapshot) -> SsdSnapshot:
+    """Returns the SSD tier's figures, which are all unknown except on a master whose MetaService answers."""
     pool = snapshot.pool
     if pool is None or pool.ssd is None or pool.hung_seconds or pool.problem:
         return SsdSnapshot()
@@ -15,8 +15,15 @@ def tier_figures(snapshot: Snapshot) -> SsdSnapshot:
 
 
 def ssd_problems(snapshot: Snapshot) -> list[str]:
-    """Describes failed, failing, hot and unreadable disks. Disks that are switched off are reported by the plan instead."""
-    problems = [f"the SSD {disk.name} {problem}" for disk in snapshot.disks if (problem := _problem(disk))]
+    """Describes failed, failing and hot disks, and those that no longer answer smartctl.
+
+    Disks that are switched off are reported by the plan instead.
+    """
+    problems = [
+        f"the SSD {disk.name} {problem}"
+        for disk in snapshot.disks
+        if (problem := _describe_disk_problem(disk))
+    ]
     pool = snapshot.pool
     if pool is None or pool.ssd is None:
         return problems
@@ -31,7 +38,8 @@ def ssd_problems(snapshot: Snapshot) -> list[str]:
     return problems
 
 
-def _problem(disk: DiskSnapshot) -> str:
+def _describe_disk_problem(disk: DiskSnapshot) -> str:
+    """Returns the first problem and remedy of a disk that fails, no longer answers smartctl or is hot; else ""."""
     if disk.healthy is False:
         return f"fails its SMART check{f' ({disk.complaints})' if disk.complaints else ''}; replace it"
     if disk.smart_up is False:
@@ -42,13 +50,13 @@ def _problem(disk: DiskSnapshot) -> str:
 
 
 def disk_summary(disk: DiskSnapshot) -> str:
-    """A disk's writes, wear and complaints in one line."""
-    return "; ".join(filter(None, (_writes_and_wear(disk), disk.complaints)))
+    """Returns a disk's writes, wear and complaints in one line."""
+    return "; ".join(filter(None, (_describe_writes_and_wear(disk), disk.complaints)))
 
 
-def tier_state(snapshot: Snapshot) -> tuple[str, str]:
-    """The tier's state, and the reason for it."""
-    ssd = tier_figures(snapshot)
+def ssd_tier_state(snapshot: Snapshot) -> tuple[str, str]:
+    """Returns the SSD tier's state ("ready", "degraded", "down" or "unknown") and the reason for it."""
+    ssd = ssd_tier_figures(snapshot)
     faults = [f"{disk.name} is off" for disk in snapshot.disks if disk.off]
     all_off = len(faults) == len(snapshot.disks) and not snapshot.peers and snapshot.is_master
     faults += [f"a disk of rank {rank} has failed" for rank in ssd.failed_disks]
@@ -62,7 +70,8 @@ def tier_state(snapshot: Snapshot) -> tuple[str, str]:
     return "unknown", "no holder has reported a disk; a running one reports every 30 s"
 
 
-def _writes_and_wear(disk: DiskSnapshot) -> str:
+def _describe_writes_and_wear(disk: DiskSnapshot) -> str:
+    """Returns a line with the disk's daily writes, wear and remaining life, or why the disk is off."""
     if disk.off:
         return f"off: {disk.off}"
     writes = "writes a day are not known yet"

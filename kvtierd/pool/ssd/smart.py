@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 from kvtierd.host.disks import system_program
-from kvtierd.host.outside import run_outside
+from kvtierd.host.sandbox import run_outside
 from kvtierd.host.view import HostView
 from kvtierd.pool.ssd.health import DiskHealth
 
@@ -42,9 +42,9 @@ _LIFE_LEFT = (
 
 
 async def read_health(view: HostView, path: str, seconds: float = SMARTCTL_SECONDS) -> DiskHealth:
-    """Returns a disk's SMART figures, and never raises.
+    """Returns a disk's SMART figures, or a result with only ``problem`` set. ``seconds`` is smartctl's timeout.
 
-    Call it rarely: it starts a process, and the figures change slowly.
+    Never raises. Call it rarely: it starts a process, and the figures change slowly.
     """
     argv = [system_program(view, "smartctl"), *SMARTCTL_OPTIONS, path]
     # SMART commands need two capabilities that the daemon must not have.
@@ -64,22 +64,25 @@ async def read_health(view: HostView, path: str, seconds: float = SMARTCTL_SECON
 
 
 def parse_health(report: dict[str, Any]) -> DiskHealth:
-    """The figures of an NVMe, SATA or SAS disk. A SAS disk's count of bytes written may have been reset: it is not used."""
+    """Returns the figures of an NVMe, SATA or SAS disk from smartctl's JSON report; without any, only a ``problem``.
+
+    A SAS disk's count of bytes written may have been reset, so it is not used.
+    """
     nvme = report.get("nvme_smart_health_information_log", {})
     if nvme:
         wear = nvme.get("percentage_used")
-        written = _scaled(nvme.get("data_units_written"), _NVME_UNIT_BYTES)
+        written = _multiply_if_known(nvme.get("data_units_written"), _NVME_UNIT_BYTES)
     else:
-        wear, written = _ata_figures(report)
+        wear, written = _parse_ata_wear_and_writes(report)
         wear = report.get("scsi_percentage_used_endurance_indicator", wear)
     # smartctl 7.5 and later. For a SATA disk it is a guess from the attributes' names.
     if wear is None and "ata_smart_attributes" not in report:
         wear = report.get("endurance_used", {}).get("current_percent")
     health = dataclasses.replace(
-        _verdict(report),
-        wear_used_percent=_scaled(wear, 1),
+        _parse_verdict(report),
+        wear_used_percent=_multiply_if_known(wear, 1),
         written_bytes=written,
-        media_errors=_scaled(nvme.get("media_errors"), 1),
+        media_errors=_multiply_if_known(nvme.get("media_errors"), 1),
     )
     if health != DiskHealth():
         return health
@@ -87,8 +90,11 @@ def parse_health(report: dict[str, Any]) -> DiskHealth:
     return DiskHealth(problem=messages or "the disk reports no SMART data")
 
 
-def _verdict(report: dict[str, Any]) -> DiskHealth:
-    """Tells a failure from a temperature and other warnings; smartctl's ``passed`` is false for any of them."""
+def _parse_verdict(report: dict[str, Any]) -> DiskHealth:
+    """Returns a ``DiskHealth`` with only ``passed``, ``temperature_ok`` and ``warnings`` set.
+
+    It tells a failure from a temperature and other warnings; smartctl's own ``passed`` is false for any of them.
+    """
     # The positional argument of each ``DiskHealth`` below is its first field, ``passed``.
     status = report.get("smart_status", {})
     if (passed := status.get("passed")) is None:
@@ -102,7 +108,7 @@ def _verdict(report: dict[str, Any]) -> DiskHealth:
         hot = code in _SCSI_TEMPERATURE
         warnings = () if hot else (f'it reports "{status["scsi"]["ie_string"]}"',)
         return DiskHealth(code in _SCSI_NO_FAILURE, temperature_ok=not hot, warnings=warnings)
-    low = [row for row in _attributes(report) if row.get("when_failed") == "now"]
+    low = [row for row in _ata_attribute_rows(report) if row.get("when_failed") == "now"]
     heat = [row for row in low if "Temp" in row["name"]]
     causes = [row for row in low if row["flags"]["prefailure"]]  # only these make a SATA disk fail
     return DiskHealth(
@@ -112,17 +118,21 @@ def _verdict(report: dict[str, Any]) -> DiskHealth:
     )
 
 
-def _attributes(report: dict[str, Any]) -> list[dict[str, Any]]:
+def _ata_attribute_rows(report: dict[str, Any]) -> list[dict[str, Any]]:
     return list(report.get("ata_smart_attributes", {}).get("table", ()))
 
 
-def _ata_figures(report: dict[str, Any]) -> tuple[int | None, int | None]:
+def _parse_ata_wear_and_writes(report: dict[str, Any]) -> tuple[int | None, int | None]:
+    """Returns a SATA disk's used endurance in percent and its bytes written; ``None`` for what is unknown.
+
+    Vendor attributes count only for a model that smartctl knows, and implausible values of theirs are dropped.
+    """
     pages = report.get("ata_device_statistics", {}).get("pages", ())
     statistics = {row["name"]: row.get("value") for page in pages for row in page.get("table", ())}
     # For a model that smartctl does not know, the names are defaults and say nothing of meaning or unit.
     attributes = {
         row["name"]: {"normalized": row.get("value"), "raw": row["raw"]["value"]}
-        for row in (_attributes(report) if report.get("in_smartctl_database") else ())
+        for row in (_ata_attribute_rows(report) if report.get("in_smartctl_database") else ())
         if row["name"] != "Media_Wearout_Indicator" or row["id"] == _WEAROUT_ID
     }
     sector_bytes = report.get("logical_block_size", 512)
@@ -132,13 +142,13 @@ def _ata_figures(report: dict[str, Any]) -> tuple[int | None, int | None]:
         if attributes.keys() >= {"SandForce_Internal", "SSD_Life_Left"}:  # its raw value is no percentage
             left = [attributes["SSD_Life_Left"]["normalized"]]
         wear = next((100 - percent for percent in left if percent in range(101)), None)
-    written = _scaled(statistics.get("Logical Sectors Written"), sector_bytes)
+    written = _multiply_if_known(statistics.get("Logical Sectors Written"), sector_bytes)
     if written is None:
         units = dict.fromkeys(("Lifetime_Writes_GiB", "Host_Writes_GiB", "Total_Writes_GiB"), 2**30)
         units |= {"Host_Writes_32MiB": 2**25, "Total_LBAs_Written": sector_bytes}
         for name, unit_bytes in units.items():
             if name in attributes:
-                written = _scaled(attributes[name]["raw"], unit_bytes)
+                written = _multiply_if_known(attributes[name]["raw"], unit_bytes)
                 break
         # No SSD loses a percent of its life by being filled once: such a count has a larger unit than its name says.
         if wear and written and written < wear * report.get("user_capacity", {}).get("bytes", 0):
@@ -146,5 +156,5 @@ def _ata_figures(report: dict[str, Any]) -> tuple[int | None, int | None]:
     return wear, written
 
 
-def _scaled(count: Any, unit: int) -> int | None:
+def _multiply_if_known(count: Any, unit: int) -> int | None:
     return None if count is None else int(count) * unit

@@ -13,7 +13,7 @@ from kvtierd.host.disks import written_bytes
 from kvtierd.host.view import HostView
 from kvtierd.observe.snapshot import DiskSnapshot
 from kvtierd.plan.model import SsdDisk
-from kvtierd.pool.ssd.health import DiskHealth, complaints, life_left_days
+from kvtierd.pool.ssd.health import DiskHealth, describe_complaints, life_left_days
 from kvtierd.pool.ssd.smart import read_health
 from kvtierd.quantities import HOUR_SECONDS
 
@@ -28,7 +28,9 @@ class _WriteCount(NamedTuple):
     written_bytes: int
 
 
-class _DiskHistory:
+class _DiskSamples:
+    """One disk's latest SMART reading, and a day of its write counts."""
+
     def __init__(self) -> None:
         self.health = DiskHealth()
         self.health_due_seconds = -math.inf
@@ -39,8 +41,11 @@ class _DiskHistory:
         self.span_seconds = 0.0
         self._points: collections.deque[_WriteCount] = collections.deque()
 
-    def take_health(self, now_seconds: float, health: DiskHealth) -> None:
-        """A disk that no longer gives a verdict keeps its last figures and a failure, but does not count as well."""
+    def record_health(self, now_seconds: float, health: DiskHealth) -> None:
+        """Stores a SMART reading, and schedules the next: in an hour, or sooner after a bad result.
+
+        A disk that no longer gives a verdict keeps its last figures and a failure, but does not count as healthy.
+        """
         if health.passed is not None:
             self.smart_up = True
         elif self.smart_up is not None:
@@ -55,7 +60,8 @@ class _DiskHistory:
         bad = False in (self.smart_up, health.passed, health.temperature_ok)
         self.health_due_seconds = now_seconds + (RECHECK_SECONDS if bad else HOUR_SECONDS)
 
-    def take(self, now_seconds: float, written: int | None) -> None:
+    def record_written_bytes(self, now_seconds: float, written: int | None) -> None:
+        """Records the kernel's write counter and updates ``bytes_per_day``. A missing or lower count starts anew."""
         points = self._points
         if written is None or written < (self.written_bytes or 0):  # the device was gone
             points.clear()
@@ -75,45 +81,57 @@ class _DiskHistory:
 
 
 class DiskWatch:
-    """Keeps a day of history for each disk in use. A disk that is off is not touched."""
+    """Keeps a day of samples for each disk in use. A disk that is off is not touched."""
 
     def __init__(self, view: HostView) -> None:
         self._view = view
-        self._histories: dict[SsdDisk, _DiskHistory] = {}
+        self._samples_by_disk: dict[SsdDisk, _DiskSamples] = {}
 
     async def poll(self, disks: Sequence[SsdDisk], now_seconds: float) -> None:
-        self._histories = {d: self._histories.get(d) or _DiskHistory() for d in disks if not d.off}
-        for disk, history in self._histories.items():
-            history.take(now_seconds, await asyncio.to_thread(written_bytes, self._view, disk.path))
-        for disk, history in self._histories.items():
-            if now_seconds >= history.health_due_seconds:
-                history.take_health(now_seconds, await read_health(self._view, disk.path))
+        """Reads the write counter of each disk in use, runs smartctl where that is due, and forgets other disks."""
+        self._samples_by_disk = {
+            d: self._samples_by_disk.get(d) or _DiskSamples() for d in disks if not d.off
+        }
+        for disk, samples in self._samples_by_disk.items():
+            samples.record_written_bytes(
+                now_seconds, await asyncio.to_thread(written_bytes, self._view, disk.path)
+            )
+        for disk, samples in self._samples_by_disk.items():
+            if now_seconds >= samples.health_due_seconds:
+                samples.record_health(now_seconds, await read_health(self._view, disk.path))
 
     def snapshot(self, disk: SsdDisk) -> DiskSnapshot:
-        history = self._histories.get(disk) or _DiskHistory()
+        """Returns a disk's writes, health and remaining life as of the last poll; all unknown for a disk not polled.
+
+        The remaining life counts the writes to all polled partitions of the drive.
+        """
+        samples = self._samples_by_disk.get(disk) or _DiskSamples()
         # The partitions of a drive wear it together.
         drive_bytes_per_day = sum(
-            other.bytes_per_day or 0.0 for d, other in self._histories.items() if _drive(d) == _drive(disk)
+            other.bytes_per_day or 0.0
+            for d, other in self._samples_by_disk.items()
+            if _drive_identity(d) == _drive_identity(disk)
         )
         return DiskSnapshot(
             name=disk.name,
             unit=disk.unit,
             size_bytes=disk.size_bytes,
             off=disk.off,
-            written_bytes=history.written_bytes,
-            written_bytes_per_day=history.bytes_per_day,
-            measured_seconds=history.span_seconds,
-            healthy=history.health.passed,
-            wear_used_percent=history.health.wear_used_percent,
-            life_left_days=life_left_days(history.health, drive_bytes_per_day),
-            health_problem=history.health.problem or "",
-            smart_up=history.smart_up,
-            temperature_ok=history.health.temperature_ok,
-            media_errors=history.health.media_errors,
-            complaints=complaints(history.health),
+            written_bytes=samples.written_bytes,
+            written_bytes_per_day=samples.bytes_per_day,
+            measured_seconds=samples.span_seconds,
+            healthy=samples.health.passed,
+            wear_used_percent=samples.health.wear_used_percent,
+            life_left_days=life_left_days(samples.health, drive_bytes_per_day),
+            health_problem=samples.health.problem or "",
+            smart_up=samples.smart_up,
+            temperature_ok=samples.health.temperature_ok,
+            media_errors=samples.health.media_errors,
+            complaints=describe_complaints(samples.health),
         )
 
 
-def _drive(disk: SsdDisk) -> str:
+def _drive_identity(disk: SsdDisk) -> str:
+    """Returns the identity of the whole drive, also for a partition."""
     # A partition's identity is its drive's, followed by "@" and a suffix.
     return disk.identity.rsplit("@", 1)[0]

@@ -20,27 +20,27 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from kvtierd.base.tasks import spawn, suppressed
-from kvtierd.base.wording import counted
+from kvtierd.base.tasks import spawn, suppress_and_log
+from kvtierd.base.wording import pluralize
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import LogProbe, UnitSpec
 from kvtierd.quantities import parse_cpu_list
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess, signal_number
 from kvtierd.units.shim import record as shim_record
-from kvtierd.units.shim.file_watch import FileWatch
-from kvtierd.units.shim.link import (
+from kvtierd.units.shim.client import (
     ANSWER_LIMIT_SECONDS,
     NoAnswerError,
     Record,
-    ask,
+    ask_shim,
     connect,
-    launch,
+    launch_shim,
     read_answer,
 )
+from kvtierd.units.shim.file_watch import FileWatch
 from kvtierd.units.shim.log_reader import OutputFollower, decode_line, last_lines
 
-KILL_LIMIT_SECONDS = 15.0  # after SIGKILL; the keeper gives up waiting after 10
+KILL_LIMIT_SECONDS = 15.0  # after SIGKILL; the shim gives up waiting after 10
 FOLLOW_POLL_SECONDS = 0.2  # collects a busy log's lines into batches
 FOLLOW_IDLE_SECONDS = 30.0  # in case inotify misses a change, such as a replaced directory
 _NO_MEMORY_MAX = "memory_max is not enforced: without systemd a unit has no control group of its own"
@@ -74,9 +74,9 @@ class ShimBackend:
         self._log_max_bytes = log_max_bytes
         self._log_keep = log_keep
         self._python = python
-        # A unit enters and leaves these two together, with no await in between: ``find`` trusts ``_live``,
+        # A unit enters and leaves these two together, with no await in between: ``find`` trusts ``_live_records``,
         # and only the unit's follower keeps that up to date.
-        self._live: dict[str, Record] = {}  # the last status of units whose shim we follow
+        self._live_records: dict[str, Record] = {}  # the last status of units whose shim we follow
         self._followers: dict[str, asyncio.Task[None]] = {}
         self._locks: dict[str, asyncio.Lock] = {}
         self._changed = asyncio.Event()
@@ -110,8 +110,8 @@ class ShimBackend:
             "stop_signal": signal_number(spec.stop.signal),
             "stop_timeout_seconds": spec.stop.timeout_seconds,
         }
-        async with self._lock(spec.id):
-            record = await self._launch(spec.id, {"adopt": False, **request})
+        async with self._unit_lock(spec.id):
+            record = await self._launch_shim(spec.id, {"adopt": False, **request})
             self._stop_following(spec.id)  # whatever is still on its way belongs to an earlier run
             self._changed.set()
         return await self.find(spec.id) or to_process(record)
@@ -120,6 +120,8 @@ class ShimBackend:
         self, unit_id: str, *, signal: str = "SIGTERM", timeout_seconds: float = 20.0
     ) -> UnitProcess:
         """Stops the whole tree; see ``UnitBackend.stop``. An ended unit is returned as it is.
+
+        A hung shim is killed and replaced first; if none answers, the error is ``unit.no-answer``.
 
         Raises:
             UnitError: ``unit.unknown``; ``unit.stuck`` when a process does not even end by SIGKILL.
@@ -132,9 +134,9 @@ class ShimBackend:
                 raise UnitError(f"there is no unit {unit_id}", code="unit.unknown")
             if not process.running:
                 return process
-            await self._replace_hanging_shim(unit_id)
+            await self._replace_shim_if_hung(unit_id)
             try:
-                answer = await ask(self._directory(unit_id), request, limit_seconds)
+                answer = await ask_shim(self._unit_directory(unit_id), request, limit_seconds)
             except NoAnswerError:
                 continue
             if not answer.get("ok"):
@@ -150,29 +152,38 @@ class ShimBackend:
         raise UnitError(f"the shim of {unit_id} does not answer", code="unit.no-answer")
 
     async def kill(self, unit_id: str, signal: str = "SIGKILL") -> None:
-        """Signals every process of the unit; nothing happens to a unit that has ended."""
+        """Signals every process of the unit; nothing happens to an ended or unknown unit.
+
+        A hung shim is killed and replaced first. Raises ``UnitError`` if no shim answers.
+        """
         request = {"do": "kill", "signal": signal_number(signal)}
         for _ in range(3):
             process = await self.find(unit_id)
             if process is None or not process.running:
                 return
-            await self._replace_hanging_shim(unit_id)
-            with suppressed("asking a shim", NoAnswerError):
-                await ask(self._directory(unit_id), request, ANSWER_LIMIT_SECONDS)
+            await self._replace_shim_if_hung(unit_id)
+            with suppress_and_log("asking a shim", NoAnswerError):
+                await ask_shim(self._unit_directory(unit_id), request, ANSWER_LIMIT_SECONDS)
                 return
         raise UnitError(f"the shim of {unit_id} does not answer", code="unit.no-answer")
 
     async def find(self, unit_id: str) -> UnitProcess | None:
-        """The unit's current or last run. Cheap while its shim is followed."""
-        live = self._live.get(unit_id)
+        """Returns the unit's current or last run, or ``None``. Cheap while the shim is followed.
+
+        Otherwise subscribes to the shim, replaces a dead shim, or records an unseen exit and kills leftover processes.
+        """
+        live = self._live_records.get(unit_id)
         if live is None:
-            async with self._lock(unit_id):
+            async with self._unit_lock(unit_id):
                 # Another caller may have begun to follow the shim while this one waited for the lock.
-                live = self._live.get(unit_id) or await self._refresh(unit_id)
+                live = self._live_records.get(unit_id) or await self._refresh_record(unit_id)
         return None if live is None else to_process(live)
 
     async def list(self) -> list[UnitProcess]:
-        """All units that have a record. Records of runs that ended in an earlier boot are obsolete and removed."""
+        """Returns the runs of all units that have a record, and removes records of runs that ended in an earlier boot.
+
+        Each unit passes through ``find``, which may replace a dead shim or kill leftover processes.
+        """
         try:
             names = sorted(
                 entry.name for entry in self._units_dir.iterdir() if _UNIT_ID.fullmatch(entry.name)
@@ -180,7 +191,7 @@ class ShimBackend:
         except FileNotFoundError:
             return []
         for name in names:
-            record = shim_record.read_record(str(self._directory(name)))
+            record = shim_record.read_record(str(self._unit_directory(name)))
             if record is not None and record["exit"] is not None and record["boot_id"] != procfs.boot_id():
                 await self.forget(name)
         processes = await asyncio.gather(*(self.find(name) for name in names))
@@ -189,7 +200,7 @@ class ShimBackend:
     async def forget(self, unit_id: str) -> None:
         """Drops the record of an ended unit; its log stays. Raises ``UnitError`` (``unit.running``) while it runs."""
         process = await self.find(unit_id)
-        directory = self._directory(unit_id)
+        directory = self._unit_directory(unit_id)
         if process is not None and process.running:
             raise UnitError(f"{unit_id} is running", hint="Stop it first.", code="unit.running")
         deadline = time.monotonic() + ANSWER_LIMIT_SECONDS
@@ -205,17 +216,17 @@ class ShimBackend:
             if time.monotonic() > deadline:
                 raise UnitError(f"{unit_id} is being started or stopped", code="unit.running")
             await asyncio.sleep(0.02)
-        self._live.pop(unit_id, None)
+        self._live_records.pop(unit_id, None)
 
     async def tail(self, unit_id: str, lines: int = 20) -> builtins.list[str]:
-        """The last lines of the current or last run; from the shim's memory while its disk is full."""
+        """Returns the last lines of the current or last run; from the shim's memory while the disk is full."""
         record = self._latest_record(unit_id)
         if record is None:
             return []
-        if unit_id in self._live:
-            with suppressed("asking a shim", NoAnswerError):
-                answer = await ask(
-                    self._directory(unit_id), {"do": "recent", "lines": lines}, ANSWER_LIMIT_SECONDS
+        if unit_id in self._live_records:
+            with suppress_and_log("asking a shim", NoAnswerError):
+                answer = await ask_shim(
+                    self._unit_directory(unit_id), {"do": "recent", "lines": lines}, ANSWER_LIMIT_SECONDS
                 )
                 if answer.get("dropping"):
                     return builtins.list(answer["lines"])
@@ -225,8 +236,8 @@ class ShimBackend:
             return builtins.list(record.get("last_lines", ()))[-lines:]
         return [decode_line(line) for line in raw_lines]
 
-    async def logged(self, unit_id: str, text: str) -> bool:
-        """Whether the current run wrote this text. The shim looks for the texts of the specification's log probes."""
+    async def has_logged(self, unit_id: str, text: str) -> bool:
+        """Returns whether the current run wrote this text. The shim looks only for the texts of log probes."""
         if await self.find(unit_id) is None:
             return False
         record = self._latest_record(unit_id)
@@ -235,18 +246,18 @@ class ShimBackend:
     async def follow(
         self, unit_id: str, lines: int = 20, *, instance: str | None = None
     ) -> AsyncIterator[str]:
-        """The last lines (also of earlier runs unless ``instance`` names one), then new ones for ever."""
-        since = None if instance is None else await self._log_start_of(unit_id, instance)
+        """Yields the last lines (of earlier runs too, unless ``instance`` is given), then new lines for ever."""
+        since = None if instance is None else await self._wait_for_log_start(unit_id, instance)
         follower = await asyncio.to_thread(OutputFollower, self._log_path(unit_id), lines, since)
         watch = FileWatch(self._log_path(unit_id))
 
-        def read() -> builtins.list[bytes]:
+        def arm_watch_and_read() -> builtins.list[bytes]:
             watch.arm()  # first, so that a write just after the read still ends the wait below
             return follower.read()
 
         try:
             while True:
-                raw_lines = await asyncio.to_thread(read)
+                raw_lines = await asyncio.to_thread(arm_watch_and_read)
                 for line in raw_lines:
                     yield decode_line(line)
                 if follower.at_end:
@@ -256,8 +267,8 @@ class ShimBackend:
             watch.close()
             follower.close()
 
-    async def _log_start_of(self, unit_id: str, instance: str) -> tuple[int, int]:
-        """Inode and offset of the log where this run began."""
+    async def _wait_for_log_start(self, unit_id: str, instance: str) -> tuple[int, int]:
+        """Returns the log's inode and offset at the start of this run. Raises ``UnitError`` if no such run appears."""
         deadline = time.monotonic() + ANSWER_LIMIT_SECONDS
         while True:
             record = self._latest_record(unit_id)
@@ -284,22 +295,25 @@ class ShimBackend:
             task.cancel()
         await asyncio.gather(*followers, return_exceptions=True)
         self._followers.clear()
-        self._live.clear()
+        self._live_records.clear()
 
     # --- finding ---
 
     def _latest_record(self, unit_id: str) -> Record | None:
-        """The last status of a followed shim, or else the record on disk, which is not verified."""
-        return self._live.get(unit_id) or shim_record.read_record(str(self._directory(unit_id)))
+        """Returns the last status of a followed shim, or else the unverified record on disk, or ``None``."""
+        return self._live_records.get(unit_id) or shim_record.read_record(str(self._unit_directory(unit_id)))
 
-    async def _refresh(self, unit_id: str) -> Record | None:
-        """Returns the unit's verified record; subscribes to its shim, or replaces a dead one."""
-        directory = str(self._directory(unit_id))
+    async def _refresh_record(self, unit_id: str) -> Record | None:
+        """Returns the unit's verified record, after following its shim, replacing a dead shim or recording a lost run.
+
+        Returns ``None`` for an unknown unit. A shim that hangs or cannot be replaced adds a note, and raises no error.
+        """
+        directory = str(self._unit_directory(unit_id))
         deadline = time.monotonic() + 2 * ANSWER_LIMIT_SECONDS
         while True:
             record = shim_record.read_record(directory)
             if record is None:
-                with suppressed("asking a shim", NoAnswerError):  # a damaged record: its shim knows it
+                with suppress_and_log("asking a shim", NoAnswerError):  # a damaged record: its shim knows it
                     record = await self._follow_shim(unit_id)
                 return record  # noqa: RET504 - still None if the shim did not answer
             if record["exit"] is not None:
@@ -314,7 +328,7 @@ class ShimBackend:
                         return record | {"note": f"its shim (process {record['shim_pid']}) does not answer"}
             elif procfs.find_process(record["pid"], record["start_ticks"]) is not None:
                 try:
-                    await self._launch(unit_id, {"adopt": True})
+                    await self._launch_shim(unit_id, {"adopt": True})
                 except UnitError as error:
                     # Since the record was read, another daemon may have started a shim, or the unit may have
                     # ended: then look again. Anything else, such as a full disk, is noted and the unit runs on.
@@ -330,8 +344,11 @@ class ShimBackend:
             await asyncio.sleep(0.02)
 
     async def _record_lost_run(self, unit_id: str, why: str) -> Record | None:
-        """Records an unobserved exit and kills leftover processes. ``None`` if another process holds the lock."""
-        directory = str(self._directory(unit_id))
+        """Records an unobserved exit, kills leftover processes and returns the record.
+
+        Returns ``None`` if another process holds the lock, or there is no record.
+        """
+        directory = str(self._unit_directory(unit_id))
         lock = shim_record.try_lock(directory)
         if lock < 0:
             return None
@@ -343,7 +360,7 @@ class ShimBackend:
             left: builtins.list[procfs.Stat] = []
             if record["boot_id"] == procfs.boot_id():
                 left = await self._kill_session(record)
-            killed = f"; killed {counted(len(left), 'process')} that it left behind" if left else ""
+            killed = f"; killed {pluralize(len(left), 'process')} that it left behind" if left else ""
             record["note"] = f"{why}, so its exit status is unknown{killed}"
             record["exit"] = {
                 "code": None,
@@ -359,6 +376,7 @@ class ShimBackend:
 
     @staticmethod
     async def _kill_session(record: Record) -> builtins.list[procfs.Stat]:
+        """Kills the unit's session until it is empty or the time is up, and returns the processes first found."""
         deadline = time.monotonic() + KILL_LIMIT_SECONDS
         left_at_first: builtins.list[procfs.Stat] = []
         while time.monotonic() < deadline:
@@ -372,12 +390,12 @@ class ShimBackend:
             await asyncio.sleep(0.05)
         return left_at_first
 
-    async def _replace_hanging_shim(self, unit_id: str) -> None:
+    async def _replace_shim_if_hung(self, unit_id: str) -> None:
         """Kills an unresponsive shim (for example, one stopped by a signal) and starts a replacement."""
         try:
-            await ask(self._directory(unit_id), {"do": "status"}, ANSWER_LIMIT_SECONDS)
+            await ask_shim(self._unit_directory(unit_id), {"do": "status"}, ANSWER_LIMIT_SECONDS)
         except NoAnswerError:
-            record = shim_record.read_record(str(self._directory(unit_id)))
+            record = shim_record.read_record(str(self._unit_directory(unit_id)))
             if record is None or record["exit"] is not None:
                 return
             shim = procfs.find_process(record["shim_pid"], record["shim_start_ticks"])
@@ -394,8 +412,11 @@ class ShimBackend:
     # --- talking to shims ---
 
     async def _follow_shim(self, unit_id: str) -> Record:
-        """Connects, takes the first status, and keeps ``_live`` up to date from then on."""
-        reader, writer = await connect(self._directory(unit_id))
+        """Subscribes to the shim and returns the first status, or raises ``NoAnswerError``.
+
+        While the unit runs, a task caches each later status.
+        """
+        reader, writer = await connect(self._unit_directory(unit_id))
         try:
             writer.write(b'{"do": "follow"}\n')
             status: Record = (await read_answer(reader, ANSWER_LIMIT_SECONDS))["status"]
@@ -404,7 +425,7 @@ class ShimBackend:
             raise
         if status["exit"] is None:
             self._stop_following(unit_id)
-            self._live[unit_id] = status
+            self._live_records[unit_id] = status
             # From here on the follower owns the connection and closes it.
             follower = self._keep_following(unit_id, reader, writer)
             self._followers[unit_id] = spawn(f"follow {unit_id}", follower)
@@ -415,13 +436,14 @@ class ShimBackend:
     async def _keep_following(
         self, unit_id: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
+        """Caches and announces each status from the shim, and drops the cache when the unit or the connection ends."""
         this_task = asyncio.current_task()
         try:
             while True:
                 status = (await read_answer(reader, None))["status"]
-                if status["exit"] is not None or unit_id not in self._live:
+                if status["exit"] is not None or unit_id not in self._live_records:
                     break
-                self._live[unit_id] = status
+                self._live_records[unit_id] = status
                 self._changed.set()
         except NoAnswerError:
             pass  # the next find() learns what has become of the shim
@@ -431,33 +453,36 @@ class ShimBackend:
             # A cancelled follower gets here late, when a new one may have its place. It must not remove that one.
             if self._followers.get(unit_id) is this_task:
                 del self._followers[unit_id]
-                self._live.pop(unit_id, None)
+                self._live_records.pop(unit_id, None)
                 self._changed.set()
 
     def _stop_following(self, unit_id: str) -> None:
-        self._live.pop(unit_id, None)
+        """Ends the subscription to the unit's shim, and drops the cached status."""
+        self._live_records.pop(unit_id, None)
         follower = self._followers.pop(unit_id, None)
         if follower is not None:
             follower.cancel()
 
-    async def _launch(self, unit_id: str, request: dict[str, Any]) -> Record:
-        directory = self._directory(unit_id)
+    async def _launch_shim(self, unit_id: str, request: dict[str, Any]) -> Record:
+        """Creates the directories, launches a shim with the request and the log options, and returns the record."""
+        directory = self._unit_directory(unit_id)
         for path in (self._units_dir, self._log_dir):
             with contextlib.suppress(OSError):  # the launcher reports what is really in the way
                 path.mkdir(mode=0o750, parents=True, exist_ok=True)
         request |= {"log": str(self._log_path(unit_id))}
         request |= {"log_max_bytes": self._log_max_bytes, "log_keep": self._log_keep}
-        return await launch(self._python, directory, request)
+        return await launch_shim(self._python, directory, request)
 
-    def _directory(self, unit_id: str) -> Path:
+    def _unit_directory(self, unit_id: str) -> Path:
+        """Returns the unit's runtime directory. Raises ``UnitError`` for an invalid id."""
         if not _UNIT_ID.fullmatch(unit_id):
             raise UnitError(f"{unit_id!r} is not a unit's id", code="unit.unknown")
         return self._units_dir / unit_id
 
     def _log_path(self, unit_id: str) -> Path:
-        return self._log_dir / f"{self._directory(unit_id).name}.log"
+        return self._log_dir / f"{self._unit_directory(unit_id).name}.log"
 
-    def _lock(self, unit_id: str) -> asyncio.Lock:
+    def _unit_lock(self, unit_id: str) -> asyncio.Lock:
         return self._locks.setdefault(unit_id, asyncio.Lock())
 
 

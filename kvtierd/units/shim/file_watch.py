@@ -15,7 +15,7 @@ _libc = ctypes.CDLL(None)
 
 
 class FileWatch:
-    """Use it in this order, so that no change is missed: ``arm``, read the file, ``wait``."""
+    """An inotify watch on one file. So that no change is missed, call ``arm``, read the file, then ``wait``."""
 
     def __init__(self, path: Path) -> None:
         self._path = os.fsencode(path)
@@ -28,7 +28,7 @@ class FileWatch:
         self._armed = _libc.inotify_add_watch(self._fd, self._path, events) >= 0
 
     async def wait(self, timeout_seconds: float) -> None:
-        """Returns when the file may have changed; at once if it is missing or inotify's limits are reached."""
+        """Waits for a change or the timeout; returns at once if the file is missing or inotify's limits are reached."""
         if not self._armed:
             return
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""The main loop of a shim (the keeper): a small process that supervises one unit and outlives the daemon.
+"""The main loop of a shim: a small process that supervises one unit and outlives the daemon.
 
 It reaps the unit's main process and everything below it, writes the output to the log, answers on a unix socket,
 and records how the unit ended. ``kvtierd.units.shim.start`` starts the unit and then becomes this by exec.
@@ -57,7 +57,7 @@ class _Phase(StrEnum):
     ENDED = "ended"
 
 
-class Client:
+class ShimConnection:
     """One connection to the control socket."""
 
     __slots__ = ("buffer", "follows", "link", "waits_for_end")
@@ -69,21 +69,21 @@ class Client:
         self.waits_for_end = False
 
 
-class Keeper:
-    """All of the keeper's state. Times are monotonic seconds unless the name says unix."""
+class Shim:
+    """The shim's state and event loop. Times are monotonic seconds unless the name says unix."""
 
     def __init__(self, record: dict[str, Any], options: dict[str, Any]) -> None:
         self.record = record
-        # False if this keeper replaces a killed one: it cannot reap the unit then, and polls /proc.
+        # False if this shim replaces a killed one: it cannot reap the unit then, and polls /proc.
         self.is_parent: bool = options["parent"]
         self.lock_fd: int = options["lock"]
         self.fifo: int = options["fifo"]
         unseen = [text for text in record.get("watch", ()) if text not in record.get("seen", ())]
         self.log = OutputLog(
-            options["log"], options["log_max_bytes"], options["log_keep"], unseen, self.secrets()
+            options["log"], options["log_max_bytes"], options["log_keep"], unseen, self.read_secrets()
         )
         self.listener = socket.socket(fileno=options["listener"])
-        self.clients: dict[int, Client] = {}
+        self.clients: dict[int, ShimConnection] = {}
         self.phase = _Phase.RUNNING
         self.next_kill_at = 0.0
         self.killing_since = 0.0
@@ -100,8 +100,8 @@ class Keeper:
         self.guard_until = 0.0
         self.selector = selectors.DefaultSelector()
 
-    def secrets(self) -> list[str]:
-        """Reads the secrets to mask in the output, from the files named in the record."""
+    def read_secrets(self) -> list[str]:
+        """Returns the secrets to mask, from the files named in the record. An unreadable file adds a note."""
         secrets = []
         for path in self.record.get("secret_files", ()):
             try:
@@ -113,7 +113,7 @@ class Keeper:
     # --- the loop ---
 
     def run(self) -> None:
-        """Runs until the unit has ended and its exit is recorded."""
+        """Copies output, serves clients and enforces stops and the lease, until the unit's exit is recorded."""
         wake_read, wake_write = os.pipe()
         os.set_blocking(wake_read, False)
         os.set_blocking(wake_write, False)
@@ -125,7 +125,7 @@ class Keeper:
         self.listener.setblocking(False)
         self.selector.register(self.listener, selectors.EVENT_READ, self.accept)
         self.selector.register(self.fifo, selectors.EVENT_READ, self.read_output)
-        self.selector.register(wake_read, selectors.EVENT_READ, lambda: drain(wake_read))
+        self.selector.register(wake_read, selectors.EVENT_READ, lambda: drain_wakeup_pipe(wake_read))
         while True:
             self.advance(time.monotonic())
             if self.phase == _Phase.ENDED:
@@ -135,7 +135,7 @@ class Keeper:
         self.finish()
 
     def seconds_to_wait(self, now: float) -> float | None:
-        """The timeout for the next ``select``; ``None`` if nothing is scheduled."""
+        """Returns the timeout for the next ``select``; ``None`` if nothing is scheduled."""
         if self.phase == _Phase.KILLING:
             return max(0.0, self.next_kill_at - now)
         waits = [] if self.is_parent else [POLL_SECONDS]
@@ -146,7 +146,7 @@ class Keeper:
         return min(waits, default=None)
 
     def advance(self, now: float) -> None:
-        """Reaps ended processes and advances the phase."""
+        """Acts on SIGTERM and an expired lease, reaps ended processes, advances the phase and sends a due SIGKILL."""
         if self.got_sigterm:
             self.got_sigterm = False
             self.add_note("its shim was told to end by SIGTERM")
@@ -171,7 +171,10 @@ class Keeper:
             self.kill_all(now)
 
     def enforce_lease(self, now: float) -> None:
-        """Kills the unit when its lease has expired. Done here so that it also works when the daemon is gone."""
+        """Rereads the deadline and kills the unit if the lease has expired. That exit counts as requested.
+
+        Done here so that it also works when the daemon is gone.
+        """
         new_deadline = guard_file.read_deadline(self.guard_file)
         if new_deadline is not None:
             self.guard_until = new_deadline
@@ -181,12 +184,15 @@ class Keeper:
             self.begin_killing(now, grace=0.0)
 
     def mark_end_requested(self) -> None:
-        """A request that arrives after the main process has ended does not turn its crash into a stop."""
+        """Marks the coming exit as requested, unless the main process has already ended: a crash stays a crash."""
         if self.main_exit is None:
             self.requested = True
 
     def begin_killing(self, now: float, grace: float) -> None:
-        """Enters the phase in which SIGKILL is sent until no process is left."""
+        """Enters the phase in which SIGKILL is sent until no process is left, and notifies the followers.
+
+        The group of a main process that is an unreaped child is killed at once, whatever ``grace`` is.
+        """
         self.phase = _Phase.KILLING
         self.killing_since = self.next_kill_at = now + grace
         if self.is_parent and self.main_exit is None:  # not reaped, so the id is still the unit's
@@ -199,8 +205,12 @@ class Keeper:
         self.notify_followers()
 
     def kill_all(self, now: float) -> None:
-        """Sends one round of SIGKILL. Processes can fork meanwhile, so rounds repeat until none is left."""
-        targets = self.unit_processes()
+        """Sends one round of SIGKILL. Processes can fork meanwhile, so rounds repeat until none is left.
+
+        Notes what the main process left behind. After ``KILL_LIMIT_SECONDS``, reports the survivors to clients as
+        stuck.
+        """
+        targets = self.scan_unit_processes()
         if self.note_leftovers and targets:
             self.note_leftovers = False
             names = ", ".join(f"{stat.comm} ({stat.pid})" for stat in targets[:8])
@@ -217,31 +227,34 @@ class Keeper:
     # --- the unit's processes ---
 
     def reap_children(self) -> bool:
-        """Reaps ended children. Returns True when none is left, including reparented ones."""
+        """Reaps ended children and records the main process's exit.
+
+        Returns True when no child is left, including reparented ones.
+        """
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
             except ChildProcessError:
                 if self.main_exit is None:  # cannot happen; would otherwise wait for ever
-                    self.main_ended(None, None)
+                    self.record_main_exit(None, None)
                 return True
             if pid == 0:
                 return False
             if pid == self.record["pid"]:
                 code = os.waitstatus_to_exitcode(status)
                 if code >= 0:
-                    self.main_ended(code=code, signum=None)
+                    self.record_main_exit(code=code, signum=None)
                 else:
-                    self.main_ended(code=None, signum=-code)
+                    self.record_main_exit(code=None, signum=-code)
 
     def poll_adopted_unit(self, now: float) -> bool:
-        """For a unit that another shim started: True while any of its processes is alive."""
+        """Records the exit of an adopted unit's main process, and returns whether any process still lives."""
         main = procfs.find_process(self.record["pid"], self.record["start_ticks"])
         if main is None or self.phase != _Phase.RUNNING or now >= self.next_scan_at:
             self.next_scan_at = now + SCAN_SECONDS
             self.scan_adopted_unit()
         if self.main_exit is None and main is None:
-            self.main_ended(None, None)
+            self.record_main_exit(None, None)
         return bool(self.adopted_processes)
 
     def scan_adopted_unit(self) -> None:
@@ -257,15 +270,15 @@ class Keeper:
         alive |= {stat.pid: stat for stat in procfs.descendants(list(alive), table)}
         self.adopted_processes = alive
 
-    def unit_processes(self) -> list[procfs.Stat]:
-        """All live processes of the unit."""
+    def scan_unit_processes(self) -> list[procfs.Stat]:
+        """Returns all live processes of the unit from /proc. For an adopted unit, updates ``adopted_processes``."""
         if self.is_parent:
             return procfs.descendants([os.getpid()], procfs.process_table())
         self.scan_adopted_unit()
         return list(self.adopted_processes.values())
 
-    def main_ended(self, code: int | None, signum: int | None) -> None:
-        """Records the exit of the main process; ``advance`` handles the remaining ones."""
+    def record_main_exit(self, code: int | None, signum: int | None) -> None:
+        """Records the main process's exit and notifies the followers. ``advance`` handles the other processes."""
         self.main_exit = {
             "code": code,
             "signal": signum,
@@ -284,7 +297,7 @@ class Keeper:
             procfs.send_signal(stat, signal.SIGCONT)
 
     def begin_stop(self, signum: int, timeout_seconds: float) -> None:
-        """Sends the stop signal and schedules SIGKILL. A second call can only shorten the timeout."""
+        """Sends the stop signal and schedules SIGKILL. A second call signals again, and never extends the timeout."""
         deadline = time.monotonic() + timeout_seconds
         if self.phase == _Phase.STOPPING:
             self.stop_deadline = min(self.stop_deadline, deadline)
@@ -296,13 +309,13 @@ class Keeper:
             self.signal_main(signum)
 
     def on_own_sigterm(self, *_: object) -> None:
-        """Handles SIGTERM to the shim itself (host shutdown) by stopping the unit as specified."""
+        """Flags a SIGTERM to the shim itself (host shutdown), so that ``advance`` stops the unit as specified."""
         self.got_sigterm = True
 
     # --- output ---
 
     def read_output(self) -> None:
-        """Moves output to the log, a bounded amount each turn."""
+        """Moves a bounded amount of output to the log. Saves and announces the record when a watched text appears."""
         for _ in range(READS_PER_TURN):
             try:
                 data = os.read(self.fifo, READ_BYTES)
@@ -317,7 +330,7 @@ class Keeper:
                 self.notify_followers()
 
     def add_note(self, text: str) -> None:
-        """Adds a note for the operator to the record of this run."""
+        """Adds a note for the operator to the run's record in memory, unless the record has that text."""
         if text not in self.record["note"]:
             self.record["note"] = "; ".join(filter(None, (self.record["note"], text)))
 
@@ -331,7 +344,7 @@ class Keeper:
 
     def finish(self) -> None:
         """Records the exit, retrying until it is written, then releases the lock and answers waiting clients."""
-        self.read_rest()
+        self.drain_output()
         self.log.finish()
         self.record["exit"] = self.main_exit
         self.record["last_lines"] = self.log.recent_lines(40)
@@ -350,9 +363,9 @@ class Keeper:
             if client.waits_for_end:
                 self.send(client, {"ok": True, "status": self.status()})
 
-    def read_rest(self) -> None:
+    def drain_output(self) -> None:
         """Drains the remaining output after all writers have ended."""
-        # The keeper itself has the pipe open for writing, so no end of file comes. These turns read far more than the
+        # The shim itself has the pipe open for writing, so no end of file comes. These turns read far more than the
         # pipe holds (``start.PIPE_BYTES``).
         for _ in range(64):
             self.read_output()
@@ -360,7 +373,7 @@ class Keeper:
     # --- the socket ---
 
     def status(self) -> dict[str, Any]:
-        """The current record plus the in-memory state."""
+        """Returns the record plus the in-memory state; ``last_lines`` is always empty."""
         return self.record | {
             "exit": self.record["exit"] or (self.main_exit if self.phase == _Phase.ENDED else None),
             "phase": self.phase,
@@ -371,7 +384,7 @@ class Keeper:
         }
 
     def accept(self) -> None:
-        """Accepts a connection unless the client limit is reached."""
+        """Accepts a connection, and closes that connection at once if the client limit is reached."""
         try:
             link, _ = self.listener.accept()
         except OSError as error:
@@ -382,12 +395,15 @@ class Keeper:
             link.close()
             return
         link.setblocking(False)
-        client = Client(link)
+        client = ShimConnection(link)
         self.clients[link.fileno()] = client
         self.selector.register(link, selectors.EVENT_READ, lambda: self.receive(client))
 
-    def receive(self, client: Client) -> None:
-        """Reads requests; a client that sends nonsense or too much is cut off."""
+    def receive(self, client: ShimConnection) -> None:
+        """Reads and serves a client's requests. Drops a client that has closed or sends too much.
+
+        A malformed request gets an error as its answer.
+        """
         try:
             data = client.link.recv(MAX_REQUEST_BYTES)
         except BlockingIOError:
@@ -396,16 +412,21 @@ class Keeper:
             data = b""
         client.buffer += data
         if not data or len(client.buffer) > MAX_REQUEST_BYTES:
-            self.drop(client)
+            self.drop_client(client)
             return
         *requests, client.buffer = client.buffer.split(b"\n")
         for request in requests:
             try:
-                self.serve(client, json.loads(request))
+                self.handle_request(client, json.loads(request))
             except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as error:
                 self.send(client, {"ok": False, "error": f"bad request: {error!r}"})
 
-    def serve(self, client: Client, request: dict[str, Any]) -> None:
+    def handle_request(self, client: ShimConnection, request: dict[str, Any]) -> None:
+        """Stops or signals the unit, subscribes the client, or sends the status or recent lines, as requested.
+
+        A ``stop`` is answered only once the unit has ended or is stuck. An unknown verb gets an error answer; a missing
+        or invalid field raises.
+        """
         verb = request["do"]
         if verb == "status":
             self.send(client, {"ok": True, "status": self.status()})
@@ -433,7 +454,10 @@ class Keeper:
             self.send(client, {"ok": False, "error": f"unknown request {verb!r}"})
 
     def signal_all(self, signum: signal.Signals) -> None:
-        """The request ``kill``: every process at once. SIGKILL goes on until none is left."""
+        """Signals every process of the unit, for the request ``kill``. SIGKILL is repeated until none is left.
+
+        A terminating signal marks the exit as requested.
+        """
         if signum in TERMINATING_SIGNALS:
             self.mark_end_requested()
         if signum == signal.SIGKILL:
@@ -442,7 +466,7 @@ class Keeper:
             elif self.main_exit is not None:
                 self.next_kill_at = 0.0  # no grace for what is left
             return
-        for stat in self.unit_processes():
+        for stat in self.scan_unit_processes():
             procfs.send_signal(stat, signum)
 
     def answer_stuck(self) -> None:
@@ -459,25 +483,25 @@ class Keeper:
             if client.follows:
                 self.send(client, message)
 
-    def send(self, client: Client, message: dict[str, Any]) -> None:
-        """Messages are small; a client that does not read them is cut off instead of waited for."""
+    def send(self, client: ShimConnection, message: dict[str, Any]) -> None:
+        """Sends one JSON line. Messages are small, so a client that does not read is dropped, not waited for."""
         data = json.dumps(message).encode() + b"\n"
         try:
             sent = client.link.send(data)
         except OSError:
             sent = 0
         if sent < len(data):
-            self.drop(client)
+            self.drop_client(client)
 
-    def drop(self, client: Client) -> None:
-        """Undoes ``accept``. A second call does nothing, since a closed socket's number is -1."""
+    def drop_client(self, client: ShimConnection) -> None:
+        """Unregisters and closes the connection. A second call does nothing, since a closed socket's number is -1."""
         registered = self.clients.pop(client.link.fileno(), None)
         if registered is not None:
             self.selector.unregister(client.link)
             client.link.close()
 
 
-def drain(fd: int) -> None:
+def drain_wakeup_pipe(fd: int) -> None:
     """Empties the pipe that signals wake the loop through."""
     try:
         while os.read(fd, 4096):
@@ -487,7 +511,12 @@ def drain(fd: int) -> None:
 
 
 def main() -> NoReturn:
-    """Entry point: ``argv`` is the import root (used by the boot line), the unit's id and the options as JSON."""
+    """Runs the shim for the record in the working directory, and exits when the unit has ended.
+
+    Raises ``SystemExit`` if there is no valid record.
+
+    ``argv`` is the import root (used by the boot line), the unit's id and the options as JSON.
+    """
     options = json.loads(sys.argv[3])
     for name in ("lock", "listener", "fifo"):
         os.set_inheritable(options[name], False)
@@ -499,5 +528,5 @@ def main() -> NoReturn:
     record = shim_record.read_record(".")
     if record is None:
         raise SystemExit("the record of the unit is gone")
-    Keeper(record, options).run()
+    Shim(record, options).run()
     os._exit(0)  # nothing is buffered, and Python's clean-up would compete with a switchover

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from kvtierd.units.client_text import Continuation
+from kvtierd.units.output.client_text import Continuation
 from kvtierd.units.shim.log import MAX_LINE_BYTES
 
 # To find the last lines, the larger of these two is read at most.
@@ -40,15 +40,15 @@ def _mark_continuations(lines: list[bytes], *, first_continues: bool) -> list[by
     return marked
 
 
-class _Opened(NamedTuple):
+class _OpenLogFile(NamedTuple):
     file: BinaryIO
     inode: int
     size_bytes: int  # when it was opened
 
 
 @contextlib.contextmanager
-def _log_files(path: Path) -> Iterator[list[_Opened]]:
-    """The log's open files, newest first. Those still in the list are closed when the block ends.
+def _open_log_files(path: Path) -> Iterator[list[_OpenLogFile]]:
+    """Yields a list of the log's open files, newest first, and closes the files still listed at the block's end.
 
     A caller that wants to keep a file pops it from the list, and must then close it itself.
     """
@@ -60,7 +60,7 @@ def _log_files(path: Path) -> Iterator[list[_Opened]]:
             opened.file.close()
 
 
-def _open_newest_first(path: Path) -> Iterator[_Opened]:
+def _open_newest_first(path: Path) -> Iterator[_OpenLogFile]:
     """Opens the current file, then the rotated ones. A rotation in between shows no file twice."""
     index = 0
     opened_inodes = set[int]()
@@ -77,12 +77,16 @@ def _open_newest_first(path: Path) -> Iterator[_Opened]:
                 file.close()
             else:
                 opened_inodes.add(status.st_ino)
-                yield _Opened(file, status.st_ino, status.st_size)
+                yield _OpenLogFile(file, status.st_ino, status.st_size)
         index += 1
 
 
-def _tail(files: list[_Opened], count: int, since: tuple[int, int] | None) -> list[bytes]:
-    """Returns at least the last ``count`` lines of these files (newest first), then the unfinished line or b""."""
+def _tail(files: list[_OpenLogFile], count: int, since: tuple[int, int] | None) -> list[bytes]:
+    """Returns the last lines of these files (given newest first), oldest first, then the unfinished line or b"".
+
+    There may be more than ``count`` lines, or fewer if the lines are very long. Nothing before ``since`` (inode and
+    offset) is read.
+    """
     run_inode, run_offset = since or (None, 0)
     data = b""
     budget_is_spent = False
@@ -104,21 +108,21 @@ def _tail(files: list[_Opened], count: int, since: tuple[int, int] | None) -> li
     return lines
 
 
-def _last(lines: list[bytes], count: int) -> list[bytes]:
+def _take_last(lines: list[bytes], count: int) -> list[bytes]:
     return lines[-count:] if count > 0 else []
 
 
 def last_lines(path: Path, count: int, since: tuple[int, int] | None = None) -> list[bytes]:
-    """The last ``count`` lines without their ends, oldest first; fewer if they are very long.
+    """Returns the last ``count`` lines without line ends, oldest first; fewer if they are very long.
 
     Args:
         path: The current log file; rotated ones stand beside it.
         count: How many lines; an unfinished last one counts.
         since: Inode and offset where the run began; lines before it are left out. ``None``: all that is kept.
     """
-    with _log_files(path) as files:
+    with _open_log_files(path) as files:
         lines = _tail(files, count, since)
-    return _last(lines if lines[-1] else lines[:-1], count)
+    return _take_last(lines if lines[-1] else lines[:-1], count)
 
 
 class OutputFollower:
@@ -139,21 +143,24 @@ class OutputFollower:
         self.at_end = False
         self._path = path
         self._file: BinaryIO | None = None
-        with _log_files(path) as files:
+        with _open_log_files(path) as files:
             *existing_lines, self._unfinished = _tail(files, lines, since)
-            self._first = _last(existing_lines, lines)
+            self._initial_lines = _take_last(existing_lines, lines)
             if files:
                 newest = files.pop(0)
                 self._file = newest.file
                 self._file.seek(newest.size_bytes)
 
     def read(self) -> list[bytes]:
-        """New complete lines without their ends, at most about 1 MiB of them; empty when there is nothing new."""
-        if self._first:
-            existing_lines = self._first
-            self._first = []
+        """Returns the initial lines, then up to about 1 MiB of new complete lines a call; empty if there are none.
+
+        The lines have no line ends. Updates ``at_end``.
+        """
+        if self._initial_lines:
+            existing_lines = self._initial_lines
+            self._initial_lines = []
             return existing_lines
-        data = self._read_some()
+        data = self._read_next_block()
         self.at_end = not data or self._has_read_all()
         if not data:
             return []
@@ -168,6 +175,7 @@ class OutputFollower:
             self._file = None
 
     def _has_read_all(self) -> bool:
+        """Returns whether the open file is still the current log and has been read to its end."""
         assert self._file is not None
         try:
             current = self._path.stat()
@@ -175,9 +183,10 @@ class OutputFollower:
             return False
         return (current.st_ino, current.st_size) == (os.fstat(self._file.fileno()).st_ino, self._file.tell())
 
-    def _read_some(self) -> bytes:
+    def _read_next_block(self) -> bytes:
+        """Returns the next unread bytes, following a rotation or truncation; empty if there is nothing new."""
         if self._file is None:  # there was no file at all, so all that there is now is new
-            with _log_files(self._path) as files:
+            with _open_log_files(self._path) as files:
                 if files:
                     oldest = files.pop()
                     self._file = oldest.file
@@ -196,11 +205,11 @@ class OutputFollower:
         except FileNotFoundError:  # between the rotation and the first byte after it
             return b""
         # Rotated. What was written before that but after our read comes first.
-        return self._file.read(FOLLOW_BYTES) or self._step_to_next(open_status.st_ino)
+        return self._file.read(FOLLOW_BYTES) or self._read_from_next_file(open_status.st_ino)
 
-    def _step_to_next(self, inode: int) -> bytes:
-        """Goes on with the next newer file, or with the oldest if rotations have removed this one."""
-        with _log_files(self._path) as files:
+    def _read_from_next_file(self, inode: int) -> bytes:
+        """Switches to the next newer file, or to the oldest if ``inode`` was removed, and returns the first block."""
+        with _open_log_files(self._path) as files:
             if not files:
                 return b""
             inodes = [opened.inode for opened in files]

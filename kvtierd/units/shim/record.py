@@ -43,11 +43,12 @@ def write_record(directory: str, record: dict[str, Any]) -> None:
 
 
 def read_record(directory: str) -> dict[str, Any] | None:
-    """The record, or ``None`` if it is missing or invalid."""
-    return StateFile(f"{directory}/{RECORD}", SHIM_RECORD).load(_validated, None)
+    """Returns the record, or ``None`` if it is missing or invalid."""
+    return StateFile(f"{directory}/{RECORD}", SHIM_RECORD).load(_validate_record, None)
 
 
-def _validated(record: dict[str, Any]) -> dict[str, Any]:
+def _validate_record(record: dict[str, Any]) -> dict[str, Any]:
+    """Returns the record. Raises ``KeyError`` if a required field is missing."""
     for name in ("unit_id", "instance", "pid", "start_ticks", "boot_id", "exit"):
         if name not in record:
             raise KeyError(name)
@@ -55,5 +56,5 @@ def _validated(record: dict[str, Any]) -> dict[str, Any]:
 
 
 def try_lock(directory: str) -> int:
-    """Takes the unit's lock without waiting: a file descriptor, or -1 when somebody else holds it."""
+    """Takes the unit's lock without waiting, and returns its descriptor, or -1 if another process holds it."""
     return files.try_lock(f"{directory}/{LOCK}")

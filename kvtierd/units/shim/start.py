@@ -6,10 +6,10 @@ stop_signal, stop_timeout_seconds}``.
 Answer: ``{"ok": true, "record": {...}}`` or ``{"ok": false, "code", "message", "hint"}``.
 
 Steps: take the unit's lock, leave the caller (fork, own session, fork), become the subreaper, start the unit's main
-process, write the record, answer, and turn into the keeper (``kvtierd.units.shim.keeper``) by exec. The keeper needs
+process, write the record, answer, and exec the shim's main loop (``kvtierd.units.shim.keeper``). That loop needs
 neither ``subprocess`` nor ``ctypes``, which saves 1.5 MB for each unit; children and subreaper survive an exec.
 
-With ``adopt`` nothing is started: a keeper is put beside a unit whose own one was killed.
+With ``adopt`` nothing is started: a new shim is put beside a unit whose shim was killed.
 """
 
 from __future__ import annotations
@@ -43,13 +43,15 @@ if TYPE_CHECKING:
 
     Answer = dict[str, Any]
 
-BOOT_KEEPER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.keeper import main; main()"
+BOOT_MAIN_LOOP = (
+    "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.keeper import main; main()"
+)
 NO_SUBREAPER = (
     "this kernel or emulator has no subreapers: a process that leaves the unit's session may outlive it"
 )
 TRANSIENT_ERRORS = frozenset({errno.EAGAIN, errno.ENOMEM, errno.ETXTBSY, errno.ENFILE})
 PIPE_BYTES = 256 * 1024
-LOCK_WAIT_SECONDS = 3.0  # a keeper that has written its unit's end lets go of the lock a moment later
+LOCK_WAIT_SECONDS = 3.0  # a shim that has written its unit's end lets go of the lock a moment later
 
 
 class StartRefused(Exception):  # noqa: N818
@@ -61,10 +63,10 @@ class StartRefused(Exception):  # noqa: N818
 
 
 def main() -> None:
-    """Entry point of the short-lived process."""
+    """Reads the request from stdin, locks the unit, starts a detached shim, and writes the answer to stdout."""
     request = json.loads(sys.stdin.buffer.read())
     try:
-        # The shim inherits the lock and holds it until ``Keeper.finish``.
+        # The shim inherits the lock and holds it until ``Shim.finish``.
         lock = lock_unit(request)
         answer = run_detached(request, lock)
     except StartRefused as refused:
@@ -80,7 +82,10 @@ def main() -> None:
 
 
 def lock_unit(request: dict[str, Any]) -> int:
-    """Takes the unit's lock and verifies that the unit is not running (for adoption: that it is)."""
+    """Takes the unit's lock and returns its descriptor.
+
+    Raises ``StartRefused`` if the unit has a shim or already runs; for an adoption, if it has a shim or does not run.
+    """
     directory = request["directory"]
     deadline = time.monotonic() + LOCK_WAIT_SECONDS
     while True:
@@ -109,14 +114,17 @@ def lock_unit(request: dict[str, Any]) -> int:
 
 
 def is_running(record: dict[str, Any]) -> bool:
-    """Whether the recorded main process is alive: same boot, same id, same start time."""
+    """Returns whether the recorded main process is alive: same boot, same pid, same start time."""
     if record["boot_id"] != procfs.boot_id():
         return False
     return procfs.find_process(record["pid"], record["start_ticks"]) is not None
 
 
 def run_detached(request: dict[str, Any], lock: int) -> Answer:
-    """Forks twice and waits for the answer of the process that becomes the shim."""
+    """Forks a detached shim, which starts or adopts the unit, and returns the shim's answer.
+
+    Raises ``StartRefused`` if the shim dies without an answer.
+    """
     read_end, write_end = os.pipe()
     child = os.fork()
     if child:
@@ -125,7 +133,7 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
         with os.fdopen(read_end, "rb") as pipe:
             text = pipe.read()  # ends when the shim has answered or died
         if not text:
-            raise shim_died(request["directory"])
+            raise shim_died_error(request["directory"])
         answer: Answer = json.loads(text)
         return answer
     try:
@@ -142,8 +150,8 @@ def run_detached(request: dict[str, Any], lock: int) -> Answer:
         os._exit(1)
 
 
-def shim_died(directory: str) -> StartRefused:
-    """The error for a shim that gave no answer, with the last line of its error output."""
+def shim_died_error(directory: str) -> StartRefused:
+    """Returns the error for a shim that gave no answer, with the last line of the shim's stderr."""
     path = f"{directory}/{shim_record.ERRORS}"
     why = "it was killed, or could not write its error output"
     with contextlib.suppress(OSError, IndexError), open(path, errors="replace", encoding="utf-8") as file:  # noqa: PTH123
@@ -152,12 +160,12 @@ def shim_died(directory: str) -> StartRefused:
 
 
 def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
-    """Sets up the detached process, responds, and executes the keeper."""
+    """Starts or adopts the unit, writes the answer to ``answer_fd``, and executes the main loop; exits on failure."""
     os.umask(0o077)
     os.chdir(
         request["directory"]
     )  # the files below have relative names, which keeps the socket's address short
-    use_own_streams()
+    detach_streams()
     reset_signals_and_limits()
     if not request["adopt"]:
         # Before the unit starts, so that even its first orphan becomes a child of this process.
@@ -165,9 +173,9 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
         if not is_subreaper:
             request["note"] = "; ".join(filter(None, (request["note"], NO_SUBREAPER)))
     try:
-        listener = listen()
+        listener = open_control_socket()
         fifo = open_fifo(keep_existing=request["adopt"])
-        record = adopted_record() if request["adopt"] else start_unit(request, fifo)
+        record = adopt_unit() if request["adopt"] else start_unit(request, fifo)
         answer: Answer = {"ok": True, "record": record}
     except StartRefused as refused:
         answer = refused.answer
@@ -180,19 +188,19 @@ def become_shim(request: dict[str, Any], lock: int, answer_fd: int) -> NoReturn:
     os.close(answer_fd)
     if not answer["ok"]:
         os._exit(0)
-    # The three descriptors pass through the exec to the keeper, which owns them from then on.
+    # The three descriptors pass through the exec to the main loop, which owns them from then on.
     options = {"lock": lock, "listener": listener, "fifo": fifo, "parent": not request["adopt"]}
     options |= {name: request[name] for name in ("log", "log_max_bytes", "log_keep")}
     for fd in (lock, listener, fifo):
         os.set_inheritable(fd, True)
-    argv = [sys.executable, "-I", "-S", "-c", BOOT_KEEPER]
-    # ``BOOT_KEEPER`` and ``keeper.main`` read these by position.
+    argv = [sys.executable, "-I", "-S", "-c", BOOT_MAIN_LOOP]
+    # ``BOOT_MAIN_LOOP`` and ``keeper.main`` read these by position.
     argv += [request["root"], record["unit_id"], json.dumps(options)]
     os.execv(sys.executable, argv)  # noqa: S606
 
 
-def use_own_streams() -> None:
-    """Closes the caller's standard streams and redirects errors to ``shim.err``."""
+def detach_streams() -> None:
+    """Redirects stdin and stdout to /dev/null, and stderr to an emptied ``shim.err``."""
     null = os.open(os.devnull, os.O_RDWR)
     errors = os.open(
         shim_record.ERRORS, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_NOFOLLOW, 0o600
@@ -204,7 +212,7 @@ def use_own_streams() -> None:
 
 
 def reset_signals_and_limits() -> None:
-    """Resets signals and limits inherited from the daemon."""
+    """Resets inherited signal settings, lifts the locked-memory limit, and drops the daemon's OOM protection."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for signum in signal.valid_signals():
         if signal.getsignal(signum) is signal.SIG_IGN and signum not in {signal.SIGPIPE, signal.SIGXFSZ}:
@@ -220,9 +228,12 @@ def reset_signals_and_limits() -> None:
             file.write("0")
 
 
-def listen() -> int:
-    """The control socket, only for this user. Clients may connect from now on; the keeper will answer."""
-    remove(shim_record.SOCKET)
+def open_control_socket() -> int:
+    """Returns the descriptor of a new listening socket that only this user can reach.
+
+    Clients may connect from now on; the main loop will answer.
+    """
+    remove_if_exists(shim_record.SOCKET)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     listener.bind(shim_record.SOCKET)
     os.chmod(shim_record.SOCKET, 0o600)  # noqa: PTH101
@@ -231,13 +242,13 @@ def listen() -> int:
 
 
 def open_fifo(*, keep_existing: bool) -> int:
-    """Opens the pipe for the unit's output.
+    """Creates and opens the pipe for the unit's output, replacing an old pipe unless ``keep_existing``.
 
     A named pipe that the unit itself holds open for reading and writing: when the shim is killed the unit gets no
     SIGPIPE, and the next shim can go on reading.
     """
     if not keep_existing:
-        remove(shim_record.FIFO)
+        remove_if_exists(shim_record.FIFO)
     with contextlib.suppress(FileExistsError):
         os.mkfifo(shim_record.FIFO, 0o600)
     fd = os.open(shim_record.FIFO, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -246,54 +257,60 @@ def open_fifo(*, keep_existing: bool) -> int:
     return fd
 
 
-def adopted_record() -> Answer:
-    """The record of a unit whose shim was killed, with this process as its shim."""
+def adopt_unit() -> Answer:
+    """Rewrites and returns the record of a unit whose shim was killed, with this process as the shim.
+
+    Replaces the record's note. Raises ``StartRefused`` if there is no record.
+    """
     record = shim_record.read_record(".")
     if record is None:
         raise StartRefused("unit.ended", "its record is gone")
     record["note"] = "its shim was killed; a new one watches it, but will not learn its exit status"
-    record |= shim_identity()
+    record |= shim_process_fields()
     shim_record.write_record(".", record)
     return record
 
 
-# Popen's finaliser collects a child that has ended already, and with it the exit status that the keeper wants.
+# Popen's finaliser collects a child that has ended already, and with it the exit status that the shim wants.
 _STARTED: list[subprocess.Popen[bytes]] = []
 
 
 def start_unit(request: dict[str, Any], fifo: int) -> Answer:
-    """Starts the main process and writes the record."""
+    """Starts the main process, and writes and returns the record. A failed start leaves no new process or record.
+
+    Raises ``StartRefused`` if a required lease is missing, a secret is unreadable, or the command cannot run.
+    """
     log = OutputLog(request["log"], request["log_max_bytes"], request["log_keep"])
     log_inode, log_offset = log.position()
     log.finish()
     refuse_without_lease(request["guard_file"])
-    read_secrets(request["secret_files"])  # what the keeper cannot hide must not be written
+    check_secrets_readable(request["secret_files"])  # what the shim cannot hide must not be written
     names = (
         *("unit_id", "instance", "spec_digest", "watch", "secret_files", "guard_file"),
         *("stop_signal", "stop_timeout_seconds"),
     )
-    record = {name: request[name] for name in names} | shim_identity()
+    record = {name: request[name] for name in names} | shim_process_fields()
     record |= {"boot_id": procfs.boot_id(), "pid": 0, "start_ticks": 0}
     record |= {"log_inode": log_inode, "log_offset": log_offset, "started_unix_seconds": time.time()}
     record |= {"seen": [], "note": request["note"], "exit": None, "last_lines": []}
     shim_record.write_record(".", record)  # a disk that takes no record is found out before the start
     process = None
     try:
-        process = start_main(request, fifo)
+        process = start_main_process(request, fifo)
         _STARTED.append(process)
         record["pid"] = process.pid
-        record["start_ticks"] = start_ticks(process.pid)
+        record["start_ticks"] = read_start_ticks(process.pid)
         shim_record.write_record(".", record)
     except BaseException:
         if process is not None:
             process.kill()
-        remove(shim_record.RECORD)
+        remove_if_exists(shim_record.RECORD)
         raise
     return record
 
 
 def refuse_without_lease(guard_file: str) -> None:
-    """Refuses to start a guarded unit whose lease is missing or expired."""
+    """Raises ``StartRefused`` if a guarded unit's lease is missing or expired."""
     if not guard_file:
         return
     deadline = read_deadline(guard_file)
@@ -303,8 +320,8 @@ def refuse_without_lease(guard_file: str) -> None:
         raise StartRefused("unit.start", "there is no lease: not started (it has ended)")
 
 
-def read_secrets(paths: list[str]) -> None:
-    """Makes sure that the unit's secrets can be read."""
+def check_secrets_readable(paths: list[str]) -> None:
+    """Raises ``StartRefused`` if one of the unit's secrets cannot be read."""
     for path in paths:
         try:
             read_secret(path)
@@ -317,8 +334,11 @@ def read_secrets(paths: list[str]) -> None:
             ) from error
 
 
-def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
-    """The unit's main process: leader of its own session, with exactly the given environment."""
+def start_main_process(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
+    """Starts the unit's command in a new session, with exactly the given environment and output to the pipe.
+
+    Raises ``StartRefused``: ``unit.start`` for a transient error, else ``unit.exec``.
+    """
     # ``ShimBackend.start`` has refused an empty command.
     argv = request["argv"]
     cwd = request["cwd"]
@@ -353,7 +373,11 @@ def start_main(request: dict[str, Any], fifo: int) -> subprocess.Popen[bytes]:
 
 @contextlib.contextmanager
 def inherited_scheduling(cpus: list[int], nice: int) -> Iterator[None]:
-    """Temporarily sets CPU affinity and priority, so that a child inherits them from its start."""
+    """Temporarily sets CPU affinity and priority, so that a child inherits them from its start.
+
+    Empty ``cpus`` and a ``nice`` of 0 change nothing. Without root, a lowered priority stays. Raises ``StartRefused``
+    if the kernel refuses a value.
+    """
     own_cpus = os.sched_getaffinity(0)
     own_nice = os.getpriority(os.PRIO_PROCESS, 0)
     try:
@@ -371,35 +395,38 @@ def inherited_scheduling(cpus: list[int], nice: int) -> Iterator[None]:
         yield
     finally:
         os.sched_setaffinity(0, own_cpus)
-        with contextlib.suppress(OSError):  # without root there is no way back up; the keeper needs little
+        with contextlib.suppress(OSError):  # without root there is no way back up; the shim needs little
             os.setpriority(os.PRIO_PROCESS, 0, own_nice)
 
 
 def user_arguments(user: str | None) -> dict[str, Any]:
-    """Popen's user, group and extra_groups for this user name or number; empty when nothing is to change."""
+    """Returns Popen's user, group and extra_groups for a user name or number; empty for ``None`` or the current user.
+
+    Raises ``StartRefused`` for an unknown user.
+    """
     if user is None:
         return {}
     try:
         account = find_account(user)
     except HostError as error:
         raise StartRefused("unit.exec", error.message, error.hint) from None
-    return {} if account.owner[0] == os.geteuid() else account.process
+    return {} if account.owner[0] == os.geteuid() else account.popen_arguments
 
 
-def shim_identity() -> dict[str, int]:
-    """The pid and start time of this process for the record; both survive an exec."""
-    return {"shim_pid": os.getpid(), "shim_start_ticks": start_ticks(os.getpid())}
+def shim_process_fields() -> dict[str, int]:
+    """Returns the record's fields for the pid and start time of this process; both survive an exec."""
+    return {"shim_pid": os.getpid(), "shim_start_ticks": read_start_ticks(os.getpid())}
 
 
-def start_ticks(pid: int) -> int:
-    """The start time of a process that exists (our own or an uncollected child)."""
+def read_start_ticks(pid: int) -> int:
+    """Returns the start time of this process or an unreaped child. Raises ``OSError`` for a missing process."""
     stat = procfs.read_stat(pid)
     if stat is None:
         raise OSError(errno.ESRCH, f"/proc/{pid}/stat cannot be read")
     return stat.start_ticks
 
 
-def remove(name: str) -> None:
+def remove_if_exists(name: str) -> None:
     """Removes a file of the unit's directory if it is there."""
     with contextlib.suppress(FileNotFoundError):
         os.unlink(name)  # noqa: PTH108

@@ -18,29 +18,35 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from kvtierd.base.tasks import suppressed
-from kvtierd.base.wording import counted
+from kvtierd.base.tasks import suppress_and_log
+from kvtierd.base.wording import pluralize
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess, signal_number
 from kvtierd.units.systemd import journal
 from kvtierd.units.systemd.bus import LostCallError, SystemdRefusedError
-from kvtierd.units.systemd.errors import foreign, journal_would_show_secrets, not_started, refused, stuck
+from kvtierd.units.systemd.errors import (
+    foreign_unit_error,
+    start_failed_error,
+    start_refused_error,
+    stuck_unit_error,
+    unmasked_secrets_error,
+)
 from kvtierd.units.systemd.properties import (
     SLICE,
-    Marker,
+    ServiceMarker,
     exit_of,
+    find_own_marker,
     has_ended,
     instance_of,
     is_leftover,
     is_loaded,
-    marker_of,
     process_of,
-    program_of,
+    resolve_program,
     service_name,
     setup_problem,
     transient_properties,
-    without_unknown,
+    without_refused_property,
 )
 from kvtierd.units.systemd.record import UnitRecords
 from kvtierd.units.systemd.watch import (
@@ -72,7 +78,7 @@ class SystemdBackend:
         self._records = UnitRecords(runtime_dir.absolute() / "systemd")
         self._watch = ServiceWatch(self._owner)
         self._locks: dict[str, asyncio.Lock] = {}
-        self._lines = journal.LastLines(SLICE)
+        self._lines = journal.LastLinesCache(SLICE)
         self._search = journal.TextSearch()
 
     # --- the interface ---
@@ -87,11 +93,11 @@ class SystemdBackend:
         """
         service = service_name(spec.id)
         if spec.secret_files:
-            raise journal_would_show_secrets(spec)
-        program = program_of(spec)
+            raise unmasked_secrets_error(spec)
+        program = resolve_program(spec)
         stop_signal = signal_number(spec.stop.signal)
-        marker = Marker(self._owner, spec.digest, secrets.token_hex(8))
-        async with self._exclusive(spec.id):
+        marker = ServiceMarker(self._owner, spec.digest, secrets.token_hex(8))
+        async with self._lock_unit(spec.id):
             properties = transient_properties(
                 spec,
                 marker,
@@ -99,14 +105,16 @@ class SystemdBackend:
                 stop_signal=stop_signal,
                 manager_variables=await self._watch.manager_variables(),
             )
-            job = await self._start_job(spec.id, service, marker, properties)
-            # After ``_start_job``, which may still record the exit of the previous run.
+            job = await self._submit_start_job(spec.id, service, marker, properties)
+            # After ``_submit_start_job``, which may still record the exit of the previous run.
             self._records.remove(spec.id)
             try:
                 result = await self._watch.wait_job(spec.id, job)
             except UnitError:
-                with suppressed(f"killing {service}", SystemdRefusedError, UnitError):
-                    await self._watch.bus.manager("KillUnit", "ssi", service, "all", int(signals.SIGKILL))
+                with suppress_and_log(f"killing {service}", SystemdRefusedError, UnitError):
+                    await self._watch.bus.call_manager(
+                        "KillUnit", "ssi", service, "all", int(signals.SIGKILL)
+                    )
                 raise
             current = await self._watch.read(spec.id)
             problem = setup_problem(current)
@@ -121,7 +129,7 @@ class SystemdBackend:
             job_failed = result != "done" if result else problem is not None
             if job_failed and not ran:
                 await self._watch.unload(spec.id)
-                raise not_started(spec, program, result, problem)
+                raise start_failed_error(spec, program, result, problem)
             process = await self._resolve_run(spec.id, current)
             self._watch.changed.set()
         if process is None:
@@ -143,7 +151,7 @@ class SystemdBackend:
         if not process.running:
             return process
         # Before the signal: whoever sees the exit first must find that it was requested.
-        self._records.write_request(unit_id, process.instance)
+        self._records.record_stop_request(unit_id, process.instance)
         for number in (signum, signals.SIGCONT):
             await self._watch.signal(unit_id, "main", number)
         ended = await self._wait_ended(unit_id, process.instance, timeout_seconds)
@@ -152,86 +160,101 @@ class SystemdBackend:
             await self._watch.signal(unit_id, "all", signals.SIGKILL)
             ended = await self._wait_ended(unit_id, process.instance, KILL_AGAIN_SECONDS)
             if ended is None and time.monotonic() > deadline:
-                raise stuck(unit_id, await self._watch.processes(unit_id))
+                raise stuck_unit_error(unit_id, await self._watch.list_processes(unit_id))
         return ended
 
     async def kill(self, unit_id: str, signal: str = "SIGKILL") -> None:
-        """Signals every process of the unit; nothing happens to a unit that has ended."""
+        """Signals every process of the unit; nothing happens to an ended or unknown unit.
+
+        A terminating signal marks the coming exit as requested.
+        """
         signum = signal_number(signal)
         process = await self.find(unit_id)
         if process is None or not process.running:
             return
         if signum in TERMINATING_SIGNALS:
-            self._records.write_request(unit_id, process.instance)
+            self._records.record_stop_request(unit_id, process.instance)
         await self._watch.signal(unit_id, "all", signum)
 
     async def find(self, unit_id: str) -> UnitProcess | None:
-        """The unit's current or last run. Asks systemd only when a signal said that something is new."""
+        """Returns the unit's current or last run; ``None`` for an unknown or foreign unit.
+
+        Records a new exit. Of a unit that has "exited", kills leftover processes and unloads the service.
+
+        Asks systemd only when a signal said that something is new.
+        """
         service_name(unit_id)  # raises for an invalid id
         last_seen = self._watch.last_seen(unit_id)
         if last_seen is not None and self._watch.is_fresh(unit_id):
-            marker = marker_of(last_seen, self._owner)
+            marker = find_own_marker(last_seen, self._owner)
             is_active = last_seen.get("ActiveState") in {"active", "activating"}
             if marker is not None and is_active and not has_ended(last_seen):
                 return process_of(unit_id, last_seen, marker)
             if not last_seen:  # not loaded
-                return self._records.ended(unit_id)
-        async with self._lock(unit_id):
+                return self._records.read_ended_run(unit_id)
+        async with self._task_lock(unit_id):
             # Taken first, since ``read`` replaces it, and systemd tells nothing about a unit that it has unloaded.
             before = self._watch.last_seen(unit_id) or {}
             properties = await self._watch.read(unit_id)
-            is_ours = marker_of(properties, self._owner) is not None
-            if is_ours and not await self._watch.is_over(unit_id, properties):
+            is_ours = find_own_marker(properties, self._owner) is not None
+            if is_ours and not await self._watch.confirm_ended(unit_id, properties):
                 return await self._resolve_run(unit_id, properties, before)
             # Another daemon may start the unit while this one waits for the lock, so it is read again.
-            async with self._records.exclusive(unit_id, LOCK_LIMIT_SECONDS):
+            async with self._records.lock_unit(unit_id, LOCK_LIMIT_SECONDS):
                 properties = await self._watch.read(unit_id)
                 return await self._resolve_run(unit_id, properties, before)
 
     async def list(self) -> list[UnitProcess]:
-        """All units of this daemon that are loaded in systemd or have a recorded exit."""
+        """Returns the runs of all units of this daemon that are loaded in systemd or have a recorded exit."""
         names = {*await self._watch.list_units(), *self._records.ids()}
         processes = await asyncio.gather(*(self.find(name) for name in sorted(names)))
         return [process for process in processes if process is not None]
 
     async def forget(self, unit_id: str) -> None:
-        """Drops what is known of an ended unit; its output stays. Raises ``UnitError`` (``unit.running``) while it runs."""
+        """Unloads an ended unit's service and deletes the record; the output stays.
+
+        Raises ``UnitError`` (``unit.running``) while the unit runs.
+        """
         process = await self.find(unit_id)
         if process is None:
             return
         if process.running:
             raise UnitError(f"{unit_id} is running", hint="Stop it first.", code="unit.running")
-        async with self._exclusive(unit_id):
+        async with self._lock_unit(unit_id):
             properties = await self._watch.read(unit_id)
-            if marker_of(properties, self._owner) is not None:
-                if not await self._watch.is_over(unit_id, properties):
+            if find_own_marker(properties, self._owner) is not None:
+                if not await self._watch.confirm_ended(unit_id, properties):
                     raise UnitError(f"{unit_id} is being started", code="unit.running")
                 await self._watch.unload(unit_id)
             self._records.remove(unit_id)
             self._watch.forget(unit_id)
 
     async def tail(self, unit_id: str, lines: int = 20) -> builtins.list[str]:
-        """The last lines of the current or last run."""
+        """Returns the last journal lines of the current or last run; empty for an unknown unit."""
         process = await self.find(unit_id)
         if process is not None and not process.running:
             return await journal.final_lines(process, service_name(unit_id), lines)
         return [] if process is None else await self._lines.tail(process.instance, lines)
 
-    async def logged(self, unit_id: str, text: str) -> bool:
-        """Whether the current run wrote this text in one line."""
+    async def has_logged(self, unit_id: str, text: str) -> bool:
+        """Returns whether the current run wrote this text in one line."""
         process = await self.find(unit_id)
-        return process is not None and await self._search.has(process.instance, text)
+        return process is not None and await self._search.search(process.instance, text)
 
     async def follow(
         self, unit_id: str, lines: int = 20, *, instance: str | None = None
     ) -> AsyncIterator[str]:
-        """The last lines (also of earlier runs unless ``instance`` names one), then new ones for ever."""
-        matches = journal.of_service(service_name(unit_id))
+        """Yields the last lines (of earlier runs too, unless ``instance`` is given), then new lines for ever.
+
+        With ``instance``, only that run's lines come. Raises ``UnitError`` if ``instance`` is not the unit's latest
+        run, or journalctl ends.
+        """
+        matches = journal.service_matches(service_name(unit_id))
         if instance is not None:
             process = await self.find(unit_id)
             if process is None or process.instance != instance:
                 raise UnitError(f"{unit_id} has no run {instance} now", code="unit.other-run")
-            matches = journal.of_run(instance)
+            matches = journal.run_matches(instance)
         async with contextlib.aclosing(journal.follow(matches, lines)) as output:  # type: ignore[type-var]
             async for line in output:
                 yield line
@@ -256,60 +279,72 @@ class SystemdBackend:
     async def _resolve_run(
         self, unit_id: str, properties: Properties, before: Properties | None = None
     ) -> UnitProcess | None:
-        """Derives the run from its properties; an exit is recorded and the unit unloaded.
+        """Returns the run that the properties describe; ``None`` for a foreign or unknown unit.
+
+        Records a new exit. Of a unit that has "exited", kills leftover processes and unloads the service.
 
         ``before`` is what was last seen: a unit that somebody stopped with systemctl is not loaded any more.
         """
-        marker = marker_of(properties, self._owner)
+        marker = find_own_marker(properties, self._owner)
         if marker is None:
             if is_loaded(properties):
                 return None  # somebody else's
             return await self._record_lost_run(unit_id, before or {})
-        if not await self._watch.is_over(unit_id, properties):
+        if not await self._watch.confirm_ended(unit_id, properties):
             return process_of(unit_id, properties, marker)
         instance = instance_of(properties)
-        ended = self._records.ended(unit_id, instance)
+        ended = self._records.read_ended_run(unit_id, instance)
         if ended is None:
             killed_count = 0
             if properties.get("SubState") == "exited":
                 killed_count = await self._watch.kill_left_behind(unit_id)
-            ended = await self._write_end(unit_id, properties, marker, killed_count)
+            ended = await self._record_exit(unit_id, properties, marker, killed_count)
         if properties.get("SubState") == "exited":
             await self._watch.unload(unit_id, keep_pinned=True)  # systemctl would call it active
         return ended
 
     async def _record_lost_run(self, unit_id: str, before: Properties) -> UnitProcess | None:
-        marker = marker_of(before, self._owner)
-        last = self._records.ended(unit_id)
+        """Records the exit of a run that systemd has unloaded, if new. Returns the last recorded run, or ``None``."""
+        marker = find_own_marker(before, self._owner)
+        last = self._records.read_ended_run(unit_id)
         instance = instance_of(before)
         is_recorded = last is not None and last.instance == instance
         if marker is None or not instance or is_recorded:
             return last
-        return await self._write_end(
+        return await self._record_exit(
             unit_id, before, marker, 0, "systemd unloaded it: it was stopped from outside (systemctl stop)"
         )
 
-    async def _write_end(
-        self, unit_id: str, properties: Properties, marker: Marker, killed_count: int, note: str = ""
+    async def _record_exit(
+        self, unit_id: str, properties: Properties, marker: ServiceMarker, killed_count: int, note: str = ""
     ) -> UnitProcess:
+        """Syncs the journal, stores the run's exit with a note, announces the change, and returns the ended run.
+
+        ``killed_count`` counts leftover processes, and shows only in the default note of an unrequested exit.
+        """
         instance = instance_of(properties)
-        requested = self._records.is_requested(unit_id, instance)
+        requested = self._records.is_stop_requested(unit_id, instance)
         await journal.synchronize()  # its last output must be readable once the exit is reported
         self._lines.forget(instance)
         if not requested and not note:
             killed_count = killed_count or await _count_killed(instance)
             result = properties.get("Result")
-            notes = [f"killed {counted(killed_count, 'process')} that it left behind"] if killed_count else []
+            notes = (
+                [f"killed {pluralize(killed_count, 'process')} that it left behind"] if killed_count else []
+            )
             notes += [f"systemd says: {result}"] if result in {"oom-kill", "resources", "timeout"} else []
             note = "; ".join(notes)
         exit_ = exit_of(properties, now=time.time(), requested=requested)
         process = process_of(unit_id, properties, marker, exit_, note)
-        self._records.write_end(process)
+        self._records.record_exit(process)
         self._watch.changed.set()
         return process
 
     async def _wait_ended(self, unit_id: str, instance: str, seconds: float) -> UnitProcess | None:
-        """The ended run, or ``None`` when it still runs after this time."""
+        """Waits for the run to end or be replaced, and returns the unit's latest run; ``None`` on timeout.
+
+        Raises ``UnitError`` if the unit disappears.
+        """
         deadline = time.monotonic() + seconds
         while True:
             self._watch.clear_signal()
@@ -327,28 +362,33 @@ class SystemdBackend:
 
     # --- starting ---
 
-    async def _start_job(
-        self, unit_id: str, service: str, marker: Marker, properties: builtins.list[tuple[str, Any]]
+    async def _submit_start_job(
+        self, unit_id: str, service: str, marker: ServiceMarker, properties: builtins.list[tuple[str, Any]]
     ) -> str:
-        """Submits the start job and returns its path; empty if the reply was lost but the unit exists."""
+        """Unloads an ended earlier run, submits the start job and returns the job's path.
+
+        The path is empty if the reply was lost but the unit exists. Optional properties that systemd does not know are
+        dropped. Raises ``UnitError`` for a running or foreign unit, any other refusal, or an earlier run that stays
+        loaded.
+        """
         deadline = time.monotonic() + UNLOAD_LIMIT_SECONDS
         while True:
             current = await self._watch.read(unit_id)
-            our_marker = marker_of(current, self._owner)
+            our_marker = find_own_marker(current, self._owner)
             if our_marker is not None and our_marker.token == marker.token:
                 return ""
-            if our_marker is not None and not await self._watch.is_over(unit_id, current):
+            if our_marker is not None and not await self._watch.confirm_ended(unit_id, current):
                 raise UnitError(
                     f"{unit_id} already runs as process {current.get('MainPID')}", code="unit.exists"
                 )
             if our_marker is None and is_loaded(current):
-                raise foreign(service, current)
+                raise foreign_unit_error(service, current)
             if our_marker is not None:
                 # Record the previous run's exit first: unloading makes systemd forget it.
                 await self._resolve_run(unit_id, current)
                 await self._watch.unload(unit_id)
             try:
-                (job,) = await self._watch.bus.manager(
+                (job,) = await self._watch.bus.call_manager(
                     "StartTransientUnit",
                     "ssa(sv)a(sa(sv))",
                     service,
@@ -360,16 +400,16 @@ class SystemdBackend:
             except LostCallError:
                 pass  # the next round sees by the token whether systemd has carried it out
             except SystemdRefusedError as error:
-                if fewer_properties := without_unknown(properties, error.text):
+                if fewer_properties := without_refused_property(properties, error.text):
                     properties = fewer_properties
                     continue
                 if error.name != "UnitExists":
-                    raise refused(unit_id, error) from error
+                    raise start_refused_error(unit_id, error) from error
                 existing = await self._watch.read(unit_id, load=True)
                 if is_leftover(existing):
                     await self._watch.remove_definition(unit_id)
-                elif is_loaded(existing) and marker_of(existing, self._owner) is None:
-                    raise foreign(service, existing) from error
+                elif is_loaded(existing) and find_own_marker(existing, self._owner) is None:
+                    raise foreign_unit_error(service, existing) from error
             else:
                 return str(job)
             if time.monotonic() > deadline:
@@ -379,19 +419,20 @@ class SystemdBackend:
     # --- signals, locks ---
 
     @contextlib.asynccontextmanager
-    async def _exclusive(self, unit_id: str) -> AsyncIterator[None]:
+    async def _lock_unit(self, unit_id: str) -> AsyncIterator[None]:
+        """Locks the unit against other tasks and other daemons for the block."""
         # ``find`` takes the two locks in the same order, so it must not be called inside this block.
-        async with self._lock(unit_id), self._records.exclusive(unit_id, LOCK_LIMIT_SECONDS):
+        async with self._task_lock(unit_id), self._records.lock_unit(unit_id, LOCK_LIMIT_SECONDS):
             yield
 
-    def _lock(self, unit_id: str) -> asyncio.Lock:
+    def _task_lock(self, unit_id: str) -> asyncio.Lock:
         return self._locks.setdefault(unit_id, asyncio.Lock())
 
 
 async def _count_killed(instance: str) -> int:
-    """How many processes systemd had to kill after the main process of this run had ended, by what it logged."""
+    """Returns how many processes systemd killed after this run's main process ended, according to the journal."""
     entries = []
-    with suppressed("counting killed processes", UnitError):
+    with suppress_and_log("counting killed processes", UnitError):
         entries = await journal.read(
             ["--lines=500", "_PID=1", f"INVOCATION_ID={instance}"], journal.SYNC_LIMIT_SECONDS
         )

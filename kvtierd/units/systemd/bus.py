@@ -17,7 +17,7 @@ from dbus_fast.errors import AuthError, DBusError
 from dbus_fast.message import Message
 from dbus_fast.unpack import unpack_variants
 
-from kvtierd.base.tasks import Background, spawn, suppressed, surviving_endless
+from kvtierd.base.tasks import BackgroundTasks, spawn, suppress_and_log, survive_errors_endless
 from kvtierd.errors import UnitError
 
 SYSTEMD = "org.freedesktop.systemd1"
@@ -66,22 +66,24 @@ class SystemdBus:
         self._owner = ""  # systemd's unique name: anybody may send us signals
         self._watched: set[str] = set()
         self._connecting = asyncio.Lock()
-        self._keeping: asyncio.Task[None] | None = None
-        self._subscribing = Background()
+        self._reconnect_task: asyncio.Task[None] | None = None
+        self._subscribing = BackgroundTasks()
         self._closed = False
-        self._why = "it has not been tried yet"
+        self._disconnect_reason = "it has not been tried yet"
 
     @property
     def connected(self) -> bool:
         """Whether signals are currently being received."""
         return self._bus is not None and self._bus.connected and bool(self._owner)
 
-    async def manager(self, member: str, signature: str = "", *body: Any, once: bool = False) -> list[Any]:
+    async def call_manager(
+        self, member: str, signature: str = "", *body: Any, once: bool = False
+    ) -> list[Any]:
         """Calls a method of ``org.freedesktop.systemd1.Manager``; see ``call``."""
         return await self.call(MANAGER_PATH, MANAGER, member, signature, list(body), once=once)
 
     async def properties(self, path: str) -> dict[str, Any]:
-        """All properties of all interfaces of this object."""
+        """Returns all properties of all interfaces of this D-Bus object."""
         (properties,) = await self.call(path, "org.freedesktop.DBus.Properties", "GetAll", "s", [""])
         return dict(properties)
 
@@ -95,7 +97,7 @@ class SystemdBus:
         *,
         once: bool = False,
     ) -> list[Any]:
-        """Calls a method, retrying transient errors unless ``once`` is set.
+        """Calls a method and returns the reply's body, retrying transient errors unless ``once`` is set.
 
         Raises:
             SystemdRefusedError: systemd rejected the call.
@@ -129,7 +131,7 @@ class SystemdBus:
             if once:
                 raise LostCallError(transient)
             if asyncio.get_running_loop().time() > deadline:
-                raise _no_bus(f"systemd does not answer: {transient}")
+                raise _no_bus_error(f"systemd does not answer: {transient}")
             await asyncio.sleep(RETRY_SECONDS)
 
     async def watch(self, path: str) -> None:
@@ -147,18 +149,22 @@ class SystemdBus:
             self._watched.add(path)
 
     async def close(self) -> None:
+        """Closes the connection for good: later calls raise ``UnitError``."""
         self._closed = True
         # End the task before dropping the connection, or it would connect again.
-        if self._keeping is not None:
-            self._keeping.cancel()
-            await asyncio.gather(self._keeping, return_exceptions=True)
-        self._drop()
+        if self._reconnect_task is not None:
+            self._reconnect_task.cancel()
+            await asyncio.gather(self._reconnect_task, return_exceptions=True)
+        self._disconnect()
         await self._subscribing.close()
 
     # --- the connection ---
 
     async def _connect(self) -> MessageBus:
-        """Returns the connection. The first caller opens it; reconnection happens only in the background."""
+        """Returns the connection. The first caller opens it and starts the task that reconnects in the background.
+
+        Raises ``UnitError`` (``unit.no-bus``) after ``close`` and while disconnected, without waiting for the bus.
+        """
         if self._bus is not None and self._bus.connected:
             return self._bus
         self._refuse_if_closed()
@@ -166,22 +172,24 @@ class SystemdBus:
             # Another caller may have connected while this one waited for the lock.
             if self._bus is not None and self._bus.connected:
                 return self._bus
-            if self._keeping is None:
-                await self._connect_now()
+            if self._reconnect_task is None:
+                await self._open_connection()
                 # A ``close`` during that await found neither a connection nor a task to end.
                 self._refuse_if_closed()
-                self._keeping = spawn("systemd bus", self._keep_connected())
+                self._reconnect_task = spawn("systemd bus", self._keep_connected())
         if self._bus is None or not self._bus.connected:
-            raise _no_bus(self._why)
+            raise _no_bus_error(self._disconnect_reason)
         return self._bus
 
     def _refuse_if_closed(self) -> None:
+        """Disconnects and raises ``UnitError`` if ``close`` was called."""
         if self._closed:
-            self._drop()
-            raise _no_bus("the backend is closed")
+            self._disconnect()
+            raise _no_bus_error("the backend is closed")
 
-    async def _connect_now(self) -> None:
-        self._drop()
+    async def _open_connection(self) -> None:
+        """Replaces the connection and subscribes to systemd's signals. Raises ``UnitError`` (``unit.no-bus``)."""
+        self._disconnect()
         bus = None
         try:
             async with asyncio.timeout(CONNECT_LIMIT_SECONDS):
@@ -198,16 +206,16 @@ class SystemdBus:
                     )
                 await self._subscribe(bus)
         except (TimeoutError, OSError, EOFError, AuthError, DBusError, UnitError) as error:
-            self._why = str(error) or type(error).__name__
+            self._disconnect_reason = str(error) or type(error).__name__
             if bus is not None:
                 bus.disconnect()
-            raise _no_bus(self._why) from error
+            raise _no_bus_error(self._disconnect_reason) from error
         # Set last: ``_connect`` hands it out without the lock, so the subscriptions must be in place.
         self._bus = bus
 
     async def _subscribe(self, bus: MessageBus) -> None:
         """Resolves systemd's unique name and subscribes to its signals. It is no error if systemd is not on the bus yet."""
-        reply = await bus.call(_to_bus("GetNameOwner", SYSTEMD))
+        reply = await bus.call(_build_bus_daemon_call("GetNameOwner", SYSTEMD))
         self._owner = str(reply.body[0]) if reply.message_type is not MessageType.ERROR else ""
         if self._owner:
             await bus.call(
@@ -215,14 +223,15 @@ class SystemdBus:
             )
 
     async def _keep_connected(self) -> None:
+        """Reconnects with backoff after each disconnect, and then calls ``on_gap``. Runs until cancelled."""
         backoff = FIRST_BACKOFF_SECONDS
         while True:
             reconnected = False
-            with surviving_endless("reconnecting to the message bus"):
+            with survive_errors_endless("reconnecting to the message bus"):
                 await self._wait_for_disconnect()
-                with suppressed("connecting to the message bus", UnitError):
+                with suppress_and_log("connecting to the message bus", UnitError):
                     async with self._connecting:
-                        await self._connect_now()
+                        await self._open_connection()
                     reconnected = True
                 if reconnected:
                     _log.info("the message bus is back")
@@ -234,16 +243,17 @@ class SystemdBus:
                 backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
 
     async def _wait_for_disconnect(self) -> None:
+        """Waits until the open connection, if any, ends; then logs that, drops it and calls ``on_gap``."""
         bus = self._bus
         if bus is not None and bus.connected:
-            with suppressed("the connection to the message bus", Exception):
+            with suppress_and_log("the connection to the message bus", Exception):
                 await bus.wait_for_disconnect()  # type: ignore[no-untyped-call]
-            self._why = "the message bus ended the connection"
+            self._disconnect_reason = "the message bus ended the connection"
             _log.warning("the message bus is disconnected; units keep running")
-            self._drop()
+            self._disconnect()
             self._on_gap()
 
-    def _drop(self) -> None:
+    def _disconnect(self) -> None:
         bus = self._bus
         self._bus = None
         self._owner = ""
@@ -253,15 +263,17 @@ class SystemdBus:
 
     @staticmethod
     async def _add_match(bus: MessageBus, rule: str) -> None:
+        """Asks the bus for the signals that match the rule. Raises ``UnitError`` (``unit.no-bus``) on failure."""
         try:
             async with asyncio.timeout(CALL_LIMIT_SECONDS):
-                reply = await bus.call(_to_bus("AddMatch", rule))
+                reply = await bus.call(_build_bus_daemon_call("AddMatch", rule))
         except (TimeoutError, OSError, EOFError, DBusError) as error:
-            raise _no_bus(str(error) or type(error).__name__) from error
+            raise _no_bus_error(str(error) or type(error).__name__) from error
         if reply.message_type is MessageType.ERROR:
-            raise _no_bus(f"the message bus refuses to pass on signals: {reply.body}")
+            raise _no_bus_error(f"the message bus refuses to pass on signals: {reply.body}")
 
     def _on_message(self, message: Message) -> None:
+        """Passes systemd's signals to ``on_signal``. If systemd's bus name changes, reports a gap and resubscribes."""
         if message.message_type is not MessageType.SIGNAL:
             return
         if message.sender == "org.freedesktop.DBus" and message.member == "NameOwnerChanged":
@@ -276,13 +288,14 @@ class SystemdBus:
             self._on_signal(message.path, message.member, list(unpack_variants(message.body)))
 
     async def _subscribe_again(self, bus: MessageBus) -> None:
-        with suppressed("subscribing to systemd", TimeoutError, OSError, EOFError, DBusError):
+        """Subscribes to systemd's signals, ignoring errors, and then calls ``on_gap``."""
+        with suppress_and_log("subscribing to systemd", TimeoutError, OSError, EOFError, DBusError):
             async with asyncio.timeout(CALL_LIMIT_SECONDS):
                 await self._subscribe(bus)
         self._on_gap()
 
 
-def _to_bus(member: str, argument: str) -> Message:
+def _build_bus_daemon_call(member: str, argument: str) -> Message:
     return Message(
         destination="org.freedesktop.DBus",
         path="/org/freedesktop/DBus",
@@ -293,7 +306,7 @@ def _to_bus(member: str, argument: str) -> Message:
     )
 
 
-def _no_bus(why: str) -> UnitError:
+def _no_bus_error(why: str) -> UnitError:
     return UnitError(
         "systemd cannot be reached over D-Bus",
         why=why,

@@ -41,7 +41,10 @@ def set_access(disk: str, uid: int, *, allowed: bool) -> None:
 
 
 def main(verb: str, user: str, *disks: str) -> None:
-    """Exits with a message if a disk cannot be granted. One that is gone needs no revoking."""
+    """Grants or revokes the user's access to the disks, and exits with a message on failure.
+
+    A disk that is gone needs no revoking.
+    """
     try:
         uid = int(user) if user.isdigit() else pwd.getpwnam(user).pw_uid
         for disk in disks:

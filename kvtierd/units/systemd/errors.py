@@ -12,8 +12,8 @@ from kvtierd.units.systemd.bus import SystemdRefusedError
 _FATAL_REFUSALS = frozenset({"InvalidArgs", "PropertyReadOnly", "BadUnitSetting"})
 
 
-def foreign(service: str, properties: Mapping[str, Any]) -> UnitError:
-    """The name is taken by a unit that is not ours."""
+def foreign_unit_error(service: str, properties: Mapping[str, Any]) -> UnitError:
+    """Returns the error for a service name that a unit of another owner has taken."""
     where = properties.get("FragmentPath") or "no file"
     return UnitError(
         f"systemd has another unit named {service}, which is not this kvtierd's",
@@ -23,8 +23,8 @@ def foreign(service: str, properties: Mapping[str, Any]) -> UnitError:
     )
 
 
-def refused(unit_id: str, error: SystemdRefusedError) -> UnitError:
-    """The error for a start request that systemd rejected."""
+def start_refused_error(unit_id: str, error: SystemdRefusedError) -> UnitError:
+    """Returns the error for a start request that systemd rejected."""
     code = "unit.start"
     if error.name in _FATAL_REFUSALS:
         code = "unit.exec"
@@ -33,8 +33,13 @@ def refused(unit_id: str, error: SystemdRefusedError) -> UnitError:
     return UnitError(f"systemd refuses to start {unit_id}", why=error.text or error.name, code=code)
 
 
-def not_started(spec: UnitSpec, program: str, result: str, problem: tuple[str, bool] | None) -> UnitError:
-    """The start failed: what ``setup_problem`` said, or else the result of the job."""
+def start_failed_error(
+    spec: UnitSpec, program: str, result: str, problem: tuple[str, bool] | None
+) -> UnitError:
+    """Returns the error for a failed start, from what ``setup_problem`` found or else from the job's result.
+
+    A permanent problem gets the code ``unit.exec``, which rules out a retry.
+    """
     why, permanent = problem or (f"systemd's job ended as {result!r}", False)
     who = f" as {spec.user}" if spec.user else ""
     return UnitError(
@@ -47,8 +52,8 @@ def not_started(spec: UnitSpec, program: str, result: str, problem: tuple[str, b
     )
 
 
-def journal_would_show_secrets(spec: UnitSpec) -> UnitError:
-    """The error for a unit with secrets: a service writes directly to the journal, so they cannot be masked."""
+def unmasked_secrets_error(spec: UnitSpec) -> UnitError:
+    """Returns the error for a unit with secrets, which cannot be masked: a service writes directly to the journal."""
     return UnitError(
         f"{spec.id} has a secret that it may print, and its output would go to the journal unmasked",
         why="secrets are masked in the output of units under shims only",
@@ -57,8 +62,8 @@ def journal_would_show_secrets(spec: UnitSpec) -> UnitError:
     )
 
 
-def stuck(unit_id: str, left: Sequence[tuple[int, str]]) -> UnitError:
-    """The error for processes that survive SIGKILL, given as pids and commands."""
+def stuck_unit_error(unit_id: str, left: Sequence[tuple[int, str]]) -> UnitError:
+    """Returns the error for processes that survive SIGKILL, given as pids and commands."""
     names = ", ".join(f"{pid} ({command[:60]})" for pid, command in left) or "its control group is not empty"
     return UnitError(
         f"{unit_id} does not end, not even by SIGKILL: {names}",

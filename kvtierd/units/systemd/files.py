@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvtierd.units.systemd.properties import SLICE, SUFFIX, read_marker
+from kvtierd.units.systemd.properties import SLICE, SUFFIX, parse_marker
 
 TRANSIENT = Path("/run/systemd/transient")
 # Where a control group is: unified (v2), hybrid, or legacy (v1) hierarchy.
@@ -16,7 +16,7 @@ CGROUPS = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"), Path("/sys/fs
 def pids_under_systemd(
     owner: Path, transient: Path = TRANSIENT, cgroups: Sequence[Path] = CGROUPS
 ) -> dict[str, frozenset[int]]:
-    """Process ids of each unit of this daemon that has any.
+    """Returns the pids in the cgroup of each unit of this daemon, by unit id; units without any are left out.
 
     Args:
         owner: The daemon's runtime directory; units of other daemons are left out.
@@ -25,33 +25,35 @@ def pids_under_systemd(
     """
     pids_by_unit: dict[str, frozenset[int]] = {}
     for file in transient.glob(f"kvtier-*{SUFFIX}"):
-        if _owner_of(file) != str(owner.absolute()):
+        if _read_unit_owner(file) != str(owner.absolute()):
             continue
-        pids = frozenset(pid for base in cgroups for pid in _pids_in(base / SLICE / file.name))
+        pids = frozenset(pid for base in cgroups for pid in _read_cgroup_pids(base / SLICE / file.name))
         if pids:
             pids_by_unit[file.name.removesuffix(SUFFIX)] = pids
     return pids_by_unit
 
 
 def is_in_service(pid: int, unit_id: str = "") -> bool:
-    """Whether a process is in the cgroup of this unit; without ``unit_id``, of any unit of any kvtierd."""
+    """Returns whether a process is in the cgroup of this unit; without ``unit_id``, of any unit of any kvtierd."""
     group = unit_id + SUFFIX if unit_id else "kvtier-"
     with contextlib.suppress(OSError):
         return f"/{SLICE}/{group}" in Path(f"/proc/{pid}/cgroup").read_text()
     return False
 
 
-def _owner_of(file: Path) -> str | None:
+def _read_unit_owner(file: Path) -> str | None:
+    """Returns the daemon's runtime directory from the marker in a unit file; ``None`` without a marker."""
     with contextlib.suppress(OSError):
         for line in file.read_text(errors="replace").splitlines():
             if line.startswith("Description="):
                 # Written by systemd, which doubles its own sign for specifiers.
-                marker = read_marker(line.removeprefix("Description=").replace("%%", "%"))
+                marker = parse_marker(line.removeprefix("Description=").replace("%%", "%"))
                 return marker.owner if marker is not None else None
     return None
 
 
-def _pids_in(group: Path) -> list[int]:
+def _read_cgroup_pids(group: Path) -> list[int]:
+    """Returns the visible pids in the cgroup and all cgroups below; empty for a missing cgroup."""
     pids: list[int] = []
     for file in group.rglob("cgroup.procs") if group.is_dir() else ():
         with contextlib.suppress(OSError):

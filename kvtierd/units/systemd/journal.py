@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 import structlog
 
-from kvtierd.base.tasks import spawn, suppressed, surviving_endless
+from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors_endless
 from kvtierd.errors import UnitError
 from kvtierd.units.backend import UnitProcess
-from kvtierd.units.client_text import Continuation
+from kvtierd.units.output.client_text import Continuation
 
 READ_LIMIT_SECONDS = 10.0
 SYNC_LIMIT_SECONDS = 3.0
@@ -53,13 +53,17 @@ class JournalEntry(NamedTuple):
     line_break: str = ""  # why journald has ended the entry; "" for a newline
 
     def is_after(self, other: JournalEntry) -> bool:
-        """Whether it was written later; journald numbers all entries (``i=`` in the cursor, of the series ``s=``)."""
-        series, number = _place(self.cursor)
-        other_series, other_number = _place(other.cursor)
+        """Returns whether this entry was written after ``other``, or belongs to another series.
+
+        journald numbers all entries (``i=`` in the cursor, of the series ``s=``).
+        """
+        series, number = _parse_cursor(self.cursor)
+        other_series, other_number = _parse_cursor(other.cursor)
         return series != other_series or number > other_number
 
 
-def _place(cursor: str) -> tuple[str, int]:
+def _parse_cursor(cursor: str) -> tuple[str, int]:
+    """Returns the cursor's series and sequence number; ``("", 0)`` for an invalid cursor."""
     fields = dict(part.partition("=")[::2] for part in cursor.split(";"))
     try:
         return fields.get("s", ""), int(fields.get("i", ""), 16)
@@ -68,7 +72,10 @@ def _place(cursor: str) -> tuple[str, int]:
 
 
 def parse_entry(line: bytes) -> JournalEntry | None:
-    """One line of ``journalctl --output=json``; ``None`` when it is none (cut short, no message)."""
+    """Parses one line of ``journalctl --output=json``; ``None`` if the line is cut short or has no message.
+
+    The text is cut to ``MAX_LINE_CHARS``, and undecodable bytes are replaced. Of several messages, the first counts.
+    """
     try:
         entry = json.loads(line)
         message = entry["MESSAGE"]
@@ -108,7 +115,7 @@ class ContinuationMarker:
         return entry._replace(text=Continuation(entry.text)) if continues else entry
 
 
-def _arguments(*more: str) -> list[str]:
+def _journalctl_argv(*more: str) -> list[str]:
     return [
         "journalctl",
         "--quiet",
@@ -123,19 +130,22 @@ def _arguments(*more: str) -> list[str]:
     ]
 
 
-def of_run(instance: str) -> list[str]:
-    """Matches the output of one run."""
+def run_matches(instance: str) -> list[str]:
+    """Returns the journalctl matches for the output of one run."""
     return [f"_SYSTEMD_INVOCATION_ID={instance}", "_TRANSPORT=stdout"]
 
 
-def of_service(service: str) -> list[str]:
-    """Matches the output of all runs of a unit."""
+def service_matches(service: str) -> list[str]:
+    """Returns the journalctl matches for the output of all runs of a unit."""
     return [f"_SYSTEMD_UNIT={service}", "_TRANSPORT=stdout"]
 
 
 @contextlib.asynccontextmanager
-async def _running(arguments: Sequence[str]) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Runs a child process and makes sure that it has ended on exit."""
+async def _run_journalctl(arguments: Sequence[str]) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Yields a child process for this command line, and kills the child at the block's end if it still runs.
+
+    ``arguments`` begins with the program's name. Raises ``UnitError`` (``unit.journal``) if the start fails.
+    """
     try:
         process = await asyncio.create_subprocess_exec(
             *arguments,
@@ -168,8 +178,8 @@ async def _running(arguments: Sequence[str]) -> AsyncIterator[asyncio.subprocess
                     await process.wait()
 
 
-async def _entries(stream: asyncio.StreamReader) -> AsyncIterator[JournalEntry]:
-    """Entries until the child ends; one that is too long is left out."""
+async def _parse_stream(stream: asyncio.StreamReader) -> AsyncIterator[JournalEntry]:
+    """Yields the entries until the stream ends, and skips entries that are invalid or too long."""
     while True:
         try:
             line = await stream.readuntil(b"\n")
@@ -184,12 +194,12 @@ async def _entries(stream: asyncio.StreamReader) -> AsyncIterator[JournalEntry]:
 
 
 async def read(arguments: Sequence[str], limit_seconds: float = READ_LIMIT_SECONDS) -> list[JournalEntry]:
-    """What journalctl finds now. Raises ``UnitError`` (``unit.journal``) when it takes too long."""
+    """Runs journalctl and returns the entries. Raises ``UnitError`` (``unit.journal``) if that takes too long."""
     entries: list[JournalEntry] = []
     try:
-        async with asyncio.timeout(limit_seconds), _running(_arguments(*arguments)) as process:
+        async with asyncio.timeout(limit_seconds), _run_journalctl(_journalctl_argv(*arguments)) as process:
             assert process.stdout is not None
-            async for entry in _entries(process.stdout):
+            async for entry in _parse_stream(process.stdout):
                 entries.append(entry)  # noqa: PERF401 - keeps what was read when the time is up
     except TimeoutError:
         raise UnitError(
@@ -201,34 +211,40 @@ async def read(arguments: Sequence[str], limit_seconds: float = READ_LIMIT_SECON
 
 
 async def last_lines(instance: str, count: int) -> list[JournalEntry]:
-    """The last lines of one run, oldest first."""
-    return await _read_last(of_run(instance), count, ContinuationMarker()) if count > 0 else []
+    """Returns the last entries of one run, oldest first."""
+    return await _read_last_entries(run_matches(instance), count, ContinuationMarker()) if count > 0 else []
 
 
-async def _read_last(matches: Sequence[str], count: int, marker: ContinuationMarker) -> list[JournalEntry]:
+async def _read_last_entries(
+    matches: Sequence[str], count: int, marker: ContinuationMarker
+) -> list[JournalEntry]:
+    """Returns the last ``count`` (1 or more) entries that match, oldest first, with continuations marked."""
     entries = await read([f"--lines={count + CONTEXT_LINES}", *matches])
     return [marker.mark(entry) for entry in entries][-count:]
 
 
 async def final_lines(process: UnitProcess, service: str, count: int) -> list[str]:
-    """The last lines of a run that has ended, oldest first.
+    """Returns the last lines of a run that has ended, oldest first.
 
     journald looks up a line's run when it reads the line, and finds none when the writer is gone by then. Such lines
     still have the id of the run's output stream, which any line of its main process or its service gives.
     """
     if count <= 0:
         return []
-    run = of_run(process.instance)
+    run = run_matches(process.instance)
     main = [f"_PID={process.pid}", f"SYSLOG_IDENTIFIER={process.unit_id}", "_TRANSPORT=stdout"]
     # For journalctl, "+" between two groups of matches means "or".
-    newest = await read(["--lines=1", *run, "+", *main, "+", *of_service(service)])
-    if newest and newest[0].stream and _written_since(newest[0], process):
+    newest = await read(["--lines=1", *run, "+", *main, "+", *service_matches(service)])
+    if newest and newest[0].stream and _belongs_to_run(newest[0], process):
         run += ["+", f"_STREAM_ID={newest[0].stream}"]
-    return [entry.text for entry in await _read_last(run, count, ContinuationMarker())]
+    return [entry.text for entry in await _read_last_entries(run, count, ContinuationMarker())]
 
 
-def _written_since(entry: JournalEntry, process: UnitProcess) -> bool:
-    """Whether the entry is not one of an earlier run. ``t=`` in the cursor is its Unix time in microseconds."""
+def _belongs_to_run(entry: JournalEntry, process: UnitProcess) -> bool:
+    """Returns whether the entry has the run's id or, lacking an id, was written since the run started.
+
+    ``t=`` in the cursor is the entry's Unix time in microseconds.
+    """
     if entry.instance:
         return entry.instance == process.instance
     stamp = re.search(r";t=([0-9a-f]+)", entry.cursor)
@@ -236,11 +252,11 @@ def _written_since(entry: JournalEntry, process: UnitProcess) -> bool:
 
 
 async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
-    """The last lines that match, then new ones until the caller stops.
+    """Yields the last lines that match, then new lines until the caller stops.
 
     Args:
-        matches: :func:`of_run` or :func:`of_service`.
-        lines: How many of those that are there already.
+        matches: :func:`run_matches` or :func:`service_matches`.
+        lines: How many existing lines come first.
 
     Raises:
         UnitError: ``unit.journal`` when journalctl ends.
@@ -248,14 +264,14 @@ async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
     # Taken before the read, so that lines written during it are not missed.
     since = f"--since=@{time.time() - OVERLAP_SECONDS:.0f}"
     marker = ContinuationMarker()
-    before = await _read_last(matches, max(1, lines), marker)
+    before = await _read_last_entries(matches, max(1, lines), marker)
     for entry in before[-lines:] if lines > 0 else ():
         yield entry.text
     # Not by one call with --lines: that one may miss what comes when there was nothing before (systemd 252).
     start = f"--after-cursor={before[-1].cursor}" if before else since
-    async with _running(_arguments("--follow", "--no-tail", start, *matches)) as process:
+    async with _run_journalctl(_journalctl_argv("--follow", "--no-tail", start, *matches)) as process:
         assert process.stdout is not None
-        async for entry in _entries(process.stdout):
+        async for entry in _parse_stream(process.stdout):
             if not before or entry.is_after(before[-1]):
                 yield marker.mark(entry).text
     raise UnitError(
@@ -265,8 +281,8 @@ async def follow(matches: Sequence[str], lines: int) -> AsyncIterator[str]:
 
 async def synchronize() -> None:
     """Waits briefly for journald to store pending output. A timeout is not an error."""
-    with suppressed("journalctl --sync", UnitError, TimeoutError):
-        async with asyncio.timeout(SYNC_LIMIT_SECONDS), _running(["journalctl", "--sync"]) as process:
+    with suppress_and_log("journalctl --sync", UnitError, TimeoutError):
+        async with asyncio.timeout(SYNC_LIMIT_SECONDS), _run_journalctl(["journalctl", "--sync"]) as process:
             await process.wait()
 
 
@@ -277,19 +293,19 @@ class TextSearch:
         self._found: dict[tuple[str, str], bool] = {}
         self._cursors: dict[tuple[str, str], str] = {}
 
-    async def has(self, instance: str, text: str) -> bool:
-        """Whether a line of this run contains the text."""
+    async def search(self, instance: str, text: str) -> bool:
+        """Searches the run's unread lines, and returns whether any line so far contained the text; False on timeout."""
         key = (instance, text)
         if self._found.get(key):
             return True
         after = self._cursors.get(key)
         if after is None:
             self._forget_oldest()
-        arguments = _arguments(*([f"--after-cursor={after}"] if after else []), *of_run(instance))
+        arguments = _journalctl_argv(*([f"--after-cursor={after}"] if after else []), *run_matches(instance))
         with contextlib.suppress(TimeoutError):  # goes on from there the next time
-            async with asyncio.timeout(READ_LIMIT_SECONDS), _running(arguments) as process:
+            async with asyncio.timeout(READ_LIMIT_SECONDS), _run_journalctl(arguments) as process:
                 assert process.stdout is not None
-                async for entry in _entries(process.stdout):
+                async for entry in _parse_stream(process.stdout):
                     self._cursors[key] = entry.cursor
                     if text in entry.text:
                         self._found[key] = True
@@ -297,13 +313,14 @@ class TextSearch:
         return False
 
     def _forget_oldest(self) -> None:
+        """Drops the oldest results and cursors, but only as far as needed to make room for one more search."""
         while len(self._found) >= KEPT_RUNS:
             del self._found[next(iter(self._found))]
         while len(self._cursors) >= KEPT_RUNS:
             del self._cursors[next(iter(self._cursors))]
 
 
-class _Lines:
+class _RunLines:
     """The newest lines of one run.
 
     ``complete``: none is missing between the oldest and the newest. ``cut``: there are older ones.
@@ -316,7 +333,7 @@ class _Lines:
         self.cut = False
 
     def add(self, entry: JournalEntry) -> None:
-        """Adds a line unless it is known already."""
+        """Appends an entry unless it is known already, and drops the oldest entries beyond the limits."""
         if self.entries and not entry.is_after(self.entries[-1]):
             return
         self.entries.append(entry)
@@ -326,8 +343,8 @@ class _Lines:
             self.chars -= len(oldest.text)
             self.cut = True
 
-    def put_before(self, older: Sequence[JournalEntry]) -> None:
-        """Prepends entries read from the journal to those received since."""
+    def prepend(self, older: Sequence[JournalEntry]) -> None:
+        """Puts entries read from the journal before the entries received since, and marks the lines complete."""
         newer = list(self.entries)
         self.entries.clear()
         self.chars = 0
@@ -337,7 +354,7 @@ class _Lines:
             self.add(entry)
 
 
-class LastLines:
+class LastLinesCache:
     """Caches the last lines of all units. One journalctl follows the slice, so an idle daemon spawns no processes.
 
     Args:
@@ -346,19 +363,19 @@ class LastLines:
 
     def __init__(self, slice_name: str) -> None:
         self._slice = slice_name
-        self._runs: dict[str, _Lines] = {}
+        self._runs: dict[str, _RunLines] = {}
         self._following: asyncio.Task[None] | None = None
 
     async def tail(self, instance: str, count: int) -> list[str]:
-        """The last lines of a run, oldest first."""
+        """Returns the last lines of a run, oldest first. The first call starts following the journal."""
         if count <= 0:
             return []
         if self._following is None:
             self._following = spawn("journal of all units", self._follow())
         # Registered before the read: ``_follow`` keeps the lines that arrive meanwhile only for known runs.
-        run = self._run(instance)
+        run = self._get_or_add_run(instance)
         if not run.complete:
-            run.put_before(await last_lines(instance, KEPT_LINES))
+            run.prepend(await last_lines(instance, KEPT_LINES))
         if count > len(run.entries) and run.cut:
             return [entry.text for entry in await last_lines(instance, count)]
         return [entry.text for entry in run.entries][-count:]
@@ -374,26 +391,30 @@ class LastLines:
             await asyncio.gather(self._following, return_exceptions=True)
             self._following = None
 
-    def _run(self, instance: str) -> _Lines:
+    def _get_or_add_run(self, instance: str) -> _RunLines:
+        """Returns the run's cached lines. A new run gets an empty cache, and may evict the oldest run."""
         run = self._runs.get(instance)
         if run is None:
             while len(self._runs) >= KEPT_RUNS:
                 del self._runs[next(iter(self._runs))]
-            run = self._runs[instance] = _Lines()
+            run = self._runs[instance] = _RunLines()
         return run
 
     async def _follow(self) -> None:
+        """Adds the slice's new entries to the caches of known runs for ever, restarting journalctl with backoff."""
         backoff = BACKOFF_SECONDS
         match = [f"_SYSTEMD_SLICE={self._slice}", "_TRANSPORT=stdout"]
         while True:
             # From a little earlier: between its start and its first read nothing may be missed.
             since = f"--since=@{time.time() - OVERLAP_SECONDS:.0f}"
             marker = ContinuationMarker()
-            with surviving_endless("following the journal"):
+            with survive_errors_endless("following the journal"):
                 try:
-                    async with _running(_arguments("--follow", "--no-tail", since, *match)) as process:
+                    async with _run_journalctl(
+                        _journalctl_argv("--follow", "--no-tail", since, *match)
+                    ) as process:
                         assert process.stdout is not None
-                        async for entry in _entries(process.stdout):
+                        async for entry in _parse_stream(process.stdout):
                             backoff = BACKOFF_SECONDS
                             marked = marker.mark(entry)
                             if entry.instance in self._runs:

@@ -41,7 +41,7 @@ _OPTIONAL = frozenset({
 })  # fmt: skip
 _UNKNOWN = re.compile(r"Cannot set property (\w+), or unknown property")
 _UNIT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
-# Must match ``Marker.text``, also that of earlier releases, whose units keep running after an upgrade.
+# Must match ``ServiceMarker.text``, also that of earlier releases, whose units keep running after an upgrade.
 _MARKER = re.compile(r"kvtierd unit of (?P<owner>.+) \(spec (?P<digest>\S*), start (?P<token>[0-9a-f]+)\)")
 # What systemd adds to the environment of a service by itself, up to version 257.
 _ADDED_VARIABLES = frozenset({
@@ -65,7 +65,7 @@ _SETUP_STATUSES = range(200, 246)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Marker:
+class ServiceMarker:
     """Identifies a service as ours; stored in its description.
 
     ``owner`` is the daemon's runtime directory: two daemons on one host do not touch each other's units.
@@ -77,25 +77,25 @@ class Marker:
     token: str
 
     def text(self) -> str:
-        """For the unit's description, which ``systemctl`` shows and which outlives reloads of systemd."""
+        """Returns the marker as a unit description, which ``systemctl`` shows and which outlives reloads of systemd."""
         return f"kvtierd unit of {self.owner} (spec {self.digest}, start {self.token})"
 
 
-def read_marker(description: str) -> Marker | None:
-    """The marker of a description; ``None``: this unit is not kvtierd's."""
+def parse_marker(description: str) -> ServiceMarker | None:
+    """Returns the marker in a unit's description; ``None`` if the unit is not kvtierd's."""
     match = _MARKER.fullmatch(description)
-    return Marker(**match.groupdict()) if match else None
+    return ServiceMarker(**match.groupdict()) if match else None
 
 
 def service_name(unit_id: str) -> str:
-    """``kvtier-engine-a`` -> ``kvtier-engine-a.service``. Raises ``UnitError`` (``unit.unknown``) for what is no id."""
+    """Returns the id with ``.service`` appended. Raises ``UnitError`` (``unit.unknown``) for an invalid id."""
     if not _UNIT_ID.fullmatch(unit_id):
         raise UnitError(f"{unit_id!r} is not a unit's id", code="unit.unknown")
     return unit_id + SUFFIX
 
 
 def object_path(service: str) -> str:
-    """The unit's D-Bus path: everything but letters and digits is written as ``_xx``, a leading digit too."""
+    """Returns the unit's D-Bus path: all but letters and digits is written as ``_xx``, a leading digit too."""
     escaped = ""
     for index, byte in enumerate(service.encode()):
         character = chr(byte)
@@ -107,13 +107,16 @@ def object_path(service: str) -> str:
 
 def transient_properties(
     spec: UnitSpec,
-    marker: Marker,
+    marker: ServiceMarker,
     program: str,
     *,
     stop_signal: int,
     manager_variables: Collection[str] = (),
 ) -> list[tuple[str, Variant]]:
-    """The properties to pass to ``StartTransientUnit``.
+    """Returns the properties to pass to ``StartTransientUnit``.
+
+    A unit with ``guard_file`` runs under the lease guard. systemd's own variables are unset, unless ``spec.env`` has
+    them.
 
     The environment can be read by every user of the host over D-Bus; a specification holds no secrets.
 
@@ -126,7 +129,7 @@ def transient_properties(
     """
     from dbus_fast.signature import Variant
 
-    unset = sorted((_ADDED_VARIABLES | set(manager_variables)) - spec.env.keys() - _kept_for_the_guard(spec))
+    unset = sorted((_ADDED_VARIABLES | set(manager_variables)) - spec.env.keys() - _guard_variables(spec))
     argv = spec.argv
     executable = program
     if spec.guard_file is not None:
@@ -169,7 +172,7 @@ def transient_properties(
         ("LimitMEMLOCKSoft", Variant("t", UNLIMITED)),
         ("TasksMax", Variant("t", UNLIMITED)),
         ("OOMScoreAdjust", Variant("i", 0)),
-        *((name, Variant("as", units)) for name, units in _stop_order(spec).items() if units),
+        *((name, Variant("as", units)) for name, units in _stop_order_dependencies(spec).items() if units),
     ]
     if spec.guard_file is None:
         properties.append(("NotifyAccess", Variant("s", "none")))
@@ -189,20 +192,22 @@ def transient_properties(
     if spec.user is not None:
         properties.append(("User", Variant("s", spec.user)))
         if spec.disks:
-            properties += _disk_access(spec, spec.user)
+            properties += _disk_access_properties(spec, spec.user)
     return properties
 
 
-def without_unknown(properties: list[tuple[str, Variant]], refusal: str) -> list[tuple[str, Variant]] | None:
-    """The properties to try next, if systemd has refused one that is optional."""
+def without_refused_property(
+    properties: list[tuple[str, Variant]], refusal: str
+) -> list[tuple[str, Variant]] | None:
+    """Returns the properties without the optional property that systemd refused; ``None`` for any other refusal."""
     unknown = _UNKNOWN.search(refusal)
     if unknown is None or unknown[1] not in _OPTIONAL.intersection(name for name, _ in properties):
         return None
     return [(name, value) for name, value in properties if name != unknown[1]]
 
 
-def _disk_access(spec: UnitSpec, user: str) -> list[tuple[str, Variant]]:
-    """Gives the user an entry in the access control list of each disk while the unit runs.
+def _disk_access_properties(spec: UnitSpec, user: str) -> list[tuple[str, Variant]]:
+    """Returns the properties that put the user in each disk's access control list while the unit runs.
 
     The group ``disk`` would open all disks, and udev may undo a chown. A bind mount would give the unit a mount namespace,
     which the Ascend driver takes for a container that owns every card.
@@ -212,13 +217,16 @@ def _disk_access(spec: UnitSpec, user: str) -> list[tuple[str, Variant]]:
     script = [os.path.realpath(sys.executable), "-I", str(Path(__file__).with_name("disk_access.py"))]
     return [
         ("PermissionsStartOnly", Variant("b", True)),  # these commands run as root
-        ("ExecStartPre", _commands([[*script, "grant", user, *spec.disks]])),
-        ("ExecStopPost", _commands([[*script, "revoke", user, *spec.disks]])),
+        ("ExecStartPre", _build_exec_value([[*script, "grant", user, *spec.disks]])),
+        ("ExecStopPost", _build_exec_value([[*script, "revoke", user, *spec.disks]])),
     ]
 
 
-def _commands(commands: list[list[str]]) -> Variant:
-    """Runs each without the unit's library path, which may name directories of its user."""
+def _build_exec_value(commands: list[list[str]]) -> Variant:
+    """Returns an ``Exec*`` value that runs each command without the unit's environment and library path.
+
+    That path may name directories of the unit's user.
+    """
     from dbus_fast.signature import Variant
 
     loader = next(path for path in _LOADERS if Path(path).exists())
@@ -226,20 +234,24 @@ def _commands(commands: list[list[str]]) -> Variant:
     return Variant("a(sasb)", [[loader, [*clean, *argv], False] for argv in commands])
 
 
-def _stop_order(spec: UnitSpec) -> dict[str, list[str]]:
-    """At a shutdown, systemd stops a unit before those that it is ``After``."""
+def _stop_order_dependencies(spec: UnitSpec) -> dict[str, list[str]]:
+    """Returns the dependencies, by property name, that stop engines and gateways before the pool.
+
+    At a shutdown, systemd stops a unit before the units that it is ``After``.
+    """
     docker = ["docker.service", "containerd.service"] if container_of(spec.argv) else []
     if spec.kind in {"engine", "gateway"}:
         return {"Wants": [DRAINED_SLICE], "After": [DRAINED_SLICE, *docker], "Before": [SUPERVISED_SLICE]}
     return {"Before": [DRAINED_SLICE, SUPERVISED_SLICE], "After": docker}
 
 
-def _kept_for_the_guard(spec: UnitSpec) -> frozenset[str]:
+def _guard_variables(spec: UnitSpec) -> frozenset[str]:
+    """Returns the environment variables that the lease guard needs; empty for a unit without a guard."""
     return frozenset(GUARD_VARIABLES) if spec.guard_file is not None else frozenset()
 
 
 def cpu_mask(cpus: str) -> bytes:
-    """systemd's form of a CPU list: bit n of byte n // 8 is CPU n."""
+    """Returns a CPU list as systemd's bit mask: bit n % 8 of byte n // 8 is CPU n."""
     numbers = parse_cpu_list(cpus)
     # ``parse_cpu_list`` returns sorted numbers, and at least one.
     mask = bytearray(numbers[-1] // 8 + 1)
@@ -248,27 +260,27 @@ def cpu_mask(cpus: str) -> bytes:
     return bytes(mask)
 
 
-def marker_of(properties: Mapping[str, Any], owner: str) -> Marker | None:
-    """The marker if the unit exists and belongs to this daemon, even if systemd now rejects its settings."""
+def find_own_marker(properties: Mapping[str, Any], owner: str) -> ServiceMarker | None:
+    """Returns the marker of a loaded unit of this daemon, even if systemd now rejects its settings; else ``None``."""
     if not is_loaded(properties) or properties.get("Slice", SLICE) != SLICE:
         return None
-    marker = read_marker(str(properties.get("Description", "")))
+    marker = parse_marker(str(properties.get("Description", "")))
     return marker if marker is not None and marker.owner == owner else None
 
 
 def is_loaded(properties: Mapping[str, Any]) -> bool:
-    """Whether systemd has anything under this name: a unit, or a file that would define one."""
+    """Returns whether systemd has a unit, or a file that would define one, under this name; False for a leftover."""
     return str(properties.get("LoadState", "not-found")) != "not-found" and not is_leftover(properties)
 
 
 def is_leftover(properties: Mapping[str, Any]) -> bool:
-    """Whether this is a pinned transient unit without its file, which systemd has tried to load again."""
+    """Returns whether this is a pinned transient unit without its file, which systemd has tried to load again."""
     broken = properties.get("LoadState") == "bad-setting" and properties.get("ActiveState") == "inactive"
     return broken and bool(properties.get("Transient")) and not properties.get("FragmentPath")
 
 
 def has_ended(properties: Mapping[str, Any]) -> bool:
-    """Whether the main process is gone and systemd waits for nothing of the unit any more.
+    """Returns whether the main process is gone and systemd waits for nothing of the unit any more.
 
     "exited" can still have processes that the main process left behind.
     """
@@ -280,12 +292,15 @@ def has_ended(properties: Mapping[str, Any]) -> bool:
 def process_of(
     unit_id: str,
     properties: Mapping[str, Any],
-    marker: Marker,
+    marker: ServiceMarker,
     exit_: ProcessExit | None = None,
     note: str = "",
 ) -> UnitProcess:
-    """Converts service properties to a ``UnitProcess``; pass ``exit_`` if it has ended."""
-    if exit_ is None and not note and _memory_limit_ignored(properties):
+    """Converts service properties to a ``UnitProcess``, which counts as running unless ``exit_`` is given.
+
+    A running unit without ``note`` gets a note if the memory limit is not enforced.
+    """
+    if exit_ is None and not note and _is_memory_limit_ignored(properties):
         note = "memory_max is not enforced: systemd has no memory controller on this host"
     return UnitProcess(
         unit_id=unit_id,
@@ -298,20 +313,23 @@ def process_of(
     )
 
 
-def _memory_limit_ignored(properties: Mapping[str, Any]) -> bool:
-    """systemd accepts MemoryMax even without a memory controller, but then reports no usage."""
+def _is_memory_limit_ignored(properties: Mapping[str, Any]) -> bool:
+    """Returns whether MemoryMax is set but no usage is reported, as on a host without a memory controller."""
     limit = properties.get("MemoryMax", UNLIMITED)
     used = properties.get("MemoryCurrent")
     return limit != UNLIMITED and used == UNLIMITED
 
 
 def instance_of(properties: Mapping[str, Any]) -> str:
-    """The run's InvocationID, 32 hexadecimal digits; empty when there was no run."""
+    """Returns the run's InvocationID as 32 hexadecimal digits; empty when there was no run."""
     return bytes(properties.get("InvocationID", b"")).hex()
 
 
 def exit_of(properties: Mapping[str, Any], *, now: float, requested: bool) -> ProcessExit:
-    """How the main process ended; unknown when systemd does not know it either."""
+    """Returns how the main process ended; without code and signal if systemd does not know.
+
+    ``now`` (Unix seconds) is used only if systemd has no time for the exit.
+    """
     code = int(properties.get("ExecMainCode", 0))
     status = int(properties.get("ExecMainStatus", 0))
     at = properties.get("ExecMainExitTimestamp", 0) / 1_000_000 or now
@@ -323,7 +341,10 @@ def exit_of(properties: Mapping[str, Any], *, now: float, requested: bool) -> Pr
 
 
 def setup_problem(properties: Mapping[str, Any]) -> tuple[str, bool] | None:
-    """Why the main process could not be set up, and whether that is permanent; ``None`` if it ran or this is unknown."""
+    """Returns why the main process could not be set up, and whether that is permanent.
+
+    Returns ``None`` if the process ran or this is unknown.
+    """
     status = int(properties.get("ExecMainStatus", 0))
     if int(properties.get("ExecMainCode", 0)) != _CLD_EXITED or status not in _SETUP_STATUSES:
         return None
@@ -332,11 +353,13 @@ def setup_problem(properties: Mapping[str, Any]) -> tuple[str, bool] | None:
     return f"systemd could not set it up (status {status})", False
 
 
-def program_of(spec: UnitSpec) -> str:
-    """The absolute path of ``argv[0]``, found as a shell would: in the unit's own PATH.
+def resolve_program(spec: UnitSpec) -> str:
+    """Returns the absolute path of ``argv[0]``, found as a shell would: in the unit's own PATH.
+
+    A path with a slash is not checked for existence.
 
     Raises:
-        UnitError: ``unit.exec``
+        UnitError: ``unit.exec``: no command, no such program in PATH, or a zero byte in an argument or variable.
     """
     if not spec.argv:
         raise UnitError(f"{spec.id} has no command", code="unit.exec")

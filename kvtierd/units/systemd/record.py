@@ -36,23 +36,22 @@ class UnitRecords:
         self._directory = directory
 
     def ids(self) -> list[str]:
-        """All units that have a record."""
+        """Returns the sorted ids of all units that have a record."""
         try:
             return sorted(path.stem for path in self._directory.iterdir() if path.suffix == ".json")
         except OSError:
             return []
 
     def read(self, unit_id: str) -> dict[str, Any] | None:
-        """The record; ``None`` if it is missing or invalid."""
-        return self._file(unit_id).load(_validated, None)
+        """Returns the unit's record; ``None`` if it is missing or invalid."""
+        return self._state_file(unit_id).load(_validate_record, None)
 
-    def is_requested(self, unit_id: str, instance: str) -> bool:
-        """Whether we asked this run to end."""
+    def is_stop_requested(self, unit_id: str, instance: str) -> bool:
         record = self.read(unit_id)
         return record is not None and record["instance"] == instance and bool(record.get("requested"))
 
-    def ended(self, unit_id: str, instance: str | None = None) -> UnitProcess | None:
-        """The recorded end: of this run, or of whichever was last."""
+    def read_ended_run(self, unit_id: str, instance: str | None = None) -> UnitProcess | None:
+        """Returns the run whose exit is recorded; ``None`` if there is none, or ``instance`` names another run."""
         record = self.read(unit_id)
         if record is None or (instance is not None and record["instance"] != instance):
             return None
@@ -61,27 +60,28 @@ class UnitRecords:
             return from_stored(UnitProcess, fields | {"exit": from_stored(ProcessExit, fields["exit"])})
         return None
 
-    def write_request(self, unit_id: str, instance: str) -> None:
-        """Records that a stop of this run was requested. Raises ``StateError``."""
-        if self.ended(unit_id, instance) is None:
-            self._file(unit_id).write({"instance": instance, "requested": True})
+    def record_stop_request(self, unit_id: str, instance: str) -> None:
+        """Records that a stop of this run was requested, unless its exit is recorded. Raises ``StateError``."""
+        if self.read_ended_run(unit_id, instance) is None:
+            self._state_file(unit_id).write({"instance": instance, "requested": True})
 
-    def write_end(self, process: UnitProcess) -> None:
+    def record_exit(self, process: UnitProcess) -> None:
         """Records the exit of this run. Raises ``StateError``."""
         assert process.exit is not None
         record = {"instance": process.instance, "requested": process.exit.requested}
-        self._file(process.unit_id).write(record | {"process": dataclasses.asdict(process)})
+        self._state_file(process.unit_id).write(record | {"process": dataclasses.asdict(process)})
 
     def remove(self, unit_id: str) -> None:
+        """Deletes the unit's record, but not the lock file. Errors are ignored."""
         with contextlib.suppress(OSError):
             (self._directory / f"{unit_id}.json").unlink(missing_ok=True)
 
     @contextlib.asynccontextmanager
-    async def exclusive(self, unit_id: str, limit_seconds: float) -> AsyncIterator[None]:
+    async def lock_unit(self, unit_id: str, limit_seconds: float) -> AsyncIterator[None]:
         """Locks the unit against changes by other daemons.
 
         Raises:
-            UnitError: ``unit.busy`` when somebody else does so all the time, ``unit.runtime-dir``.
+            UnitError: ``unit.busy`` if the lock is not free within the limit; ``unit.runtime-dir``.
         """
         path = self._directory / f"{unit_id}.lock"
         lock = -1
@@ -103,11 +103,12 @@ class UnitRecords:
         finally:
             os.close(lock)
 
-    def _file(self, unit_id: str) -> StateFile:
+    def _state_file(self, unit_id: str) -> StateFile:
         return StateFile(self._directory / f"{unit_id}.json", SYSTEMD_RECORD)
 
 
-def _validated(record: dict[str, Any]) -> dict[str, Any]:
+def _validate_record(record: dict[str, Any]) -> dict[str, Any]:
+    """Returns the record. Raises ``KeyError`` or ``TypeError`` unless ``instance`` is a string."""
     if not isinstance(record["instance"], str):
         raise TypeError("instance is no text")
     return record

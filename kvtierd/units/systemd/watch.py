@@ -11,12 +11,12 @@ import time
 from pathlib import Path
 from typing import Any
 
-from kvtierd.base.tasks import suppressed
+from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import UnitError
 from kvtierd.units.systemd.bus import MANAGER, SystemdBus, SystemdRefusedError
-from kvtierd.units.systemd.errors import stuck
+from kvtierd.units.systemd.errors import stuck_unit_error
 from kvtierd.units.systemd.files import TRANSIENT
-from kvtierd.units.systemd.properties import SUFFIX, has_ended, marker_of, object_path, service_name
+from kvtierd.units.systemd.properties import SUFFIX, find_own_marker, has_ended, object_path, service_name
 
 # More than the ``TimeoutStartUSec`` that ``properties.py`` sets, so that systemd gives up first.
 START_LIMIT_SECONDS = 25.0
@@ -44,7 +44,7 @@ class ServiceWatch:
         self.bus = SystemdBus(self._on_signal, self._on_gap)
         self.changed = asyncio.Event()
         self._owner = owner
-        self._seen: dict[str, Properties] = {}  # as last read, updated by signals
+        self._cached_properties: dict[str, Properties] = {}  # as last read, updated by signals
         self._stale: set[str] = set()
         self._units_of_paths: dict[str, str] = {}
         # By job path, oldest first. Kept because a result can arrive before ``wait_job`` is called.
@@ -55,27 +55,32 @@ class ServiceWatch:
     # --- reading ---
 
     def last_seen(self, unit_id: str) -> Properties | None:
-        """The cached properties, possibly stale; ``None`` if never read."""
-        return self._seen.get(unit_id)
+        """Returns the cached properties, possibly stale; ``None`` if never read. Signals update the dict in place."""
+        return self._cached_properties.get(unit_id)
 
     def is_fresh(self, unit_id: str) -> bool:
-        """Whether ``last_seen`` is current: the bus is connected and no signal has arrived since the read."""
-        return unit_id in self._seen and unit_id not in self._stale and self.bus.connected
+        """Returns whether ``last_seen`` is current: the bus is connected and no signal has arrived since the read."""
+        return unit_id in self._cached_properties and unit_id not in self._stale and self.bus.connected
 
     def forget(self, unit_id: str) -> None:
         """Drops the cached properties of this unit."""
-        self._seen.pop(unit_id, None)
+        self._cached_properties.pop(unit_id, None)
 
     async def list_units(self) -> builtins.list[str]:
-        """The ids of all ``kvtier-*`` services, including those of other daemons."""
+        """Returns the ids of all loaded ``kvtier-*`` services, including other daemons' services.
+
+        Raises ``UnitError`` (``unit.denied``) if systemd refuses.
+        """
         try:
-            (units,) = await self.bus.manager("ListUnitsByPatterns", "asas", [], [f"kvtier-*{SUFFIX}"])
+            (units,) = await self.bus.call_manager("ListUnitsByPatterns", "asas", [], [f"kvtier-*{SUFFIX}"])
         except SystemdRefusedError as error:
             raise UnitError("systemd does not list its units", why=error.text, code="unit.denied") from error
         return [str(unit[0]).removesuffix(SUFFIX) for unit in units]
 
     async def read(self, unit_id: str, *, load: bool = False) -> Properties:
-        """The unit's properties, new from systemd, and kept up to date by signals; empty when it is not loaded.
+        """Fetches, caches and returns the unit's properties, and subscribes to changes; empty if it is not loaded.
+
+        Raises ``UnitError`` (``unit.denied``) if systemd refuses.
 
         ``load``: look for a unit file too. Use sparingly: systemd unloads such a unit at once and broadcasts that.
         """
@@ -87,7 +92,7 @@ class ServiceWatch:
         self._stale.discard(unit_id)
         try:
             if not load:
-                await self.bus.manager("GetUnit", "s", service_name(unit_id))
+                await self.bus.call_manager("GetUnit", "s", service_name(unit_id))
             properties = await self.bus.properties(path)
         except SystemdRefusedError as error:
             if error.name not in {"NoSuchUnit", "UnknownObject"}:
@@ -98,11 +103,11 @@ class ServiceWatch:
         except BaseException:
             self._stale.add(unit_id)
             raise
-        self._seen[unit_id] = properties
+        self._cached_properties[unit_id] = properties
         return properties
 
-    async def is_over(self, unit_id: str, properties: Properties) -> bool:
-        """Whether nothing of the run is left.
+    async def confirm_ended(self, unit_id: str, properties: Properties) -> bool:
+        """Returns whether the run has ended, and notifies systemd if systemd still waits for an empty cgroup.
 
         With the older control groups (v1) in a container the kernel does not tell systemd that a group is empty, and it
         would wait for the time-out of a unit whose processes are all gone. So it is told here.
@@ -110,23 +115,26 @@ class ServiceWatch:
         if has_ended(properties):
             return True
         waits = properties.get("ActiveState") == "deactivating" and not properties.get("MainPID")
-        if not waits or await self.processes(unit_id):
+        if not waits or await self.list_processes(unit_id):
             return False
         notify_empty_cgroup(str(properties.get("ControlGroup", "")))
         return True
 
-    async def processes(self, unit_id: str) -> builtins.list[tuple[int, str]]:
-        """Process ids and commands in the unit's control group."""
+    async def list_processes(self, unit_id: str) -> builtins.list[tuple[int, str]]:
+        """Returns the pid and command of each process in the unit's cgroup; empty if the unit is gone."""
         try:
-            (processes,) = await self.bus.manager("GetUnitProcesses", "s", service_name(unit_id))
+            (processes,) = await self.bus.call_manager("GetUnitProcesses", "s", service_name(unit_id))
         except SystemdRefusedError:  # gone
             return []
         return [(int(pid), str(command)) for _group, pid, command in processes if pid]
 
     async def signal(self, unit_id: str, who: str, signum: int) -> None:
-        """Signals ``main`` or ``all`` processes; nothing happens when there are none."""
+        """Signals ``main`` or ``all`` processes; nothing happens when there are none.
+
+        Raises ``UnitError`` (``unit.denied``) if access is denied; systemd's other refusals are ignored.
+        """
         try:
-            await self.bus.manager("KillUnit", "ssi", service_name(unit_id), who, int(signum))
+            await self.bus.call_manager("KillUnit", "ssi", service_name(unit_id), who, int(signum))
         except SystemdRefusedError as error:
             if error.name == "AccessDenied":
                 raise UnitError(
@@ -135,22 +143,28 @@ class ServiceWatch:
             # else nothing is left that could be signalled
 
     async def kill_left_behind(self, unit_id: str) -> int:
-        """Kills the processes that outlived the main process and returns their count."""
-        left = await self.processes(unit_id)
+        """Kills the processes that outlived the main process, waits for their end, and returns their count.
+
+        Raises ``UnitError`` (``unit.stuck``) if any survives ``KILL_LIMIT_SECONDS``.
+        """
+        left = await self.list_processes(unit_id)
         count = len(left)
         deadline = time.monotonic() + KILL_LIMIT_SECONDS
         while left:
             await self.signal(unit_id, "all", signals.SIGKILL)
             await asyncio.sleep(0.02)
-            left = await self.processes(unit_id)
+            left = await self.list_processes(unit_id)
             if left and time.monotonic() > deadline:
-                raise stuck(unit_id, left)
+                raise stuck_unit_error(unit_id, left)
         return count
 
     # --- starting and unloading ---
 
     async def wait_job(self, unit_id: str, job: str) -> str:
-        """Waits for the job's result (``done``, ``failed`` ...); empty if its signal was missed."""
+        """Waits for the job's result (``done``, ``failed`` ...); empty if its signal was missed.
+
+        Raises ``UnitError`` after ``START_LIMIT_SECONDS``.
+        """
         deadline = time.monotonic() + START_LIMIT_SECONDS
         while True:
             # Cleared before the check, so that a result that arrives after it ends the wait.
@@ -169,7 +183,9 @@ class ServiceWatch:
                 )
 
     async def unload(self, unit_id: str, *, keep_pinned: bool = False) -> None:
-        """Makes systemd drop an ended unit, so that its name is free again.
+        """Makes systemd drop an ended unit, and waits until the name is free.
+
+        Does nothing for a running or foreign unit. Raises ``UnitError`` after ``UNLOAD_LIMIT_SECONDS``.
 
         A unit that another one names (After=, Wants=) is pinned: dropping it takes a reload of systemd. With
         ``keep_pinned`` it is left inactive.
@@ -179,7 +195,9 @@ class ServiceWatch:
         deadline = time.monotonic() + UNLOAD_LIMIT_SECONDS
         while True:
             properties = await self.read(unit_id)
-            if marker_of(properties, self._owner) is None or not await self.is_over(unit_id, properties):
+            if find_own_marker(properties, self._owner) is None or not await self.confirm_ended(
+                unit_id, properties
+            ):
                 return
             if properties.get("ActiveState") != "inactive" or _has_job(properties):
                 inactive_since = None
@@ -190,21 +208,24 @@ class ServiceWatch:
             elif time.monotonic() - inactive_since >= PINNED_SECONDS:
                 await self.remove_definition(unit_id)
                 return
-            with suppressed(f"unloading {service}", SystemdRefusedError):
+            with suppress_and_log(f"unloading {service}", SystemdRefusedError):
                 if properties.get("ActiveState") == "failed":
-                    await self.bus.manager("ResetFailedUnit", "s", service)
+                    await self.bus.call_manager("ResetFailedUnit", "s", service)
                 elif properties.get("SubState") == "exited":
-                    await self.bus.manager("StopUnit", "ss", service, "replace")
+                    await self.bus.call_manager("StopUnit", "ss", service, "replace")
             if time.monotonic() > deadline:
                 raise UnitError(f"systemd does not unload {service}", code="unit.start")
             await asyncio.sleep(0.005 if has_ended(properties) else 0.1)
 
     async def remove_definition(self, unit_id: str) -> None:
-        """Frees the name of a pinned unit: systemd has no call for that, but reuses a name whose file is gone."""
+        """Deletes a pinned unit's file and reloads systemd, which frees the name. Raises ``UnitError`` on failure.
+
+        systemd has no call for that, but reuses a name whose file is gone.
+        """
         file = TRANSIENT / service_name(unit_id)
         try:
             file.unlink(missing_ok=True)
-            await self.bus.manager("Reload")
+            await self.bus.call_manager("Reload")
         except (OSError, SystemdRefusedError) as error:
             raise UnitError(
                 f"systemd keeps {file.name} loaded because another unit names it, and it cannot be removed",
@@ -215,7 +236,10 @@ class ServiceWatch:
         await self.read(unit_id)
 
     async def manager_variables(self) -> builtins.list[str]:
-        """Names in systemd's own environment, which it hands to every service."""
+        """Returns the names in systemd's own environment, which every service inherits.
+
+        Raises ``UnitError`` (``unit.denied``) if systemd refuses.
+        """
         try:
             (environment,) = await self.bus.call(
                 "/org/freedesktop/systemd1",
@@ -233,23 +257,24 @@ class ServiceWatch:
     # --- signals ---
 
     def _on_signal(self, path: str, member: str, body: builtins.list[Any]) -> None:
+        """Caches a watched unit's changed properties or job result, marks the unit stale and wakes the waiters."""
         if member == "PropertiesChanged":
             unit_id = self._units_of_paths.get(path)
             if unit_id is None:
                 return
             _interface, changed_properties, *_ = body
-            self._seen.setdefault(unit_id, {}).update(changed_properties)
+            self._cached_properties.setdefault(unit_id, {}).update(changed_properties)
         elif member == "JobRemoved":
             _job_id, job, service, result = body
             unit_id = str(service).removesuffix(SUFFIX)
-            if unit_id not in self._seen:
+            if unit_id not in self._cached_properties:
                 return
             self._job_results[str(job)] = str(result)
             while len(self._job_results) > KEPT_JOB_RESULTS:
                 del self._job_results[next(iter(self._job_results))]
         elif member in {"UnitNew", "UnitRemoved"}:
             unit_id = str(body[0]).removesuffix(SUFFIX)
-            if unit_id not in self._seen:
+            if unit_id not in self._cached_properties:
                 return
         else:
             return
@@ -258,16 +283,20 @@ class ServiceWatch:
         self.changed.set()
 
     def _on_gap(self) -> None:
-        self._stale |= self._seen.keys()
+        """Marks all units stale and wakes the waiters, since signals may have been missed."""
+        self._stale |= self._cached_properties.keys()
         self._signalled.set()
         self.changed.set()
 
     def clear_signal(self) -> None:
-        """Call before reading, so that ``wait_signal`` does not miss a signal that arrives during the read."""
+        """Resets the event that ``wait_signal`` waits for.
+
+        Call it before reading, so that a signal that arrives during the read is not missed.
+        """
         self._signalled.clear()
 
     async def wait_signal(self, seconds: float) -> bool:
-        """Waits for the next signal from systemd; returns False on timeout."""
+        """Waits until a signal from systemd has arrived since ``clear_signal``; returns False on timeout."""
         try:
             async with asyncio.timeout(seconds):
                 await self._signalled.wait()
@@ -277,7 +306,7 @@ class ServiceWatch:
 
 
 def _has_job(properties: Properties) -> bool:
-    """``Job`` holds the id and the path of the unit's pending job; the id is 0 if there is none."""
+    """Returns whether the unit has a pending job. ``Job`` has the job's id, which is 0 for none, and path."""
     job_id, *_ = properties.get("Job", [0])
     return bool(job_id)
 

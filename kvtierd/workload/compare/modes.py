@@ -22,7 +22,7 @@ class CacheMode(NamedTuple):
 
 
 # Driver family -> (args that disable all caches, args that leave only the prefix cache).
-_SWITCHES: Final[Mapping[str, tuple[Args, Args]]] = MappingProxyType(
+_CACHE_ARGS: Final[Mapping[str, tuple[Args, Args]]] = MappingProxyType(
     {
         "refengine": ({"l3": "off", "prefix-cache": "off"}, {"l3": "off"}),
         "vllm": ({"l3": "off", "enable-prefix-caching": False}, {"l3": "off", "enable-prefix-caching": True}),
@@ -32,13 +32,13 @@ _SWITCHES: Final[Mapping[str, tuple[Args, Args]]] = MappingProxyType(
 
 
 def modes_for(plugin: str) -> tuple[CacheMode, CacheMode, CacheMode]:
-    """The three modes, in the order in which they run. The last one is the engine as the settings have it.
+    """Returns a driver's three cache modes in running order. The last is the engine as configured.
 
     Raises:
         WorkloadError: the args that disable this driver's caches are unknown.
     """
     family, _, _ = plugin.partition("-")
-    switches = _SWITCHES.get(family)
+    switches = _CACHE_ARGS.get(family)
     if switches is None:
         raise WorkloadError(
             f"kvtierctl does not know how to disable the caches of a {plugin!r} engine",
@@ -53,17 +53,17 @@ def modes_for(plugin: str) -> tuple[CacheMode, CacheMode, CacheMode]:
     )
 
 
-def drop_in(engine: str, args: Args, written: Args) -> str:
-    """The text of the drop-in. A key that the settings have in another spelling keeps that spelling.
+def render_drop_in(engine: str, args: Args, configured_args: Args) -> str:
+    """Returns the TOML drop-in that overrides an engine's args, each spelled as in the settings.
 
-    It turns ``l3_switch`` off, which the planner refuses for an engine without L3.
+    The drop-in turns ``l3_switch`` off, which the planner refuses for an engine without L3.
 
     Args:
         engine: the engine's name in the settings.
         args: the overrides.
-        written: the engine's args as the settings have them.
+        configured_args: the engine's args in the settings; only the spelling of their names is used.
     """
-    spelled = {name.replace("_", "-"): name for name in written}
+    spelled = {name.replace("_", "-"): name for name in configured_args}
     lines = [f"{json.dumps(spelled.get(name, name))} = {json.dumps(value)}" for name, value in args.items()]
     return (
         "# Written by kvtierctl bench compare for as long as it runs. If it is still here afterwards, remove it and run\n"

@@ -1,4 +1,4 @@
-"""Runs a comparison. For each mode: restart the engine, purge the pool, send the load. Then restore the settings."""
+"""Restarts and measures the engine in each mode, purging the pool for the last. Then restores the settings."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from kvtierd.settings.sources import DROP_IN_DIRECTORY
-from kvtierd.workload.compare.modes import DROP_IN, Args, CacheMode, drop_in, modes_for
-from kvtierd.workload.load.results import RESULT
+from kvtierd.workload.compare.modes import DROP_IN, Args, CacheMode, modes_for, render_drop_in
+from kvtierd.workload.load.results import RESULT_FILE
 from kvtierd.workload.load.runner import Say
 from kvtierd.workload.load.start import RunRequest, run_load
-from kvtierd.workload.load.target import engine_target, engine_unit
-from kvtierd.workload.signals import stop_signals_ignored
-from kvtierd.workload.verify.subject import miss_memory_seconds
+from kvtierd.workload.load.target import engine_target, fetch_engine_unit
+from kvtierd.workload.signals import ignore_stop_signals
+from kvtierd.workload.verify.engine_under_test import miss_memory_seconds
 
 PASSES: Final = ("cold", "warm")
 
@@ -50,21 +50,23 @@ class ComparisonResult:
 
     @property
     def last_passes(self) -> list[Path]:
-        """What is compared: the warm pass of each mode, or the cold one if the comparison ended there."""
+        """The run directory to compare for each mode: the warm pass, or the cold pass if no warm pass ran."""
         return [directories[-1] for directories in self.runs.values() if directories]
 
 
 def compare(
     comparison: Comparison, client: ControlClient, *, api_key: str | None = None, say: Say = lambda _: None
 ) -> ComparisonResult:
-    """Runs all modes. Whatever happens, the settings are as before when it returns or raises.
+    """Benchmarks the engine in each cache mode, which restarts the engine and purges the pool.
+
+    The settings are restored on return and on any error.
 
     Raises:
-        KvtierError: a mode could not be set or measured.
+        KvtierError: a mode could not be set or measured; or no pool, a leftover drop-in, or results in the output.
     """
-    unit = engine_unit(client, comparison.engine)
+    unit = fetch_engine_unit(client, comparison.engine)
     modes = modes_for(unit.get("plugin") or "")
-    written = _written_args(comparison, unit)
+    written = _configured_args(comparison, unit)
     if not load_settings(comparison.settings).has_pool:
         raise WorkloadError(
             f"there is no pool to compare with: {comparison.settings} has no [pool]",
@@ -78,7 +80,9 @@ def compare(
             hint="remove it and run kvtierctl apply; then again",
             code="compare.left-over",
         )
-    taken = [m.name for m in modes for p in PASSES if (_directory(comparison, m, p) / RESULT).exists()]
+    taken = [
+        m.name for m in modes for p in PASSES if (_pass_directory(comparison, m, p) / RESULT_FILE).exists()
+    ]
     if taken:
         raise WorkloadError(
             f"{comparison.request.output} already holds a comparison",
@@ -95,18 +99,18 @@ def compare(
                 changed = False
                 say(f"{mode.label}: emptying the pool")
                 client.purge()
-            finished = _measure(comparison, client, mode, outcome, api_key, say)
+            finished = _measure_mode(comparison, client, mode, outcome, api_key, say)
             if not finished:
                 break
     finally:
-        with stop_signals_ignored():
+        with ignore_stop_signals():
             say("restoring the settings")
-            _restore(comparison, client, unit["id"], drop_in_path, changed=changed)
+            _restore_settings(comparison, client, unit["id"], drop_in_path, changed=changed)
             say("")
     return outcome
 
 
-def _measure(
+def _measure_mode(
     comparison: Comparison,
     client: ControlClient,
     mode: CacheMode,
@@ -114,11 +118,15 @@ def _measure(
     api_key: str | None,
     say: Say,
 ) -> bool:
-    """Both passes of one mode, with one salt. False: it was ended early."""
+    """Runs a mode's cold and warm pass with one salt, and adds the run directories to ``outcome``.
+
+    Between the passes, waits for an engine with a pool to forget its misses. Returns whether both passes finished, and
+    sets ``outcome.ended`` if not. Raises the error of a failed pass.
+    """
     target = engine_target(client, comparison.engine)
     salt = secrets.token_hex(4)
     outcome.runs[mode.label] = []
-    unit = engine_unit(client, comparison.engine)
+    unit = fetch_engine_unit(client, comparison.engine)
     driver = load_plugins().drivers.get(unit["plugin"]) if unit["uses_pool"] else None
     for pass_name in PASSES:
         follows_cold_pass = pass_name != PASSES[0]
@@ -128,15 +136,15 @@ def _measure(
             time.sleep(seconds)
         request = dataclasses.replace(
             comparison.request,
-            output=_directory(comparison, mode, pass_name),
+            output=_pass_directory(comparison, mode, pass_name),
             salt=salt,
             label=mode.label if pass_name == PASSES[-1] else f"{mode.label}, {pass_name}",
         )
 
-        def progress(text: str, pass_name: str = pass_name) -> None:
+        def report_progress(text: str, pass_name: str = pass_name) -> None:
             say(f"{mode.label}, {pass_name}: {text}" if text else "")
 
-        result, problem = run_load(request, target, api_key=api_key, say=progress)
+        result, problem = run_load(request, target, api_key=api_key, say=report_progress)
         outcome.runs[mode.label].append(request.output)
         if problem is not None:
             raise problem
@@ -146,11 +154,12 @@ def _measure(
     return True
 
 
-def _directory(comparison: Comparison, mode: CacheMode, pass_name: str) -> Path:
+def _pass_directory(comparison: Comparison, mode: CacheMode, pass_name: str) -> Path:
     return comparison.request.output / f"{mode.name}-{pass_name}"
 
 
-def _written_args(comparison: Comparison, unit: dict[str, Any]) -> Args:
+def _configured_args(comparison: Comparison, unit: dict[str, Any]) -> Args:
+    """Returns the engine's args from the settings file. Raises ``WorkloadError`` if the engine is not there."""
     for engine in load_settings(comparison.settings).engine:
         if engine.name == _engine_name(unit["id"]):
             return engine.args
@@ -171,17 +180,21 @@ def _set_mode(
     unit_id: str,
     drop_in_path: Path,
     mode: CacheMode,
-    written: Args,
+    configured_args: Args,
     say: Say,
 ) -> None:
+    """Writes the mode's drop-in, or removes the drop-in for a mode without overrides, and restarts the engine.
+
+    Raises ``WorkloadError`` if the engine still uses the pool in a mode that must not.
+    """
     say(f"{mode.label}: restarting the engine")
     if mode.args:
-        text = drop_in(_engine_name(unit_id), mode.args, written)
+        text = render_drop_in(_engine_name(unit_id), mode.args, configured_args)
         write_atomic(drop_in_path, text.encode())
     else:
         drop_in_path.unlink(missing_ok=True)
-    _apply(comparison, client, unit_id)
-    planned = engine_unit(client, comparison.engine)
+    _reload_and_restart(comparison, client, unit_id)
+    planned = fetch_engine_unit(client, comparison.engine)
     if mode.args and planned["uses_pool"]:
         raise WorkloadError(
             f"the engine still uses the pool in the mode {mode.label!r}",
@@ -190,8 +203,11 @@ def _set_mode(
         )
 
 
-def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
-    """Applies the settings, restarts the engine even if they are unchanged, and waits until it is ready."""
+def _reload_and_restart(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
+    """Reloads the settings, and restarts the engine even without a change.
+
+    Raises ``WorkloadError`` unless the engine is then ready and not stale.
+    """
     # A restart by the reload would drain engines one by one and not report when it is done.
     client.reload(restart_changed=False)
     client.control_unit(
@@ -208,16 +224,20 @@ def _apply(comparison: Comparison, client: ControlClient, unit_id: str) -> None:
         )
 
 
-def _restore(
+def _restore_settings(
     comparison: Comparison, client: ControlClient, unit_id: str, drop_in_path: Path, *, changed: bool
 ) -> None:
+    """Removes the drop-in and, if ``changed``, restarts the engine with the operator's settings.
+
+    An empty drop-in directory is removed too. Raises ``WorkloadError`` if the restart fails.
+    """
     drop_in_path.unlink(missing_ok=True)
     with contextlib.suppress(OSError):
         drop_in_path.parent.rmdir()  # only when it is empty
     if not changed:
         return
     try:
-        _apply(comparison, client, unit_id)
+        _reload_and_restart(comparison, client, unit_id)
     except KvtierError as error:
         raise WorkloadError(
             "the settings were restored, but the engine could not be restarted with them",

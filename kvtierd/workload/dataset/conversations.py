@@ -9,20 +9,20 @@ from typing import Any, Final, Literal
 from kvtierd.workload.dataset.forms import (
     MESSAGE_LISTS,
     Form,
-    awaits_answer,
-    body_of,
+    build_prompt,
     first_text,
     is_one_request,
-    prompt_of,
+    is_unanswered,
+    merge_request_body,
 )
 from kvtierd.workload.dataset.message_text import content_text, message_text, tools_text
 from kvtierd.workload.dataset.skips import Skips
-from kvtierd.workload.dataset.times import TimeUnit, number, seconds
+from kvtierd.workload.dataset.times import TimeUnit, parse_number, parse_timestamp
 
 Role = Literal["system", "user", "assistant"]
 
 MAX_TOKENS: Final = 100_000_000
-"""A larger length is no length of a request."""
+"""The largest token count that is accepted as the length of a request."""
 
 _ROLES: Final[dict[str, Role]] = {
     "human": "user", "user": "user", "prompter": "user",
@@ -34,7 +34,7 @@ _ROLES: Final[dict[str, Role]] = {
     "function_call": "assistant", "tool_call": "assistant",
 }  # fmt: skip
 # The fields of question and answer, where one message holds both.
-_PAIRS: Final = (("human", "assistant"), ("user", "assistant"), ("input", "output"))
+_QA_FIELD_PAIRS: Final = (("human", "assistant"), ("user", "assistant"), ("input", "output"))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -82,21 +82,24 @@ class TraceRequest:
 def parse_conversation(
     record: dict[str, Any], form: Form, position: int, unit: TimeUnit, skips: Skips, where: str
 ) -> Conversation | None:
-    """A record as a conversation, named by its ``position`` if it has no id; ``None`` if it asks nothing."""
-    record = body_of(record)
-    output_tokens = _output_tokens(record, skips, where)
-    ids = _integers(record.get("prompt_token_ids") or record.get("prompt")) or ()
+    """Returns the record as a conversation, or ``None`` if the record has no user turn.
+
+    ``position`` names a record without an id. Whatever is left out or altered is counted in ``skips``.
+    """
+    record = merge_request_body(record)
+    output_tokens = _parse_output_tokens(record, skips, where)
+    ids = _parse_int_list(record.get("prompt_token_ids") or record.get("prompt")) or ()
     turns: tuple[Turn, ...] = ()
     prompt_is_messages = not ids and isinstance(record.get("prompt"), list)
     if form == "openai" and is_one_request(record):
-        turns = _as_one_request(record, skips, where)
+        turns = _merge_into_one_request(record, skips, where)
     elif form in {"sharegpt", "openai"} or prompt_is_messages:
-        turns = _turns(record, skips, where)
-        if awaits_answer(record) and any(turn.role == "assistant" and turn.text for turn in turns):
+        turns = _parse_turns(record, skips, where)
+        if is_unanswered(record) and any(turn.role == "assistant" and turn.text for turn in turns):
             hint = 'if each record is one captured request, add a field "model" to it'
             skips.add("messages without a last answer were taken as several requests", where, hint=hint)
-    elif (prompt := prompt_of(record, form)).strip() or ids:
-        turns = (Turn("user", prompt, _delay(record, skips, where), output_tokens),)
+    elif (prompt := build_prompt(record, form)).strip() or ids:
+        turns = (Turn("user", prompt, _parse_delay_seconds(record, skips, where), output_tokens),)
         for field in ("context", "question"):
             if field in record and not record[field]:
                 skips.add(f"a prompt was built with an empty {field}", where)
@@ -106,45 +109,55 @@ def parse_conversation(
         skips.add("no text of a user", where)
         return None
     turns = _with_system_and_tools(turns, record, skips, where)
-    time = _time(record, unit, skips, where)
+    time = _parse_time_field(record, unit, skips, where)
     if time is None:
-        time = _time(record, "s", skips, where, "timestamp_rel_s")
+        time = _parse_time_field(record, "s", skips, where, "timestamp_rel_s")
     name = str(record.get("id") or record.get("custom_id") or record.get("_id") or position)
-    return Conversation(name, turns, time, output_tokens, _session(record), ids)
+    return Conversation(name, turns, time, output_tokens, _session_id(record), ids)
 
 
 def parse_trace_request(
     record: dict[str, Any], unit: TimeUnit, skips: Skips, where: str
 ) -> TraceRequest | None:
-    """A record as a request of a trace; ``None`` if it is none."""
-    ids = () if record.get("hash_ids") is None else _integers(record["hash_ids"])
-    tokens = _count(record.get("input_length"))
+    """Returns the record as a trace request, or counts a skip and returns ``None`` for invalid ids or length.
+
+    Missing ids become empty, and a missing or invalid output length becomes 0. ``unit`` applies only to the timestamp.
+    """
+    ids = () if record.get("hash_ids") is None else _parse_int_list(record["hash_ids"])
+    tokens = _parse_token_count(record.get("input_length"))
     # Missing ids are empty, invalid ones are None. A length of 0 is valid only beside the field hash_ids.
     if ids is None:
         skips.add("hash_ids is not a list of integers", where)
     elif tokens is None or not (tokens or "hash_ids" in record):
         skips.add("input_length is missing or not a number of tokens", where)
     else:
-        time = _time(record, unit, skips, where)
-        delay = _delay(record, skips, where)
+        time = _parse_time_field(record, unit, skips, where)
+        delay = _parse_delay_seconds(record, skips, where)
         return TraceRequest(
-            time, tokens, _output_tokens(record, skips, where) or 0, ids, _session(record), delay
+            time, tokens, _parse_output_tokens(record, skips, where) or 0, ids, _session_id(record), delay
         )
     return None
 
 
-def _as_one_request(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]:
-    """The messages of a recorded request: its history is part of the prompt, and is not asked again."""
-    turns = [turn for message in _messages(record) if (turn := _turn(message, skips, where))]
+def _merge_into_one_request(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]:
+    """Returns a captured request's system turn, if any, and one user turn that joins all other messages.
+
+    The chat history is part of the prompt, and is not asked again. The result is empty if those messages have no text.
+    """
+    turns = [turn for message in _iter_messages(record) if (turn := _parse_turn(message, skips, where))]
     system = [turn for turn in turns[:1] if turn.role == "system"]
     text = "\n\n".join(turn.text for turn in turns[len(system) :] if turn.text)
-    return (*system, Turn("user", text, _delay(record, skips, where))) if text else ()
+    return (*system, Turn("user", text, _parse_delay_seconds(record, skips, where))) if text else ()
 
 
 def _with_system_and_tools(
     turns: tuple[Turn, ...], record: dict[str, Any], skips: Skips, where: str
 ) -> tuple[Turn, ...]:
-    """Puts the system text first and the tools' definitions after it, where most chat templates have them."""
+    """Returns the turns with the record's system text and tool definitions, if any, as a leading system turn.
+
+    An existing system turn takes the place of the record's system text. The tools follow the system text, as in most
+    chat templates.
+    """
     if turns[0].role == "system":
         system = turns[0].text
         turns = turns[1:]
@@ -156,15 +169,18 @@ def _with_system_and_tools(
     return (Turn("system", text), *turns) if text else turns
 
 
-def _messages(record: dict[str, Any]) -> Iterator[Any]:
-    """The messages of ShareGPT and its relatives, each with a role."""
+def _iter_messages(record: dict[str, Any]) -> Iterator[Any]:
+    """Yields the messages of a ShareGPT-like record, and gives roles to the known forms that have none.
+
+    A question-answer pair becomes two messages. A question in ``turns`` without a role is followed by an empty answer.
+    """
     field = next((name for name in (*MESSAGE_LISTS, "prompt") if isinstance(record.get(name), list)), "")
     for message in record[field] if field else ():
         if field == "turns" and isinstance(message, str):  # MT-Bench
             yield from ({"role": "user", "content": message}, {"role": "assistant"})
         elif not isinstance(message, dict) or "from" in message or message.get("role"):
             yield message
-        elif pair := next((pair for pair in _PAIRS if pair[0] in message), None):
+        elif pair := next((pair for pair in _QA_FIELD_PAIRS if pair[0] in message), None):
             question_field, answer_field = pair
             if message.get("system"):
                 yield {"role": "system", "content": message["system"]}
@@ -176,10 +192,14 @@ def _messages(record: dict[str, Any]) -> Iterator[Any]:
             yield message
 
 
-def _turns(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]:
+def _parse_turns(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]:
+    """Returns the record's messages as turns, joining neighbours of one role and dropping leading answers.
+
+    Unusable messages are dropped too. A joined turn loses its delay and output length.
+    """
     turns: list[Turn] = []
-    for message in _messages(record):
-        turn = _turn(message, skips, where)
+    for message in _iter_messages(record):
+        turn = _parse_turn(message, skips, where)
         if turn is None:
             continue
         if turn.role == "assistant" and not any(t.role == "user" for t in turns):
@@ -195,7 +215,11 @@ def _turns(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn, ...]
     return tuple(turns)
 
 
-def _turn(message: Any, skips: Skips, where: str) -> Turn | None:
+def _parse_turn(message: Any, skips: Skips, where: str) -> Turn | None:
+    """Returns the message as a turn, or counts a skip and returns ``None``. Only an answer may be empty.
+
+    A tool's result becomes a user turn, and a tool call an answer. An unknown role is skipped.
+    """
     if not isinstance(message, dict):
         skips.add("a message that is not an object was left out", where)
         return None
@@ -210,38 +234,43 @@ def _turn(message: Any, skips: Skips, where: str) -> Turn | None:
     if not text.strip():
         skips.add("an empty message was left out", where)
         return None
-    return Turn(role, text, _delay(message, skips, where), _output_tokens(message, skips, where))
+    return Turn(
+        role, text, _parse_delay_seconds(message, skips, where), _parse_output_tokens(message, skips, where)
+    )
 
 
-def _time(
+def _parse_time_field(
     record: dict[str, Any], unit: TimeUnit, skips: Skips, where: str, field: str = "timestamp"
 ) -> float | None:
+    """Returns the field's time in seconds, or ``None`` if missing or invalid. An invalid time counts as a skip."""
     if (value := record.get(field)) is None:
         return None
-    if (time := seconds(value, unit)) is None:
+    if (time := parse_timestamp(value, unit)) is None:
         skips.add(f"a {field} that is no plain number or ISO 8601 time was ignored", where)
     return time
 
 
-def _delay(record: dict[str, Any], skips: Skips, where: str) -> float:
-    delay_seconds = _time(record, "ms", skips, where, "delay")
+def _parse_delay_seconds(record: dict[str, Any], skips: Skips, where: str) -> float:
+    """Returns the record's ``delay`` (milliseconds) in seconds; 0 if missing, invalid or negative."""
+    delay_seconds = _parse_time_field(record, "ms", skips, where, "delay")
     return max(0.0, delay_seconds or 0.0)
 
 
-def _session(record: dict[str, Any]) -> str:
+def _session_id(record: dict[str, Any]) -> str:
     return "" if record.get("session_id") is None else str(record["session_id"])
 
 
-def _output_tokens(record: dict[str, Any], skips: Skips, where: str) -> int | None:
+def _parse_output_tokens(record: dict[str, Any], skips: Skips, where: str) -> int | None:
+    """Returns the requested output length, or ``None`` if missing or invalid. An invalid length counts as a skip."""
     value = record.get("max_completion_tokens") or record.get("max_tokens") or record.get("output_length")
-    count = _count(value)
+    count = _parse_token_count(value)
     if count is None and value is not None:
         skips.add("an output length that is no number of tokens was ignored", where)
     return count
 
 
-def _integers(value: Any) -> tuple[int, ...] | None:
-    """A list of integers, also written as ``"7"`` or ``7.0``; ``None`` for anything else."""
+def _parse_int_list(value: Any) -> tuple[int, ...] | None:
+    """Returns a list's items as integers, accepting ``"7"`` and ``7.0``; ``None`` for anything else."""
     if not isinstance(value, list):
         return None
     if set(map(type, value)) <= {int}:
@@ -252,6 +281,7 @@ def _integers(value: Any) -> tuple[int, ...] | None:
         return None
 
 
-def _count(value: Any) -> int | None:
-    count = number(value)
+def _parse_token_count(value: Any) -> int | None:
+    """Returns a number or numeric text from 0 to ``MAX_TOKENS``, without any fraction; else ``None``."""
+    count = parse_number(value)
     return int(count) if count is not None and 0 <= count <= MAX_TOKENS else None

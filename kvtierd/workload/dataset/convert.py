@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Literal, NamedTuple
 
-from kvtierd.base.files import replacing
+from kvtierd.base.files import open_atomic
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.conversations import parse_conversation
-from kvtierd.workload.dataset.forms import form_of, is_one_request, use_input_as_prompt, why_not_a_request
+from kvtierd.workload.dataset.forms import detect_form, is_one_request, use_input_as_prompt, why_not_a_request
 from kvtierd.workload.dataset.records import read_values
 from kvtierd.workload.dataset.skips import KNOWN_FORMS, Skips
-from kvtierd.workload.dataset.times import number
-from kvtierd.workload.needs import need
+from kvtierd.workload.dataset.times import parse_number
+from kvtierd.workload.optional_imports import import_optional
 from kvtierd.workload.tokens import Encode
 
 CountMode = Literal["valid-only", "all-lines"]
@@ -37,12 +37,12 @@ _TAIL_BYTES: Final = 512
 # The end of a line, such as ` "length": 1234, "language": "en"}`.
 # With no brace up to the last one, this is a member of the outermost object.
 _LAST_LENGTH: Final = re.compile(rb'[, ]"length": ?(\d{1,15})(?:,[^{}]*)?\}\s*')
-_COUNT_TOKENS: Final = "--tokenizer MODEL_DIR counts the tokens instead"
+_TOKENIZER_HINT: Final = "--tokenizer MODEL_DIR counts the tokens instead"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ConvertOptions:
-    """What to choose and how to write it.
+    """The options that select records and format the output.
 
     ``top_n`` is how many records are chosen; with ``count_mode`` "all-lines" how many lines are looked at. Lengths are
     the records' own ``length``, or tokens when a tokenizer is given. Every second repetition runs backwards with
@@ -77,10 +77,10 @@ class ConversionResult:
     notes: tuple[str, ...]
 
 
-class _Template(NamedTuple):
+class _OutputTemplate(NamedTuple):
     """The text of an output format around its questions; ``#`` stands for the conversation's number.
 
-    ``#`` is replaced in ``before`` only. ``after`` must not be empty: ``_Output`` tells a whole conversation by it.
+    ``#`` is replaced in ``before`` only. ``after`` must not be empty: ``_QuestionWriter`` tells a whole conversation by it.
     """
 
     before: bytes
@@ -95,8 +95,8 @@ _HUMAN: Final = b'      {\n        "from": "human",\n        "value": '
 _GPT: Final = b'\n      },\n      {\n        "from": "gpt",\n        "value": " "\n      }'
 _USER: Final = b'{"role": "user", "content": '
 _TEMPLATES: Final = {
-    "qa": _Template(b'{"question": ', b"", b', "answer": ""}\n'),
-    "multi-turn": _Template(
+    "qa": _OutputTemplate(b'{"question": ', b"", b', "answer": ""}\n'),
+    "multi-turn": _OutputTemplate(
         b'  {\n    "id": "id#",\n    "conversations": [\n' + _HUMAN,
         _GPT + b",\n" + _HUMAN,
         _GPT + b"\n    ]\n  }",
@@ -104,7 +104,7 @@ _TEMPLATES: Final = {
         between_conversations=b",\n",
         file_end=b"\n]",
     ),
-    "openai": _Template(
+    "openai": _OutputTemplate(
         b'{"id": "id#", "messages": [' + _USER,
         b'}, {"role": "assistant", "content": " "}, ' + _USER,
         b"}]}\n",
@@ -112,13 +112,13 @@ _TEMPLATES: Final = {
 }
 
 
-class _Output:
+class _QuestionWriter:
     """Writes questions, given as JSON strings, in conversations of ``rounds``.
 
     ``add`` the questions of the first pass, then call ``finish`` once. The stream must be an empty, readable file.
     """
 
-    def __init__(self, stream: BinaryIO, template: _Template, rounds: int) -> None:
+    def __init__(self, stream: BinaryIO, template: _OutputTemplate, rounds: int) -> None:
         self._stream = stream
         self._template = template
         self._rounds = rounds
@@ -131,27 +131,32 @@ class _Output:
         self._complete_bytes = 0  # up to the end of the last whole conversation
 
     def __len__(self) -> int:
+        """Returns the number of questions in the first pass, without repetitions."""
         return len(self._offsets)
 
     def add(self, text: bytes) -> None:
-        self._offsets.append(self._write(text))
+        """Writes a question of the first pass and remembers its place in the file for the repetitions."""
+        self._offsets.append(self._write_question(text))
         self._sizes.append(len(text))
 
     def finish(self, repeat: int, *, alternate: bool) -> None:
-        """Writes the further passes, and cuts off a last conversation that is not complete."""
+        """Writes the further passes, and cuts off a last conversation that is not complete.
+
+        ``repeat`` includes the first pass. With ``alternate``, every second pass runs backwards.
+        """
         self._flush()  # the further passes read their questions back from the file
         order = range(len(self))
         for repetition in range(1, repeat):
             backwards = alternate and repetition % 2 == 1
             for i in reversed(order) if backwards else order:
-                self._write(os.pread(self._stream.fileno(), self._sizes[i], self._offsets[i]))
+                self._write_question(os.pread(self._stream.fileno(), self._sizes[i], self._offsets[i]))
         self._flush()
         self._stream.seek(self._complete_bytes)
         self._stream.write(self._template.file_end)
         self._stream.truncate()
 
-    def _write(self, text: bytes) -> int:
-        """Returns the offset of the text in the file."""
+    def _write_question(self, text: bytes) -> int:
+        """Buffers a question with the template's text around it, and returns the question's offset in the file."""
         template = self._template
         conversation, turn = divmod(self._questions, self._rounds)
         before = template.between_questions
@@ -191,7 +196,7 @@ class _LengthRange:
 def convert(
     options: ConvertOptions, *, encode: Encode | None = None, progress: FileProgress | None = None
 ) -> ConversionResult:
-    """Reads the inputs and writes the output, atomically.
+    """Selects questions from the inputs, writes the test set atomically, and returns the counts.
 
     Raises:
         WorkloadError: a file cannot be read (``dataset.*``); ``dataset.nothing-selected``,
@@ -209,16 +214,16 @@ def convert(
     input_lengths = _LengthRange()
     chosen_lengths = _LengthRange()
     rounds = 1 if options.output_format == "qa" else options.rounds
-    with replacing(options.output) as stream:
-        chosen = _Output(stream, _TEMPLATES[options.output_format], rounds)
-        for text, length in _selected(options, skips, input_lengths, encode, progress):
+    with open_atomic(options.output) as stream:
+        chosen = _QuestionWriter(stream, _TEMPLATES[options.output_format], rounds)
+        for text, length in _select_questions(options, skips, input_lengths, encode, progress):
             chosen.add(text)
             chosen_lengths.add(length)
             if options.count_mode == "valid-only" and len(chosen) >= options.top_n:
                 break
         total = len(chosen) * options.repeat
         # Inside the block, so that a refusal leaves an existing output as it is.
-        _check(options, skips, input_lengths, len(chosen), total // rounds)
+        _check_enough_selected(options, skips, input_lengths, len(chosen), total // rounds)
         chosen.finish(options.repeat, alternate=options.alternate_order)
     return ConversionResult(
         selected=len(chosen),
@@ -228,28 +233,37 @@ def convert(
         shortest=chosen_lengths.shortest,
         longest=chosen_lengths.longest,
         skips=skips,
-        notes=tuple(_notes(options, len(chosen))),
+        notes=tuple(_conversion_notes(options, len(chosen))),
     )
 
 
-def _selected(
+def _select_questions(
     options: ConvertOptions,
     skips: Skips,
     input_lengths: _LengthRange,
     encode: Encode | None,
     progress: FileProgress | None,
 ) -> Iterator[tuple[bytes, float]]:
-    """The questions that fit, each as a JSON string, with their lengths; for "all-lines" of the first ``top_n``."""
-    dumps = need("orjson", "write datasets").dumps
+    """Yields each question whose length is in range, as a JSON string, with that length.
+
+    The length is the count of tokens with ``encode``, else the record's ``length``. With "all-lines", only the first
+    ``top_n`` entries are read; otherwise ``top_n`` is left to the caller. Updates ``skips`` and ``input_lengths``.
+    """
+    dumps = import_optional("orjson", "write datasets").dumps
     lines = 0
 
-    def out_of_range(line: bytes, where: str) -> bool:
-        """Saves parsing a long text when the length near the end of its line already rules it out."""
+    def reject_by_length(line: bytes, where: str) -> bool:
+        """Records the ``length`` near the end of a long JSON line, and returns whether it is out of range.
+
+        This saves parsing a long text. Returns False if no such length is found.
+        """
         at = line.rfind(b'"length"', -_TAIL_BYTES)
         match = _LAST_LENGTH.fullmatch(line, at - 1) if at > _TAIL_BYTES else None
-        return match is not None and not _fits(int(match[1]), options, skips, input_lengths, where)
+        return match is not None and not _record_and_check_length(
+            int(match[1]), options, skips, input_lengths, where
+        )
 
-    reject = out_of_range if encode is None else None
+    reject = reject_by_length if encode is None else None
     for path in options.inputs:
         on_progress = None if progress is None else lambda size, path=path: progress(path, size)
         for where, record in read_values(
@@ -264,7 +278,7 @@ def _selected(
             if (
                 "input_length" in record
                 and not options.source_fields
-                and form_of(record) in {"mooncake", "lengths"}
+                and detect_form(record) in {"mooncake", "lengths"}
             ):
                 skips.add(
                     "a request of a trace has no text", where, hint="bench run and size read a trace as it is"
@@ -273,16 +287,18 @@ def _selected(
             # A record's own length is checked before its text is built; a tokenizer's only afterwards.
             length: float | None = None
             if encode is None:
-                length = _own_length(record, options, skips, where)
-                if length is None or not _fits(length, options, skips, input_lengths, where):
+                length = _parse_length_field(record, options, skips, where)
+                if length is None or not _record_and_check_length(
+                    length, options, skips, input_lengths, where
+                ):
                     continue
-            question = _question(record, options.source_fields, skips, where)
+            question = _extract_question(record, options.source_fields, skips, where)
             if question is None:
                 continue
             if length is None:
                 assert encode is not None
                 length = len(encode(question))
-                if not _fits(length, options, skips, input_lengths, where):
+                if not _record_and_check_length(length, options, skips, input_lengths, where):
                     continue
             try:
                 yield dumps(question), length
@@ -290,10 +306,10 @@ def _selected(
                 skips.add("the text has half a surrogate pair", where)
 
 
-def _fits(
+def _record_and_check_length(
     length: float, options: ConvertOptions, skips: Skips, input_lengths: _LengthRange, where: str
 ) -> bool:
-    """Whether the length is in range. Also records it, and counts a skip if it is not."""
+    """Adds the length to ``input_lengths`` and returns whether it is in range. Counts a skip if not."""
     input_lengths.add(length)
     if options.min_length <= length <= options.max_length:
         return True
@@ -301,23 +317,37 @@ def _fits(
     return False
 
 
-def _own_length(record: dict[str, Any], options: ConvertOptions, skips: Skips, where: str) -> float | None:
+def _parse_length_field(
+    record: dict[str, Any], options: ConvertOptions, skips: Skips, where: str
+) -> float | None:
+    """Returns the record's ``length``: 0 if missing, ``None`` if not a number. Both cases count as skips.
+
+    ``options`` only choose the skip's hint; the range is not checked.
+    """
     if "length" not in record:
-        hint = f"{_COUNT_TOKENS}; --min-length 0 takes all" if options.min_length else ""
+        hint = f"{_TOKENIZER_HINT}; --min-length 0 takes all" if options.min_length else ""
         skips.add("has no length, taken as 0", where, hint=hint)
         return 0
-    if (length := number(record["length"])) is None:
+    if (length := parse_number(record["length"])) is None:
         skips.add(
-            "length is not a number", where, hint=f"length is {record['length']!r:.40} here: {_COUNT_TOKENS}"
+            "length is not a number",
+            where,
+            hint=f"length is {record['length']!r:.40} here: {_TOKENIZER_HINT}",
         )
     return length
 
 
-def _question(record: dict[str, Any], fields: tuple[str, ...], skips: Skips, where: str) -> str | None:
+def _extract_question(
+    record: dict[str, Any], fields: tuple[str, ...], skips: Skips, where: str
+) -> str | None:
+    """Returns the record's ``fields`` concatenated, or without ``fields`` the context or first prompt.
+
+    Counts a skip and returns ``None`` if there is no text or the record is not a request.
+    """
     if not fields:
         record = use_input_as_prompt(record)
     is_longbench_v1 = "context" in record and "choice_A" not in record
-    form = None if fields or is_longbench_v1 else form_of(record)
+    form = None if fields or is_longbench_v1 else detect_form(record)
     if form and (reason := why_not_a_request(record)):
         skips.add(reason, where)
         return None
@@ -345,9 +375,10 @@ def _question(record: dict[str, Any], fields: tuple[str, ...], skips: Skips, whe
     return None
 
 
-def _check(
+def _check_enough_selected(
     options: ConvertOptions, skips: Skips, input_lengths: _LengthRange, selected: int, conversations: int
 ) -> None:
+    """Raises ``WorkloadError`` if no record was selected, or too few to fill one conversation."""
     reasons = "; ".join(skips.lines(hints=False)) or "the input is empty"
     if not selected:
         lengths = (
@@ -379,7 +410,8 @@ def _check(
         )
 
 
-def _notes(options: ConvertOptions, selected: int) -> Iterator[str]:
+def _conversion_notes(options: ConvertOptions, selected: int) -> Iterator[str]:
+    """Yields warnings about an unexpected output suffix and about fewer records than were asked for."""
     suffix = _SUFFIXES[options.output_format]
     if options.output.suffix != suffix:
         yield f"{options.output.name}: tools that go by the name, AISBench for one, expect {suffix} for this format"

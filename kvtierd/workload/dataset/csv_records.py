@@ -14,12 +14,14 @@ from typing import Any, Final, NamedTuple
 
 from kvtierd.base.text_files import MAX_TEXT_BYTES
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.dataset.forms import MESSAGE_LISTS, form_of
+from kvtierd.workload.dataset.forms import MESSAGE_LISTS, detect_form
 from kvtierd.workload.dataset.skips import Skips
 
 _MAX_TITLE_LINES: Final = 20
-_COUNTS: Final = frozenset({"length", "input_length", "output_length", "max_tokens", "max_completion_tokens"})
-_LISTS: Final = frozenset({*MESSAGE_LISTS, "hash_ids", "prompt_token_ids"})
+_COUNT_FIELDS: Final = frozenset(
+    {"length", "input_length", "output_length", "max_tokens", "max_completion_tokens"}
+)
+_LIST_FIELDS: Final = frozenset({*MESSAGE_LISTS, "hash_ids", "prompt_token_ids"})
 _ALIASES: Final = {
     "request_tokens": "input_length", "response_tokens": "output_length",  # BurstGPT
     "contexttokens": "input_length", "generatedtokens": "output_length",  # Azure's traces
@@ -38,14 +40,16 @@ class CsvHeader(NamedTuple):
 
 
 def find_header(head: str, columns: Iterable[str]) -> CsvHeader | None:
-    """The first line that names a field of a known form, or one of ``columns``."""
-    wanted = {_field(column): column for column in columns}
+    """Returns the first line near the top that names a field of a known form or of ``columns``, or ``None``."""
+    wanted = {_normalize_column_name(column): column for column in columns}
     for number, line in enumerate(re.split(r"[\r\n]", head, maxsplit=_MAX_TITLE_LINES)[:_MAX_TITLE_LINES], 1):
         delimiter = max(",;\t|", key=line.count)
         cells = next(csv.reader([line[:65536]], delimiter=delimiter, skipinitialspace=True), [])
-        fields = [wanted.get(field, field) for field in map(_field, cells)]
+        fields = [wanted.get(field, field) for field in map(_normalize_column_name, cells)]
         looks_like_json = '":' in line
-        has_known_form = form_of(dict.fromkeys(fields, "")) is not None or {"input", "output"} <= set(fields)
+        has_known_form = detect_form(dict.fromkeys(fields, "")) is not None or {"input", "output"} <= set(
+            fields
+        )
         has_wanted_column = any(column in fields for column in wanted.values())
         if not looks_like_json and (has_known_form or has_wanted_column):
             return CsvHeader(number, delimiter, cells, fields)
@@ -55,7 +59,11 @@ def find_header(head: str, columns: Iterable[str]) -> CsvHeader | None:
 def read(
     lines: Iterator[tuple[int, bytes]], header: CsvHeader, path: Path, skips: Skips
 ) -> Iterator[tuple[str, dict[str, Any] | None]]:
-    """Each row below the header, with its location. An empty cell is ``None``.
+    """Yields the location and record of each row below the header. An empty cell is ``None``.
+
+    Blank rows and repeated headers are left out. Counts and lists are parsed; other cells stay text.
+
+    A row with too many or too few cells counts as a skip, and has ``None`` as its record.
 
     Raises:
         WorkloadError: ``dataset.csv``.
@@ -78,7 +86,7 @@ def read(
                 yield where, None
             else:
                 cells = zip(header.fields, row, strict=False)
-                yield where, {field: _typed(field, cell) if cell else None for field, cell in cells}
+                yield where, {field: _parse_cell(field, cell) if cell else None for field, cell in cells}
     except csv.Error as error:
         raise WorkloadError(
             f"{path}:{number} is not valid CSV",
@@ -88,18 +96,22 @@ def read(
         ) from None
 
 
-def _field(cell: str) -> str:
+def _normalize_column_name(cell: str) -> str:
+    """Returns the name in lower case with underscores, or the field for which that name is an alias."""
     name = re.sub(r"[\s-]+", "_", cell.strip().lower())
     return _ALIASES.get(name, name)
 
 
-def _typed(field: str, cell: str) -> Any:
-    """A cell as the value that JSON would have there; text if it cannot be read as that."""
-    if field in _COUNTS:
+def _parse_cell(field: str, cell: str) -> Any:
+    """Returns the cell as an integer or list if the field is of that type and the cell parses, else as text.
+
+    A count may have thousands separators, so "1.000" is 1000. A list field takes any JSON or Python literal.
+    """
+    if field in _COUNT_FIELDS:
         # Counts are whole numbers, so three digits after a separator are thousands.
         if match := re.fullmatch(r"\s*(\d{1,3}(?:[,.'\s]\d{3}){1,4}|\d{1,15})(?:[.,]0{1,2})?\s*", cell):
             return int(re.sub(r"\D", "", match[1]))
-    elif field in _LISTS:
+    elif field in _LIST_FIELDS:
         for parse in (json.loads, ast.literal_eval):  # pandas writes lists as Python does
             with contextlib.suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
                 return parse(cell)

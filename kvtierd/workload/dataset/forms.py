@@ -1,19 +1,19 @@
-"""Tells the form of a record by its fields, and builds the prompt of one that has a single question. No I/O."""
+"""Detects a record's form from its fields, and builds the prompt of a single-question record. No I/O."""
 
 from __future__ import annotations
 
 from typing import Any, Final, Literal
 
-from kvtierd.workload.dataset.times import number
+from kvtierd.workload.dataset.times import parse_number
 
 Form = Literal["qa", "longbench", "sharegpt", "openai", "aiperf", "mooncake", "lengths", "vllm-log"]
 
 MESSAGE_LISTS: Final = ("messages", "conversations", "conversation", "conversation_a", "turns")
-LOGGED: Final = "logged by vLLM"
+FROM_LOG_FIELD: Final = "logged by vLLM"
 """The field that marks a record as read from a log."""
 
 _FORMS: Final[dict[str, Form]] = {
-    LOGGED: "vllm-log",
+    FROM_LOG_FIELD: "vllm-log",
     "hash_ids": "mooncake",
     "messages": "openai",
     **dict.fromkeys(MESSAGE_LISTS[1:], "sharegpt"),
@@ -26,22 +26,22 @@ _REQUEST_FIELDS: Final = ("model", "stream", "request_id")
 _COUNTING_PATHS: Final = ("/tokenize", "/count_tokens")
 
 
-def body_of(record: dict[str, Any]) -> dict[str, Any]:
-    """The request inside a line of a capture or an OpenAI batch file; any other record as it is."""
+def merge_request_body(record: dict[str, Any]) -> dict[str, Any]:
+    """Returns the record with the fields of its ``body``, if any, on top, for captures and OpenAI batch files."""
     body = record.get("body")
     return record | body if isinstance(body, dict) else record
 
 
 def is_one_request(record: dict[str, Any]) -> bool:
-    """Whether a record's ``messages`` were sent at once. Otherwise they are a conversation of several requests."""
+    """Returns whether a record's ``messages`` were sent at once, not as a conversation of several requests."""
     if isinstance(record.get("body"), dict) or "delay" in record:
         return True
     # Datasets of conversations name their model too, but they end with its answer.
-    return awaits_answer(record) and any(record.get(field) is not None for field in _REQUEST_FIELDS)
+    return is_unanswered(record) and any(record.get(field) is not None for field in _REQUEST_FIELDS)
 
 
-def awaits_answer(record: dict[str, Any]) -> bool:
-    """Whether a record's ``messages`` end with a question or a tool's result."""
+def is_unanswered(record: dict[str, Any]) -> bool:
+    """Returns whether a record's ``messages`` end with a question, a system message or a tool's result."""
     match record.get("messages"):
         case [*_, {"role": "user" | "tool" | "function" | "system" | "developer"}]:
             return True
@@ -49,7 +49,10 @@ def awaits_answer(record: dict[str, Any]) -> bool:
 
 
 def why_not_a_request(record: dict[str, Any]) -> str | None:
-    """Names a line of a capture that may hold a prompt, although the engine computes none for it."""
+    """Returns the reason if a captured record is a response or only counts tokens, else ``None``.
+
+    Such a record may contain a prompt, which the engine does not compute.
+    """
     body = record.get("body")
     if record.get("type") == "response" or (isinstance(body, dict) and "choices" in body):
         return "a captured response"
@@ -59,9 +62,12 @@ def why_not_a_request(record: dict[str, Any]) -> str | None:
     return None
 
 
-def form_of(record: dict[str, Any]) -> Form | None:
-    """Detects a record's form from its fields."""
-    record = body_of(record)
+def detect_form(record: dict[str, Any]) -> Form | None:
+    """Returns the form that the record's fields indicate, or ``None`` if no field is known.
+
+    The fields of a ``body`` count too. A null field decides only if no known field has a value.
+    """
+    record = merge_request_body(record)
     empty: Form | None = None
     for field, form in _FORMS.items():
         if field in record:
@@ -75,23 +81,25 @@ def form_of(record: dict[str, Any]) -> Form | None:
 def use_input_as_prompt(record: dict[str, Any]) -> dict[str, Any]:
     """Returns the record with ``input`` as its whole prompt, unless another field holds one.
 
-    ``form_of`` does not know this field, since it also tells requests from the objects around and inside them.
+    Text becomes ``prompt`` and messages become ``body``, in a copy without null fields. Numeric text is no prompt.
+
+    ``detect_form`` does not know this field, since it also tells requests from the objects around and inside them.
     """
     if "input" not in record:
         return record
     filled = {field: value for field, value in record.items() if value is not None}
-    if form_of(filled) is not None:
+    if detect_form(filled) is not None:
         return record
     match record["input"]:
-        case str(text) if number(text) is None:  # a number is a count of tokens
+        case str(text) if parse_number(text) is None:  # a number is a count of tokens
             return filled | {"prompt": text}
         case [{"role": _}, *_] as messages:
             return filled | {"body": {"messages": messages}}
     return record
 
 
-def prompt_of(record: dict[str, Any], form: Form) -> str:
-    """The text to send. A context comes first, so that questions about one document share a prefix."""
+def build_prompt(record: dict[str, Any], form: Form) -> str:
+    """Returns the text to send. A context comes first, so that questions about one document share a prefix."""
     if form == "aiperf":
         return first_text(record, "text_input", "text")
     parts = [first_text(record, "question", "prompt")]
@@ -106,7 +114,7 @@ def prompt_of(record: dict[str, Any], form: Form) -> str:
 
 
 def first_text(record: dict[str, Any], *fields: str) -> str:
-    """The first of these fields that holds more than white space."""
+    """Returns the value of the first of ``fields`` that is a non-blank string, or ""."""
     for field in fields:
         value = record.get(field)
         if isinstance(value, str) and value and not value.isspace():

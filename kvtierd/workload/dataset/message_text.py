@@ -12,19 +12,22 @@ from kvtierd.workload.dataset.skips import Skips
 
 
 def message_text(message: dict[str, Any], skips: Skips, where: str) -> str:
-    """A message's content, followed by its tool calls."""
+    """Returns a message's content followed by its tool calls. Reasoning is left out and counted in ``skips``."""
     content = message.get("value", message.get("content", message.get("text")))
     texts = [content_text(content, skips, where)]
     for call in _as_list(message.get("tool_calls") or message.get("function_call")):
         function = call.get("function", call) if isinstance(call, dict) else call
-        texts.append(_call_text(function, skips, where))
+        texts.append(_format_tool_call(function, skips, where))
     if message.get("reasoning_content") or message.get("reasoning"):
         skips.add("the reasoning of an answer was left out", where)
     return "\n".join(filter(None, texts))
 
 
 def content_text(content: Any, skips: Skips, where: str) -> str:
-    """A text as it is, or the concatenation of a list of parts."""
+    """Returns content as text: a string unchanged, a list's parts concatenated, an untyped object as JSON.
+
+    Tool calls and results are included. Other parts without text, such as images, are dropped and counted in ``skips``.
+    """
     if isinstance(content, str):
         return content
     if isinstance(content, dict) and "type" not in content:  # datasets keep a tool's result as an object
@@ -37,7 +40,7 @@ def content_text(content: Any, skips: Skips, where: str) -> str:
 
 
 def tools_text(record: dict[str, Any], skips: Skips, where: str) -> str:
-    """The definitions of a record's tools, one a line."""
+    """Returns the definitions of a record's tools as JSON, one per line, without ``cache_control``."""
     lines = []
     for tool in _as_list(record.get("tools") or record.get("functions")):
         definition = tool
@@ -48,18 +51,20 @@ def tools_text(record: dict[str, Any], skips: Skips, where: str) -> str:
 
 
 def _part_text(part: Any, skips: Skips, where: str) -> str:
+    """Returns the text of a text part or tool call. Counts a skip and returns "" for any other part."""
     if isinstance(part, str):
         return part
     if isinstance(part, dict):
         if isinstance(text := part.get("text"), str):
             return text
         if part.get("type") == "tool_use":
-            return _call_text(part, skips, where)
+            return _format_tool_call(part, skips, where)
     skips.add("a part of a message that is not text was left out", where)
     return ""
 
 
-def _call_text(call: Any, skips: Skips, where: str) -> str:
+def _format_tool_call(call: Any, skips: Skips, where: str) -> str:
+    """Returns a tool call as ``name(arguments)``, or as JSON if the call has no name."""
     if not isinstance(call, dict) or not isinstance(call.get("name"), str):
         return _as_text(call, skips, where)
     arguments = _as_text(call.get("arguments", call.get("input", "")), skips, where)
@@ -67,6 +72,7 @@ def _call_text(call: Any, skips: Skips, where: str) -> str:
 
 
 def _as_text(value: Any, skips: Skips, where: str) -> str:
+    """Returns a string unchanged and any other value as JSON. Counts a skip and returns "" if that fails."""
     if isinstance(value, str):
         return value
     try:
@@ -77,6 +83,7 @@ def _as_text(value: Any, skips: Skips, where: str) -> str:
 
 
 def _as_list(value: Any) -> list[Any]:
+    """Returns a list itself, an empty list for ``None``, and any other value as a list of one item."""
     if value is None:
         return []
     return value if isinstance(value, list) else [value]

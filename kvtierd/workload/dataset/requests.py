@@ -16,16 +16,16 @@ from kvtierd.workload.dataset.conversations import (
     parse_conversation,
     parse_trace_request,
 )
-from kvtierd.workload.dataset.forms import Form, form_of, use_input_as_prompt, why_not_a_request
+from kvtierd.workload.dataset.forms import Form, detect_form, use_input_as_prompt, why_not_a_request
 from kvtierd.workload.dataset.records import read_records
-from kvtierd.workload.dataset.sessions import WHOLE_PROMPT, unpacked
+from kvtierd.workload.dataset.sessions import WHOLE_PROMPT_FIELD, unpack_sessions
 from kvtierd.workload.dataset.skips import KNOWN_FORMS, Skips
-from kvtierd.workload.dataset.times import TimeUnit, detect_unit
+from kvtierd.workload.dataset.times import TimeUnit, detect_time_unit
 
 _PROBED_RECORDS: Final = 200  # tell the block size and the time unit
 _MIN_AGREEMENT: Final = 0.9
 _USUAL_BLOCK_TOKENS: Final = (512, 128, 16, 64, 256, 1024, 32, 2048)  # the first that fits is taken
-_GENERATED_IDS: Final = -(2**62)  # far from the ids of any trace
+_FIRST_GENERATED_ID: Final = -(2**62)  # far from the ids of any trace
 _TRACE_FORMS: Final = ("mooncake", "lengths")
 
 
@@ -52,7 +52,9 @@ class RequestReader:
         self._path = path
         self._skips = skips
         self._unknown_fields = ""
-        records = self._with_known_form(unpacked(read_records(path, skips, progress=progress)), form)
+        records = self._filter_known_forms(
+            unpack_sessions(read_records(path, skips, progress=progress)), form
+        )
         first = list(itertools.islice(records, 1))
         self.form: Form | None = None
         if first:
@@ -63,11 +65,14 @@ class RequestReader:
         self._records = itertools.chain(first, records)
         if self.form == "lengths" and any(kind == "mooncake" for _, _, kind in first):
             self.form = "mooncake"
-        self.time_unit = time_unit or detect_unit(self._probed)
+        self.time_unit = time_unit or detect_time_unit(self._probed)
         self.is_trace = self.form in _TRACE_FORMS
 
     def conversations(self) -> Iterator[Conversation]:
-        """The conversations; a QA pair is one with a single question."""
+        """Yields the file's conversations. A QA pair has a single question; an AIPerf session's turns are joined.
+
+        Raises ``WorkloadError`` at the end if no record could be used.
+        """
         count = 0
         sessions: dict[str, Conversation] = {}  # AIPerf's turns, one a record, may lie anywhere in the file
         for where, record, form in self._records:
@@ -89,30 +94,43 @@ class RequestReader:
         if not count:
             raise self.empty_error()
 
-    def block_tokens(self, preferred: int) -> int | None:
-        """Tokens per hash id: ``preferred`` if that fits the trace's lengths, else a usual size that does."""
+    def detect_block_tokens(self, preferred: int) -> int | None:
+        """Returns the tokens per hash id that fit the trace's lengths: ``preferred``, a usual size, or ``None``.
+
+        Only the first ``_PROBED_RECORDS`` count. If these have no ids, ``preferred`` fits.
+        """
         parsed = (parse_trace_request(record, "ms", Skips(), "") for record in self._probed)
         requests = [r for r in parsed if r and r.hash_ids and r.input_tokens]
-        return next((size for size in (preferred, *_USUAL_BLOCK_TOKENS) if _fits(requests, size)), None)
+        return next(
+            (size for size in (preferred, *_USUAL_BLOCK_TOKENS) if _matches_block_size(requests, size)), None
+        )
 
     def trace_requests(self, block_tokens: int) -> Iterator[TraceRequest]:
-        """The requests, each with its whole prompt. Blocks without an id get one that no other block has."""
+        """Yields the requests, each with its whole prompt. Blocks without an id get a unique id.
+
+        A turn that gives only its new tokens gets its session's history in front. Raises ``WorkloadError`` at the end
+        if no record could be used.
+        """
         request = None  # stays None only if no record can be used
-        new_ids = itertools.count(_GENERATED_IDS)
+        new_ids = itertools.count(_FIRST_GENERATED_ID)
         latest: dict[str, TraceRequest] = {}
         for where, record, _ in self._records:
             if (parsed := parse_trace_request(record, self.time_unit or "ms", self._skips, where)) is None:
                 continue
             request = parsed
             earlier = latest.get(parsed.session)
-            if earlier and WHOLE_PROMPT not in record and _adds_to(earlier, request, block_tokens):
+            if (
+                earlier
+                and WHOLE_PROMPT_FIELD not in record
+                and _is_incremental_turn(earlier, request, block_tokens)
+            ):
                 self._skips.add("a turn without its session's prefix was appended to the history", where)
                 tokens = earlier.input_tokens + earlier.output_tokens + request.input_tokens
                 shared = earlier.hash_ids[: earlier.input_tokens // block_tokens]
-                request = _filled(request, tokens, shared, new_ids, block_tokens)
+                request = _with_padded_ids(request, tokens, shared, new_ids, block_tokens)
             elif record.get("hash_ids") is None:
                 self._skips.add("a request without hash_ids was given a unique prompt", where)
-                request = _filled(request, request.input_tokens, (), new_ids, block_tokens)
+                request = _with_padded_ids(request, request.input_tokens, (), new_ids, block_tokens)
             if request.session:
                 latest[request.session] = request
             yield request
@@ -120,7 +138,7 @@ class RequestReader:
             raise self.empty_error()
 
     def empty_error(self, *, unknown_form: bool = False) -> WorkloadError:
-        """The error for a file without a usable request."""
+        """Returns the error for a file without a usable request. ``unknown_form`` changes only the error's code."""
         why = "; ".join(self._skips.lines(hints=False)) or "it is empty"
         return WorkloadError(
             f"{self._path} has no request that can be used",
@@ -129,28 +147,35 @@ class RequestReader:
             code="sizing.form" if unknown_form else "dataset.empty",
         )
 
-    def _with_known_form(
+    def _filter_known_forms(
         self, records: Iterator[tuple[str, dict[str, Any]]], given: Form | None
     ) -> Iterator[tuple[str, dict[str, Any], Form]]:
+        """Yields the location, record and form of each request with a given or known form; counts others as skips."""
         for where, written in records:
             record = use_input_as_prompt(written)
             if reason := why_not_a_request(record):
                 self._skips.add(reason, where)
-            elif form := given or form_of(record):
+            elif form := given or detect_form(record):
                 yield where, record, form
             else:
                 self._unknown_fields = self._unknown_fields or ", ".join(record)[:200]
                 self._skips.add("no question, conversations or messages", where)
 
 
-def _fits(requests: Sequence[TraceRequest], size: int) -> bool:
-    """Whether nearly all requests have one id for each block, with or without a partial last one. An empty list fits."""
+def _matches_block_size(requests: Sequence[TraceRequest], size: int) -> bool:
+    """Returns whether nearly all requests have one id per block of ``size`` tokens; True for no requests.
+
+    A partial last block may have an id or not.
+    """
     good = sum(r.input_tokens // size <= len(r.hash_ids) <= -(-r.input_tokens // size) for r in requests)
     return good >= _MIN_AGREEMENT * len(requests)
 
 
-def _adds_to(earlier: TraceRequest, turn: TraceRequest, block_tokens: int) -> bool:
-    """Whether a turn of a session gives only its new tokens; other traces repeat the history in every turn."""
+def _is_incremental_turn(earlier: TraceRequest, turn: TraceRequest, block_tokens: int) -> bool:
+    """Returns whether a session's turn gives only its new tokens. Other traces repeat the chat history each turn.
+
+    Such a turn has no timestamp, and either has no ids or does not begin with the earlier turn's first full block.
+    """
     if turn.timestamp_seconds is not None:
         return False
     # The id of a partial block changes when the block grows.
@@ -159,8 +184,9 @@ def _adds_to(earlier: TraceRequest, turn: TraceRequest, block_tokens: int) -> bo
     )
 
 
-def _filled(
+def _with_padded_ids(
     request: TraceRequest, tokens: int, ids: tuple[int, ...], new_ids: Iterator[int], block_tokens: int
 ) -> TraceRequest:
+    """Returns a copy of the request with ``tokens`` input tokens, and ``ids`` padded from ``new_ids`` to match."""
     added = itertools.islice(new_ids, -(-tokens // block_tokens) - len(ids))
     return dataclasses.replace(request, input_tokens=tokens, hash_ids=(*ids, *added))

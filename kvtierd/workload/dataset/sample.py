@@ -9,9 +9,9 @@ import re
 from importlib import resources
 from pathlib import Path
 
-from kvtierd.base.files import replacing
+from kvtierd.base.files import open_atomic
 
-TEXT = "alice_in_wonderland.txt"
+SOURCE_TEXT_FILE = "alice_in_wonderland.txt"
 
 
 def write_sample(output: Path, *, records: int, shortest: int, longest: int, seed: int) -> None:
@@ -23,10 +23,10 @@ def write_sample(output: Path, *, records: int, shortest: int, longest: int, see
     Raises:
         StateError: the output cannot be written.
     """
-    text = resources.files("kvtierd.data").joinpath(TEXT).read_text(encoding="utf-8")
+    text = resources.files("kvtierd.data").joinpath(SOURCE_TEXT_FILE).read_text(encoding="utf-8")
     sentences = [" ".join(s.split()) for s in re.split(r"(?<=[.!?])\s+", text) if len(s.split()) > 3]
     rng = random.Random(seed)
-    with replacing(output) as stream:
+    with open_atomic(output) as stream:
         for number in range(records):
             wanted = rng.randint(shortest, longest)
             words = [f"Document {number + 1} of sample {seed}."]

@@ -44,7 +44,7 @@ class Skips:
         }
 
     def lines(self, *, hints: bool = True) -> Iterator[str]:
-        """One readable line per reason."""
+        """Yields one readable line per reason, with the count and the first location."""
         for reason, (count, first) in self._by_reason.items():
             hint = f"; {self._hints[reason]}" if hints and reason in self._hints else ""
             yield f"{count:,} x {reason} (first: {first}){hint}"

@@ -14,8 +14,8 @@ _UNIX_SECONDS: Final = (1.4e9, 4e9)  # the years 2014 to 2096
 _MIN_MILLISECOND_GAP: Final = 50  # as seconds, this would be about one request a minute
 
 
-def number(value: Any) -> float | None:
-    """A finite number, also one written as text."""
+def parse_number(value: Any) -> float | None:
+    """Returns a number or numeric text as a finite number; ``None`` for anything else, including a bool."""
     if value is None or isinstance(value, bool):
         return None
     try:
@@ -27,9 +27,12 @@ def number(value: Any) -> float | None:
     return value if isinstance(value, int) else parsed
 
 
-def seconds(value: Any, unit: TimeUnit) -> float | None:
-    """A number in ``unit``, an ISO 8601 time, or one without a year as vLLM logs it."""
-    if (parsed := number(value)) is not None:
+def parse_timestamp(value: Any, unit: TimeUnit) -> float | None:
+    """Returns the seconds of a number in ``unit``, an ISO 8601 time or vLLM's time without a year; else ``None``.
+
+    A time without a zone is UTC. A missing year is 2001, or 2000 for 29 February.
+    """
+    if (parsed := parse_number(value)) is not None:
         return parsed / _PER_SECOND[unit]
     if not isinstance(value, str):
         return None
@@ -44,9 +47,12 @@ def seconds(value: Any, unit: TimeUnit) -> float | None:
     return time.replace(tzinfo=time.tzinfo or datetime.UTC).timestamp()
 
 
-def detect_unit(records: Sequence[dict[str, Any]]) -> TimeUnit | None:
-    """The unit of these records' timestamps; ``None`` if seconds and milliseconds are both plausible."""
-    times = [time for record in records if (time := number(record.get("timestamp"))) is not None]
+def detect_time_unit(records: Sequence[dict[str, Any]]) -> TimeUnit | None:
+    """Returns the unit of the records' timestamps; ``None`` if seconds and milliseconds are both plausible.
+
+    Without numeric timestamps, returns "ms".
+    """
+    times = [time for record in records if (time := parse_number(record.get("timestamp"))) is not None]
     if not times:
         return "ms"
     for unit, per_second in _PER_SECOND.items():

@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from kvtierd.workload.dataset.forms import LOGGED
+from kvtierd.workload.dataset.forms import FROM_LOG_FIELD
 from kvtierd.workload.dataset.skips import Skips
 
 HOW_TO_LOG: Final = (
@@ -34,8 +34,8 @@ _MAX_LOG_LEN: Final = re.compile(rb"max_log_len(?:=|': )(\d{1,9})")
 
 
 def is_log(head: str) -> bool:
-    """Whether a file that begins like this is a log. Log lines quoted in a dataset do not count."""
-    starts = [_unwrapped(line)[:400].partition('"')[0] for line in head.split("\n")]
+    """Returns whether a file that begins with ``head`` is a vLLM log. Lines quoted in a dataset do not count."""
+    starts = [_unwrap_json_log_line(line)[:400].partition('"')[0] for line in head.split("\n")]
     if any(_REQUEST.search(start) for start in starts):
         return True
     timed_lines = [start for start in starts if _TIME.search(start)]
@@ -43,14 +43,14 @@ def is_log(head: str) -> bool:
 
 
 def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Each request that was logged with its prompt or token ids, and its location."""
+    """Yields the location and record of each request that was logged with its prompt or token ids."""
     pending: dict[str, tuple[str, dict[str, Any]]] = {}
     max_log_len = -1  # no limit was logged; no prompt has this length
     first_other_line = ""
     has_requests = False
     for number, raw in lines:
         # Other lines are not decoded. The test covers both "Request" and "request".
-        line = _unwrapped(raw.decode()) if b"equest" in raw else ""
+        line = _unwrap_json_log_line(raw.decode()) if b"equest" in raw else ""
         if (match := _REQUEST.search(line)) is None:
             if limit := _MAX_LOG_LEN.search(raw):
                 max_log_len = int(limit[1])
@@ -60,7 +60,7 @@ def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterato
         where = f"{name}:{number}"
         request_id = match["received"] or match["details"]
         has_requests = True
-        fields = _fields(line, match)
+        fields = _parse_request_fields(line, match)
         if prompt := fields.get("prompt_token_ids") or fields.get("prompt"):
             if len(prompt) == max_log_len:
                 skips.add("a prompt was shortened in the log", where, hint="run vLLM without --max-log-len")
@@ -82,8 +82,11 @@ def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterato
         )
 
 
-def _unwrapped(line: str) -> str:
-    """The message in a line of Docker's, journald's or Python's JSON log; any other line as it is."""
+def _unwrap_json_log_line(line: str) -> str:
+    """Returns the message in a line of Docker's, journald's or Python's JSON log.
+
+    A JSON object without a message gives "". Any other line is returned unchanged.
+    """
     if line.startswith("{"):
         with contextlib.suppress(ValueError, RecursionError):
             entry = json.loads(line)
@@ -91,8 +94,9 @@ def _unwrapped(line: str) -> str:
     return line
 
 
-def _fields(line: str, request: re.Match[str]) -> dict[str, Any]:
-    fields: dict[str, Any] = {LOGGED: True}
+def _parse_request_fields(line: str, request: re.Match[str]) -> dict[str, Any]:
+    """Returns a record with the timestamp, prompt, ``max_tokens`` and token ids, as far as the line has them."""
+    fields: dict[str, Any] = {FROM_LOG_FIELD: True}
     if time := _TIME.search(line, 0, request.start()):
         fields["timestamp"] = time[1]
     rest = line[request.end() :]

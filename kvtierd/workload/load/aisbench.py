@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 from kvtierd.base.files import write_atomic
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.client import Api
-from kvtierd.workload.load.http_stream import Origin, read_origin
-from kvtierd.workload.load.prompts import Session
+from kvtierd.workload.load.http_stream import ServerOrigin, parse_origin
+from kvtierd.workload.load.prompts import LoadSession
 
 MODEL: Final = "kvtierd_model"
 DATASET: Final = "kvtierd_dataset"
@@ -113,7 +113,7 @@ kvtierd_datasets = [
 """
 
 
-class AisBench(NamedTuple):
+class AisBenchConfig(NamedTuple):
     """The files written and the argv that runs AISBench on them."""
 
     files: list[Path]
@@ -121,14 +121,13 @@ class AisBench(NamedTuple):
     notes: list[str]
 
     @property
-    def shown(self) -> str:
-        """The command for a shell."""
+    def shell_command(self) -> str:
         return shlex.join(self.command)
 
 
 def write_config(
     output: Path,
-    sessions: Sequence[Session],
+    sessions: Sequence[LoadSession],
     *,
     url: str,
     model: str,
@@ -138,15 +137,17 @@ def write_config(
     rate: float = 0.0,
     api: Api = "chat",
     ignore_eos: bool = True,
-) -> AisBench:
-    """Writes the directory.
+) -> AisBenchConfig:
+    """Writes AISBench's model, dataset and prompt files into ``output``, and returns the paths and the command.
+
+    A system text becomes the start of the first question. The sessions' times and output lengths are dropped.
 
     Raises:
         WorkloadError: chats over /v1/completions, which AISBench cannot do.
-        StateError: it cannot be written.
+        StateError: a file cannot be written.
     """
     output = output.absolute()
-    origin = read_origin(url)
+    origin = parse_origin(url)
     questions = [(s.id, s.system, s.questions()) for s in sessions]
     is_multi_turn = any(len(q) > 1 for _, _, q in questions)
     if is_multi_turn and api != "chat":
@@ -161,8 +162,8 @@ def write_config(
     data = output / ("chat.json" if is_multi_turn else "qa.jsonl")
     template = _CHAT_FILE if is_multi_turn else _QA_FILE
     contents = {
-        data: _chats(questions) if is_multi_turn else _questions(questions),
-        output / "models" / f"{MODEL}.py": _model(
+        data: _render_sharegpt_json(questions) if is_multi_turn else _render_qa_jsonl(questions),
+        output / "models" / f"{MODEL}.py": _render_model_file(
             origin, model, tokenizer, concurrency, max_tokens, rate, api, ignore_eos=ignore_eos
         ),
         output / "datasets" / f"{DATASET}.py": template.format(path=str(data)),
@@ -173,11 +174,11 @@ def write_config(
     command += ["--models", MODEL, "--datasets", DATASET]
     command += ["--mode", "perf", "--num-warmups", "0"]
     command += ["--work-dir", str(output / "results")]
-    return AisBench(sorted(contents), command, notes)
+    return AisBenchConfig(sorted(contents), command, notes)
 
 
-def _model(
-    origin: Origin,
+def _render_model_file(
+    origin: ServerOrigin,
     model: str,
     tokenizer: Path,
     concurrency: int,
@@ -204,21 +205,24 @@ def _model(
 
 
 def _with_system(system: str, questions: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns the questions with the system text, if any, put in front of the first question's text."""
     return (f"{system}\n\n{questions[0]}", *questions[1:]) if system else questions
 
 
-def _questions(sessions: Sequence[tuple[str, str, tuple[str, ...]]]) -> str:
+def _render_qa_jsonl(sessions: Sequence[tuple[str, str, tuple[str, ...]]]) -> str:
+    """Returns one JSON line per session, with the system text and first question, and an empty answer."""
     rows = ({"question": _with_system(system, q)[0], "answer": ""} for _, system, q in sessions)
     return "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
 
 
-def _chats(sessions: Sequence[tuple[str, str, tuple[str, ...]]]) -> str:
+def _render_sharegpt_json(sessions: Sequence[tuple[str, str, tuple[str, ...]]]) -> str:
+    """Returns the sessions as a ShareGPT array, with empty answers and the system text in the first question."""
     chats: list[dict[str, Any]] = []
-    for identity, system, questions in sessions:
+    for session_id, system, questions in sessions:
         turns: list[dict[str, str]] = []
         for question in _with_system(system, questions):
             # An answer with text would set the length of this turn's answer to its own; an empty one leaves it to
             # max_out_len.
             turns += [{"from": "human", "value": question}, {"from": "gpt", "value": ""}]
-        chats.append({"id": identity, "conversations": turns})
+        chats.append({"id": session_id, "conversations": turns})
     return json.dumps(chats, ensure_ascii=False, indent=1)

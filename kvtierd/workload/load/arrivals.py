@@ -8,12 +8,12 @@ from collections.abc import Iterable, Iterator
 
 
 def constant(rate: float) -> Iterator[float]:
-    """One every ``1 / rate`` seconds, for ever."""
+    """Yields a start time every ``1 / rate`` seconds, for ever."""
     return (number / rate for number in itertools.count())
 
 
 def poisson(rate: float, seed: int) -> Iterator[float]:
-    """A Poisson process with ``rate`` arrivals per second, which models independent users."""
+    """Yields the start times of a Poisson process with ``rate`` per second, which models independent users."""
     rng = random.Random(seed)
     at = 0.0
     while True:
@@ -22,12 +22,12 @@ def poisson(rate: float, seed: int) -> Iterator[float]:
 
 
 def burst(rate: float, size: int) -> Iterator[float]:
-    """Bursts of ``size`` arrivals, spaced to average ``rate`` per second."""
+    """Yields start times in bursts of ``size`` equal times, spaced to average ``rate`` per second."""
     return (number * size / rate for number in itertools.count() for _ in range(size))
 
 
 def replay(timestamps: Iterable[float | None], speed: float) -> Iterator[float]:
-    """A trace's timestamps relative to its first, ``speed`` times as fast.
+    """Yields a trace's timestamps relative to the first, divided by ``speed``.
 
     A request with a missing or decreasing timestamp starts together with its predecessor.
     """

@@ -12,18 +12,24 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.load.events import DONE, EventParser, error_text, read_chunk
-from kvtierd.workload.load.http_stream import MAX_ERROR_BYTES, Head, HttpFaultError, HttpStreams, Origin
+from kvtierd.workload.load.events import DONE, EventParser, error_text, parse_chunk
+from kvtierd.workload.load.http_stream import (
+    MAX_ERROR_BYTES,
+    HttpConnectionPool,
+    HttpFaultError,
+    ResponseHead,
+    ServerOrigin,
+)
 
 Api = Literal["chat", "completions"]
 Message = Mapping[str, str]
 PATHS: Final[Mapping[str, str]] = {"chat": "/v1/chat/completions", "completions": "/v1/completions"}
-MODELS_SECONDS: Final = 10.0
+MODELS_TIMEOUT_SECONDS: Final = 10.0
 _SHOWN_CHARS: Final = 300
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Failure:
+class RequestFailure:
     """Why a request failed. ``kind`` is stable and groups failures; ``text`` is an example of one."""
 
     kind: str
@@ -58,7 +64,7 @@ class TimedResponse:
     reasoning: list[str] = dataclasses.field(default_factory=list)
     usage: dict[str, Any] = dataclasses.field(default_factory=dict)
     finish_reason: str = ""
-    failure: Failure | None = None
+    failure: RequestFailure | None = None
 
     @property
     def text(self) -> str:
@@ -66,7 +72,7 @@ class TimedResponse:
         return "".join(self.content) or "".join(self.reasoning)
 
     def usage_count(self, name: str) -> int | None:
-        """A count from the response's ``usage``; ``None`` if missing or invalid."""
+        """Returns the named count of the response's ``usage``; ``None`` if missing or invalid."""
         value = self.usage.get(name)
         return value if isinstance(value, int) and not isinstance(value, bool) and value >= 0 else None
 
@@ -88,18 +94,19 @@ class OpenAiClient:
     """
 
     def __init__(
-        self, origin: Origin, *, api_key: str | None = None, extra: Mapping[str, Any] | None = None
+        self, origin: ServerOrigin, *, api_key: str | None = None, extra: Mapping[str, Any] | None = None
     ) -> None:
         self.origin = origin
         headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
-        self._streams = HttpStreams(origin, headers=headers)
+        self._streams = HttpConnectionPool(origin, headers=headers)
         self._extra = dict(extra or {})
 
     def close(self) -> None:
+        """Aborts the idle connections. Running requests are not affected."""
         self._streams.close()
 
-    async def models(self) -> list[str] | None:
-        """The names served at /v1/models; ``None`` when the server has no such list.
+    async def list_models(self) -> list[str] | None:
+        """Fetches the model names from /v1/models. Returns ``None`` if the server has no such route.
 
         Raises:
             WorkloadError: ``load.unreachable``, ``load.not-openai``, ``load.key``: nothing can be measured there.
@@ -107,11 +114,11 @@ class OpenAiClient:
         sink = _BufferSink()
         where = self.origin.url
         try:
-            async with asyncio.timeout(MODELS_SECONDS):
-                await self._streams.ask("GET", "/v1/models", b"", sink)
+            async with asyncio.timeout(MODELS_TIMEOUT_SECONDS):
+                await self._streams.send_request("GET", "/v1/models", b"", sink)
         except TimeoutError:
             raise WorkloadError(
-                f"{where} did not answer within {MODELS_SECONDS:g} s", code="load.unreachable"
+                f"{where} did not answer within {MODELS_TIMEOUT_SECONDS:g} s", code="load.unreachable"
             ) from None
         except HttpFaultError as fault:
             raise WorkloadError(
@@ -144,7 +151,9 @@ class OpenAiClient:
     async def negotiate(
         self, model: str, prompt: str, *, api: Api, ignore_eos: bool, timeout_seconds: float
     ) -> tuple[Dialect, list[str]]:
-        """Detects the server's dialect with unmeasured requests. Returns it with notes on unsupported fields.
+        """Detects the server's dialect with unmeasured requests. Returns the dialect and notes on what is unsupported.
+
+        ``api`` and ``ignore_eos`` are only tried first. ``ignore_eos`` also asks for ``min_tokens``.
 
         Raises:
             WorkloadError: no form of request gets an answer; the last answer is the reason.
@@ -152,7 +161,7 @@ class OpenAiClient:
         dialect = Dialect(api=api, ignore_eos=ignore_eos, min_tokens=ignore_eos)
         notes: list[str] = []
         while True:
-            answer = await self.ask(
+            answer = await self.send_request(
                 dialect,
                 model,
                 [{"role": "user", "content": prompt}],
@@ -171,7 +180,7 @@ class OpenAiClient:
             dialect, note = following
             notes.append(note)
 
-    async def ask(
+    async def send_request(
         self,
         dialect: Dialect,
         model: str,
@@ -188,13 +197,13 @@ class OpenAiClient:
         sink = _StreamSink(answer)
         try:
             async with asyncio.timeout(timeout_seconds):
-                await self._streams.ask("POST", PATHS[dialect.api], body, sink)
+                await self._streams.send_request("POST", PATHS[dialect.api], body, sink)
             sink.end()
         except TimeoutError:
-            answer.failure = Failure("timeout", f"no complete response within {timeout_seconds:g} s")
+            answer.failure = RequestFailure("timeout", f"no complete response within {timeout_seconds:g} s")
         except HttpFaultError as fault:
             if not sink.complete:  # errors after [DONE] do not matter
-                answer.failure = Failure(fault.kind, fault.message)
+                answer.failure = RequestFailure(fault.kind, fault.message)
         except _ResponseError as refused:
             answer.failure = refused.failure
         return answer
@@ -203,12 +212,15 @@ class OpenAiClient:
 def request_body(
     dialect: Dialect, model: str, messages: Sequence[Message], *, max_tokens: int
 ) -> dict[str, Any]:
-    """The body of one request. A chat becomes one text for servers that only complete."""
+    """Returns the body of a streamed request. For the completions API, the chat is flattened into one prompt.
+
+    The temperature is 0. If the dialect has ``min_tokens``, that equals ``max_tokens``.
+    """
     body: dict[str, Any] = {"model": model, "max_tokens": max_tokens, "temperature": 0, "stream": True}
     if dialect.api == "chat":
         body["messages"] = [dict(m) for m in messages]
     else:
-        body["prompt"] = as_text(messages)
+        body["prompt"] = flatten_chat(messages)
     if dialect.ignore_eos:
         body["ignore_eos"] = True
     if dialect.min_tokens:
@@ -218,8 +230,11 @@ def request_body(
     return body
 
 
-def as_text(messages: Sequence[Message]) -> str:
-    """Flattens a chat so that each turn's prompt is a prefix of the next."""
+def flatten_chat(messages: Sequence[Message]) -> str:
+    """Flattens a chat so that each turn's prompt is a prefix of the next.
+
+    The first message goes without its role. Only a chat of several messages ends with "Assistant: ".
+    """
     first, *later = messages
     if not later:
         return first["content"]
@@ -228,8 +243,8 @@ def as_text(messages: Sequence[Message]) -> str:
     return f"{first['content']}\n{turns}Assistant: "
 
 
-def _next_dialect(dialect: Dialect, failure: Failure) -> tuple[Dialect, str] | None:
-    """The dialect to try after this failure, and a note for the result; ``None`` if none is left.
+def _next_dialect(dialect: Dialect, failure: RequestFailure) -> tuple[Dialect, str] | None:
+    """Returns the dialect to try after the failure, and a note for the result; ``None`` if no fallback is left.
 
     Each case must give something up for good: nothing else bounds the loop of ``negotiate``.
     """
@@ -242,19 +257,19 @@ def _next_dialect(dialect: Dialect, failure: Failure) -> tuple[Dialect, str] | N
     if failure.status not in {400, 422}:
         return None
     if dialect.ignore_eos and "ignore_eos" in message:
-        return dataclasses.replace(dialect, ignore_eos=False), _note("ignore_eos")
+        return dataclasses.replace(dialect, ignore_eos=False), _unsupported_field_note("ignore_eos")
     if dialect.min_tokens and "min_tokens" in message:
-        return dataclasses.replace(dialect, min_tokens=False), _note("min_tokens")
+        return dataclasses.replace(dialect, min_tokens=False), _unsupported_field_note("min_tokens")
     if dialect.usage and "stream_options" in message:
-        return dataclasses.replace(dialect, usage=False), _note("stream_options")
+        return dataclasses.replace(dialect, usage=False), _unsupported_field_note("stream_options")
     if dialect.ignore_eos or dialect.min_tokens:
         # The error names no field: drop the non-standard ones.
-        note = _note("ignore_eos and min_tokens")
+        note = _unsupported_field_note("ignore_eos and min_tokens")
         return dataclasses.replace(dialect, ignore_eos=False, min_tokens=False), note
     return None
 
 
-def _note(name: str) -> str:
+def _unsupported_field_note(name: str) -> str:
     lost = {
         "stream_options": "output tokens are counted by events, prompt tokens are unknown",
         "ignore_eos": "answers may be shorter than asked for",
@@ -262,7 +277,8 @@ def _note(name: str) -> str:
     return f"the server does not take {name}: {lost.get(name, 'the output length may vary')}"
 
 
-def _hint_for(failure: Failure) -> str:
+def _hint_for(failure: RequestFailure) -> str:
+    """Returns advice for a failure with status 404 or 429, else ""."""
     if failure.status == 404:
         return "is the model's name one that the server lists at /v1/models?"
     if failure.status == 429:
@@ -271,7 +287,7 @@ def _hint_for(failure: Failure) -> str:
 
 
 class _ResponseError(Exception):
-    def __init__(self, failure: Failure) -> None:
+    def __init__(self, failure: RequestFailure) -> None:
         super().__init__(failure.text)
         self.failure = failure
 
@@ -280,13 +296,14 @@ class _BufferSink:
     """Buffers a short response."""
 
     def __init__(self) -> None:
-        self.head = Head(0, {})
+        self.head = ResponseHead(0, {})
         self.body = b""
 
-    def on_head(self, head: Head) -> None:
+    def on_head(self, head: ResponseHead) -> None:
         self.head = head
 
     def on_data(self, data: bytes) -> None:
+        """Appends the data to ``body``, unless the body has reached its size limit."""
         if len(self.body) < 16 * MAX_ERROR_BYTES:
             self.body += data
 
@@ -298,67 +315,73 @@ class _StreamSink:
         self._answer = answer
         self._parser = EventParser()
         self._status = 0
-        self._refused: bytearray | None = None  # the body, possibly empty, of a response that is no stream
+        self._error_body: bytearray | None = None  # the body, possibly empty, of a response that is no stream
         self._media_type = ""
-        self._previous = 0.0  # when the last event with text came
+        self._last_text_at = 0.0  # when the last event with text came
         self.complete = False  # [DONE] has come
 
-    def on_head(self, head: Head) -> None:
+    def on_head(self, head: ResponseHead) -> None:
+        """Records the status and media type. The body of a non-200, HTML or JSON response is then kept as an error."""
         self._status = head.status
         self._media_type = head.media_type
         # Some servers stream with another media type, so other types are left to the event parser.
         if head.status != 200 or head.media_type in {"text/html", "application/json"}:
-            self._refused = bytearray()
+            self._error_body = bytearray()
 
     def on_data(self, data: bytes) -> None:
+        """Records the events in the data, or buffers an error's body. Raises ``_ResponseError`` for a bad event."""
         now = time.perf_counter()
-        if self._refused is not None:
-            if len(self._refused) < MAX_ERROR_BYTES:
-                self._refused += data
+        if self._error_body is not None:
+            if len(self._error_body) < MAX_ERROR_BYTES:
+                self._error_body += data
             return
         if self.complete:
             return
         try:
             for event in self._parser.feed(data):
-                self._on_event(event, now)
+                self._record_event(event, now)
         except ValueError as error:
             raise _ResponseError(
-                Failure("bad-event", f"the stream is not in OpenAI's form: {error}")
+                RequestFailure("bad-event", f"the stream is not in OpenAI's form: {error}")
             ) from None
 
     def end(self) -> None:
-        """Raises ``_ResponseError`` unless the response was complete."""
-        if self._refused is not None:
-            raise _ResponseError(self._refusal(bytes(self._refused)))
+        """Parses the last pending event, and raises ``_ResponseError`` unless the stream was complete and had text."""
+        if self._error_body is not None:
+            raise _ResponseError(self._failure_from_error_body(bytes(self._error_body)))
         if not self.complete:
             now = time.perf_counter()
             try:
                 for event in self._parser.end():
-                    self._on_event(event, now)
+                    self._record_event(event, now)
             except ValueError:
                 pass  # half an event: the stream was cut there
         answer = self._answer
         if not self.complete and not answer.finish_reason:
             text = f"the stream ended after {answer.chunks} events with text, without an end"
-            raise _ResponseError(Failure("cut", text))
+            raise _ResponseError(RequestFailure("cut", text))
         if answer.first_seconds is None:
-            raise _ResponseError(Failure("empty", "the answer had no token"))
+            raise _ResponseError(RequestFailure("empty", "the answer had no token"))
 
-    def _on_event(self, event: bytes, now: float) -> None:
+    def _record_event(self, event: bytes, now: float) -> None:
+        """Adds an event's text, timing, finish reason and usage to the response, or marks the stream as complete.
+
+        Raises ``_ResponseError`` for an error event.
+        """
         if event == DONE:
             self.complete = True
             return
-        chunk = read_chunk(event)
+        chunk = parse_chunk(event)
         if chunk.error:
-            raise _ResponseError(Failure("server-error", chunk.error[:_SHOWN_CHARS]))
+            raise _ResponseError(RequestFailure("server-error", chunk.error[:_SHOWN_CHARS]))
         answer = self._answer
         if chunk.content or chunk.reasoning:
             since = now - answer.started
             if answer.first_seconds is None:
                 answer.first_seconds = since
             else:
-                answer.gaps.append(now - self._previous)
-            self._previous = now
+                answer.gaps.append(now - self._last_text_at)
+            self._last_text_at = now
             answer.last_seconds = since
             answer.chunks += 1
             if chunk.content:
@@ -371,12 +394,13 @@ class _StreamSink:
         if chunk.usage is not None:
             answer.usage = chunk.usage
 
-    def _refusal(self, body: bytes) -> Failure:
+    def _failure_from_error_body(self, body: bytes) -> RequestFailure:
+        """Returns the failure for the response's status: "not-a-stream" (200), "rate-limited" (429) or "http-STATUS"."""
         shown = body[:_SHOWN_CHARS].decode(errors="replace").strip()
         with contextlib.suppress(ValueError):
             shown = error_text(json.loads(body))[:_SHOWN_CHARS]
         if self._status == 200:
             what = "an HTML page" if self._media_type == "text/html" else "a whole answer instead of a stream"
-            return Failure("not-a-stream", f"the server sent {what}: {shown}", 200)
+            return RequestFailure("not-a-stream", f"the server sent {what}: {shown}", 200)
         kind = "rate-limited" if self._status == 429 else f"http-{self._status}"
-        return Failure(kind, f"status {self._status}: {shown}", self._status)
+        return RequestFailure(kind, f"status {self._status}: {shown}", self._status)

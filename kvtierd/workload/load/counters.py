@@ -14,7 +14,7 @@ from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 
 TIERS: Final = ("l1", "l2", "l3")
-KINDS: Final = {"vllm": "vllm-ascend"}
+DRIVER_ALIASES: Final = {"vllm": "vllm-ascend"}
 QUIET_SECONDS: Final = 0.3
 SETTLE_SECONDS: Final = 4.0
 
@@ -26,7 +26,7 @@ class TierCounts:
     tiers: tuple[tuple[int | None, int | None], ...]
 
     @classmethod
-    def of(cls, observation: EngineObservation) -> TierCounts:
+    def from_observation(cls, observation: EngineObservation) -> TierCounts:
         return cls(
             (
                 (observation.l1_query_tokens, observation.l1_hit_tokens),
@@ -36,19 +36,20 @@ class TierCounts:
         )
 
 
-def growth(before: TierCounts, after: TierCounts) -> list[dict[str, int | None]]:
-    """The increase of query_tokens and hit_tokens, in the order of ``TIERS``.
+def counter_deltas(before: TierCounts, after: TierCounts) -> list[dict[str, int | None]]:
+    """Returns each tier's increase of query_tokens and hit_tokens, in the order of ``TIERS``.
 
     Engines export a counter only after its first event, so a new one counts from zero. A decrease means that the
     engine restarted and gives ``None``.
     """
     return [
-        {"query_tokens": _grown(old_queries, queries), "hit_tokens": _grown(old_hits, hits)}
+        {"query_tokens": _counter_delta(old_queries, queries), "hit_tokens": _counter_delta(old_hits, hits)}
         for (old_queries, old_hits), (queries, hits) in zip(before.tiers, after.tiers, strict=True)
     ]
 
 
-def _grown(before: int | None, after: int | None) -> int | None:
+def _counter_delta(before: int | None, after: int | None) -> int | None:
+    """Returns ``after - before``, with an unknown ``before`` as 0; ``None`` if ``after`` is unknown or lower."""
     if after is None:
         return None
     grown = after - (before or 0)
@@ -56,11 +57,11 @@ def _grown(before: int | None, after: int | None) -> int | None:
 
 
 def tier_hit_rates(before: TierCounts, after: TierCounts) -> dict[str, Any]:
-    """Queried tokens, hit tokens and hit rate, per tier and overall.
+    """Returns the queried tokens, hit tokens and hit rate between two readings, per tier and overall.
 
-    ``hit_rate`` is relative to the tier's own queries, ``share`` to all queried tokens, so shares add up.
+    ``hit_rate`` is relative to the tier's own queries, ``share`` to all queried tokens (those of L1), so shares add up.
     """
-    grown = growth(before, after)
+    grown = counter_deltas(before, after)
     looked_up = grown[0]["query_tokens"]
     account: dict[str, Any] = {"looked_up_tokens": looked_up}
     hits = 0
@@ -103,7 +104,7 @@ class EngineCounters:
         """
         try:
             text = await fetch_text(self.url, timeout_seconds=5.0)
-            return TierCounts.of(self._driver.observe(text))
+            return TierCounts.from_observation(self._driver.observe(text))
         except (KvtierError, ValueError) as error:
             raise WorkloadError(
                 f"the hit counters at {self.url} cannot be read: {getattr(error, 'message', error)}",
@@ -113,7 +114,7 @@ class EngineCounters:
             ) from error
 
     async def read_settled(self) -> TierCounts:
-        """The counters when two readings in a row are the same, or after four seconds."""
+        """Scrapes until two readings in a row are equal, or for four seconds, and returns the last reading."""
         deadline = time.monotonic() + SETTLE_SECONDS
         before = await self.read()
         while time.monotonic() < deadline:
@@ -126,21 +127,21 @@ class EngineCounters:
 
 
 def driver_for(kind: str) -> EngineDriver:
-    """The driver that reads this kind of engine: vllm, sglang, refengine, or a driver's own name.
+    """Returns the driver for an engine kind: vllm, sglang, refengine, or a driver's own name.
 
     Raises:
-        PluginError: no installed plugin brings it.
+        PluginError: no installed plugin provides the driver.
     """
     from kvtierd.plugins import load_plugins
 
-    return load_plugins().driver(KINDS.get(kind, kind))
+    return load_plugins().driver(DRIVER_ALIASES.get(kind, kind))
 
 
-def timeline(samples: Sequence[tuple[float, TierCounts]]) -> list[dict[str, float | None]]:
-    """Queried and hit tokens per sampling interval, with the seconds since the start of the run."""
+def hit_timeline(samples: Sequence[tuple[float, TierCounts]]) -> list[dict[str, float | None]]:
+    """Returns the queried and hit tokens of each sampling interval, with the seconds since the run's start."""
     points: list[dict[str, float | None]] = []
     for (_, before), (at, after) in itertools.pairwise(samples):
-        grown = growth(before, after)
+        grown = counter_deltas(before, after)
         point: dict[str, float | None] = {"seconds": at, "looked_up": grown[0]["query_tokens"]}
         points.append(point | {name: tier["hit_tokens"] for name, tier in zip(TIERS, grown, strict=True)})
     return points

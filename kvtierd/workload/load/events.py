@@ -17,17 +17,17 @@ class EventParser:
     """
 
     def __init__(self) -> None:
-        self._rest = b""
+        self._partial_line = b""
         self._data: list[bytes] = []
         self._skip_lf = False
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The data of the events that are complete now.
+        """Consumes more bytes and returns the data of the events that are now complete.
 
         Raises:
             ValueError: one event is longer than 8 MiB.
         """
-        between_events = not self._rest and not self._data
+        between_events = not self._partial_line and not self._data
         if between_events and data.startswith(b"data: ") and data.endswith(b"\n\n"):
             payload = data[len(b"data: ") : -2]
             if b"\n" not in payload and b"\r" not in payload:
@@ -35,10 +35,14 @@ class EventParser:
         return self._feed_lines(data)
 
     def end(self) -> list[bytes]:
-        """Flushes the last event: some servers omit its closing blank line."""
-        return self._feed_lines(b"\n\n") if self._rest or self._data else []
+        """Returns the data of an unterminated last event, if any. Some servers omit the closing blank line."""
+        return self._feed_lines(b"\n\n") if self._partial_line or self._data else []
 
     def _feed_lines(self, data: bytes) -> list[bytes]:
+        """Parses the bytes line by line, buffers an incomplete event, and returns the data of complete events.
+
+        Only ``data:`` lines count. Raises ``ValueError`` if the buffered event exceeds ``MAX_EVENT_BYTES``.
+        """
         if self._skip_lf and data:
             data = data.removeprefix(b"\n")
             self._skip_lf = False
@@ -46,8 +50,8 @@ class EventParser:
             # A CR at the end may be the first half of a CRLF.
             self._skip_lf = data.endswith(b"\r")
             data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-        *lines, self._rest = (self._rest + data).split(b"\n")
-        if len(self._rest) + sum(map(len, self._data)) > MAX_EVENT_BYTES:
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        if len(self._partial_line) + sum(map(len, self._data)) > MAX_EVENT_BYTES:
             raise ValueError(f"one event is longer than {MAX_EVENT_BYTES} bytes")
         events = []
         for line in lines:
@@ -70,11 +74,13 @@ class Chunk(NamedTuple):
     error: str = ""
 
 
-def read_chunk(data: bytes) -> Chunk:
-    """One event's data, of a chat or of a completion stream. An event with only a role, or only usage, has no text.
+def parse_chunk(data: bytes) -> Chunk:
+    """Parses one event of a chat or completion stream. An event with only a role, or only usage, has no text.
+
+    Only the first choice is read. A server's error is returned in ``error``, not raised.
 
     Raises:
-        ValueError: it is not a JSON object in that form.
+        ValueError: the data is not a JSON object in that form.
     """
     value = json.loads(data)
     if not isinstance(value, dict):
@@ -105,7 +111,7 @@ def read_chunk(data: bytes) -> Chunk:
 
 
 def error_text(value: Any) -> str:
-    """The message of an error body: OpenAI's ``error.message``, FastAPI's ``detail``, or else the whole body."""
+    """Returns an error body's message: OpenAI's ``error.message``, FastAPI's ``detail``, or else the whole body."""
     if isinstance(value, dict):
         message = value.get("error") or value.get("detail") or value.get("message") or value
         if isinstance(message, dict):

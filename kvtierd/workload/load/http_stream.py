@@ -33,7 +33,7 @@ class HttpFaultError(WorkloadError):
         self.kind = kind
 
 
-class Head(NamedTuple):
+class ResponseHead(NamedTuple):
     """A response's status and headers, with lower-case names."""
 
     status: int
@@ -41,21 +41,22 @@ class Head(NamedTuple):
 
     @property
     def media_type(self) -> str:
+        """The content type in lower case, without parameters; "" if there is none."""
         return self.headers.get("content-type", "").partition(";")[0].strip().lower()
 
 
-class Sink(Protocol):
+class ResponseSink(Protocol):
     """Receives a response incrementally."""
 
-    def on_head(self, head: Head) -> None:
-        """Called once, before any data."""
+    def on_head(self, head: ResponseHead) -> None:
+        """Receives the status and headers, once and before any data."""
 
     def on_data(self, data: bytes) -> None:
-        """Called for each piece of the body, its transfer coding taken off."""
+        """Receives a piece of the body, without the transfer coding."""
 
 
-class Origin(NamedTuple):
-    """The server's part of an address, and the path in front of ``/v1``."""
+class ServerOrigin(NamedTuple):
+    """A server's scheme, host and port, and the path in front of ``/v1``."""
 
     scheme: str
     host: str
@@ -72,11 +73,11 @@ class Origin(NamedTuple):
         return f"{self.scheme}://{self.authority}{self.prefix}"
 
 
-def read_origin(url: str) -> Origin:
-    """Parses ``http[s]://HOST[:PORT][/PREFIX][/v1]``.
+def parse_origin(url: str) -> ServerOrigin:
+    """Parses ``http[s]://HOST[:PORT][/PREFIX][/v1]``. The final ``/v1`` is dropped, and the port defaults by scheme.
 
     Raises:
-        WorkloadError: it is not such an address, or holds a user or a password.
+        WorkloadError: the URL has another form, or contains a user or a password.
     """
     try:
         parts = urlsplit(url)
@@ -97,19 +98,19 @@ def read_origin(url: str) -> Origin:
             code="load.url",
         )
     prefix = parts.path.rstrip("/").removesuffix("/v1").rstrip("/")
-    return Origin(parts.scheme, host, port or (443 if parts.scheme == "https" else 80), prefix)
+    return ServerOrigin(parts.scheme, host, port or (443 if parts.scheme == "https" else 80), prefix)
 
 
-class HttpStreams:
+class HttpConnectionPool:
     """A pool of keep-alive connections to one server."""
 
-    def __init__(self, origin: Origin, *, headers: Mapping[str, str] | None = None) -> None:
+    def __init__(self, origin: ServerOrigin, *, headers: Mapping[str, str] | None = None) -> None:
         self.origin = origin
         self._headers = dict(headers or {})
-        self._idle: collections.deque[_Connection] = collections.deque()
+        self._idle: collections.deque[_HttpConnection] = collections.deque()
         self._tls = ssl.create_default_context() if origin.scheme == "https" else None
 
-    async def ask(self, method: str, path: str, body: bytes, sink: Sink) -> None:
+    async def send_request(self, method: str, path: str, body: bytes, sink: ResponseSink) -> None:
         """Sends one request and feeds the whole response to ``sink``.
 
         If the server has just closed an idle connection, the request is retried on another.
@@ -118,22 +119,23 @@ class HttpStreams:
             HttpFaultError: no connection, no HTTP, or the answer was cut off.
             Exception: what ``sink`` raised.
         """
-        request = self._request(method, path, body)
+        request = self._encode_request(method, path, body)
         while self._idle:
             connection = self._idle.pop()
-            if connection.usable:
+            if connection.is_usable:
                 try:
                     await self._exchange(connection, request, sink)
-                except _StaleError:
+                except _StaleConnectionError:
                     continue
                 return
         await self._exchange(await self._connect(), request, sink)
 
     def close(self) -> None:
+        """Aborts the idle connections. Running requests are not affected."""
         while self._idle:
             self._idle.pop().abort()
 
-    def _request(self, method: str, path: str, body: bytes) -> bytes:
+    def _encode_request(self, method: str, path: str, body: bytes) -> bytes:
         lines = [
             f"{method} {self.origin.prefix}{path} HTTP/1.1",
             f"Host: {self.origin.authority}",
@@ -145,12 +147,13 @@ class HttpStreams:
             lines += ["Content-Type: application/json", f"Content-Length: {len(body)}"]
         return "\r\n".join([*lines, "", ""]).encode("latin-1") + body
 
-    async def _connect(self) -> _Connection:
+    async def _connect(self) -> _HttpConnection:
+        """Opens a new connection. Raises ``HttpFaultError`` if the server cannot be reached or TLS fails."""
         loop = asyncio.get_running_loop()
         where = self.origin.authority
         try:
             _, connection = await loop.create_connection(
-                _Connection, self.origin.host, self.origin.port, ssl=self._tls
+                _HttpConnection, self.origin.host, self.origin.port, ssl=self._tls
             )
         except ssl.SSLError as error:
             raise HttpFaultError("tls", f"no TLS with {where}: {error.reason or error}") from error
@@ -158,43 +161,49 @@ class HttpStreams:
             raise HttpFaultError("connection", f"{where} cannot be reached: {_error_text(error)}") from error
         return connection
 
-    async def _exchange(self, connection: _Connection, request: bytes, sink: Sink) -> None:
+    async def _exchange(self, connection: _HttpConnection, request: bytes, sink: ResponseSink) -> None:
+        """Runs one request on the connection, then keeps the connection for reuse if possible, else aborts it."""
         try:
             await connection.exchange(request, sink)
         except BaseException:
             connection.abort()
             raise
-        if connection.usable:
+        if connection.is_usable:
             self._idle.append(connection)
         else:
             connection.abort()
 
 
-class _StaleError(Exception):
+class _StaleConnectionError(Exception):
     """A reused connection closed before the first byte of the response."""
 
 
-class _Connection(asyncio.Protocol):
+class _HttpConnection(asyncio.Protocol):
     """One connection: one request at a time."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
-        self._answer: _ResponseParser | None = None
+        self._response_parser: _ResponseParser | None = None
         self._done: asyncio.Future[None] | None = None
         self._used = False
         self._closed = False
 
     @property
-    def usable(self) -> bool:
-        """Another request may be sent on it."""
+    def is_usable(self) -> bool:
+        """Whether the connection can carry another request."""
         return not self._closed and self._transport is not None and not self._transport.is_closing()
 
-    async def exchange(self, request: bytes, sink: Sink) -> None:
+    async def exchange(self, request: bytes, sink: ResponseSink) -> None:
+        """Sends the request and waits until the sink has received the whole response.
+
+        Raises ``_StaleConnectionError`` if a reused connection closes before the first byte, and ``HttpFaultError`` for
+        any other broken response. The sink's errors are passed on.
+        """
         assert self._transport is not None
         reused = self._used
         self._used = True
         answer = _ResponseParser(sink)
-        self._answer = answer
+        self._response_parser = answer
         self._done = asyncio.get_running_loop().create_future()
         self._transport.write(request)
         try:
@@ -202,10 +211,10 @@ class _Connection(asyncio.Protocol):
         except HttpFaultError as fault:
             # A retry uses the same sink, so it is safe only while the sink has received nothing.
             if reused and fault.kind in {"connection", "cut"} and not answer.begun:
-                raise _StaleError from None
+                raise _StaleConnectionError from None
             raise
         finally:
-            self._answer = self._done = None
+            self._response_parser = self._done = None
         if not answer.keep_alive:
             self._closed = True
 
@@ -224,11 +233,15 @@ class _Connection(asyncio.Protocol):
                 tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def data_received(self, data: bytes) -> None:
-        if self._answer is None or self._done is None or self._done.done():
+        """Feeds the response to the sink, and wakes ``exchange`` at the end or on an error.
+
+        Data outside a request is dropped, and makes the connection unusable.
+        """
+        if self._response_parser is None or self._done is None or self._done.done():
             self._closed = True  # unsolicited data: do not reuse the connection
             return
         try:
-            if self._answer.feed(data):
+            if self._response_parser.feed(data):
                 self._done.set_result(None)
         except Exception as error:  # noqa: BLE001 - raised in the waiting task
             self._done.set_exception(error)
@@ -237,13 +250,14 @@ class _Connection(asyncio.Protocol):
         return False
 
     def connection_lost(self, error: Exception | None) -> None:
+        """Fails a running request with ``HttpFaultError``, unless a clean close marks the end of the body."""
         self._closed = True
-        if self._answer is None or self._done is None or self._done.done():
+        if self._response_parser is None or self._done is None or self._done.done():
             return
-        if error is None and self._answer.ends_with_connection:
+        if error is None and self._response_parser.ends_with_connection:
             self._done.set_result(None)
             return
-        begun = self._answer.begun
+        begun = self._response_parser.begun
         what = f": {_error_text(error)}" if isinstance(error, OSError) else ""
         self._done.set_exception(
             HttpFaultError("cut", f"the connection ended in the middle of the answer{what}")
@@ -255,7 +269,7 @@ class _Connection(asyncio.Protocol):
 class _ResponseParser:
     """Feeds one response to a sink. Its ``on_`` methods are called by httptools."""
 
-    def __init__(self, sink: Sink) -> None:
+    def __init__(self, sink: ResponseSink) -> None:
         self._sink = sink
         self.on_body = sink.on_data  # before the parser is made, which looks up its callbacks once
         self._parser = httptools.HttpResponseParser(self)
@@ -271,7 +285,10 @@ class _ResponseParser:
         return self._in_body and self._headers.keys().isdisjoint({"content-length", "transfer-encoding"})
 
     def feed(self, data: bytes) -> bool:
-        """True when the answer is complete."""
+        """Parses more bytes into the sink, and returns whether the response is complete.
+
+        Raises ``HttpFaultError`` for invalid HTTP or an oversized head, and passes the sink's errors on.
+        """
         self.begun = True
         try:
             self._parser.feed_data(data)
@@ -291,15 +308,17 @@ class _ResponseParser:
         self._headers[name.decode("latin-1").lower()] = value.decode("latin-1").strip()
 
     def on_headers_complete(self) -> None:
+        """Passes the head to the sink, unless the status is 1xx."""
         status = self._parser.get_status_code()
         if status < 200:  # 100 Continue and the like: the real head follows
             self._headers = {}
             return
         self._in_body = True
         self.keep_alive = self._parser.should_keep_alive()
-        self._sink.on_head(Head(status, self._headers))
+        self._sink.on_head(ResponseHead(status, self._headers))
 
     def on_message_complete(self) -> None:
+        """Marks the response as complete, unless the message was a 1xx."""
         self._complete = self._in_body  # the end of a 100 Continue is not the end of the answer
 
 

@@ -60,14 +60,14 @@ class RequestRecord:
 def time_per_output_token(
     first_seconds: float | None, last_seconds: float | None, tokens: int
 ) -> float | None:
-    """Time for each token after the first; ``None`` with fewer than two."""
+    """Returns the mean seconds per token after the first; ``None`` with fewer than two tokens or a missing time."""
     if first_seconds is None or last_seconds is None or tokens < 2:
         return None
     return (last_seconds - first_seconds) / (tokens - 1)
 
 
 def quantile(ordered: Sequence[float], percent: float) -> float:
-    """A percentile of sorted values, with linear interpolation (numpy's default)."""
+    """Returns a percentile of sorted values, with linear interpolation (numpy's default)."""
     position = (len(ordered) - 1) * percent / 100
     below = math.floor(position)
     above = min(below + 1, len(ordered) - 1)
@@ -75,7 +75,7 @@ def quantile(ordered: Sequence[float], percent: float) -> float:
 
 
 def distribution(values: Iterable[float | None]) -> dict[str, float] | None:
-    """count, mean, std, min, max and p50 to p99 of all values; ``None`` without any."""
+    """Returns count, mean, std, min, max and p50 to p99 of the values other than ``None``; ``None`` without any."""
     ordered = sorted(v for v in values if v is not None)
     if not ordered:
         return None
@@ -91,6 +91,9 @@ def summarize(
 ) -> dict[str, Any]:
     """Computes throughput, latency distributions and error counts.
 
+    Tokens, throughput and latencies are those of the successful requests. The totals of prompt and cached tokens are
+    ``None`` unless each successful request has that count.
+
     Args:
         records: all requests, also those that failed.
         gaps_seconds: the times between events with text, of all requests that succeeded.
@@ -102,7 +105,7 @@ def summarize(
     prompt = sum(prompt_counts) if succeeded and len(prompt_counts) == len(succeeded) else None
     cached = [r.cached_tokens for r in succeeded if r.cached_tokens is not None]
 
-    def rate(count: float) -> float:
+    def per_second(count: float) -> float:
         return count / seconds if seconds > 0 else 0.0
 
     return {
@@ -114,10 +117,10 @@ def summarize(
         "output_tokens": output,
         "output_tokens_from": "events" if any(r.tokens_from == "events" for r in succeeded) else "usage",
         "cached_tokens": sum(cached) if succeeded and len(cached) == len(succeeded) else None,
-        "requests_per_second": rate(len(succeeded)),
-        "output_tokens_per_second": rate(output),
-        "total_tokens_per_second": None if prompt is None else rate(prompt + output),
-        "mean_concurrency": rate(math.fsum(r.e2e_seconds or 0.0 for r in succeeded)),
+        "requests_per_second": per_second(len(succeeded)),
+        "output_tokens_per_second": per_second(output),
+        "total_tokens_per_second": None if prompt is None else per_second(prompt + output),
+        "mean_concurrency": per_second(math.fsum(r.e2e_seconds or 0.0 for r in succeeded)),
         "ttft_seconds": distribution(r.ttft_seconds for r in succeeded),
         "tpot_seconds": distribution(r.tpot_seconds for r in succeeded),
         "inter_token_seconds": distribution(gaps_seconds),
@@ -130,7 +133,7 @@ def summarize(
 
 
 def group_errors(records: Iterable[RequestRecord]) -> list[dict[str, Any]]:
-    """Failures by kind, the most frequent first: kind, count, and the text of one."""
+    """Returns the kind, count and first error text of each kind of failure, the most frequent first."""
     counts: collections.Counter[str] = collections.Counter()
     examples: dict[str, str] = {}
     for record in records:

@@ -24,7 +24,7 @@ MOONCAKE_BLOCK_TOKENS: Final = 512
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TurnOptions:
-    """How one question is sent. With ``whole_prompt`` it already holds its history."""
+    """How one question is sent. With ``whole_prompt``, the question already contains the chat history."""
 
     delay_seconds: float = 0.0
     output_tokens: int | None = None
@@ -32,7 +32,7 @@ class TurnOptions:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Session:
+class LoadSession:
     """Requests that follow each other: each question waits for the answer to the one before.
 
     ``questions`` is called when the session starts, so that the texts of a long trace need not all be in memory.
@@ -50,8 +50,12 @@ class Session:
         return self.options[index] if self.options else TurnOptions()
 
 
-def from_conversation(conversation: Conversation, salt: str) -> Session:
-    """The user's turns of a conversation; the answers in the dataset are not sent, those of the server are."""
+def session_from_conversation(conversation: Conversation, salt: str) -> LoadSession:
+    """Returns a session of the conversation's system text and questions, with ``salt`` before the first text.
+
+    The dataset's answers are not sent; the server's answers take their place. A prompt that has only token ids becomes
+    one word for each id.
+    """
     system = "\n".join(t.text for t in conversation.turns if t.role == "system")
     questions = conversation.questions
     if conversation.token_ids and not questions[0]:  # a word for each token keeps lengths and shared prefixes
@@ -63,7 +67,7 @@ def from_conversation(conversation: Conversation, salt: str) -> Session:
         system = salt + system
     elif questions:
         questions = (salt + questions[0], *questions[1:])
-    return Session(
+    return LoadSession(
         conversation.id,
         system,
         lambda: questions,
@@ -74,10 +78,13 @@ def from_conversation(conversation: Conversation, salt: str) -> Session:
     )
 
 
-def join_turns(sessions: Iterable[Session]) -> list[Session]:
-    """Appends each single request that has no time of its own to the session with its ``session_id``."""
-    chains: list[list[Session]] = []
-    latest: dict[tuple[str, str], list[Session]] = {}
+def join_turns(sessions: Iterable[LoadSession]) -> list[LoadSession]:
+    """Returns the sessions, with each untimed single request appended to the last session of its ``session_id``.
+
+    Only single requests with the same system text are joined. Each joined turn is sent as a whole prompt.
+    """
+    chains: list[list[LoadSession]] = []
+    latest: dict[tuple[str, str], list[LoadSession]] = {}
     for session in sessions:
         key = (session.group, session.system)
         if not session.group or len(session.options) != 1:
@@ -87,10 +94,11 @@ def join_turns(sessions: Iterable[Session]) -> list[Session]:
         else:
             latest[key] = [session]
             chains.append(latest[key])
-    return [_joined(chain) if len(chain) > 1 else chain[0] for chain in chains]
+    return [_merge_sessions(chain) if len(chain) > 1 else chain[0] for chain in chains]
 
 
-def _joined(turns: list[Session]) -> Session:
+def _merge_sessions(turns: list[LoadSession]) -> LoadSession:
+    """Returns one session whose turns are these single-request sessions, each sent as a whole prompt."""
     return dataclasses.replace(
         turns[0],
         questions=lambda: tuple(turn.questions()[0] for turn in turns),
@@ -100,12 +108,12 @@ def _joined(turns: list[Session]) -> Session:
     )
 
 
-def from_trace(
+def sessions_from_trace(
     requests: Iterable[TraceRequest], salt: str, *, block_tokens: int, chars_per_token: float | None
-) -> Iterator[Session]:
-    """One session a request. Equal hash ids give equal text, so what could be shared in the trace can be shared here."""
+) -> Iterator[LoadSession]:
+    """Yields one session per request. Equal hash ids give equal text, so the trace's shared prefixes stay shared."""
     for number, request in enumerate(requests, 1):
-        yield Session(
+        yield LoadSession(
             f"trace-{number}",
             "",
             functools.partial(_trace_questions, request, number, salt, block_tokens, chars_per_token),
@@ -119,22 +127,26 @@ def from_trace(
 def _trace_questions(
     request: TraceRequest, number: int, salt: str, block_tokens: int, chars_per_token: float | None
 ) -> tuple[str, ...]:
+    """Returns a 1-tuple with the request's prompt: the salt, each hash id's text, and filler for any rest.
+
+    Text beyond ``input_tokens`` is cut. ``number`` only seeds the filler of a request without a timestamp.
+    """
     left = request.input_tokens
     parts = [salt] if salt else []
-    for identity in request.hash_ids:
+    for hash_id in request.hash_ids:
         if left <= 0:
             break
-        parts.append(block_text(identity, min(left, block_tokens), block_tokens, chars_per_token))
+        parts.append(block_text(hash_id, min(left, block_tokens), block_tokens, chars_per_token))
         left -= block_tokens
     if left > 0:  # the ids cover only part of the prompt: the rest is unique
         unique = number if request.timestamp_seconds is None else request.timestamp_seconds
-        parts.append(filler(f"rest-{request.hash_ids}-{unique}", left, chars_per_token))
+        parts.append(filler_text(f"rest-{request.hash_ids}-{unique}", left, chars_per_token))
     return ("".join(parts),)
 
 
-def block_text(identity: int, tokens: int, block_tokens: int, chars_per_token: float | None) -> str:
-    """The first ``tokens`` of a trace's block."""
-    whole = _block(identity, block_tokens, chars_per_token)
+def block_text(hash_id: int, tokens: int, block_tokens: int, chars_per_token: float | None) -> str:
+    """Returns the first ``tokens`` tokens of the filler text that stands for a trace's hash id."""
+    whole = _whole_block_text(hash_id, block_tokens, chars_per_token)
     if tokens >= block_tokens:
         return whole
     if chars_per_token is not None:
@@ -143,12 +155,12 @@ def block_text(identity: int, tokens: int, block_tokens: int, chars_per_token: f
 
 
 @functools.lru_cache(maxsize=4096)
-def _block(identity: int, tokens: int, chars_per_token: float | None) -> str:
-    return filler(f"block-{identity}", tokens, chars_per_token)
+def _whole_block_text(hash_id: int, tokens: int, chars_per_token: float | None) -> str:
+    return filler_text(f"block-{hash_id}", tokens, chars_per_token)
 
 
-def filler(seed: str, tokens: int, chars_per_token: float | None = None) -> str:
-    """About ``tokens`` tokens of words that depend on ``seed`` only: a word for each, or a text of that many characters."""
+def filler_text(seed: str, tokens: int, chars_per_token: float | None = None) -> str:
+    """Returns about ``tokens`` tokens of words chosen by ``seed``: one word, or ``chars_per_token`` characters, each."""
     rng = random.Random(seed)
     if chars_per_token is None:
         return " ".join(rng.choices(WORDS, k=tokens)) + " "
@@ -157,10 +169,10 @@ def filler(seed: str, tokens: int, chars_per_token: float | None = None) -> str:
 
 
 def warm_up_text(seed: str, chars: int) -> str:
-    """A text of that many characters that no dataset has."""
-    return filler(f"warm-up-{seed}", max(chars, 1), 1.0)
+    """Returns ``chars`` characters, but at least one, of filler text that no dataset has."""
+    return filler_text(f"warm-up-{seed}", max(chars, 1), 1.0)
 
 
 def salt_text(salt: str) -> str:
-    """The prefix of every prompt of a run, which prevents cache hits from earlier runs."""
+    """Returns the prefix of a run's prompts, which prevents cache hits from earlier runs; "" without a salt."""
     return f"[run {salt}] " if salt else ""

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from kvtierd.base.files import write_atomic
-from kvtierd.base.text_files import TextFileError, errors_as, read_json, read_lines
+from kvtierd.base.text_files import TextFileError, read_json, read_lines, reraise_file_errors
 from kvtierd.errors import KvtierError, StateError, WorkloadError
 from kvtierd.workload.load.measure import RequestRecord
 
-KIND: Final = "kvtierd-bench-run"
-RESULT: Final = "result.json"
-REQUESTS: Final = "requests.jsonl"
+RESULT_KIND: Final = "kvtierd-bench-run"
+RESULT_FILE: Final = "result.json"
+REQUESTS_FILE: Final = "requests.jsonl"
 MAX_RESULT_BYTES: Final = 64 * 1024**2
 
 
@@ -31,13 +31,13 @@ class RunFiles:
         self._requests: IO[str] | None = None
 
     def begin(self, result: dict[str, Any]) -> None:
-        """Makes the directory and marks the run as not complete.
+        """Creates the directory, writes the initial, incomplete result, and opens requests.jsonl.
 
         Raises:
             WorkloadError: ``load.output-taken``: an earlier run's files are there.
-            StateError: it cannot be written.
+            StateError: a file cannot be written.
         """
-        taken = [name for name in (RESULT, REQUESTS) if (self.directory / name).exists()]
+        taken = [name for name in (RESULT_FILE, REQUESTS_FILE) if (self.directory / name).exists()]
         if taken:
             raise WorkloadError(
                 f"{self.directory} already holds a run ({', '.join(taken)})",
@@ -46,43 +46,46 @@ class RunFiles:
             )
         self._write_result(result)
         try:
-            self._requests = (self.directory / REQUESTS).open("w", encoding="utf-8")
+            self._requests = (self.directory / REQUESTS_FILE).open("w", encoding="utf-8")
         except OSError as error:
             raise StateError(
-                f"{self.directory / REQUESTS} cannot be written", why=str(error), code="state.io"
+                f"{self.directory / REQUESTS_FILE} cannot be written", why=str(error), code="state.io"
             ) from error
 
     def add(self, record: RequestRecord) -> None:
-        """Appends a finished request (buffered)."""
+        """Appends a finished request (buffered). A write error goes to ``problem``, and later requests are dropped."""
         if self._requests is None:
             return
         try:
             self._requests.write(json.dumps(record.as_dict(), ensure_ascii=False) + "\n")
         except OSError as error:
-            self._failed(REQUESTS, error)
+            self._record_write_error(REQUESTS_FILE, error)
 
     def flush(self) -> None:
-        """Flushes the buffer, so that a killed run loses few records."""
+        """Flushes the buffer, so that a killed run loses few records. An error goes to ``problem``."""
         if self._requests is None:
             return
         try:
             self._requests.flush()
         except OSError as error:
-            self._failed(REQUESTS, error)
+            self._record_write_error(REQUESTS_FILE, error)
 
     def discard(self) -> None:
         """Removes the files of a run that never started, and the directory if it is then empty."""
-        self._close()
-        for name in (REQUESTS, RESULT):
+        self._close_requests_file()
+        for name in (REQUESTS_FILE, RESULT_FILE):
             with contextlib.suppress(OSError):
                 (self.directory / name).unlink()
         with contextlib.suppress(OSError):
             self.directory.rmdir()
 
     def end(self, result: dict[str, Any]) -> None:
-        """Writes the result. Never raises: see ``problem``."""
+        """Closes requests.jsonl and writes the result. Errors are stored in ``problem``, not raised.
+
+        After an earlier write error, ``result`` is first marked as incomplete, in place.
+        """
         self.flush()
-        self._close()
+        self._close_requests_file()
         if self.problem is not None:
             result["complete"] = False
             result["ended"] = "disk"
@@ -94,17 +97,18 @@ class RunFiles:
 
     def _write_result(self, result: dict[str, Any]) -> None:
         text = json.dumps(result, indent=2, ensure_ascii=False) + "\n"
-        write_atomic(self.directory / RESULT, text.encode("utf-8", errors="replace"))
+        write_atomic(self.directory / RESULT_FILE, text.encode("utf-8", errors="replace"))
 
-    def _failed(self, name: str, error: OSError) -> None:
+    def _record_write_error(self, name: str, error: OSError) -> None:
+        """Stores the error in ``problem`` and closes requests.jsonl, so that later records are dropped."""
         self.problem = WorkloadError(
             f"{self.directory / name} is cut off: {error.strerror or error}",
             hint="free space on that file system; what was measured is in the result that was printed",
             code="load.results-not-written",
         )
-        self._close()
+        self._close_requests_file()
 
-    def _close(self) -> None:
+    def _close_requests_file(self) -> None:
         stream = self._requests
         self._requests = None
         if stream is None:
@@ -113,7 +117,7 @@ class RunFiles:
             stream.close()
         except OSError as error:
             if self.problem is None:
-                self._failed(REQUESTS, error)
+                self._record_write_error(REQUESTS_FILE, error)
             with contextlib.suppress(OSError):  # what is in the buffer is lost; the descriptor must not be
                 os.close(stream.fileno())
 
@@ -124,27 +128,27 @@ def read_result(directory: Path) -> dict[str, Any]:
     Raises:
         WorkloadError: ``report.no-run``: there is none, or it is damaged.
     """
-    path = directory / RESULT
+    path = directory / RESULT_FILE
     hint = "name the directory that was given to kvtierctl bench run --output"
     try:
         value = read_json(path, max_bytes=MAX_RESULT_BYTES)
     except TextFileError as error:
         hint = hint if error.kind in {"missing", "unreadable"} else error.hint
         raise WorkloadError(error.message, why=error.why, hint=hint, code="report.no-run") from None
-    if not isinstance(value, dict) or value.get("kind") != KIND:
+    if not isinstance(value, dict) or value.get("kind") != RESULT_KIND:
         raise WorkloadError(f"{path} is not the result of a run", hint=hint, code="report.no-run")
     return value
 
 
 def read_requests(directory: Path) -> list[RequestRecord]:
-    """Reads requests.jsonl, skipping a truncated line; a missing file gives an empty list.
+    """Reads requests.jsonl, skipping truncated and invalid lines; a missing file gives an empty list.
 
     Raises:
         WorkloadError: ``report.no-run``: it cannot be read as UTF-8 text.
     """
-    path = directory / REQUESTS
+    path = directory / REQUESTS_FILE
     records: list[RequestRecord] = []
-    with errors_as(WorkloadError, "report.no-run"):
+    with reraise_file_errors(WorkloadError, "report.no-run"):
         for _, line in read_lines(path) if path.exists() else ():
             with contextlib.suppress(ValueError, TypeError, AttributeError):
                 records.append(RequestRecord.from_dict(json.loads(line)))

@@ -13,24 +13,24 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, Final, Literal
 
 import kvtierd
-from kvtierd.base.tasks import Background, suppressed, surviving
+from kvtierd.base.tasks import BackgroundTasks, suppress_and_log, survive_errors
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load import arrivals
 from kvtierd.workload.load.client import Api, Dialect, OpenAiClient, TimedResponse
-from kvtierd.workload.load.counters import EngineCounters, TierCounts, tier_hit_rates, timeline
+from kvtierd.workload.load.counters import EngineCounters, TierCounts, hit_timeline, tier_hit_rates
 from kvtierd.workload.load.measure import RequestRecord, distribution, summarize, time_per_output_token
-from kvtierd.workload.load.prompts import Session, warm_up_text
-from kvtierd.workload.load.results import KIND, RunFiles
+from kvtierd.workload.load.prompts import LoadSession, warm_up_text
+from kvtierd.workload.load.results import RESULT_KIND, RunFiles
 
 DEFAULT_TOKENS: Final = 128
 WARM_UP_TOKENS: Final = 16
 LATE_SECONDS: Final = 0.005  # a p99 event-loop lag above this adds a note to the result
 SAMPLE_SECONDS: Final = 1.0
 TICK_SECONDS: Final = 0.005
-OTHERS_SHARE: Final = 0.05
+OTHER_TRAFFIC_TOLERANCE: Final = 0.05
 
 Arrival = Literal["closed", "constant", "poisson", "burst", "trace"]
-Ended = Literal["finished", "interrupted", "deadline", "gave-up"]
+EndReason = Literal["finished", "interrupted", "deadline", "gave-up"]
 Say = Callable[[str], None]
 
 
@@ -68,8 +68,8 @@ class RunProgress:
     tokens: int = 0
 
 
-class Run:
-    """One run. Use: ``await run.execute(stop)`` once.
+class LoadRun:
+    """One benchmark run. Call ``await run.execute(stop)`` once.
 
     Args:
         client: the server.
@@ -84,7 +84,7 @@ class Run:
         self,
         client: OpenAiClient,
         settings: LoadSettings,
-        sessions: Sequence[Session],
+        sessions: Sequence[LoadSession],
         files: RunFiles,
         *,
         counters: EngineCounters | None = None,
@@ -102,7 +102,7 @@ class Run:
         self._records: list[RequestRecord] = []
         self._gaps: array.array[float] = array.array("f")
         self._samples: list[tuple[float, TierCounts]] = []
-        self._before: TierCounts | None = None
+        self._initial_counts: TierCounts | None = None
         self._lags: array.array[float] = array.array("f")
         self._notes: list[str] = list(self._about.get("notes", ()))
         self._numbers = itertools.count(1)
@@ -118,43 +118,50 @@ class Run:
     async def execute(self, stop: asyncio.Event) -> dict[str, Any]:
         """Runs the load, then writes and returns the result. Setting ``stop`` gives a partial result.
 
+        Before the measurement begins, ``stop`` raises ``KeyboardInterrupt``, and any failure removes the run's files.
+
         Raises:
             WorkloadError: nothing could be measured: the server does not answer, or nothing can be written.
         """
         started = time.time()
-        self._files.begin(self._result(started, "running"))
+        self._files.begin(self._build_result(started, "running"))
         try:
-            await _unless_stopped(stop, self._prepare())
+            await _run_unless_stopped(stop, self._prepare())
         except BaseException:
             self._files.discard()  # nothing was measured
             raise
         try:
-            return await self._execute(started, stop)
+            return await self._run_measurement(started, stop)
         except BaseException as error:
-            result = self._result(started, "failed")
+            result = self._build_result(started, "failed")
             if isinstance(error, WorkloadError):
                 result["error"] = error.as_dict()
             self._files.end(result)
             raise
 
-    async def _execute(self, started: float, stop: asyncio.Event) -> dict[str, Any]:
+    async def _run_measurement(self, started: float, stop: asyncio.Event) -> dict[str, Any]:
+        """Sends the load while sampling lag and hit counters, then writes and returns the result.
+
+        ``started`` is the Unix time for the result. If the final counters cannot be read, a note replaces the hit
+        rates.
+        """
         self._say("")
         gc.collect()
         gc.freeze()  # keeps collections during the measurement short
         self._started = time.perf_counter()
-        before = self._before
+        before = self._initial_counts
         if before is not None:
             self._samples.append((0.0, before))
-        watchers = Background()
+        watchers = BackgroundTasks()
         watchers.start("measuring the load generator's lag", self._measure_lag())
-        watchers.start("sampling the hit counters", self._sample())
-        watchers.start("flushing the measured requests", self._flush())
+        watchers.start("sampling the hit counters", self._sample_counters_periodically())
+        watchers.start("flushing the measured requests", self._flush_files_periodically())
         try:
-            ended = await self._until_ended(stop)
+            ended = await self._send_load(stop)
         finally:
             await watchers.close()
             gc.unfreeze()
-        result = self._result(started, ended)
+        result = self._build_result(started, ended)
         if self._counters is not None and before is not None:
             try:
                 after = await self._counters.read_settled()
@@ -163,15 +170,19 @@ class Run:
             else:
                 self._samples.append((time.perf_counter() - self._started, after))
                 result["tiers"] = {"source": self._counters.source, **tier_hit_rates(before, after)}
-                result["timeline"] = timeline(self._samples)
+                result["timeline"] = hit_timeline(self._samples)
                 result["notes"] += _other_traffic_notes(result)
         self._files.end(result)
         return result
 
     async def _prepare(self) -> None:
-        """Checks the model name, detects the server's dialect and warms up with unrelated prompts."""
+        """Checks or picks the model, detects the server's dialect, warms up, and reads the initial hit counters.
+
+        Raises ``WorkloadError`` if the named model is not served, or none is named and the server does not list exactly
+        one.
+        """
         self._say("asking the server what it serves")
-        served = await self._client.models()
+        served = await self._client.list_models()
         if not self._settings.model and served is not None and len(served) == 1:
             self._settings = dataclasses.replace(self._settings, model=served[0])
         settings = self._settings
@@ -204,27 +215,28 @@ class Run:
             await self._warm_up(seed)
         if self._counters is not None:
             # Read last, so that the requests above do not count in the hit rates.
-            self._before = await self._counters.read_settled()
+            self._initial_counts = await self._counters.read_settled()
 
     async def _warm_up(self, seed: str) -> None:
+        """Sends unmeasured filler prompts as long as the dataset's first prompts. Failures only add a note."""
         settings = self._settings
         lengths = [len("".join(s.questions()[:1])) for s in self._sessions[: settings.warm_up]]
         self._say(f"warming up with {settings.warm_up} other prompts")
         limit = asyncio.Semaphore(settings.concurrency or settings.warm_up)
 
-        async def send(number: int) -> TimedResponse:
+        async def send_warm_up_prompt(number: int) -> TimedResponse:
             async with limit:
                 text = warm_up_text(f"{seed}-{number}", lengths[number % len(lengths)])
-                return await self._ask([{"role": "user", "content": text}], WARM_UP_TOKENS)
+                return await self._send_request([{"role": "user", "content": text}], WARM_UP_TOKENS)
 
-        answers = await asyncio.gather(*(send(n) for n in range(settings.warm_up)))
+        answers = await asyncio.gather(*(send_warm_up_prompt(n) for n in range(settings.warm_up)))
         failed = [a.failure for a in answers if a.failure]
         if failed:
             self._notes.append(f"{len(failed)} of {len(answers)} warm-up requests failed: {failed[0].text}")
 
-    async def _ask(self, messages: list[dict[str, str]], max_tokens: int) -> TimedResponse:
+    async def _send_request(self, messages: list[dict[str, str]], max_tokens: int) -> TimedResponse:
         settings = self._settings
-        return await self._client.ask(
+        return await self._client.send_request(
             self._dialect,
             settings.model,
             messages,
@@ -232,9 +244,10 @@ class Run:
             timeout_seconds=settings.request_seconds,
         )
 
-    async def _until_ended(self, stop: asyncio.Event) -> Ended:
+    async def _send_load(self, stop: asyncio.Event) -> EndReason:
+        """Sends the sessions until they finish, fail too often, time out or ``stop`` is set, and returns which."""
         closed = self._settings.arrival == "closed"
-        work = asyncio.create_task(self._closed_loop() if closed else self._open_loop())
+        work = asyncio.create_task(self._run_closed_loop() if closed else self._run_open_loop())
         stopped = asyncio.create_task(stop.wait())
         try:
             await asyncio.wait(
@@ -250,29 +263,33 @@ class Run:
                 task.cancel()
             await asyncio.gather(work, stopped, return_exceptions=True)
 
-    async def _closed_loop(self) -> bool:
-        """Keeps ``concurrency`` sessions running. Returns whether it gave up."""
+    async def _run_closed_loop(self) -> bool:
+        """Runs all sessions, ``concurrency`` at a time. Returns whether the run gave up after repeated failures."""
         waiting = iter(self._sessions)
 
-        async def worker() -> None:
+        async def run_waiting_sessions() -> None:
             for session in waiting:  # shared: each session goes to one worker
-                if self._gave_up:
+                if self._has_given_up:
                     return
-                await self._session(session, 0.0)
+                await self._run_session(session, 0.0)
 
         count = min(self._settings.concurrency or 1, len(self._sessions))
         async with asyncio.TaskGroup() as workers:
             for _ in range(count):
-                workers.create_task(worker())
-        return self._gave_up
+                workers.create_task(run_waiting_sessions())
+        return self._has_given_up
 
-    async def _open_loop(self) -> bool:
-        """Starts sessions on schedule without waiting for responses. Returns whether it gave up."""
+    async def _run_open_loop(self) -> bool:
+        """Starts the sessions on schedule, up to ``concurrency`` at a time, and waits until all have ended.
+
+        Returns whether the run gave up after repeated failures.
+        """
         limit = asyncio.Semaphore(self._settings.concurrency) if self._settings.concurrency else None
 
-        async def run_session(session: Session, planned: float) -> None:
+        async def run_session(session: LoadSession, planned: float) -> None:
+            """Runs the session with its lag behind ``planned``, then releases the concurrency slot."""
             try:
-                await self._session(session, max(0.0, time.perf_counter() - self._started - planned))
+                await self._run_session(session, max(0.0, time.perf_counter() - self._started - planned))
             finally:
                 if limit is not None:
                     limit.release()
@@ -284,10 +301,10 @@ class Run:
                     await asyncio.sleep(wait)
                 if limit is not None:
                     await limit.acquire()  # run_session releases it; the wait counts as that session's lag
-                if self._gave_up:
+                if self._has_given_up:
                     break
                 running.create_task(run_session(session, planned))
-        return self._gave_up
+        return self._has_given_up
 
     def _start_times(self) -> Iterator[float]:
         settings = self._settings
@@ -300,11 +317,15 @@ class Run:
         return arrivals.constant(settings.rate)
 
     @property
-    def _gave_up(self) -> bool:
+    def _has_given_up(self) -> bool:
         """Whether so many consecutive requests failed that the server is presumed dead."""
         return self._failed_in_a_row >= max(20, 2 * (self._settings.concurrency or 1))
 
-    async def _session(self, session: Session, lag: float) -> None:
+    async def _run_session(self, session: LoadSession, lag: float) -> None:
+        """Sends a session's questions in turn with the chat history, and records each. Stops at the first failure.
+
+        Waits out the delays between turns only for the arrival "trace". ``lag`` is only recorded, for the first turn.
+        """
         settings = self._settings
         messages: list[dict[str, str]] = []
         if session.system:
@@ -322,8 +343,8 @@ class Run:
                 if options.whole_prompt:
                     messages = messages[:1] if session.system else []
                 messages.append({"role": "user", "content": question})
-                answer = await self._ask(messages, tokens)
-                self._record(session, turn, messages, answer, lag if turn == 1 else 0.0)
+                answer = await self._send_request(messages, tokens)
+                self._record_response(session, turn, messages, answer, lag if turn == 1 else 0.0)
                 if answer.failure is not None:
                     self._not_sent += len(questions) - turn
                     break
@@ -335,9 +356,15 @@ class Run:
             self.live.running -= 1
         self.live.done += 1
 
-    def _record(
-        self, session: Session, turn: int, messages: list[dict[str, str]], answer: TimedResponse, lag: float
+    def _record_response(
+        self,
+        session: LoadSession,
+        turn: int,
+        messages: list[dict[str, str]],
+        answer: TimedResponse,
+        lag: float,
     ) -> None:
+        """Stores a request's measurements, appends them to requests.jsonl, and updates the run's counters."""
         now = time.perf_counter()
         counted = answer.usage_count("completion_tokens")
         tokens = counted or answer.chunks
@@ -374,30 +401,35 @@ class Run:
     # -- background tasks
 
     async def _measure_lag(self) -> None:
-        """Measures event-loop lag, which inflates the measured latencies."""
+        """Samples the event loop's lag until cancelled. Lag inflates the measured latencies."""
         while True:
             due = time.perf_counter() + TICK_SECONDS
             await asyncio.sleep(TICK_SECONDS)
             self._lags.append(max(0.0, time.perf_counter() - due))
 
-    async def _sample(self) -> None:
+    async def _sample_counters_periodically(self) -> None:
+        """Samples the hit counters until cancelled, skipping failed scrapes. Returns at once without counters."""
         while self._counters is not None:
             await asyncio.sleep(SAMPLE_SECONDS)
             # A busy engine may answer too late. That costs only a point of the timeline.
-            with surviving("sampling the hit counters"), suppressed("a scrape of the engine", WorkloadError):
+            with (
+                survive_errors("sampling the hit counters"),
+                suppress_and_log("a scrape of the engine", WorkloadError),
+            ):
                 elapsed_seconds = time.perf_counter() - self._started
                 counts = await self._counters.read()
                 self._samples.append((elapsed_seconds, counts))
 
-    async def _flush(self) -> None:
+    async def _flush_files_periodically(self) -> None:
         while True:
             await asyncio.sleep(1.0)
-            with surviving("flushing the measured requests"):
+            with survive_errors("flushing the measured requests"):
                 self._files.flush()
 
     # -- the result
 
-    def _result(self, started: float, ended: str) -> dict[str, Any]:
+    def _build_result(self, started: float, ended: str) -> dict[str, Any]:
+        """Returns the content of result.json for the requests so far, without hit rates and timeline."""
         seconds = self._last_end - self._first_start if self._first_start is not None else 0.0
         summary = summarize(self._records, self._gaps, seconds=seconds)
         lag = distribution(self._lags)
@@ -412,7 +444,7 @@ class Run:
         if summary["output_tokens_from"] == "events":
             notes.append("the server gives no usage: output tokens are the events with text")
         return {
-            "kind": KIND,
+            "kind": RESULT_KIND,
             "version": kvtierd.__version__,
             "complete": ended == "finished",
             "ended": ended,
@@ -430,8 +462,8 @@ class Run:
         }
 
 
-async def _unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
-    """Awaits ``work``; raises KeyboardInterrupt if ``stop`` is set first."""
+async def _run_unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
+    """Awaits ``work``. Cancels the work and raises ``KeyboardInterrupt`` if ``stop`` is set first."""
     task = asyncio.create_task(work)
     stopped = asyncio.create_task(stop.wait())
     try:
@@ -446,12 +478,12 @@ async def _unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) 
 
 
 def _other_traffic_notes(result: dict[str, Any]) -> list[str]:
-    """A note if the engine counted more prompt tokens than this run sent."""
+    """Returns a note if the engine counted clearly more prompt tokens than a complete, error-free run sent."""
     looked_up = result["tiers"]["looked_up_tokens"]
     sent = result["summary"]["prompt_tokens"]
     if looked_up is None or not sent or result["summary"]["failed"] or not result["complete"]:
         return []
-    if looked_up > sent * (1 + OTHERS_SHARE):
+    if looked_up > sent * (1 + OTHER_TRAFFIC_TOLERANCE):
         counts = f"the engine looked up {looked_up} prompt tokens and this run sent {sent}"
         return [f"{counts}: somebody else used it as well, and the hit rates are of both"]
     return []

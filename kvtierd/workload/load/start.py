@@ -16,26 +16,26 @@ from typing import Any, Final
 
 import uvloop
 
-from kvtierd.base.tasks import spawn, surviving
+from kvtierd.base.tasks import spawn, survive_errors
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.workload.dataset.requests import RequestReader
 from kvtierd.workload.dataset.skips import Skips
 from kvtierd.workload.dataset.times import TimeUnit
 from kvtierd.workload.load.client import OpenAiClient
-from kvtierd.workload.load.http_stream import read_origin
+from kvtierd.workload.load.http_stream import parse_origin
 from kvtierd.workload.load.prompts import (
     MOONCAKE_BLOCK_TOKENS,
-    Session,
-    from_conversation,
-    from_trace,
+    LoadSession,
     join_turns,
     salt_text,
+    session_from_conversation,
+    sessions_from_trace,
 )
 from kvtierd.workload.load.results import RunFiles
-from kvtierd.workload.load.runner import LoadSettings, Run, Say
+from kvtierd.workload.load.runner import LoadRun, LoadSettings, Say
 from kvtierd.workload.load.target import LoadTarget
 
-KEY_VARIABLE: Final = "OPENAI_API_KEY"
+API_KEY_VARIABLE: Final = "OPENAI_API_KEY"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -61,13 +61,15 @@ class RunRequest:
 
 
 def read_api_key(file: Path | None, environment: Mapping[str, str] = os.environ) -> str | None:
-    """The key for the server, out of a file or of ``OPENAI_API_KEY``; never out of the command line.
+    """Returns the API key from the file, or without a file from ``OPENAI_API_KEY``; ``None`` if that is unset.
+
+    An API key is never taken from the command line.
 
     Raises:
         WorkloadError: the file cannot be read or holds no key; its content is not shown.
     """
     if file is None:
-        return environment.get(KEY_VARIABLE) or None
+        return environment.get(API_KEY_VARIABLE) or None
     try:
         key = file.read_text(encoding="utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
@@ -81,8 +83,8 @@ def read_api_key(file: Path | None, environment: Mapping[str, str] = os.environ)
 
 def read_sessions(
     request: RunRequest, salt: str, *, join: bool = True
-) -> tuple[list[Session], dict[str, Any], list[str]]:
-    """The sessions of a dataset, and facts and notes about it for the result.
+) -> tuple[list[LoadSession], dict[str, Any], list[str]]:
+    """Reads the dataset, and returns the sessions, facts about the dataset, and notes for the result.
 
     Without ``join``, each turn of a trace's session is a session of its own.
 
@@ -93,15 +95,17 @@ def read_sessions(
     prefix = salt_text(salt)
     notes: list[str] = []
     reader = RequestReader(request.dataset, skips, time_unit=request.time_unit)
-    unread_sessions: Iterator[Session]
+    unread_sessions: Iterator[LoadSession]
     if reader.is_trace:
-        block_tokens = _block_tokens(reader, request.trace_block_tokens, notes)
+        block_tokens = _choose_block_tokens(reader, request.trace_block_tokens, notes)
         requests = reader.trace_requests(block_tokens)
-        unread_sessions = from_trace(
+        unread_sessions = sessions_from_trace(
             requests, prefix, block_tokens=block_tokens, chars_per_token=request.chars_per_token
         )
     else:
-        unread_sessions = _with_unique_ids(from_conversation(c, prefix) for c in reader.conversations())
+        unread_sessions = _with_unique_ids(
+            session_from_conversation(c, prefix) for c in reader.conversations()
+        )
     sessions = list(itertools.islice(unread_sessions, request.limit))
     if join and any(session.group for session in sessions):
         sessions = join_turns(itertools.chain(sessions, unread_sessions))[: request.limit]
@@ -119,8 +123,12 @@ def read_sessions(
     return sessions, about, notes
 
 
-def _block_tokens(reader: RequestReader, given: int | None, notes: list[str]) -> int:
-    fitting = reader.block_tokens(given or MOONCAKE_BLOCK_TOKENS)
+def _choose_block_tokens(reader: RequestReader, given: int | None, notes: list[str]) -> int:
+    """Returns the tokens per hash id: ``given``, else the detected size, else Mooncake's.
+
+    Appends to ``notes`` if the size does not fit the trace, or a size other than Mooncake's was detected.
+    """
+    fitting = reader.detect_block_tokens(given or MOONCAKE_BLOCK_TOKENS)
     used = given or fitting or MOONCAKE_BLOCK_TOKENS
     if fitting != used:
         notes.append(
@@ -132,7 +140,8 @@ def _block_tokens(reader: RequestReader, given: int | None, notes: list[str]) ->
     return used
 
 
-def _with_unique_ids(sessions: Iterator[Session]) -> Iterator[Session]:
+def _with_unique_ids(sessions: Iterator[LoadSession]) -> Iterator[LoadSession]:
+    """Yields the sessions, with ``#2``, ``#3`` and so on appended to repeated ids."""
     id_counts: collections.Counter[str] = collections.Counter()
     for session in sessions:
         id_counts[session.id] += 1
@@ -140,12 +149,15 @@ def _with_unique_ids(sessions: Iterator[Session]) -> Iterator[Session]:
         yield session if count == 1 else dataclasses.replace(session, id=f"{session.id}#{count}")
 
 
-def _has_delays(sessions: list[Session]) -> bool:
+def _has_delays(sessions: list[LoadSession]) -> bool:
     return any(options.delay_seconds for session in sessions for options in session.options)
 
 
-def _replay_notes(request: RunRequest, sessions: list[Session], unit: TimeUnit | None) -> Iterator[str]:
-    """Says how the times were read. Raises if there are none, or if their unit is ambiguous."""
+def _replay_notes(request: RunRequest, sessions: list[LoadSession], unit: TimeUnit | None) -> Iterator[str]:
+    """Yields notes on how the timestamps were read.
+
+    Raises ``WorkloadError`` if there are neither timestamps nor delays to replay, or if ``unit`` is ``None``.
+    """
     times = [s.timestamp_seconds for s in sessions if s.timestamp_seconds is not None]
     if not times and not any(options.delay_seconds for s in sessions for options in s.options[1:]):
         raise WorkloadError(
@@ -173,7 +185,9 @@ def _replay_notes(request: RunRequest, sessions: list[Session], unit: TimeUnit |
 def run_load(
     request: RunRequest, target: LoadTarget, *, api_key: str | None = None, say: Say = lambda _: None
 ) -> tuple[dict[str, Any], KvtierError | None]:
-    """Runs the load on a new event loop. SIGINT and SIGTERM end it with a partial result.
+    """Runs the load on a new event loop, and writes the run's files into ``request.output``.
+
+    SIGINT and SIGTERM end the measurement with a partial result.
 
     Returns:
         The result, as in result.json, and the error from writing it, if any.
@@ -194,8 +208,9 @@ def run_load(
     files = RunFiles(request.output)
 
     async def execute() -> dict[str, Any]:
-        client = OpenAiClient(read_origin(target.url), api_key=api_key, extra=request.extra)
-        run = Run(client, request.load, sessions, files, counters=target.counters, about=about, say=say)
+        """Creates the client, executes the run with progress messages and signal handling, and returns the result."""
+        client = OpenAiClient(parse_origin(target.url), api_key=api_key, extra=request.extra)
+        run = LoadRun(client, request.load, sessions, files, counters=target.counters, about=about, say=say)
         stop = asyncio.Event()
         reporter = spawn("showing the progress", _report_progress(run, say, request.progress_seconds))
         with _stop_on_signal(stop):
@@ -210,7 +225,8 @@ def run_load(
     return result, files.problem
 
 
-async def _report_progress(run: Run, say: Say, seconds: float) -> None:
+async def _report_progress(run: LoadRun, say: Say, seconds: float) -> None:
+    """Reports the session counts and the token rate through ``say`` every ``seconds``, until cancelled."""
     tokens = 0
     at = asyncio.get_running_loop().time()
     while True:
@@ -223,7 +239,7 @@ async def _report_progress(run: Run, say: Say, seconds: float) -> None:
         tokens = live.tokens
         at = now
         failed = f", {live.failed} requests failed" if live.failed else ""
-        with surviving("showing the progress"):
+        with survive_errors("showing the progress"):
             say(f"{live.done} of {live.total} done, {live.running} under way{failed}, {rate:.0f} tokens/s")
 
 
@@ -233,14 +249,15 @@ def _stop_on_signal(stop: asyncio.Event) -> Iterator[None]:
     loop = asyncio.get_running_loop()
     numbers = (signal.SIGINT, signal.SIGTERM)
 
-    def end() -> None:
+    def on_signal() -> None:
+        """Sets ``stop`` and removes the signal handlers."""
         stop.set()
         for number in numbers:
             loop.remove_signal_handler(number)
 
     try:
         for number in numbers:
-            loop.add_signal_handler(number, end)
+            loop.add_signal_handler(number, on_signal)
     except (ValueError, RuntimeError):  # signal handlers need the main thread
         yield
         return

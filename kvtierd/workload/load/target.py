@@ -9,7 +9,7 @@ from kvtierd.base.wording import unit_name
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import UnitError, WorkloadError
 from kvtierd.workload.load.counters import EngineCounters, driver_for
-from kvtierd.workload.load.http_stream import read_origin
+from kvtierd.workload.load.http_stream import parse_origin
 
 
 class LoadTarget(NamedTuple):
@@ -25,7 +25,9 @@ class LoadTarget(NamedTuple):
 
 
 def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadTarget:
-    """The target at a URL, with hit counters if the engine kind is given.
+    """Returns the load target at a URL, with hit counters if the engine kind is given.
+
+    ``metrics_url`` defaults to /metrics of ``url`` without /v1.
 
     Raises:
         WorkloadError: a metrics address without a kind.
@@ -44,25 +46,25 @@ def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadT
 
 
 def engine_target(client: ControlClient, name: str) -> LoadTarget:
-    """An engine of this host by its name.
+    """Returns the load target of the named engine of this host, from the daemon's plan.
 
     Raises:
         UnitError: there is no such engine, or it serves no HTTP.
         DaemonUnreachableError: there is no daemon to ask.
     """
-    unit = engine_unit(client, name)
+    unit = fetch_engine_unit(client, name)
     base_url = (unit.get("talk") or {}).get("base_url")
     if not base_url:
         raise UnitError(f"the engine {name!r} serves no HTTP here", code="unit.no-http")
     metrics = unit.get("metrics_url")
     plugin = unit.get("plugin")
     counters = EngineCounters(metrics, driver_for(plugin)) if metrics and plugin else None
-    return LoadTarget(base_url, counters, name, _plan(client).get("emulated"))
+    return LoadTarget(base_url, counters, name, _fetch_plan(client).get("emulated"))
 
 
 def is_emulated_at(client: ControlClient, url: str) -> bool | None:
-    """Whether the node is emulated, if this is the address of its gateway or one of its engines; otherwise ``None``."""
-    plan = _plan(client)
+    """Returns whether the node is emulated; ``None`` unless the URL belongs to the node's gateway or an engine."""
+    plan = _fetch_plan(client)
     urls = [(unit.get("talk") or {}).get("base_url") for unit in plan.get("units", [])]
     urls.append((plan.get("gateway") or {}).get("url"))
     is_its_own = _host_and_port(url) in map(_host_and_port, filter(None, urls))
@@ -70,22 +72,23 @@ def is_emulated_at(client: ControlClient, url: str) -> bool | None:
 
 
 def _host_and_port(url: str) -> tuple[str, int]:
-    origin = read_origin(url)
+    """Returns the URL's host and port, with localhost as 127.0.0.1."""
+    origin = parse_origin(url)
     host = "127.0.0.1" if origin.host == "localhost" else origin.host
     return host, origin.port
 
 
-def _plan(client: ControlClient) -> dict[str, Any]:
+def _fetch_plan(client: ControlClient) -> dict[str, Any]:
     return dict(json.loads(client.get_plan().plan_json))
 
 
-def engine_unit(client: ControlClient, name: str) -> dict[str, Any]:
-    """The planned unit of an engine.
+def fetch_engine_unit(client: ControlClient, name: str) -> dict[str, Any]:
+    """Returns the named engine's unit from the daemon's plan.
 
     Raises:
-        UnitError: there is none.
+        UnitError: there is no such engine.
     """
-    units = [u for u in _plan(client).get("units", []) if u.get("kind") == "engine"]
+    units = [u for u in _fetch_plan(client).get("units", []) if u.get("kind") == "engine"]
     for unit in units:
         if name in {
             unit["id"],

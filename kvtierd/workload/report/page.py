@@ -7,10 +7,10 @@ import html
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.workload.report.plots import RenderedPlot
 from kvtierd.workload.report.rows import Row, emulation_notice
-from kvtierd.workload.report.table import comparison_tables, run_text
+from kvtierd.workload.report.table import comparison_tables, format_run
 
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #222; background: #fff;
@@ -35,22 +35,23 @@ _LEGEND = (
 )
 
 
-def page(
+def render_page(
     rows: Sequence[Row], results: Sequence[Mapping[str, Any]], plots: Sequence[RenderedPlot], *, made_by: str
 ) -> str:
-    """The whole page. Whatever came from outside (labels, error texts) is escaped."""
+    """Returns the report's HTML. Text from outside (labels, error texts) is escaped."""
     main, details = comparison_tables(rows)
     title = " · ".join(row["label"] for row in rows)
     parts = [
         "<!doctype html>\n<html lang=en><meta charset=utf-8><meta name=viewport content='width=device-width'>",
-        f"<title>{_text(title)}</title><style>{_STYLE}</style>",
-        _origin(rows),
-        f"<h1>{_text(title)}</h1>",
-        _table(main, rows, "main"),
-        _table(details, rows, "details"),
+        f"<title>{_escape_html(title)}</title><style>{_STYLE}</style>",
+        _render_emulation_banner(rows),
+        f"<h1>{_escape_html(title)}</h1>",
+        _render_table(main, rows, "main"),
+        _render_table(details, rows, "details"),
         f"<p class=note>{_LEGEND}</p>",
         *(
-            f"<p class=note>No speed-up is reported for {_text(r['label'])}: {_text(r['no_speed_up_because'])}.</p>"
+            f"<p class=note>No speed-up is reported for {_escape_html(r['label'])}:"
+            f" {_escape_html(r['no_speed_up_because'])}.</p>"
             for r in rows
             if r["no_speed_up_because"]
         ),
@@ -58,34 +59,44 @@ def page(
     for plot in plots:
         data = base64.b64encode(plot.png).decode()
         parts.append(
-            f"<h2>{_text(plot.title)}</h2><img alt='{_text(plot.title)}' src='data:image/png;base64,{data}'>"
+            f"<h2>{_escape_html(plot.title)}</h2><img alt='{_escape_html(plot.title)}' src='data:image/png;base64,{data}'>"
         )
     parts += [
-        f"<h2>{_text(result.get('label') or 'run')}</h2><pre>{html.escape(run_text(result))}</pre>"
+        f"<h2>{_escape_html(result.get('label') or 'run')}</h2><pre>{html.escape(format_run(result))}</pre>"
         for result in results
     ]
-    parts.append(f"<p class=note>{_text(made_by)}</p></html>\n")
+    parts.append(f"<p class=note>{_escape_html(made_by)}</p></html>\n")
     return "".join(parts)
 
 
-def _origin(rows: Sequence[Row]) -> str:
-    """Keeps a forwarded page from passing for a measurement on an NPU."""
+def _render_emulation_banner(rows: Sequence[Row]) -> str:
+    """Returns an HTML notice if a run was emulated or may have been, else "".
+
+    The notice keeps a forwarded page from passing for a measurement on an NPU.
+    """
     if notice := emulation_notice(rows):
-        return f"<p class=emulated>{_text(notice)}</p>"
+        return f"<p class=emulated>{_escape_html(notice)}</p>"
     if any(row["emulated"] is None for row in rows):
         return "<p class=note>It was not recorded whether the server ran on an NPU or in emulation.</p>"
     return ""
 
 
-def _table(table: Sequence[Sequence[str]], rows: Sequence[Row], css_class: str) -> str:
+def _render_table(table: Sequence[Sequence[str]], rows: Sequence[Row], css_class: str) -> str:
+    """Returns ``table`` as HTML, with the runs' labels as the first column. Only the labels are escaped.
+
+    ``table`` begins with its headings. ``rows`` supply the labels, and mark partial and faster runs.
+    """
     head, *body = table
     parts = [f"<div class=wide><table class={css_class}><tr><th>Run", *(f"<th>{name}" for name in head)]
     for row, cells in zip(rows, body, strict=True):
-        label = _text(row["label"]) + ("" if row["complete"] else " <span class=partial>partial</span>")
+        label = _escape_html(row["label"]) + (
+            "" if row["complete"] else " <span class=partial>partial</span>"
+        )
         parts.append("<tr class=better>" if (row["speed_up"] or 0) > 1 else "<tr>")
         parts += [f"<td>{cell}" for cell in (label, *cells)]
     return "".join(parts) + "</table></div>"
 
 
-def _text(value: str) -> str:
-    return html.escape(readable(value))
+def _escape_html(value: str) -> str:
+    """Returns the text sanitized and escaped for HTML."""
+    return html.escape(sanitize(value))

@@ -7,9 +7,9 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.workload.load.measure import RequestRecord
-from kvtierd.workload.needs import need
+from kvtierd.workload.optional_imports import import_optional
 from kvtierd.workload.report.rows import emulation_notice
 
 PURPOSE: Final = "draw the plots of a report"
@@ -22,7 +22,7 @@ COLORS: Final = (
     "#aa3377",
     "#bbbbbb",
 )  # colour-blind safe
-TIER_COLORS: Final = {"l1": "#228833", "l2": "#ccbb44", "l3": "#4477aa"}
+TIER_COLORS: Final = {"l1": "#4477aa", "l2": "#ccbb44", "l3": "#228833"}  # the hues of docs/tiers.svg
 TIER_NAMES: Final = {"l1": "L1 (device)", "l2": "L2 (host)", "l3": "L3 (pool)"}
 MAX_POINTS: Final = 20_000
 _STYLE: Final = {
@@ -57,8 +57,8 @@ class RunData(NamedTuple):
 
 
 def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
-    """The cumulative distribution of TTFT, one line per run."""
-    pyplot = _pyplot()
+    """Plots the cumulative distribution of TTFT, with one line per run. Failed requests are left out."""
+    pyplot = _import_headless_pyplot()
     lines = []
     with pyplot.rc_context(_STYLE):
         figure, axes = pyplot.subplots(figsize=(10, 4.2), layout="constrained")
@@ -68,10 +68,10 @@ def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
                 continue
             shares = [(i + 1) / len(values) for i in range(len(values))]
             lines += axes.step(
-                values, shares, where="post", color=_color(number), label=run.label, linewidth=1.8
+                values, shares, where="post", color=_run_color(number), label=run.label, linewidth=1.8
             )
             middle = values[(len(values) - 1) // 2]
-            axes.plot([middle], [0.5], "o", color=_color(number), markersize=4)
+            axes.plot([middle], [0.5], "o", color=_run_color(number), markersize=4)
         axes.set_xlabel("time to first token, seconds")
         axes.set_ylabel("share of requests")
         axes.set_ylim(0, 1.02)
@@ -79,15 +79,19 @@ def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
         if lines:  # named one by one: by itself a legend leaves out labels that begin with _
             labels = [line.get_label() for line in lines]
             axes.legend(lines, labels, loc="best", fontsize=9, frameon=False)
-    return _plotted(figure, runs, "ttft-distribution", "Time to first token: distribution")
+    return _render_figure(figure, runs, "ttft-distribution", "Time to first token: distribution")
 
 
-def timeline_plot(runs: Sequence[RunData], event_seconds: Mapping[str, float] | None = None) -> RenderedPlot:
-    """TTFT of each request at its start, and under it the share of prompt tokens found, by tier; a column a run.
+def timeline_plot(
+    runs: Sequence[RunData], event_seconds: Mapping[str, Mapping[str, float]] | None = None
+) -> RenderedPlot:
+    """Plots each request's TTFT over its start time, and below that the hit share by tier, in a column per run.
 
-    ``event_seconds`` names moments that are marked in every run.
+    Failed requests are marked at 0, and the points of a very long run are thinned out.
+
+    ``event_seconds`` has, by a run's label, the named moments to mark in that run.
     """
-    pyplot = _pyplot()
+    pyplot = _import_headless_pyplot()
     with pyplot.rc_context(_STYLE):
         # At most three runs side by side, so that the text stays readable at the page's width.
         # A band is one row of runs, and takes two rows of the grid. ``runs`` must not be empty.
@@ -109,28 +113,28 @@ def timeline_plot(runs: Sequence[RunData], event_seconds: Mapping[str, float] | 
                 [r.started_seconds for r in good[::step]],
                 [r.ttft_seconds for r in good[::step]],
                 ".",
-                color=_color(number),
+                color=_run_color(number),
                 markersize=4 if len(good) > 200 else 8,
                 alpha=0.7,
             )
             failed = [r.started_seconds for r in run.records if not r.ok]
             if failed:
                 above.plot(failed, [0] * len(failed), "x", color="#cc3311", label=f"{len(failed)} failed")
-                _legend(above)
+                _add_legend_if_labelled(above)
             above.set_title(run.label)
             above.update_datalim([(0, 0)])
             above.margins(y=0.1)
-            _hit_rates(below, run.timeline)
-            for event, seconds in (event_seconds or {}).items():
+            _draw_hit_rates(below, run.timeline)
+            for event, seconds in (event_seconds or {}).get(run.label, {}).items():
                 _mark_event(above, below, event, seconds)
             below.set_xlabel("seconds since the run's start")
         figure.axes[0].set_ylim(bottom=0)  # last: a limit ends the autoscaling of all shared axes
-    return _plotted(figure, runs, "ttft-over-time", "Time to first token and hit rate over time")
+    return _render_figure(figure, runs, "ttft-over-time", "Time to first token and hit rate over time")
 
 
 def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
-    """Mean, p50 and p99 TTFT of the runs beside each other, and their hit rates stacked by tier."""
-    pyplot = _pyplot()
+    """Plots the runs' mean, p50 and p99 TTFT as bars, beside their hit rates stacked by tier."""
+    pyplot = _import_headless_pyplot()
     with pyplot.rc_context(_STYLE):
         figure, (left, right) = pyplot.subplots(
             1, 2, figsize=(max(10, 2.8 * len(runs)), 4.2), width_ratios=[7, 5], layout="constrained"
@@ -141,7 +145,7 @@ def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
             # The three bars of run ``i`` are centred on ``i``: 0.26 apart, and 0.24 wide to leave a gap.
             places = [i + (offset - 1) * 0.26 for i in range(len(runs))]
             bars = left.bar(places, heights, 0.24, color=COLORS[0], alpha=shade, label=name)
-            left.bar_label(bars, [_short(h) for h in heights], fontsize=8, padding=2)
+            left.bar_label(bars, [_format_seconds(h) for h in heights], fontsize=8, padding=2)
         left.set_ylabel("time to first token, seconds")
         left.margins(y=0.12)
         bottoms = [0.0] * len(runs)
@@ -166,12 +170,12 @@ def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
         right.set_ylim(0, 1.05)
         right.set_ylabel("share of all prompt tokens found")
         for axes in (left, right):
-            axes.set_xticks(range(len(runs)), [_wrapped(run.label) for run in runs])
+            axes.set_xticks(range(len(runs)), [_wrap_label_at_plus(run.label) for run in runs])
             axes.grid(visible=False, axis="x")
         handles, _ = right.get_legend_handles_labels()
         for axes in (left, right) if handles else (left,):
             axes.legend(loc="upper center", bbox_to_anchor=(0.5, 1.14), ncols=3, frameon=False)
-    return _plotted(figure, runs, "comparison", "Runs compared")
+    return _render_figure(figure, runs, "comparison", "Runs compared")
 
 
 def _mark_event(above: Any, below: Any, event: str, seconds: float) -> None:
@@ -180,7 +184,11 @@ def _mark_event(above: Any, below: Any, event: str, seconds: float) -> None:
     above.text(seconds, 1, f" {event}", transform=above.get_xaxis_transform(), va="top", fontsize=9)
 
 
-def _hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
+def _draw_hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
+    """Stacks each tier's share of all queried tokens over time, skipping intervals without queries.
+
+    Without any query, draws a notice instead.
+    """
     axes.set_ylim(0, 1.05)
     points = [p for p in timeline if p.get("looked_up")]
     if not points:
@@ -207,24 +215,29 @@ def _hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
     )
 
 
-def _pyplot() -> Any:
-    matplotlib = need("matplotlib", PURPOSE)
+def _import_headless_pyplot() -> Any:
+    """Switches matplotlib to the Agg backend and returns pyplot. Raises ``WorkloadError`` without matplotlib."""
+    matplotlib = import_optional("matplotlib", PURPOSE)
     matplotlib.use("Agg")
-    return need("matplotlib.pyplot", PURPOSE)
+    return import_optional("matplotlib.pyplot", PURPOSE)
 
 
-def _legend(axes: Any) -> None:
+def _add_legend_if_labelled(axes: Any) -> None:
     if axes.get_legend_handles_labels()[0]:
         axes.legend(loc="best", fontsize=9, frameon=False)
 
 
-def _plotted(figure: Any, runs: Sequence[RunData], name: str, title: str) -> RenderedPlot:
-    pyplot = _pyplot()
+def _render_figure(figure: Any, runs: Sequence[RunData], name: str, title: str) -> RenderedPlot:
+    """Returns the figure as PNG and SVG, with the emulation notice if there is one, and closes the figure.
+
+    ``runs`` only decide the notice. ``title`` is not drawn.
+    """
+    pyplot = _import_headless_pyplot()
     try:
         with pyplot.rc_context(_STYLE):
             # In the picture itself, because a plot is often passed on without its report.
             if notice := emulation_notice([run.row for run in runs]):
-                figure.suptitle(readable(notice), color="#8a4fbf", fontweight="bold", fontsize=11)
+                figure.suptitle(sanitize(notice), color="#8a4fbf", fontweight="bold", fontsize=11)
             png = io.BytesIO()
             svg = io.StringIO()
             figure.savefig(png, format="png", dpi=130, metadata={"Software": None})
@@ -235,13 +248,14 @@ def _plotted(figure: Any, runs: Sequence[RunData], name: str, title: str) -> Ren
     return RenderedPlot(name, title, png.getvalue(), svg.getvalue())
 
 
-def _color(number: int) -> str:
+def _run_color(number: int) -> str:
     return COLORS[number % len(COLORS)]
 
 
-def _short(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
+    """Returns the number without a unit, with three decimals below 1 and otherwise two."""
     return f"{seconds:.2f}" if seconds >= 1 else f"{seconds:.3f}"
 
 
-def _wrapped(label: str) -> str:
+def _wrap_label_at_plus(label: str) -> str:
     return label.replace(" + ", "\n+ ")

@@ -10,9 +10,9 @@ from kvtierd.base.wording import EMULATED_NOTICE
 Row = dict[str, Any]
 
 
-def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:
-    """One row per run; the first is the baseline. ``no_speed_up_because`` explains an omitted speed-up."""
-    rows = [_row(result, number) for number, result in enumerate(results, 1)]
+def build_comparison_rows(results: Sequence[Mapping[str, Any]]) -> list[Row]:
+    """Returns one row per run; the first is the baseline. ``no_speed_up_because`` explains an omitted speed-up."""
+    rows = [_build_row(result, number) for number, result in enumerate(results, 1)]
     if not rows:
         return rows
     base = rows[0]
@@ -30,9 +30,10 @@ def rows_of(results: Sequence[Mapping[str, Any]]) -> list[Row]:
 
 
 def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> str:
-    """Why a speed-up of ``other`` over ``base`` would mislead; "" if the runs are comparable.
+    """Returns why a speed-up of ``other`` over ``base`` would mislead; "" if the runs are comparable.
 
-    A speed-up is attributed to the cache, so ``other`` must have had more hits.
+    Both runs must be complete, have a success and the same load, and not be known to differ in emulation. A speed-up is
+    attributed to the cache, so ``other`` must have had more hits.
     """
     for name, run in (("this run", other), ("the first run", base)):
         summary = run["summary"]
@@ -42,7 +43,7 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
             return f"{name} is not complete ({run['ended']})"
     if {was_emulated(base), was_emulated(other)} == {True, False}:
         return "only one of the two runs was emulated"
-    if _sent(base) != _sent(other):
+    if _load_signature(base) != _load_signature(other):
         return "the two runs did not do the same work (requests, concurrency, length of answers or arrival differ)"
     tiers = other.get("tiers")
     if not tiers or tiers.get("hit_rate") is None:
@@ -56,7 +57,10 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
 
 
 def was_emulated(result: Mapping[str, Any]) -> bool | None:
-    """Whether a run was emulated. ``None`` is unknown, as for a foreign server or a run of 0.3.0 or earlier."""
+    """Returns whether a run was emulated; ``None`` if unknown, as for a foreign server or a run up to 0.3.0.
+
+    Without a record, a run on the reference engine counts as emulated.
+    """
     recorded: bool | None = result.get("emulated")
     source = (result.get("tiers") or {}).get("source", "")
     if recorded is None and source.endswith("read as refengine"):
@@ -65,7 +69,7 @@ def was_emulated(result: Mapping[str, Any]) -> bool | None:
 
 
 def emulation_notice(rows: Sequence[Mapping[str, Any]]) -> str:
-    """The warning for whatever shows these runs; "" if none of them is known to be emulated."""
+    """Returns the warning that these runs, or some of them, were emulated; "" if no run is known to be."""
     labels = [row["label"] for row in rows if row.get("emulated")]
     if not labels:
         return ""
@@ -74,19 +78,22 @@ def emulation_notice(rows: Sequence[Mapping[str, Any]]) -> str:
     return f"EMULATED, not measured on an NPU: {', '.join(labels)}"
 
 
-def _sent(run: Mapping[str, Any]) -> tuple[Any, ...]:
+def _load_signature(run: Mapping[str, Any]) -> tuple[Any, ...]:
+    """Returns the session count and load settings that must be equal for two runs to be comparable."""
     settings = run["settings"]
     names = ("concurrency", "arrival", "rate", "max_tokens", "model")
     return (run["sessions"]["planned"], *(settings.get(n) for n in names))
 
 
-def _row(result: Mapping[str, Any], number: int) -> Row:
+def _build_row(result: Mapping[str, Any], number: int) -> Row:
+    """Returns a run's row of the comparison, with empty speed-up fields. ``number`` names a run without a label."""
     summary = result["summary"]
     tiers = result.get("tiers") or {}
 
-    def figure(name: str, which: str) -> float | None:
+    def summary_statistic(name: str, statistic: str) -> float | None:
+        """Returns one statistic, such as "p50", of the summary's named distribution; ``None`` if not measured."""
         values = summary.get(name)
-        return values[which] if values else None
+        return values[statistic] if values else None
 
     return {
         "label": result.get("label") or f"run {number}",
@@ -97,11 +104,11 @@ def _row(result: Mapping[str, Any], number: int) -> Row:
         "failed": summary["failed"],
         "hit_rate": tiers.get("hit_rate"),
         **{f"{t}_share": (tiers.get(t) or {}).get("share") for t in ("l1", "l2", "l3")},
-        "ttft_mean_seconds": figure("ttft_seconds", "mean"),
-        "ttft_p50_seconds": figure("ttft_seconds", "p50"),
-        "ttft_p99_seconds": figure("ttft_seconds", "p99"),
-        "tpot_mean_seconds": figure("tpot_seconds", "mean"),
-        "e2e_mean_seconds": figure("e2e_seconds", "mean"),
+        "ttft_mean_seconds": summary_statistic("ttft_seconds", "mean"),
+        "ttft_p50_seconds": summary_statistic("ttft_seconds", "p50"),
+        "ttft_p99_seconds": summary_statistic("ttft_seconds", "p99"),
+        "tpot_mean_seconds": summary_statistic("tpot_seconds", "mean"),
+        "e2e_mean_seconds": summary_statistic("e2e_seconds", "mean"),
         "requests_per_second": summary["requests_per_second"],
         "output_tokens_per_second": summary["output_tokens_per_second"],
         "ttft_reduction": None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.base.wording import EMULATED_NOTICE
 from kvtierd.workload.report.rows import Row, emulation_notice, was_emulated
 
@@ -19,22 +19,22 @@ _METRICS = (
 _COLUMNS = ("mean", "min", "max", "p50", "p75", "p90", "p99", "count")
 
 
-def run_text(result: Mapping[str, Any]) -> str:
-    """One run: latencies, throughput, hits by tier, errors, notes."""
+def format_run(result: Mapping[str, Any]) -> str:
+    """Returns a run's latencies, throughput, hits by tier, errors and notes as text."""
     summary = result["summary"]
     lines = [_headline(result)]
     if was_emulated(result):
         lines.append(EMULATED_NOTICE)
     head = ("", *(c.upper() for c in _COLUMNS))
     body = [
-        (name, *("-" if not summary[key] else _cell(summary[key][c], c) for c in _COLUMNS))
+        (name, *("-" if not summary[key] else _format_statistic(summary[key][c], c) for c in _COLUMNS))
         for name, key in _METRICS
     ]
-    lines += ["", *grid([head, *body])]
-    lines += ["", *_throughput(summary)]
+    lines += ["", *align_columns([head, *body])]
+    lines += ["", *_throughput_lines(summary)]
     tiers = result.get("tiers")
     if tiers:
-        lines += ["", *_tiers(tiers)]
+        lines += ["", *_tier_table_lines(tiers)]
     if summary["errors"]:
         lines += [
             "",
@@ -44,17 +44,19 @@ def run_text(result: Mapping[str, Any]) -> str:
     if result.get("requests_not_sent"):
         lines.append(f"{result['requests_not_sent']} later turns were not sent after a failed one")
     lines += [f"note: {note}" for note in result["notes"]]
-    return _joined(lines)
+    return _join_lines(lines)
 
 
-def comparison_text(rows: Sequence[Row]) -> str:
-    """The comparison as two tables, followed by the reasons for omitted speed-ups."""
+def format_comparison(rows: Sequence[Row]) -> str:
+    """Returns the comparison as two text tables, followed by the reasons for omitted speed-ups."""
     labels = [row["label"] + ("" if row["complete"] else " (PARTIAL)") for row in rows]
     lines: list[str] = []
     for head, *body in comparison_tables(rows):
         if lines:
             lines.append("")
-        lines += _labelled(["RUN", *labels], grid([[name.upper() for name in head], *body], left=0))
+        lines += _prepend_labels(
+            ["RUN", *labels], align_columns([[name.upper() for name in head], *body], left=0)
+        )
     if notice := emulation_notice(rows):
         lines.insert(0, notice)
     lines += [
@@ -62,68 +64,74 @@ def comparison_text(rows: Sequence[Row]) -> str:
         for row in rows
         if row["no_speed_up_because"]
     ]
-    return _joined(lines)
+    return _join_lines(lines)
 
 
 def comparison_tables(rows: Sequence[Row]) -> list[list[list[str]]]:
-    """The main figures and the details. Each table has a header, then one line of cells per run, without its label."""
+    """Returns the cells of the main table and the details table: a header, then a line per run, without labels."""
     main = (
-        ("Hit rate", "hit_rate", percent),
-        ("TTFT mean", "ttft_mean_seconds", duration),
-        ("TTFT p50", "ttft_p50_seconds", duration),
-        ("TTFT p99", "ttft_p99_seconds", duration),
-        ("TTFT saved", "ttft_reduction", percent),
-        ("Speed-up", "speed_up", _factor),
+        ("Hit rate", "hit_rate", format_percent),
+        ("TTFT mean", "ttft_mean_seconds", format_latency),
+        ("TTFT p50", "ttft_p50_seconds", format_latency),
+        ("TTFT p99", "ttft_p99_seconds", format_latency),
+        ("TTFT saved", "ttft_reduction", format_percent),
+        ("Speed-up", "speed_up", _format_speed_up),
     )
     details = (
         ("Requests", "requests", str),
         ("Failed", "failed", str),
-        ("L1 of all", "l1_share", percent),
-        ("L2 of all", "l2_share", percent),
-        ("L3 of all", "l3_share", percent),
-        ("TPOT", "tpot_mean_seconds", duration),
-        ("E2E", "e2e_mean_seconds", duration),
+        ("L1 of all", "l1_share", format_percent),
+        ("L2 of all", "l2_share", format_percent),
+        ("L3 of all", "l3_share", format_percent),
+        ("TPOT", "tpot_mean_seconds", format_latency),
+        ("E2E", "e2e_mean_seconds", format_latency),
         ("Tokens/s", "output_tokens_per_second", "{:.1f}".format),
     )
-    return [_table(main, rows), _table(details, rows)]
+    return [_table_cells(main, rows), _table_cells(details, rows)]
 
 
-def _table(columns: Sequence[tuple[str, str, Callable[[Any], str]]], rows: Sequence[Row]) -> list[list[str]]:
+def _table_cells(
+    columns: Sequence[tuple[str, str, Callable[[Any], str]]], rows: Sequence[Row]
+) -> list[list[str]]:
+    """Returns a header and a line of formatted cells per row. A column is (title, row field, formatter)."""
     body = [[formatted(row[key]) for _, key, formatted in columns] for row in rows]
     return [[name for name, _, _ in columns], *body]
 
 
-def _labelled(labels: Sequence[str], figures: Sequence[str]) -> list[str]:
+def _prepend_labels(labels: Sequence[str], figures: Sequence[str]) -> list[str]:
     """Puts each label before its line of figures, or above it if the table would become too wide."""
-    # ``figures[0]`` is the header. Its cells are right-aligned, so it has the full width; 2 is the gap that ``grid``
-    # adds.
+    # ``figures[0]`` is the header. Its cells are right-aligned, so it has the full width; 2 is the gap that
+    # ``align_columns`` adds.
     room = MAX_TABLE_COLUMNS - len(figures[0]) - 2
-    fits = [_width(readable(label).expandtabs()) <= room for label in labels]
+    fits = [_display_width(sanitize(label).expandtabs()) <= room for label in labels]
     cells = [(label if fit else "", line) for label, fit, line in zip(labels, fits, figures, strict=True)]
     lines = []
-    for label, fit, line in zip(labels, fits, grid(cells), strict=True):
+    for label, fit, line in zip(labels, fits, align_columns(cells), strict=True):
         lines += [line] if fit else [label, line]
     return lines
 
 
-def _factor(value: float | None) -> str:
+def _format_speed_up(value: float | None) -> str:
     return "-" if value is None else f"{value:.2f} x"
 
 
-def grid(rows: Sequence[Sequence[str]], *, left: int = 1) -> list[str]:
-    """Aligns rows in columns: the first ``left`` left-aligned, the others right-aligned."""
+def align_columns(rows: Sequence[Sequence[str]], *, left: int = 1) -> list[str]:
+    """Returns the rows as lines of aligned columns: the first ``left`` left-aligned, the others right-aligned.
+
+    Control characters are escaped. Rows of unequal length raise ``ValueError``.
+    """
     lines = [""] * len(rows)
     for number, column in enumerate(zip(*rows, strict=True)):
-        cells = [readable(cell).expandtabs() for cell in column]
-        width = max(map(_width, cells))
+        cells = [sanitize(cell).expandtabs() for cell in column]
+        width = max(map(_display_width, cells))
         for i, cell in enumerate(cells):
-            padding = " " * (width - _width(cell))
+            padding = " " * (width - _display_width(cell))
             lines[i] += ("  " if number else "") + (cell + padding if number < left else padding + cell)
     return [line.rstrip() for line in lines]
 
 
-def _width(text: str) -> int:
-    """Columns on a terminal: Chinese characters take two each."""
+def _display_width(text: str) -> int:
+    """Returns the text's width in terminal columns. A Chinese character takes two."""
     if text.isascii():
         return len(text)
     from rich.cells import cell_len
@@ -131,13 +139,13 @@ def _width(text: str) -> int:
     return cell_len(text)
 
 
-def _joined(lines: Sequence[str]) -> str:
-    """Joins lines, escaping control characters in labels and server errors."""
-    return "".join(f"{readable(line)}\n" for line in lines)
+def _join_lines(lines: Sequence[str]) -> str:
+    """Joins lines, each with a final newline, escaping control characters in labels and server errors."""
+    return "".join(f"{sanitize(line)}\n" for line in lines)
 
 
-def duration(seconds: float | None) -> str:
-    """Formats seconds, as in 12.3 ms or 1.23 s."""
+def format_latency(seconds: float | None) -> str:
+    """Formats seconds, as in 12.3 ms or 1.23 s; "-" for ``None``."""
     if seconds is None:
         return "-"
     if seconds < 1:
@@ -145,27 +153,30 @@ def duration(seconds: float | None) -> str:
     return f"{seconds:.2f} s" if seconds < 100 else f"{seconds:.0f} s"
 
 
-def percent(share: float | None) -> str:
+def format_percent(share: float | None) -> str:
     """Formats a ratio as a percentage, or "-" if unknown."""
     return "-" if share is None else f"{share:.1%}"
 
 
-def _cell(value: float, column: str) -> str:
-    return f"{value:.0f}" if column == "count" else duration(value)
+def _format_statistic(value: float, column: str) -> str:
+    """Formats the value as an integer in the "count" column, else as a duration."""
+    return f"{value:.0f}" if column == "count" else format_latency(value)
 
 
 def _headline(result: Mapping[str, Any]) -> str:
+    """Returns a line with the run's label, successful requests and duration, marked PARTIAL if incomplete."""
     summary = result["summary"]
     label = result.get("label")
     text = f"{label}: " if label else ""
-    text += f"{summary['succeeded']} of {summary['requests']} requests succeeded in {duration(summary['seconds'])}"
+    text += f"{summary['succeeded']} of {summary['requests']} requests succeeded in {format_latency(summary['seconds'])}"
     if not result["complete"]:
         sessions = result["sessions"]
         text = f"PARTIAL ({result['ended']}) {text}; {sessions['done']} of {sessions['planned']} conversations finished"
     return text
 
 
-def _throughput(summary: Mapping[str, Any]) -> list[str]:
+def _throughput_lines(summary: Mapping[str, Any]) -> list[str]:
+    """Returns three lines: the throughput, the mean concurrency and the token counts."""
     total = summary["total_tokens_per_second"]
     cached = summary["cached_tokens"]
     prompt = summary["prompt_tokens"]
@@ -180,13 +191,16 @@ def _throughput(summary: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _tiers(tiers: Mapping[str, Any]) -> list[str]:
+def _tier_table_lines(tiers: Mapping[str, Any]) -> list[str]:
+    """Returns the table of queried tokens, hits and hit rates by tier and in total, with two footnotes."""
     rows: list[tuple[str, ...]] = [("TIER", "ASKED FOR", "FOUND", "HIT RATE", "OF ALL")]
     for name in ("l1", "l2", "l3"):
         tier = tiers[name]
         if tier["query_tokens"] is not None or tier["hit_tokens"] is not None:
             counts = ("-" if tier[k] is None else f"{tier[k]:,}" for k in ("query_tokens", "hit_tokens"))
-            rows.append((name.upper(), *counts, percent(tier["hit_rate"]), percent(tier["share"])))
+            rows.append(
+                (name.upper(), *counts, format_percent(tier["hit_rate"]), format_percent(tier["share"]))
+            )
     hit_tokens = tiers["hit_tokens"]
     query_tokens = tiers["looked_up_tokens"]
     rows.append(
@@ -194,12 +208,12 @@ def _tiers(tiers: Mapping[str, Any]) -> list[str]:
             "all",
             "-" if query_tokens is None else f"{query_tokens:,}",
             "-" if hit_tokens is None else f"{hit_tokens:,}",
-            percent(tiers["hit_rate"]),
-            percent(tiers["hit_rate"]),
+            format_percent(tiers["hit_rate"]),
+            format_percent(tiers["hit_rate"]),
         )
     )
     return [
-        *grid(rows),
+        *align_columns(rows),
         f"(tokens, by the counters at {tiers['source']})",
         "(a tier is asked for what the tiers above missed, and its hit rate is a share of that)",
     ]

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import kvtierd
 from kvtierd.base.files import write_atomic
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.workload.load.results import read_requests, read_result
-from kvtierd.workload.report.page import page
+from kvtierd.workload.report.page import render_page
 from kvtierd.workload.report.plots import (
     RenderedPlot,
     RunData,
@@ -19,8 +19,8 @@ from kvtierd.workload.report.plots import (
     distribution_plot,
     timeline_plot,
 )
-from kvtierd.workload.report.rows import Row, rows_of
-from kvtierd.workload.report.table import comparison_text, run_text
+from kvtierd.workload.report.rows import Row, build_comparison_rows
+from kvtierd.workload.report.table import format_comparison, format_run
 
 
 class Report(NamedTuple):
@@ -36,26 +36,26 @@ def write_report(runs: Sequence[Path], output: Path) -> Report:
 
     Raises:
         WorkloadError: a directory holds no run; matplotlib is missing.
-        StateError: it cannot be written.
+        StateError: the report cannot be written.
     """
     results = [read_result(directory) for directory in runs]
     for directory, result in zip(runs, results, strict=True):
         result["label"] = result.get("label") or directory.name
-    rows = rows_of(results)
+    rows = build_comparison_rows(results)
     data = [
-        RunData(readable(row["label"]), read_requests(directory), result.get("timeline") or [], row)
+        RunData(sanitize(row["label"]), read_requests(directory), result.get("timeline") or [], row)
         for directory, result, row in zip(runs, results, rows, strict=True)
     ]
     plots: list[RenderedPlot] = [distribution_plot(data), timeline_plot(data)]
-    text = run_text(results[0])
+    text = format_run(results[0])
     if len(data) > 1:
         plots.insert(0, comparison_plot(data))
-        text = comparison_text(rows)
+        text = format_comparison(rows)
     made_by = f"made by kvtierctl bench report, kvtierd {kvtierd.__version__}"
     contents = {
         "report.json": json.dumps({"runs": rows, "results": results}, indent=2, ensure_ascii=False) + "\n",
         "report.txt": text,
-        "report.html": page(rows, results, plots, made_by=made_by),
+        "report.html": render_page(rows, results, plots, made_by=made_by),
         **{f"{plot.name}.svg": plot.svg for plot in plots},
     }
     files = []

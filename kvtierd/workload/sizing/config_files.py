@@ -8,7 +8,7 @@ import json
 from pathlib import Path
 from typing import Any, Final
 
-from kvtierd.base.text_files import errors_as, read_json
+from kvtierd.base.text_files import read_json, reraise_file_errors
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config
@@ -16,13 +16,15 @@ from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config
 _MAX_CONFIG_BYTES: Final = 16 * 1024 * 1024
 _MAX_QUANTISATION_BYTES: Final = 256 * 1024 * 1024  # a line for each tensor of each expert
 _QUANTISATION_FILES: Final = ("quant_model_description*.json", "hf_quant_config.json")
-_CODES: Final = dict.fromkeys(("missing", "unreadable", "too-large"), "sizing.unreadable")
+_ERROR_CODES: Final = dict.fromkeys(("missing", "unreadable", "too-large"), "sizing.unreadable")
 
 
 def read_config_figure(
     path: Path, *, spread: Parallelism, dtype: str | None, block_tokens: int | None = None
 ) -> TokenFigure:
-    """From a model's config.json, or the directory that has it.
+    """Returns the bytes per token by a model's config.json and quantisation files. ``path`` may be the directory.
+
+    The quantisation files are read only if ``dtype`` is ``None`` or "auto".
 
     Raises:
         WorkloadError: as ``figure_of_config``; ``sizing.unreadable``, ``sizing.config``.
@@ -31,21 +33,24 @@ def read_config_figure(
     with contextlib.suppress(OSError):  # reading reports it
         file = path / "config.json" if path.is_dir() else path
     notes: list[str] = []
-    config = _read_object(file, _MAX_CONFIG_BYTES, notes)
+    config = _read_json_object(file, _MAX_CONFIG_BYTES, notes)
     beside = {}
     if (dtype or "auto").lower() == "auto":
         for pattern in _QUANTISATION_FILES:
             matches = sorted(file.parent.glob(pattern))
             if matches:
-                beside[matches[0].name] = _read_object(matches[0], _MAX_QUANTISATION_BYTES, notes)
+                beside[matches[0].name] = _read_json_object(matches[0], _MAX_QUANTISATION_BYTES, notes)
     figure = figure_of_config(
         config, spread=spread, dtype=dtype, quantisation_files=beside, block_tokens=block_tokens
     )
     return dataclasses.replace(figure, notes=(*figure.notes, *notes))
 
 
-def _read_object(path: Path, max_bytes: int, notes: list[str]) -> dict[str, Any]:
-    """Engines take plain UTF-8 JSON only. A copy in another form is sized all the same, with a note."""
+def _read_json_object(path: Path, max_bytes: int, notes: list[str]) -> dict[str, Any]:
+    """Returns the file's JSON object. Raises ``WorkloadError`` if the file is unreadable or has no object.
+
+    Engines take plain UTF-8 JSON only. A file in another form is read all the same, and adds a warning to ``notes``.
+    """
     document = None
     loadable = True
     with contextlib.suppress(OSError, ValueError, RecursionError):  # read_json says what is wrong
@@ -55,7 +60,7 @@ def _read_object(path: Path, max_bytes: int, notes: list[str]) -> dict[str, Any]
             document = json.loads(content)  # UTF-16 too, which is unambiguous in JSON
             loadable = json.detect_encoding(content) == "utf-8"
     if document is None:
-        with errors_as(WorkloadError, "sizing.config", _CODES):
+        with reraise_file_errors(WorkloadError, "sizing.config", _ERROR_CODES):
             document = read_json(path, max_bytes=max_bytes)
     if not isinstance(document, dict):
         raise WorkloadError(

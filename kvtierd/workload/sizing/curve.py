@@ -13,14 +13,14 @@ stack when the request arrives, and it hits in every cache that is larger than i
 2. ``_reused_runs`` joins neighbouring references with the same last user into a run. The blocks of a run lie directly
    below each other in the stack. The number of runs grows with the requests and not with the blocks, which makes 30
    million references a matter of seconds.
-3. ``_depths`` computes the depth of each run's first block.
+3. ``_compute_run_depths`` computes the depth of each run's first block.
 
 Example. After the requests ``a b c`` and ``a d``, the stack is ``a d b c``. A third request ``a b c`` has two runs:
 ``a`` at depth 0, and ``b c`` from depth 2 on. A cache of three blocks gives it two hits.
 
 Sampling keeps a block by the hash of its prefix; ``kvtierd.observe.shards`` has its arithmetic, which the live curve shares.
 
-numpy is optional. Import this module only for type checking, or after ``need("numpy", ...)`` as ``read_trace`` does.
+numpy is optional. Import this module only for type checking, or after ``import_optional``, as ``read_trace`` does.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _NO_USER: Final = -1
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Requests:
+class _RequestBatch:
     """The block references of consecutive requests.
 
     Attributes:
@@ -66,24 +66,24 @@ class _Requests:
     lengths: SmallInts
     countable: SmallInts
 
-    def only(self, is_chosen: Mask) -> _Requests:
-        """The same requests with only the chosen references, in the same order."""
+    def select_references(self, is_chosen: Mask) -> _RequestBatch:
+        """Returns the same requests with only the chosen references, in the same order."""
         chosen_before = np.zeros(len(is_chosen) + 1, np.int32)
         np.cumsum(is_chosen, out=chosen_before[1:])
         offsets = _offsets(self.lengths)
         starts = offsets[:-1]
         ends = offsets[1:]
-        return _Requests(
+        return _RequestBatch(
             hashes=self.hashes[is_chosen],
             lengths=chosen_before[ends] - chosen_before[starts],
             countable=chosen_before[starts + self.countable] - chosen_before[starts],
         )
 
-    def sampled(self, threshold: int) -> _Requests:
-        """Keeps the blocks whose highest hash bits are below the threshold."""
+    def sample_by_hash(self, threshold: int) -> _RequestBatch:
+        """Returns the same requests with only the blocks whose highest hash bits are below the threshold."""
         if threshold >= _KEEP_ALL:
             return self
-        return self.only(self.hashes < np.uint64(threshold << (64 - _SAMPLE_BITS)))
+        return self.select_references(self.hashes < np.uint64(threshold << (64 - _SAMPLE_BITS)))
 
 
 class BlockTrace:
@@ -96,6 +96,7 @@ class BlockTrace:
     """
 
     def __init__(self, *, rate: float | None = None, max_references: int = MAX_REFERENCES) -> None:
+        """Raises ``ValueError`` for a ``rate`` that is not above 0 and at most 1."""
         if rate is not None and not 0 < rate <= 1:
             raise ValueError(f"a sampling rate is above 0 and at most 1, not {rate}")
         self._rate_is_fixed = rate is not None
@@ -118,7 +119,7 @@ class BlockTrace:
         return self._threshold / _KEEP_ALL
 
     def add(self, ids: Hashes, lengths: Ints, countable: Ints, prompt_tokens: int) -> None:
-        """Appends a batch of requests.
+        """Appends a batch of requests, and halves an automatic sampling rate while too many references are stored.
 
         Args:
             ids: Content of the blocks, one number each, of all these requests one after the other.
@@ -132,29 +133,33 @@ class BlockTrace:
         self.references += len(ids)
         self.countable_references += int(countable.sum())
         self.prompt_tokens += prompt_tokens
-        batch = _Requests(hashes, lengths.astype(np.int32), countable.astype(np.int32))
-        self._store(batch.sampled(self._threshold))
+        batch = _RequestBatch(hashes, lengths.astype(np.int32), countable.astype(np.int32))
+        self._append_batch(batch.sample_by_hash(self._threshold))
         while not self._rate_is_fixed and self._stored_references > self._max_references:
             self._halve_rate()
 
     def _halve_rate(self) -> None:
-        """Samples the stored batches anew, in place. A batch only shrinks, so it never overwrites an unread one."""
+        """Halves the sampling rate and resamples the stored batches in place.
+
+        A batch only shrinks, so it never overwrites an unread batch.
+        """
         self._threshold //= 2
         batches = list(zip(self._batch_lengths, self._batch_countable, strict=True))
         self._forget_batches()
         start = 0
         for lengths, countable in batches:
             end = start + int(lengths.sum(dtype=np.int64))
-            batch = _Requests(self._hashes[start:end], lengths, countable)
-            self._store(batch.sampled(self._threshold))
+            batch = _RequestBatch(self._hashes[start:end], lengths, countable)
+            self._append_batch(batch.sample_by_hash(self._threshold))
             start = end
 
     def _forget_batches(self) -> None:
+        """Marks the store as empty. The array of hashes and the totals of the whole trace stay."""
         self._batch_lengths = []
         self._batch_countable = []
         self._stored_references = 0
 
-    def _store(self, batch: _Requests) -> None:
+    def _append_batch(self, batch: _RequestBatch) -> None:
         start = self._stored_references
         end = start + len(batch.hashes)
         if end > len(self._hashes):
@@ -166,10 +171,10 @@ class BlockTrace:
         self._batch_lengths.append(batch.lengths)
         self._batch_countable.append(batch.countable)
 
-    def _stored_requests(self) -> _Requests:
-        """All batches as one. The hashes are not copied."""
+    def _stored_requests(self) -> _RequestBatch:
+        """Returns all stored batches as one batch. The hashes are not copied."""
         empty = np.zeros(0, np.int32)  # concatenate needs at least one array
-        return _Requests(
+        return _RequestBatch(
             hashes=self._hashes[: self._stored_references],
             lengths=np.concatenate([empty, *self._batch_lengths]),
             countable=np.concatenate([empty, *self._batch_countable]),
@@ -185,7 +190,7 @@ class BlockTrace:
             return [], self.rate
         share_to_keep = min(1.0, max_references / self._stored_references)
         threshold = max(1, int(self._threshold * share_to_keep))
-        sample = self._stored_requests().sampled(threshold)
+        sample = self._stored_requests().sample_by_hash(threshold)
         starts = _offsets(sample.lengths)[:-1]
         requests = []
         for start, length, countable in zip(starts, sample.lengths, sample.countable, strict=True):
@@ -194,8 +199,8 @@ class BlockTrace:
                 requests.append((blocks, int(countable)))
         return requests, threshold / _KEEP_ALL
 
-    def curve(self) -> HitCurve:
-        """Computes the hit curve. Consumes the trace and frees its memory."""
+    def consume_into_curve(self) -> HitCurve:
+        """Computes and returns the hit curve. Empties the trace and frees its memory."""
         requests = self._stored_requests()
         self._hashes = np.empty(0, np.uint64)
         self._forget_batches()
@@ -204,7 +209,7 @@ class BlockTrace:
         lengths = requests.lengths
         countable = requests.countable
         del requests  # the hashes are the largest array, and the next step needs their memory
-        depths = _depths(last_users, lengths, countable, self.rate, self.countable_references)
+        depths = _compute_run_depths(last_users, lengths, countable, self.rate, self.countable_references)
         if error_blocks is not None:
             error_blocks += abs(depths.missing) / self.rate
         return HitCurve(
@@ -216,8 +221,8 @@ class BlockTrace:
             error=error_blocks,
         )
 
-    def _sampling_error(self, requests: _Requests) -> float:
-        """The largest 95 % sampling error over many sizes, in blocks.
+    def _sampling_error(self, requests: _RequestBatch) -> float:
+        """Returns the largest 95 % sampling error over many cache sizes, in blocks.
 
         The sample is split into groups, each a smaller sample of its own. The error follows from how their curves differ.
         """
@@ -228,9 +233,9 @@ class BlockTrace:
         group_numbers = (requests.hashes & np.uint64(GROUPS - 1)).astype(np.uint8)
         curves = []
         for number in range(GROUPS):
-            group = requests.only(group_numbers == number)
+            group = requests.select_references(group_numbers == number)
             last_users = _last_users(group)
-            depths = _depths(
+            depths = _compute_run_depths(
                 last_users, group.lengths, group.countable, group_rate, self.countable_references
             )
             curves.append(depths.hits(sizes).tolist())
@@ -239,7 +244,7 @@ class BlockTrace:
 
 @dataclasses.dataclass(frozen=True)
 class HitCurve:
-    """Hits against size. ``distinct`` and sizes are in blocks, of the whole trace also when it was sampled.
+    """Hits by cache size. Counts and sizes are in blocks of the whole trace, even if the trace was sampled.
 
     ``error`` is the largest 95 % error of the hits, in blocks: the sampling error plus the references credited to
     depth zero, whose real depth is unknown. ``None`` without sampling.
@@ -249,11 +254,12 @@ class HitCurve:
     references: int
     prompt_tokens: int
     rate: float
-    depths: _Depths
+    depths: _RunDepths
     error: float | None = None
 
     @property
-    def distinct(self) -> int:
+    def distinct_blocks(self) -> int:
+        """The number of different blocks in the whole trace; an estimate if the trace was sampled."""
         return round(self.depths.distinct / self.rate)
 
     @property
@@ -267,11 +273,11 @@ class HitCurve:
         return float(self.depths.hits((self.depths.deepest + 1) / self.rate))
 
     def hits(self, sizes: ArrayLike) -> NDArray[np.float64]:
-        """Blocks hit with each of these sizes (blocks)."""
+        """Returns the number of blocks hit for each cache size, given in blocks."""
         return self.depths.hits(sizes)
 
 
-class _Depths:
+class _RunDepths:
     """The runs of possible hits, by their depth in the LRU stack.
 
     Attributes:
@@ -299,17 +305,17 @@ class _Depths:
         self._hits_by_size = np.vectorize(distribution.hits, otypes=[float])
 
     def hits(self, sizes: ArrayLike) -> NDArray[np.float64]:
-        """Blocks hit with caches of these sizes. Both are in blocks of the whole trace."""
+        """Returns the number of blocks hit for each cache size. Both are in blocks of the whole trace."""
         return np.asarray(self._hits_by_size(sizes), np.float64)
 
 
 def _offsets(lengths: SmallInts) -> Ints:
-    """The index of each request's first reference, followed by the number of all references."""
+    """Returns the index of each request's first reference, followed by the number of all references."""
     return np.concatenate((np.zeros(1, np.int64), np.cumsum(lengths, dtype=np.int64)))
 
 
-def _mixed(values: Hashes) -> Hashes:
-    """Finalizer of SplitMix64: every bit of the result depends on every bit of the value."""
+def _splitmix64(values: Hashes) -> Hashes:
+    """Applies the finalizer of SplitMix64: every bit of a result depends on every bit of the value."""
     values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     mixed: Hashes = values ^ (values >> np.uint64(31))
@@ -317,18 +323,18 @@ def _mixed(values: Hashes) -> Hashes:
 
 
 def _prefix_hashes(ids: Hashes, lengths: Ints) -> Hashes:
-    """For each block a hash over it and all blocks before it in its request."""
+    """Returns, for each block, a hash over that block and all earlier blocks of the same request."""
     starts = np.repeat(np.cumsum(lengths) - lengths, lengths)
     positions = (np.arange(1, len(ids) + 1) - starts).view(np.uint64)
     # A running sum of hashes of (block, position) needs no loop, however long a prompt is.
-    terms = _mixed(_mixed(ids) + positions * np.uint64(0x9E3779B97F4A7C15))
+    terms = _splitmix64(_splitmix64(ids) + positions * np.uint64(0x9E3779B97F4A7C15))
     sums = np.cumsum(terms)
     sums_of_earlier_requests = (sums - terms)[starts]  # all arithmetic wraps around at 2**64
-    return _mixed(sums - sums_of_earlier_requests)
+    return _splitmix64(sums - sums_of_earlier_requests)
 
 
-def _last_users(requests: _Requests) -> SmallInts:
-    """For each reference, the number of the last earlier request that used its block, or ``_NO_USER``."""
+def _last_users(requests: _RequestBatch) -> SmallInts:
+    """Returns, for each reference, the number of the last earlier request that used the block, or ``_NO_USER``."""
     hashes = requests.hashes
     count = len(hashes)
     request_numbers = np.repeat(np.arange(len(requests.lengths), dtype=np.int32), requests.lengths)
@@ -356,7 +362,7 @@ def _last_users(requests: _Requests) -> SmallInts:
 
 
 def _reused_runs(last_users: SmallInts, request_starts: Ints) -> tuple[Ints, Ints]:
-    """The index of the first reference, and the length, of each run of blocks that were used before."""
+    """Returns the start indexes and lengths of the runs of reused blocks that share a request and a last user."""
     begins_run = _differs_from_previous(last_users)
     begins_run[request_starts] = True  # a run never goes on into the next request
     starts = np.flatnonzero(begins_run)
@@ -365,10 +371,10 @@ def _reused_runs(last_users: SmallInts, request_starts: Ints) -> tuple[Ints, Int
     return starts[is_reused], lengths[is_reused]
 
 
-def _depths(
+def _compute_run_depths(
     last_users: SmallInts, lengths: SmallInts, countable: SmallInts, rate: float, countable_references: int
-) -> _Depths:
-    """Computes the depths of a sample's runs. ``countable_references`` is that of the whole trace."""
+) -> _RunDepths:
+    """Returns the LRU stack depths of a sample's runs. ``countable_references`` counts the whole trace."""
     distinct = int((last_users == _NO_USER).sum())
     offsets = _offsets(lengths)
     request_starts = offsets[:-1][lengths > 0]
@@ -390,11 +396,11 @@ def _depths(
     missing = 0.0
     if rate < 1:
         missing = countable_references * rate - int(countable.sum(dtype=np.int64))
-    return _Depths(first_depths[can_hit], possible_hits[can_hit], rate, missing, distinct)
+    return _RunDepths(first_depths[can_hit], possible_hits[can_hit], rate, missing, distinct)
 
 
 def _sum_of_larger_before(keys: Ints, weights: Ints) -> Ints:
-    """For each i the sum of ``weights[j]`` over j < i with ``keys[j] > keys[i]``.
+    """Returns, for each i, the sum of ``weights[j]`` over j < i with ``keys[j] > keys[i]``.
 
     This is a stable radix sort from the highest bit down. In each round, the entries that agree in all higher bits form
     a group, and are still in their first order. There, a key with a 1 in this bit is larger than a key with a 0. So each
@@ -431,14 +437,14 @@ def _sum_of_larger_before(keys: Ints, weights: Ints) -> Ints:
 
 
 def _sum_before_in_group(values: Ints, group_starts: Ints, group_sizes: Ints) -> Ints:
-    """For each entry, the sum of the values before it in its group."""
+    """Returns, for each entry, the sum of the earlier values of the same group."""
     sums: Ints = np.cumsum(values) - values
     sums -= np.repeat(sums[group_starts], group_sizes)
     return sums
 
 
 def _differs_from_previous(values: SmallInts) -> Mask:
-    """Marks the first value, and each one that differs from the one before it."""
+    """Returns a mask that marks the first value and each value that differs from its predecessor."""
     differs = np.ones(len(values), np.bool_)
     np.not_equal(values[1:], values[:-1], out=differs[1:])
     return differs

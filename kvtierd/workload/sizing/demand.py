@@ -16,15 +16,15 @@ from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, alignment_bytes, format_mmc_s
 from kvtierd.plan.hardware import series_defaults
 from kvtierd.plan.inventory import HugepagePool, Inventory
 from kvtierd.plan.model import HugepagePlan, PoolPlan, Series
-from kvtierd.plan.pool import plan_hugepages, plan_pool
+from kvtierd.plan.pool.memory import plan_hugepages, plan_pool
 from kvtierd.plan.remarks import Remarks
 from kvtierd.quantities import GIB, MIB, format_size
 from kvtierd.settings import PoolSettings
 from kvtierd.settings.policy import PolicySettings
 
-MAX_HIGH: Final = 99  # MemCache from 1.1 on refuses 100
-# The evict_low that is suggested together with ``MAX_HIGH``.
-_TIGHT_LOW: Final = 90
+MAX_EVICT_HIGH: Final = 99  # MemCache from 1.1 on refuses 100
+# The evict_low that is suggested together with ``MAX_EVICT_HIGH``.
+_TIGHT_EVICT_LOW: Final = 90
 # This must not exceed the upper limit of ``PoolSettings.holders``.
 _MAX_HOLDERS: Final = 16
 _MAX_SUGGESTED_NODES: Final = 64
@@ -62,10 +62,10 @@ class _PlannedPool(NamedTuple):
 
 
 def demand_bytes(*, requests: int, input_tokens: int, output_tokens: int, bytes_per_token: float) -> int:
-    """All tokens of all requests kept at once: nothing is shared between them.
+    """Returns the bytes needed to keep all tokens of all requests at once, with nothing shared.
 
     Raises:
-        WorkloadError: ``sizing.demand``.
+        WorkloadError: ``sizing.demand``, for no requests, no input tokens, or negative output tokens.
     """
     for name, value, least in (
         ("--requests", requests, 1),
@@ -92,7 +92,7 @@ def size_pool(
     value_bytes: int | None = None,
     why: Sequence[str] = (),
 ) -> PoolSize:
-    """The smallest aligned pool that holds ``kv_bytes``.
+    """Returns the smallest aligned pool that fits ``kv_bytes`` below ``evict_high``, with settings and notes.
 
     Args:
         kv_bytes: KV cache to hold, on all hosts together.
@@ -113,9 +113,9 @@ def size_pool(
             hint="check the numbers of requests and tokens, and bytes per token",
             code="sizing.demand",
         )
-    high, low = checked_thresholds(evict_high, evict_low)
+    high, low = resolve_thresholds(evict_high, evict_low)
     notes: list[str] = []
-    sized = _sized(kv_bytes, cards, nodes, series, high, low)
+    sized = _plan_smallest_pool(kv_bytes, cards, nodes, series, high, low)
     if value_bytes:
         headroom = _headroom_percent(sized.plan, value_bytes)
         if headroom > 100 - high:
@@ -128,7 +128,7 @@ def size_pool(
                 # At least 2, so that evict_low can still lie between 0 and it.
                 high = max(2, math.floor(100 - min(headroom, 98)))
                 low = max(1, high - _default_threshold_gap())
-                sized = _sized(kv_bytes, cards, nodes, series, high, low)
+                sized = _plan_smallest_pool(kv_bytes, cards, nodes, series, high, low)
                 notes.append(
                     f"evict_high is {high}: values of {format_size(value_bytes)} need {headroom:.1f} % of a segment above it"
                 )
@@ -140,7 +140,7 @@ def size_pool(
             hint=_spread_hint(kv_bytes, cards, nodes, series, high, low, on_cards=plan.placement == "engine"),
             code="sizing.pool",
         )
-    if evict_high is None and evict_low is None and high < MAX_HIGH:
+    if evict_high is None and evict_low is None and high < MAX_EVICT_HIGH:
         notes.append(_smaller_pool_note(kv_bytes, cards, nodes, series, value_bytes))
     if plan.placement == "standalone":
         notes.append(
@@ -162,7 +162,7 @@ def size_pool(
         evict_low=low,
         plan=plan,
         hugepages=pages,
-        settings=_snippet(settings, why),
+        settings=_render_pool_settings(settings, why),
         notes=tuple(note for note in notes if note),
     )
 
@@ -170,15 +170,19 @@ def size_pool(
 def _spread_hint(
     kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low: int, *, on_cards: bool
 ) -> str:
+    """Returns the advice to use more hosts or cards, with the least ``--nodes`` that can be planned, if any."""
     hint = f"spread it over more {'cards (--cards) or ' if on_cards else ''}hosts (--nodes)"
     for more in range(nodes + 1, _MAX_SUGGESTED_NODES + 1):
-        if not _sized(kv_bytes, cards, more, series, high, low).remarks.refusals:
+        if not _plan_smallest_pool(kv_bytes, cards, more, series, high, low).remarks.refusals:
             return f"{hint}: it can be planned with --nodes {more}"
     return hint
 
 
-def checked_thresholds(high: int | None, low: int | None) -> tuple[int, int]:
-    """The given thresholds or their defaults. Raises ``WorkloadError``: ``sizing.thresholds``."""
+def resolve_thresholds(high: int | None, low: int | None) -> tuple[int, int]:
+    """Returns (evict_high, evict_low), with defaults for ``None``. The default ``low`` follows ``high``.
+
+    Raises ``WorkloadError`` (``sizing.thresholds``) unless 0 < low < high <= ``MAX_EVICT_HIGH``.
+    """
     defaults = PoolSettings(dram=GIB)
     if high is None:
         high = defaults.evict_high
@@ -190,7 +194,7 @@ def checked_thresholds(high: int | None, low: int | None) -> tuple[int, int]:
             hint="write for example --evict-high 90 --evict-low 80",
             code="sizing.thresholds",
         )
-    if high > MAX_HIGH:
+    if high > MAX_EVICT_HIGH:
         raise WorkloadError(
             f"evict_high is {high}, but MemCache from 1.1 on takes 99 at most",
             why="with 100 a full pool would have no room for the next value, and never evict",
@@ -206,12 +210,15 @@ def _default_threshold_gap() -> int:
 
 
 def _headroom_percent(plan: PoolPlan, value_bytes: int) -> float:
-    """What the policy keeps free above ``evict_high`` for such values, in percent of a segment."""
+    """Returns the room that the policy keeps above ``evict_high`` for such values, in percent of a segment."""
     headroom = float(PolicySettings.model_fields["value_headroom"].default)
     return 100 * headroom * value_bytes / max(1, plan.dram_bytes_per_provider)
 
 
-def _sized(kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low: int) -> _PlannedPool:
+def _plan_smallest_pool(
+    kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low: int
+) -> _PlannedPool:
+    """Plans the smallest aligned pool that fits ``kv_bytes`` into ``high`` percent. Refusals are in ``remarks``."""
     facts = series_defaults(series)
     step = alignment_bytes(facts.protocol, a3=series == "A3")
     # ``-(-a // b)`` divides and rounds up. A host's part of the demand must fit into ``high`` percent of its memory.
@@ -228,12 +235,12 @@ def _sized(kv_bytes: int, cards: int, nodes: int, series: Series, high: int, low
     )
     remarks = Remarks()
     plan = plan_pool(pool, series, engine_ranks=cards, nodes=nodes, remarks=remarks)
-    pages = plan_hugepages(pool, series, plan, _any_host(), remarks)
+    pages = plan_hugepages(pool, series, plan, _placeholder_inventory(), remarks)
     return _PlannedPool(plan, pages, pool, remarks)
 
 
-def _any_host() -> Inventory:
-    """A host with hugepages of the usual size: what else it has does not matter here."""
+def _placeholder_inventory() -> Inventory:
+    """Returns an otherwise empty host inventory with 2 MiB hugepages, which is all that sizing needs."""
     pages = HugepagePool(page_size_bytes=2 * MIB, total_pages=0, free_pages=0)
     return Inventory(
         hostname="",
@@ -245,17 +252,19 @@ def _any_host() -> Inventory:
 
 
 def _smaller_pool_note(kv_bytes: int, cards: int, nodes: int, series: Series, value_bytes: int | None) -> str:
-    """A note with the smaller pool that the highest threshold would allow, or ""."""
-    plan, _, _, remarks = _sized(kv_bytes, cards, nodes, series, MAX_HIGH, _TIGHT_LOW)
-    if remarks.refusals or (value_bytes and _headroom_percent(plan, value_bytes) > 100 - MAX_HIGH):
+    """Returns a note on the smaller pool that the highest threshold allows; "" if that pool would not work."""
+    plan, _, _, remarks = _plan_smallest_pool(
+        kv_bytes, cards, nodes, series, MAX_EVICT_HIGH, _TIGHT_EVICT_LOW
+    )
+    if remarks.refusals or (value_bytes and _headroom_percent(plan, value_bytes) > 100 - MAX_EVICT_HIGH):
         return ""
     return (
-        f"with evict_high = {MAX_HIGH} and evict_low = {_TIGHT_LOW} dram ="
-        f' "{_size_setting(plan.capacity_bytes)}" would hold it, with less room for bursts'
+        f"with evict_high = {MAX_EVICT_HIGH} and evict_low = {_TIGHT_EVICT_LOW} dram ="
+        f' "{_format_size_setting(plan.capacity_bytes)}" would hold it, with less room for bursts'
     )
 
 
-def _size_setting(size: int) -> str:
+def _format_size_setting(size: int) -> str:
     """Formats a size exactly, in the syntax of the settings."""
     for unit, factor in (("GiB", GIB), ("MiB", MIB)):
         if size % factor == 0:
@@ -263,9 +272,13 @@ def _size_setting(size: int) -> str:
     return str(size)
 
 
-def _snippet(pool: PoolSettings, why: Sequence[str]) -> str:
-    lines = [f"# {line}" for line in why]
-    lines += ["[pool]", f'dram = "{_size_setting(pool.dram)}"  # of the whole host']
+def _render_pool_settings(pool: PoolSettings, comments: Sequence[str]) -> str:
+    """Returns a ``[pool]`` section as TOML, below the comment lines.
+
+    The section has only ``dram``, the two thresholds and, if above 1, ``holders``.
+    """
+    lines = [f"# {line}" for line in comments]
+    lines += ["[pool]", f'dram = "{_format_size_setting(pool.dram)}"  # of the whole host']
     if pool.holders > 1:
         lines.append(f"holders = {pool.holders}")
     lines += [f"evict_high = {pool.evict_high}", f"evict_low = {pool.evict_low}"]

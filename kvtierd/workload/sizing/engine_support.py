@@ -20,7 +20,7 @@ class SizingSupport:
     conditions: tuple[str, ...] = ()
 
 
-def ask_support(
+def query_pool_support(
     model: ModelCache,
     plugin: str | None,
     version: str | None,
@@ -28,10 +28,12 @@ def ask_support(
     tensor_parallel: int,
     block_tokens: int | None,
 ) -> SizingSupport:
-    """Returns the driver's answer. Without a version, the versions with other blocks are named.
+    """Returns the block size and caveats with which the driver's engine can use the pool for this model.
 
-    Raises:
-        PluginError: ``plugin`` is not installed.
+    If the engine cannot use the pool, the result has only a caveat that says why.
+
+    The result is empty if the driver cannot tell, or if no ``plugin`` is named and the model is not hybrid. Without a
+    version, the caveats name versions with other block sizes. Raises ``PluginError`` if ``plugin`` is not installed.
     """
     if plugin is None and not model.is_hybrid:
         return SizingSupport()  # spares loading the plugins
@@ -41,18 +43,18 @@ def ask_support(
     if driver is None or judge is None:
         return SizingSupport()
 
-    def ask(asked_version: str | None) -> PoolSupport:
+    def support_for_version(asked_version: str | None) -> PoolSupport:
         answer: PoolSupport = judge(
             model, asked_version, tensor_parallel=tensor_parallel, block_tokens=block_tokens
         )
         return answer
 
-    support = ask(version)
+    support = support_for_version(version)
     if support.obstacle:
         return SizingSupport(conditions=(f"the pool can give no hit: {support.obstacle}; {support.remedy}",))
     versions_by_block: dict[int, list[str]] = {}
     for other_version in () if version else _list_recorded_versions(driver):
-        other_block = ask(other_version).block_tokens
+        other_block = support_for_version(other_version).block_tokens
         if other_block and other_block != support.block_tokens:
             versions_by_block.setdefault(other_block, []).append(other_version)
     conditions = tuple(

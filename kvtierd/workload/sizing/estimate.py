@@ -12,16 +12,22 @@ from kvtierd.plan.model import Series
 from kvtierd.plugins import load_plugins
 from kvtierd.workload.dataset.forms import Form
 from kvtierd.workload.dataset.records import Skips
-from kvtierd.workload.sizing.ask import read_log_figure, read_metrics_figure
 from kvtierd.workload.sizing.config_files import read_config_figure
 from kvtierd.workload.sizing.demand import PoolSize, demand_bytes, size_pool
-from kvtierd.workload.sizing.engine_support import SizingSupport, ask_support
-from kvtierd.workload.sizing.figures import GB, TokenFigure, best_of, disagreements, equal_stages_condition
+from kvtierd.workload.sizing.engine_sources import read_log_figure, read_metrics_figure
+from kvtierd.workload.sizing.engine_support import SizingSupport, query_pool_support
+from kvtierd.workload.sizing.figures import (
+    GB,
+    TokenFigure,
+    choose_best_figure,
+    equal_stages_condition,
+    find_disagreements,
+)
 from kvtierd.workload.sizing.from_config import Parallelism
-from kvtierd.workload.sizing.hit_rates import hit_rates, size_for
-from kvtierd.workload.sizing.plot import plot
+from kvtierd.workload.sizing.hit_rates import blocks_for_hit_share, compute_hit_rates
+from kvtierd.workload.sizing.plot import write_hit_rate_plot
 from kvtierd.workload.sizing.result import Estimate, TraceResult
-from kvtierd.workload.sizing.ssd import SsdSetup, ssd_curve
+from kvtierd.workload.sizing.ssd import SsdSetup, simulate_ssd_curve
 from kvtierd.workload.sizing.trace import read_trace
 
 DEFAULT_BLOCK_TOKENS: Final = 128
@@ -60,7 +66,9 @@ class SizeRequest:
 
 
 def estimate(request: SizeRequest) -> Estimate:
-    """Computes as much as it can; the error of a later step is returned in ``failure``.
+    """Computes the bytes per token and the pool size as far as possible, and writes the plot if requested.
+
+    The error of a later step is returned in ``failure``. A trace without a source of bytes is sized in tokens.
 
     Raises:
         KvtierError: The request is incomplete, or nothing could be computed.
@@ -74,20 +82,20 @@ def estimate(request: SizeRequest) -> Estimate:
                 hint="kvtierctl size --log vllm.log --cards 4, or --config config.json --tp 4; see --help",
             )
         # With one byte for a token, all sizes come out in tokens. The output relies on that when there are no figures.
-        _trace(request, request.trace, request.block_tokens or DEFAULT_BLOCK_TOKENS, 1, result)
+        _analyse_trace(request, request.trace, request.block_tokens or DEFAULT_BLOCK_TOKENS, 1, result)
         result.notes.append("for sizes in bytes and settings, add --log, --config or --bytes-per-token")
         return result
     try:
         # Appended one by one, so that the earlier figures are kept when a later source fails.
-        for figure in _figures(request):
+        for figure in _read_figures(request):
             result.figures.append(figure)
     except KvtierError as error:
         if not result.figures or isinstance(error, UsageError):
             raise
         result.failure = error
     # There is a figure: a source was given, and a failure of the first one was raised above.
-    result.best = best_of(result.figures) or result.figures[0]
-    result.disagreements = disagreements(result.figures)
+    result.best = choose_best_figure(result.figures) or result.figures[0]
+    result.disagreements = find_disagreements(result.figures)
     result.notes = list(dict.fromkeys(note for f in [*result.figures, result.best] for note in f.notes))
     if result.failure is None and (request.requests is not None or request.trace is not None):
         if result.bytes_per_token is None:
@@ -95,18 +103,21 @@ def estimate(request: SizeRequest) -> Estimate:
                 "bytes per token are not known", hint="add --log, --config, --bytes-per-token or --gb-per-1k"
             )
         try:
-            _size(request, result.bytes_per_token, result)
+            _size_for_workload(request, result.bytes_per_token, result)
         except KvtierError as error:
             result.failure = error
-    # ``_figures`` yields the given figure first. If it is also the last, there is only the operator's input to show.
+    # ``_read_figures`` yields the given figure first. If it is also the last, there is only the operator's input to show.
     nothing_new = result.pool_bytes is None and not result.traced and result.figures[-1].source == "given"
     if result.failure is not None and nothing_new:
         raise result.failure
     return result
 
 
-def _figures(request: SizeRequest) -> Iterator[TokenFigure]:
-    """Bytes per token according to each source. What a log says about the engine also serves the later ones."""
+def _read_figures(request: SizeRequest) -> Iterator[TokenFigure]:
+    """Yields the bytes per token by each requested source, in the order given value, log, metrics, config.
+
+    What a log says about the engine also serves the later sources.
+    """
     given = request.bytes_per_token
     cards = request.cards
     spread = request.spread
@@ -145,27 +156,34 @@ def _read_config_for_engine(
 ) -> TokenFigure:
     """Returns the figure of a config.json, for the blocks that the engine makes of this model."""
     figure = read_config_figure(config, spread=spread, dtype=request.dtype, block_tokens=block_tokens)
-    support = _ask_engine(request, figure, spread.tensor, block_tokens)
+    support = _query_engine_support(request, figure, spread.tensor, block_tokens)
     if support.block_tokens not in {None, figure.block_tokens}:
         figure = read_config_figure(
             config, spread=spread, dtype=request.dtype, block_tokens=support.block_tokens
         )
-    return _add_conditions(figure, support.conditions)
+    return _with_conditions(figure, support.conditions)
 
 
 def _apply_support_to_log(request: SizeRequest, logged: TokenFigure) -> TokenFigure:
-    """Adds the unit of hits, where the log's model makes that larger than the logged block."""
-    support = _ask_engine(request, logged, logged.cards or 1, request.block_tokens or logged.block_tokens)
-    logged = _add_conditions(logged, support.conditions)
+    """Returns the log's figure with the driver's caveats, and the unit of hits if the model enlarges that."""
+    support = _query_engine_support(
+        request, logged, logged.cards or 1, request.block_tokens or logged.block_tokens
+    )
+    logged = _with_conditions(logged, support.conditions)
     if support.block_tokens is None:
         return logged
     note = f"this model is cached in blocks of {support.block_tokens:,} tokens"
     return dataclasses.replace(logged, hit_tokens=support.block_tokens, notes=(*logged.notes, note))
 
 
-def _ask_engine(
+def _query_engine_support(
     request: SizeRequest, figure: TokenFigure, tensor: int, block_tokens: int | None
 ) -> SizingSupport:
+    """Returns the driver's block size and caveats for the figure's model.
+
+    An already enlarged ``block_tokens`` is never overridden. With such a size, or a hybrid model's unusual size, the
+    result is empty unless the request names an engine plugin or version.
+    """
     is_block_settled = (
         block_tokens or 0
     ) > DEFAULT_BLOCK_TOKENS  # the log or the operator names the enlarged block
@@ -173,7 +191,7 @@ def _ask_engine(
     names_engine = request.plugin is not None or request.engine_version is not None
     if (is_block_settled or has_other_alignment) and not names_engine:
         return SizingSupport()
-    support = ask_support(
+    support = query_pool_support(
         figure.model,
         request.plugin,
         request.engine_version,
@@ -183,30 +201,39 @@ def _ask_engine(
     return dataclasses.replace(support, block_tokens=None) if is_block_settled else support
 
 
-def _add_conditions(figure: TokenFigure, conditions: tuple[str, ...]) -> TokenFigure:
+def _with_conditions(figure: TokenFigure, conditions: tuple[str, ...]) -> TokenFigure:
+    """Returns a copy of the figure with the conditions added to both ``conditions`` and ``notes``."""
     return dataclasses.replace(
         figure, conditions=(*conditions, *figure.conditions), notes=(*figure.notes, *conditions)
     )
 
 
-def _size(request: SizeRequest, per_token: float, result: Estimate) -> None:
-    block_tokens = _block_tokens(request.block_tokens, result)
+def _size_for_workload(request: SizeRequest, bytes_per_token: float, result: Estimate) -> None:
+    """Stores in ``result`` the sizing for the request count or the trace, and writes a trace's plot if requested.
+
+    With ``request.ssd``, a trace gets the SSD curve and no pool.
+    """
+    block_tokens = _choose_block_tokens(request.block_tokens, result)
     if request.requests is not None:
-        _size_for_requests(request, request.requests, block_tokens, per_token, result)
+        _size_for_requests(request, request.requests, block_tokens, bytes_per_token, result)
     elif request.trace is not None:
-        traced = _trace(request, request.trace, block_tokens, per_token, result)
+        traced = _analyse_trace(request, request.trace, block_tokens, bytes_per_token, result)
         try:
             if request.ssd is None:
-                _size_for_trace(request, traced, per_token, result)
+                _size_for_trace(request, traced, bytes_per_token, result)
         finally:
             # The curve is drawn even if no pool can be planned for it.
             if request.plot is not None:
                 title = f"{request.trace.name}: {traced.rates.requests:,} requests"
-                plot(traced.rates, request.plot, title=title, ssd=traced.ssd)
+                write_hit_rate_plot(traced.rates, request.plot, title=title, ssd=traced.ssd)
                 result.plot = request.plot
 
 
-def _block_tokens(given: int | None, result: Estimate) -> int:
+def _choose_block_tokens(given: int | None, result: Estimate) -> int:
+    """Returns the block size: a hybrid model's, else the unit of hits, ``given``, the log's, or the default.
+
+    Adds a note or a disagreement about the log's block size to ``result``.
+    """
     logged = next((figure.block_tokens for figure in result.figures if figure.source == "log"), None)
     if logged and given is None:
         result.notes.append(f"the engine's block size is {logged:,}, as the log says")
@@ -221,12 +248,13 @@ def _block_tokens(given: int | None, result: Estimate) -> int:
 
 
 def _size_for_requests(
-    request: SizeRequest, count: int, block_tokens: int, per_token: float, result: Estimate
+    request: SizeRequest, count: int, block_tokens: int, bytes_per_token: float, result: Estimate
 ) -> None:
+    """Stores in ``result`` the demand of ``count`` requests that share nothing, and the pool that fits them."""
     prompt = request.input_tokens
     answer = request.output_tokens
     kv_bytes = demand_bytes(
-        requests=count, input_tokens=prompt, output_tokens=answer, bytes_per_token=per_token
+        requests=count, input_tokens=prompt, output_tokens=answer, bytes_per_token=bytes_per_token
     )
     tokens = count * (prompt + answer)
     result.demand_tokens = tokens
@@ -235,14 +263,14 @@ def _size_for_requests(
             f"prompts of {prompt:,} tokens cannot hit: they fill no block of {block_tokens} before their last token,"
             " which is always computed"
         )
-    why = (
-        f"{tokens:,} tokens x {per_token:,.0f} bytes = {kv_bytes / GB:,.2f} GB of KV cache, below evict_high"
-    )
-    _pool(request, kv_bytes, block_tokens * per_token, why, result)
+    why = f"{tokens:,} tokens x {bytes_per_token:,.0f} bytes = {kv_bytes / GB:,.2f} GB of KV cache, below evict_high"
+    _size_and_record_pool(request, kv_bytes, block_tokens * bytes_per_token, why, result)
 
 
-def _size_for_trace(request: SizeRequest, traced: TraceResult, per_token: float, result: Estimate) -> None:
-    """Finds the pool for the wanted share of the hits; none when there are no hits at all."""
+def _size_for_trace(
+    request: SizeRequest, traced: TraceResult, bytes_per_token: float, result: Estimate
+) -> None:
+    """Stores in ``result`` the pool for the wanted share of hits and the expected hit rate; without hits, a note."""
     rates = traced.rates
     if not rates.max_hit_rate:
         result.notes.append(
@@ -251,18 +279,24 @@ def _size_for_trace(request: SizeRequest, traced: TraceResult, per_token: float,
             else "no block comes twice: no pool of any size would have a hit"
         )
         return
-    block_bytes = traced.facts.block_tokens * per_token
-    kv_bytes = size_for(traced.curve, request.share) * block_bytes
+    block_bytes = traced.facts.block_tokens * bytes_per_token
+    kv_bytes = blocks_for_hit_share(traced.curve, request.share) * block_bytes
     why = f"{request.share:.0%} of the hits of an endless pool: {kv_bytes / GB:,.2f} GB of KV cache"
-    pool = _pool(request, round(kv_bytes), block_bytes, why, result)
+    pool = _size_and_record_pool(request, round(kv_bytes), block_bytes, why, result)
 
-    def filled_to(percent: int) -> float:
+    def hit_rate_at_fill(percent: int) -> float:
         return min(rates.max_hit_rate, traced.hit_rate(pool.capacity_bytes * percent / 100 / block_bytes))
 
-    result.expected_hit_rate = filled_to(pool.evict_low), filled_to(pool.evict_high)
+    result.expected_hit_rate = hit_rate_at_fill(pool.evict_low), hit_rate_at_fill(pool.evict_high)
 
 
-def _pool(request: SizeRequest, kv_bytes: int, block_bytes: float, why: str, result: Estimate) -> PoolSize:
+def _size_and_record_pool(
+    request: SizeRequest, kv_bytes: int, block_bytes: float, why: str, result: Estimate
+) -> PoolSize:
+    """Sizes the pool for ``kv_bytes``, stores the pool and its notes in ``result``, and returns the pool.
+
+    ``block_bytes`` decides the room above ``evict_high``, and ``why`` becomes a comment in the settings.
+    """
     result.pool_bytes = kv_bytes
     engine_cards = request.cards or next((figure.cards for figure in result.figures if figure.cards), 1)
     result.pool = size_pool(
@@ -279,9 +313,10 @@ def _pool(request: SizeRequest, kv_bytes: int, block_bytes: float, why: str, res
     return result.pool
 
 
-def _trace(
-    request: SizeRequest, path: Path, block_tokens: int, per_token: float, result: Estimate
+def _analyse_trace(
+    request: SizeRequest, path: Path, block_tokens: int, bytes_per_token: float, result: Estimate
 ) -> TraceResult:
+    """Reads the trace and returns its hit curves, which are also stored in ``result`` with their notes."""
     skips = Skips()
     notes = result.notes
     ssd = None
@@ -295,12 +330,14 @@ def _trace(
         rate=request.sample_rate,
     )
     if request.ssd is not None:
-        ssd = ssd_curve(blocks, request.ssd, block_tokens=facts.block_tokens, bytes_per_token=per_token)
+        ssd = simulate_ssd_curve(
+            blocks, request.ssd, block_tokens=facts.block_tokens, bytes_per_token=bytes_per_token
+        )
         if ssd.sample_rate < 1:
             notes.append(f"DRAM + SSD was simulated on {ssd.sample_rate:.3%} of the blocks")
-    # This consumes the trace, so ``ssd_curve`` has to come first.
-    curve = blocks.curve()
-    rates = hit_rates(curve, block_tokens=facts.block_tokens, bytes_per_token=per_token)
+    # This consumes the trace, so ``simulate_ssd_curve`` has to come first.
+    curve = blocks.consume_into_curve()
+    rates = compute_hit_rates(curve, block_tokens=facts.block_tokens, bytes_per_token=bytes_per_token)
     notes += facts.notes
     if facts.short_requests:
         notes.append(

@@ -15,7 +15,7 @@ from kvtierd.plan.model_cache import ModelCache
 from kvtierd.quantities import GIB
 
 GB: Final = 1000**3
-DISAGREEMENT: Final = 0.05
+DISAGREEMENT_RATIO: Final = 0.05
 Source = Literal["log", "metrics", "config", "given"]
 
 
@@ -55,25 +55,28 @@ class TokenFigure:
         return None if self.bytes_per_token is None else self.bytes_per_token * 1000 / GB
 
 
-def per_1k(bytes_per_token: float) -> str:
+def format_per_1k_tokens(bytes_per_token: float) -> str:
     """Formats the size of 1,000 tokens in GB and GiB, since MemCache's files use GB for 2^30 bytes."""
     return f"{bytes_per_token * 1000 / GB:.3f} GB ({bytes_per_token * 1000 / GIB:.3f} GiB)"
 
 
-def disagreements(figures: Sequence[TokenFigure]) -> list[str]:
-    """Where two sources differ by more than 5 %: bytes that the cards hold per token, or capacity in tokens."""
+def find_disagreements(figures: Sequence[TokenFigure]) -> list[str]:
+    """Returns each figure's conflicts, and a message wherever two sources differ by more than 5 %.
+
+    The bytes per token on the cards and the capacity in tokens are compared.
+    """
     messages = [conflict for figure in figures for conflict in figure.conflicts]
     for first, second in itertools.combinations(figures, 2):
-        # ``_differ`` is false for None and for 0, which makes the assertions and divisions in this loop safe.
-        if _differ(first.bytes_on_cards, second.bytes_on_cards):
+        # ``_is_disagreement`` is false for None and for 0, which makes the assertions and divisions in this loop safe.
+        if _is_disagreement(first.bytes_on_cards, second.bytes_on_cards):
             assert first.bytes_on_cards is not None
             assert second.bytes_on_cards is not None
             messages.append(
                 f"{first.source} says {first.bytes_on_cards:,.0f} bytes per token on the cards, {second.source}"
                 f" {second.bytes_on_cards:,.0f} ({second.bytes_on_cards / first.bytes_on_cards - 1:+.1%}):"
-                f" {_advice(first, second)}"
+                f" {_disagreement_advice(first, second)}"
             )
-        if _differ(first.kv_tokens, second.kv_tokens):
+        if _is_disagreement(first.kv_tokens, second.kv_tokens):
             assert first.kv_tokens is not None
             assert second.kv_tokens is not None
             times = second.kv_tokens / first.kv_tokens
@@ -90,8 +93,11 @@ def disagreements(figures: Sequence[TokenFigure]) -> list[str]:
     return messages
 
 
-def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
-    """The most reliable figure: a measured one is preferred to one computed from config.json.
+def choose_best_figure(figures: Sequence[TokenFigure]) -> TokenFigure | None:
+    """Returns the most reliable figure that has bytes per token, or ``None``.
+
+    The order is given value, log, metrics, config.json. For hybrid models and uneven pipeline stages, config.json wins
+    over a measured figure.
 
     Where the configuration knows that the cards hold copies, one copy counts: the measured figure is divided by their
     number.
@@ -125,22 +131,23 @@ def best_of(figures: Sequence[TokenFigure]) -> TokenFigure | None:
 
 
 def equal_stages_condition(stages: int) -> str:
-    """What a log's figure assumes of pipeline stages."""
+    """Returns the caveat that a log's figure assumes equally many layers in each pipeline stage."""
     return f"the figure holds if the {stages} pipeline stages have equally many layers; for uneven stages use --config"
 
 
 def _has_uneven_stages(measured: TokenFigure, config: TokenFigure) -> bool:
-    """Whether the pipeline stages explain a difference: a log gives only the memory of the smallest stage."""
-    return (measured.stages or 1) > 1 and _differ(measured.bytes_on_cards, config.bytes_on_cards)
+    """Returns whether the figures differ and the engine has pipeline stages. A log gives only the smallest stage."""
+    return (measured.stages or 1) > 1 and _is_disagreement(measured.bytes_on_cards, config.bytes_on_cards)
 
 
-def _differ(first: float | None, second: float | None) -> bool:
+def _is_disagreement(first: float | None, second: float | None) -> bool:
+    """Returns whether the values differ by more than 5 %; False if either is ``None`` or 0."""
     if not first or not second:
         return False
-    return abs(first - second) > DISAGREEMENT * min(first, second)
+    return abs(first - second) > DISAGREEMENT_RATIO * min(first, second)
 
 
-def _advice(first: TokenFigure, second: TokenFigure) -> str:
+def _disagreement_advice(first: TokenFigure, second: TokenFigure) -> str:
     log_has_stages = any(figure.source == "log" and (figure.stages or 1) > 1 for figure in (first, second))
     if log_has_stages and "config" in {first.source, second.source}:
         return "the log's figure is that of its smallest pipeline stage, so the config's counts"

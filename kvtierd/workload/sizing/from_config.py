@@ -21,7 +21,7 @@ from kvtierd.models.layers import (
     indexer_dim,
     indexer_layers,
     latent_shape,
-    layers_of,
+    layer_kinds,
     state_part_bytes,
 )
 from kvtierd.plan.model_cache import LayerSizes
@@ -58,7 +58,7 @@ def figure_of_config(
     quantisation_files: Mapping[str, Mapping[str, Any]] | None = None,
     block_tokens: int | None = None,
 ) -> TokenFigure:
-    """What the pool keeps, and what the cards hold, for one token.
+    """Computes from a model's configuration the bytes that one token takes in the pool and on the cards.
 
     Args:
         config: config.json.
@@ -72,7 +72,7 @@ def figure_of_config(
     """
     model = TextModel(config)
     types = cache_dtype(model, dtype, quantisation_files or {})
-    layers = layers_of(model)
+    layers = layer_kinds(model)
     if spread.pipeline > len(layers):
         raise WorkloadError(
             f"{spread.pipeline} pipeline stages for {len(layers)} layers",
@@ -86,12 +86,14 @@ def figure_of_config(
             continue
         layer_dtype = types.of_layer(index)
         if model.kind.latent:
-            caches.append(_latent(model, layer_dtype, spread.tensor))
+            caches.append(_mla_layer_cache(model, layer_dtype, spread.tensor))
         else:
-            caches.append(_heads(model, head_shape(model, index, layer), layer_dtype, spread.tensor))
+            caches.append(
+                _attention_layer_cache(model, head_shape(model, index, layer), layer_dtype, spread.tensor)
+            )
     if not caches:
-        raise model.error("no layer has attention")
-    caches += [_indexer(model, spread.tensor) for _ in indexer_layers(model, len(layers))]
+        raise model.field_error("no layer has attention")
+    caches += [_indexer_layer_cache(model, spread.tensor) for _ in indexer_layers(model, len(layers))]
     formula = " + ".join(cache.formula.format(count) for cache, count in collections.Counter(caches).items())
     notes = [note for cache in caches for note in cache.notes]
     states_bytes = 0
@@ -110,7 +112,7 @@ def figure_of_config(
             f" token in the pool if it is stored with every block of {block:,} tokens, less if the engine skips blocks;"
             " if the engine logs another attention block size, give it as --block-size"
         )
-    notes += [*conditions, types.note, *_remarks(model, layers, spread)]
+    notes += [*conditions, types.note, *_model_notes(model, layers, spread)]
     return TokenFigure(
         source="config",
         bytes_per_token=sum(cache.size_bytes for cache in caches) + states_bytes / (block or 1),
@@ -125,14 +127,23 @@ def figure_of_config(
 
 
 def _hybrid_block_tokens(sizes: LayerSizes, tensor: int, given: int | None) -> int:
-    """vLLM enlarges a block until one layer's KV is as large as one layer's state."""
+    """Returns a hybrid model's block size, which vLLM enlarges until a layer's KV is as large as a layer's state.
+
+    A given size above 128 is returned unchanged. Otherwise the block grows in steps of ``given``, or of 128.
+    """
     step = given or _ASCEND_BLOCK_TOKENS
     if step > _ASCEND_BLOCK_TOKENS:  # enlarged already, by a rule that differs between versions
         return step
     return sizes.fit_block_to_state(tensor, step)
 
 
-def _heads(model: TextModel, shape: tuple[int, int, int], dtype: str, tensor: int) -> _LayerCache:
+def _attention_layer_cache(
+    model: TextModel, shape: tuple[int, int, int], dtype: str, tensor: int
+) -> _LayerCache:
+    """Returns what an MHA, MQA or GQA layer caches per token. ``shape`` is (KV heads, key size, value size).
+
+    Raises ``WorkloadError`` if the heads cannot be spread over ``tensor`` cards.
+    """
     heads, key, value = shape
     if max(heads, tensor) % min(heads, tensor):
         raise WorkloadError(
@@ -150,7 +161,7 @@ def _heads(model: TextModel, shape: tuple[int, int, int], dtype: str, tensor: in
         )
     if ELEMENT_BYTES[dtype] < 2:
         notes.append("scales of the quantised KV cache are not counted")
-    if heads == model.required("num_attention_heads"):
+    if heads == model.required_int("num_attention_heads"):
         attention = "MHA"
     elif heads == 1:
         attention = "MQA"
@@ -163,7 +174,11 @@ def _heads(model: TextModel, shape: tuple[int, int, int], dtype: str, tensor: in
     return _LayerCache(heads * (key + value) * ELEMENT_BYTES[dtype], copies, formula, tuple(notes))
 
 
-def _latent(model: TextModel, dtype: str, tensor: int) -> _LayerCache:
+def _mla_layer_cache(model: TextModel, dtype: str, tensor: int) -> _LayerCache:
+    """Returns what an MLA layer caches per token, with a copy on each of ``tensor`` cards.
+
+    A quantised ``dtype`` applies only to the latent; the rotary part keeps 16 bits.
+    """
     rank, rope = latent_shape(model)
     element_bytes = ELEMENT_BYTES[dtype]
     notes = []
@@ -180,13 +195,15 @@ def _latent(model: TextModel, dtype: str, tensor: int) -> _LayerCache:
     return _LayerCache(size_bytes, tensor, f"MLA: {{}} layers x {formula}", tuple(notes))
 
 
-def _indexer(model: TextModel, tensor: int) -> _LayerCache:
+def _indexer_layer_cache(model: TextModel, tensor: int) -> _LayerCache:
+    """Returns what an indexer layer caches per token, always as bf16, with a copy on each of ``tensor`` cards."""
     dim = indexer_dim(model)
     note = "the sparse attention's indexer keys count as bf16, as on Ascend; an 8-bit indexer needs about half of that part"
     return _LayerCache(dim * 2, tensor, f"indexer: {{}} layers x {dim} x bf16", (note,))
 
 
-def _remarks(model: TextModel, layers: list[Layer], spread: Parallelism) -> Iterator[str]:
+def _model_notes(model: TextModel, layers: list[Layer], spread: Parallelism) -> Iterator[str]:
+    """Yields notes on windowed, cacheless and speculative layers, data parallelism, and assumed defaults."""
     if windowed := layers.count("window"):
         yield (
             f"{windowed} of {len(layers)} layers look at a window only; they are counted in full, as engines"

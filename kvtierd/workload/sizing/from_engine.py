@@ -11,9 +11,15 @@ from kvtierd.errors import UsageError, WorkloadError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.engine_start import StartFacts
 from kvtierd.quantities import format_size
-from kvtierd.workload.sizing.figures import DISAGREEMENT, TokenFigure
-from kvtierd.workload.sizing.log_figure import NO_MEMORY_HINT, StartFigure
-from kvtierd.workload.sizing.log_lines import JOURNAL_BYTES, LineWriter, lines_with, plain_lines, writer_of
+from kvtierd.workload.sizing.figures import DISAGREEMENT_RATIO, TokenFigure
+from kvtierd.workload.sizing.log_figure import NO_MEMORY_HINT, LogFigureCalculator
+from kvtierd.workload.sizing.log_lines import (
+    JOURNAL_BYTES_MARKER,
+    LineOrigin,
+    lines_with,
+    parse_line_origin,
+    plain_lines,
+)
 from kvtierd.workload.sizing.log_starts import LoggedStart, StartLine, group_starts, join_hosts
 
 MAX_START_LINES: Final = 20_000
@@ -32,23 +38,26 @@ class EngineLog:
 
     def __init__(self, drivers: Mapping[str, EngineDriver]) -> None:
         self._drivers = dict(drivers)
-        self._markers = {JOURNAL_BYTES}.union(*(getattr(d, "start_markers", ()) for d in drivers.values()))
+        self._markers = {JOURNAL_BYTES_MARKER}.union(
+            *(getattr(d, "start_markers", ()) for d in drivers.values())
+        )
         self._reads_all = not all(hasattr(driver, "start_markers") for driver in drivers.values())
         self._start_lines: collections.deque[StartLine] = collections.deque(maxlen=MAX_START_LINES)
         self._start_line_count = 0
         self.lines = 0
 
     def add(self, text: str) -> None:
-        """One or more whole lines."""
+        """Parses one or more whole lines of the log, and keeps the last ``MAX_START_LINES`` start-up lines."""
         text = text.replace("\xa0", " ")
         if "\r" in text:  # JSON records with old line ends; other carriage returns keep their line's prefix
             text = text.replace("}\r{", "}\n{")
         self.lines += text.count("\n") + (not text.endswith("\n"))
         for line in text.split("\n") if self._reads_all else lines_with(text, self._markers):
             for plain in plain_lines(line):
-                self._read(plain)
+                self._collect_start_line(plain)
 
-    def _read(self, text: str) -> None:
+    def _collect_start_line(self, text: str) -> None:
+        """Stores the line if a driver finds start-up facts or cache sizes there. Drops any driver that raises."""
         for name, driver in list(self._drivers.items()):
             try:
                 if hasattr(driver, "start_markers") and not any(m in text for m in driver.start_markers):
@@ -60,13 +69,13 @@ class EngineLog:
                 continue
             if sizes is None and facts is None:
                 continue
-            line = StartLine(self._start_line_count, LineWriter(), sizes or _NO_SIZES, facts or _NO_FACTS)
+            line = StartLine(self._start_line_count, LineOrigin(), sizes or _NO_SIZES, facts or _NO_FACTS)
             if facts or line.has_memory or line.has_capacity:
-                self._start_lines.append(dataclasses.replace(line, writer=writer_of(text)))
+                self._start_lines.append(dataclasses.replace(line, writer=parse_line_origin(text)))
                 self._start_line_count += 1
                 return
 
-    def figure(
+    def compute_figure(
         self,
         *,
         cards: int | None,
@@ -74,7 +83,7 @@ class EngineLog:
         engine: str | None = None,
         need_bytes: bool = True,
     ) -> TokenFigure:
-        """The figure of the last start; of several engines, the largest.
+        """Returns the bytes per token of the last start; with several engines, the largest figure.
 
         Args:
             cards: Cards of one engine (tensor times pipeline parallel), for a log that does not state them.
@@ -94,14 +103,16 @@ class EngineLog:
             notes.append(
                 f"only the last {len(self._start_lines):,} of {self._start_line_count:,} start-up lines were read"
             )
-        for source, starts in self._sources(engine).items():
-            current, remark = _current(starts)
+        for source, starts in self._starts_by_source(engine).items():
+            current, remark = _select_latest_starts(starts)
             if remark:
                 notes.append(f"{source or 'the log'} has {remark}")
             for start in current:
-                name = source if source and len(current) == 1 else _name(source, start, starts)
+                name = source if source and len(current) == 1 else _start_label(source, start, starts)
                 try:
-                    figures.append((name, _of_start(start, cards, block_tokens, need_bytes=need_bytes)))
+                    figures.append(
+                        (name, _figure_of_start(start, cards, block_tokens, need_bytes=need_bytes))
+                    )
                 except WorkloadError as error:
                     failures.append((name, error))
             if len(current) > 1 and any(start.guessed for start in current):
@@ -110,7 +121,7 @@ class EngineLog:
                     " the log of one engine alone is more reliable"
                 )
         if not figures:
-            # ``_sources`` raises unless there is a start, and each current start gives a figure or a failure.
+            # ``_starts_by_source`` raises unless there is a start, and each current start gives a figure or a failure.
             name, first = failures[0]
             if len(failures) == 1:
                 raise first
@@ -121,10 +132,15 @@ class EngineLog:
                 code=first.stable_code,
             )
         notes += [f"{name} is left out: {error.message}" for name, error in failures]
-        best = _largest(figures)
+        best = _largest_figure(figures)
         return dataclasses.replace(best, notes=(*best.notes, *notes))
 
-    def _sources(self, engine: str | None) -> dict[str, list[LoggedStart]]:
+    def _starts_by_source(self, engine: str | None) -> dict[str, list[LoggedStart]]:
+        """Returns the logged starts by container, pod or unit, limited to ``engine`` if given.
+
+        ``engine`` is a source, a start's label, a pid, or a part of a source's name. Raises ``WorkloadError`` if the
+        log has no start, and ``UsageError`` if no start matches.
+        """
         lines: dict[str, list[StartLine]] = {}
         for line in self._start_lines:
             lines.setdefault(line.writer.source, []).append(line)
@@ -149,7 +165,8 @@ class EngineLog:
             matching = [
                 start
                 for start in starts
-                if engine == _name(source, start, starts) or engine in map(str, start.ids)
+                if engine == _start_label(source, start, starts)
+                or engine in map(str, start.pids_with_parents)
             ]
             if matching:
                 chosen[source] = matching
@@ -157,7 +174,9 @@ class EngineLog:
             chosen = {source: starts for source, starts in sources.items() if engine in source}
         if not chosen:
             names = [
-                _name(source, s, starts) for source, starts in sources.items() for s in starts[-_MAX_LISTED:]
+                _start_label(source, s, starts)
+                for source, starts in sources.items()
+                for s in starts[-_MAX_LISTED:]
             ]
             raise UsageError(
                 f"the log has no engine {engine!r}",
@@ -166,23 +185,26 @@ class EngineLog:
         return chosen
 
 
-def _name(source: str, start: LoggedStart, starts: list[LoggedStart]) -> str:
-    """The source, and a pid that the other recent starts do not have."""
-    pids_of_others = [other.ids for other in starts[-_MAX_LISTED:] if other is not start]
-    pids = start.ids.difference(*pids_of_others) or start.ids
+def _start_label(source: str, start: LoggedStart, starts: list[LoggedStart]) -> str:
+    """Returns a name for the start: the source and a pid, preferably a pid that no other recent start has."""
+    pids_of_others = [other.pids_with_parents for other in starts[-_MAX_LISTED:] if other is not start]
+    pids = start.pids_with_parents.difference(*pids_of_others) or start.pids_with_parents
     if not pids:
         return source or "unnamed"
     return f"{source} pid {min(pids)}".strip()
 
 
-def _current(starts: list[LoggedStart]) -> tuple[list[LoggedStart], str]:
-    """The last start that came to an end, with those that overlap it; and a remark on the others."""
+def _select_latest_starts(starts: list[LoggedStart]) -> tuple[list[LoggedStart], str]:
+    """Returns the last completed start with the starts that overlap it, and a remark on any others (else "").
+
+    Incomplete starts count only if no start is complete.
+    """
     ended = [start for start in starts if start.has_ended]
     if not ended:
         ended = starts
-    # ``_sources`` lists no source without a start, and ``group_starts`` returns no start without a size line.
+    # ``_starts_by_source`` lists no source without a start, and ``group_starts`` returns no start without a size line.
     latest = ended[-1]
-    current = [start for start in ended if start.logs_size_since(latest.lines[0])]
+    current = [start for start in ended if start.has_logged_size_since(latest.lines[0])]
     if len(current) == len(starts):
         return current, ""
     remark = f"{len(starts)} starts: the last {'one' if latest is starts[-1] else 'complete one'} counts"
@@ -196,12 +218,16 @@ def _current(starts: list[LoggedStart]) -> tuple[list[LoggedStart], str]:
     return current, remark
 
 
-def _of_start(
+def _figure_of_start(
     start: LoggedStart, cards: int | None, block_tokens: int | None, *, need_bytes: bool
 ) -> TokenFigure:
-    replicas = start.replicas()
+    """Returns the start's figure; with data parallelism, the figure of the replica with the least room.
+
+    Raises ``WorkloadError`` if ``need_bytes`` is set and the log has no memory size.
+    """
+    replicas = start.lines_by_replica()
     with_capacity = [lines for lines in replicas if any(line.has_capacity for line in lines)]
-    figures = [StartFigure(lines).compute(cards, block_tokens) for lines in with_capacity or replicas]
+    figures = [LogFigureCalculator(lines).compute(cards, block_tokens) for lines in with_capacity or replicas]
     # The replica with the least room, preferring those whose bytes per token are known.
     least = min(figures, key=lambda figure: (figure.bytes_per_token is None, figure.kv_tokens or 0))
     if least.bytes_per_token is None and need_bytes:
@@ -221,7 +247,8 @@ def _of_start(
     return dataclasses.replace(least, notes=(*least.notes, note))
 
 
-def _largest(figures: list[tuple[str, TokenFigure]]) -> TokenFigure:
+def _largest_figure(figures: list[tuple[str, TokenFigure]]) -> TokenFigure:
+    """Returns the figure with the most bytes per token; of several, with all ``engines`` and a note or conflict."""
     name, best = max(figures, key=lambda item: round(item[1].bytes_per_token or 0))
     if len(figures) == 1:
         return best
@@ -229,7 +256,7 @@ def _largest(figures: list[tuple[str, TokenFigure]]) -> TokenFigure:
     choice = f"{name} counts; --engine NAME chooses another"
     best = dataclasses.replace(best, engines=tuple(figures))
     sizes = [figure.bytes_per_token for _, figure in figures if figure.bytes_per_token]
-    if sizes and max(sizes) > (1 + DISAGREEMENT) * min(sizes):
+    if sizes and max(sizes) > (1 + DISAGREEMENT_RATIO) * min(sizes):
         conflict = f"{remark} with {min(sizes):,.0f} to {max(sizes):,.0f} bytes per token: {choice}"
         return dataclasses.replace(best, conflicts=(*best.conflicts, conflict))
     return dataclasses.replace(best, notes=(*best.notes, f"{remark}: {choice}"))
@@ -238,7 +265,7 @@ def _largest(figures: list[tuple[str, TokenFigure]]) -> TokenFigure:
 def figure_of_metrics(
     text: str, drivers: Mapping[str, EngineDriver], *, cards: int, replicas: int = 1
 ) -> TokenFigure:
-    """The figure of a running engine, as far as its metrics say it (vLLM says tokens, SGLang bytes too).
+    """Returns the figure that a scrape of an engine's metrics gives: tokens for vLLM, bytes too for SGLang.
 
     Args:
         text: One scrape.
@@ -247,7 +274,7 @@ def figure_of_metrics(
         replicas: Data-parallel engines whose capacity the scrape adds up (vLLM).
 
     Raises:
-        WorkloadError: ``sizing.metrics``: no driver knows it, or it says nothing of the cache.
+        WorkloadError: ``sizing.metrics``: no driver knows it, or it says nothing of the cache; ``sizing.no-memory``.
     """
     reasons: list[str] = []
     figures: list[TokenFigure] = []

@@ -16,8 +16,8 @@ _POINTS: Final = 160
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Point:
-    """``hit_rate``: prompt tokens found in a pool that holds ``pool_bytes`` of KV cache, of all prompt tokens."""
+class HitRatePoint:
+    """The share of all prompt tokens that hit in a pool with ``pool_bytes`` of KV cache."""
 
     pool_bytes: int
     hit_rate: float
@@ -25,14 +25,14 @@ class Point:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HitRates:
-    """``points`` by size. ``knee``: the smallest pool with 90 % of the hits that an unbounded one would have.
+    """Hit rates by pool size. ``knee`` is the smallest pool with 90 % of an unbounded pool's hits.
 
     ``max_hit_rate`` is that of the unbounded pool, reached at ``all_bytes``. ``error`` (of the hit rate, about 95 % sure) is
     ``None`` when the trace was not sampled.
     """
 
-    points: tuple[Point, ...]
-    knee: Point
+    points: tuple[HitRatePoint, ...]
+    knee: HitRatePoint
     max_hit_rate: float
     all_bytes: int
     requests: int
@@ -43,8 +43,8 @@ class HitRates:
     error: float | None
 
 
-def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> HitRates:
-    """The curve in bytes and shares of the prompts' tokens.
+def compute_hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> HitRates:
+    """Converts a curve in blocks to pool sizes in bytes and hit rates as shares of the prompt tokens.
 
     Raises:
         WorkloadError: ``sizing.no-blocks``, when no prompt fills a block or all are empty.
@@ -61,28 +61,28 @@ def hit_rates(curve: HitCurve, *, block_tokens: int, bytes_per_token: float) -> 
     # What one hit block adds to the hit rate.
     share = block_tokens / curve.prompt_tokens
 
-    def at(blocks: float) -> Point:
+    def point_for_pool_size(blocks: float) -> HitRatePoint:
         rate = min(1.0, float(curve.hits(blocks)) * share)
-        return Point(round(blocks * block_bytes), rate)
+        return HitRatePoint(round(blocks * block_bytes), rate)
 
-    sizes = _sizes(curve.saturation_blocks)
+    sizes = _sizes_to_plot(curve.saturation_blocks)
     most = min(1.0, curve.max_hits * share)
     return HitRates(
-        points=tuple(at(blocks) for blocks in sizes),
-        knee=at(size_for(curve, KNEE_SHARE)),
+        points=tuple(point_for_pool_size(blocks) for blocks in sizes),
+        knee=point_for_pool_size(blocks_for_hit_share(curve, KNEE_SHARE)),
         max_hit_rate=most,
         all_bytes=round(curve.saturation_blocks * block_bytes),
         requests=curve.requests,
         blocks=curve.references,
-        distinct_blocks=curve.distinct,
+        distinct_blocks=curve.distinct_blocks,
         prompt_tokens=curve.prompt_tokens,
         rate=curve.rate,
         error=None if curve.error is None else curve.error * share,
     )
 
 
-def size_for(curve: HitCurve, share_of_max: float) -> int:
-    """Blocks of the smallest pool with this share (0 to 1) of an unbounded pool's hits."""
+def blocks_for_hit_share(curve: HitCurve, share_of_max: float) -> int:
+    """Returns the size in blocks of the smallest pool with this share (0 to 1) of an unbounded pool's hits."""
     # The last factor keeps a rounding error from putting the goal just above the size that meets it. The search relies on
     # hits never falling with size. Its index is the size, and is ``saturation_blocks`` if no smaller one suffices.
     hits = share_of_max * curve.max_hits * (1 - 1e-12)
@@ -91,10 +91,10 @@ def size_for(curve: HitCurve, share_of_max: float) -> int:
     )
 
 
-def _sizes(most: int) -> list[int]:
-    """The sizes to plot: half spaced linearly, half logarithmically."""
+def _sizes_to_plot(max_blocks: int) -> list[int]:
+    """Returns sorted sizes from 1 to ``max_blocks``: half spaced linearly, half logarithmically."""
     import numpy as np  # optional; read_trace has checked that it is installed
 
-    even = np.linspace(1, most, _POINTS // 2)
-    logarithmic = np.geomspace(1, most, _POINTS // 2)
+    even = np.linspace(1, max_blocks, _POINTS // 2)
+    logarithmic = np.geomspace(1, max_blocks, _POINTS // 2)
     return sorted({round(float(size)) for size in (*even, *logarithmic)})

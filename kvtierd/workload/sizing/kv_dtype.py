@@ -19,7 +19,7 @@ ELEMENT_BYTES: Final = {
     "fp4": 0.5,
     "int4": 0.5,
 }
-_NAMES: Final = {
+_DTYPE_ALIASES: Final = {
     **{name: name for name in ELEMENT_BYTES},
     "bfloat16": "bf16",
     "float16": "fp16",
@@ -32,7 +32,13 @@ _NAMES: Final = {
     "nvfp4": "fp4",
 }
 # compressed-tensors, ModelOpt, and three of msModelSlim
-_FIELDS: Final = ("kv_cache_scheme", "kv_cache_quant_algo", "kv_cache_type", "kv_quant_type", "fa_quant_type")
+_QUANTISATION_FIELDS: Final = (
+    "kv_cache_scheme",
+    "kv_cache_quant_algo",
+    "kv_cache_type",
+    "kv_quant_type",
+    "fa_quant_type",
+)
 _LAYER: Final = re.compile(r"(?:model\.|language_model\.|thinker\.)*layers\.(\d{1,6})\.")
 
 
@@ -45,18 +51,20 @@ class CacheDtype:
     unquantised_layers: frozenset[int] = frozenset()
 
     def of_layer(self, index: int) -> str:
-        """The type in one layer."""
+        """Returns the name of the layer's data type, which is "bf16" for an unquantised layer."""
         return "bf16" if index in self.unquantised_layers else self.name
 
 
 def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping[str, Any]]) -> CacheDtype:
-    """``files`` are the quantisation files by name.
+    """Returns the KV cache's data type: ``given``, else the quantisation's, else the model's (bf16 for fp32).
+
+    ``files`` are the quantisation files by name. "auto" counts as not given, and a model without a type gives bf16.
 
     Raises:
         WorkloadError: ``sizing.dtype``.
     """
     if given is not None and given.lower() != "auto":
-        return CacheDtype(_standard_name(given, "--dtype"))
+        return CacheDtype(_normalize_dtype(given, "--dtype"))
     # The first field that names a type wins: in config.json, then in ``files`` in their order.
     documents = {"the configuration": model.get("quantization_config", "compression_config"), **files}
     for source, document in documents.items():
@@ -67,7 +75,7 @@ def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping
             if isinstance(document.get("quantization"), dict)
             else document
         )
-        for field in _FIELDS:
+        for field in _QUANTISATION_FIELDS:
             value = settings.get(field)
             if isinstance(value, dict):
                 value = f"{'fp' if value.get('type') == 'float' else 'int'}{value.get('num_bits')}"
@@ -76,21 +84,22 @@ def cache_dtype(model: TextModel, given: str | None, files: Mapping[str, Mapping
                     f"{source} says that the KV cache is quantised ({field}: {value}); --dtype overrides it"
                 )
                 return CacheDtype(
-                    _standard_name(value, f"{field} of {source}"), note, _layers_without_scale(settings)
+                    _normalize_dtype(value, f"{field} of {source}"), note, _layers_without_scale(settings)
                 )
     written = model.get("dtype", "torch_dtype")
-    name = None if written is None else _standard_name(written, "the model's dtype")
+    name = None if written is None else _normalize_dtype(written, "the model's dtype")
     if name is None or name == "fp32":
         note = f"the model's dtype is {name or 'not given'}: engines then use 16 bits by default; --dtype overrides it"
         return CacheDtype("bf16", note)
     return CacheDtype(name)
 
 
-def _standard_name(value: object, what: str) -> str:
-    name = _NAMES.get(str(value).strip().lower().removeprefix("torch."))
+def _normalize_dtype(value: object, origin: str) -> str:
+    """Returns the data type's name in ``ELEMENT_BYTES``. Raises ``WorkloadError``, naming ``origin``, if unknown."""
+    name = _DTYPE_ALIASES.get(str(value).strip().lower().removeprefix("torch."))
     if name is None:
         raise WorkloadError(
-            f"{what} is {value!r:.60}, which is not a known KV cache data type",
+            f"{origin} is {value!r:.60}, which is not a known KV cache data type",
             hint=f"give --dtype with one of {', '.join(ELEMENT_BYTES)}",
             code="sizing.dtype",
         )
@@ -98,7 +107,10 @@ def _standard_name(value: object, what: str) -> str:
 
 
 def _layers_without_scale(description: Mapping[str, Any]) -> frozenset[int]:
-    """msModelSlim lists every tensor; a layer that it left unquantised has weights but no scale for its cache."""
+    """Returns the indexes of the layers that have no KV cache scale; empty if no layer has a scale.
+
+    msModelSlim lists every tensor. A layer that it left unquantised has weights but no scale for its cache.
+    """
     listed = set()
     scaled = set()
     for tensor in description:

@@ -16,8 +16,8 @@ from kvtierd.errors import UsageError, WorkloadError
 from kvtierd.plan.engine_start import StartFacts
 from kvtierd.plan.model_cache import ModelCache
 from kvtierd.quantities import format_size
-from kvtierd.workload.sizing.figures import DISAGREEMENT, TokenFigure, equal_stages_condition
-from kvtierd.workload.sizing.log_lines import LineWriter
+from kvtierd.workload.sizing.figures import DISAGREEMENT_RATIO, TokenFigure, equal_stages_condition
+from kvtierd.workload.sizing.log_lines import LineOrigin
 from kvtierd.workload.sizing.log_starts import RANK, StartLine
 
 NO_MEMORY_HINT: Final = (
@@ -26,26 +26,26 @@ NO_MEMORY_HINT: Final = (
 _STAGE: Final = re.compile(r"PP\d+")
 
 
-def unknown_cards() -> UsageError:
+def unknown_cards_error() -> UsageError:
     return UsageError(
         "on how many cards the engine of the log runs is not known",
         hint="add --cards N (the log's memory is that of one card), or --tp N",
     )
 
 
-class StartFigure:
-    """The computation for one engine, with the remarks that its steps collect."""
+class LogFigureCalculator:
+    """Computes one engine's bytes per token from its start-up lines, and collects notes on the way."""
 
     def __init__(self, lines: Sequence[StartLine]) -> None:
         self._lines = lines
-        # The lines come from ``LoggedStart.replicas``, which returns no empty list.
+        # The lines come from ``LoggedStart.lines_by_replica``, which returns no empty list.
         self._facts = functools.reduce(StartFacts.updated, (line.facts for line in lines))
         self._notes: list[str] = []
         self._conflicts: list[str] = []
         self._conditions = list(dict.fromkeys(line.facts.condition for line in lines if line.facts.condition))
         # A memory line that also gives its tokens describes a pool. Pools take precedence over plain memory.
-        self._memory: dict[LineWriter, list[int]] = {}
-        self._pools: dict[LineWriter, list[tuple[int, int]]] = {}  # bytes, tokens
+        self._memory: dict[LineOrigin, list[int]] = {}
+        self._pools: dict[LineOrigin, list[tuple[int, int]]] = {}  # bytes, tokens
         for line in lines:
             size = line.sizes.kv_memory_bytes
             tokens = line.sizes.kv_pool_tokens
@@ -55,20 +55,23 @@ class StartFigure:
                 self._memory.setdefault(line.writer, []).append(size)
 
     def compute(self, given_cards: int | None, given_block_tokens: int | None) -> TokenFigure:
-        """The figure; without bytes if the engine logs no memory. Call it once, since the remarks accumulate.
+        """Returns the figure, without bytes if no memory is logged. Call it only once, since the notes accumulate.
 
-        ``_capacity`` adds to ``_facts`` what ``_add_conditions`` reads, so it has to run first.
+        The log's own numbers win over the given cards and block size. Raises ``WorkloadError`` if the cache is empty or
+        of unknown capacity, and ``UsageError`` if the cards are needed and unknown.
+
+        ``_derive_capacity`` adds to ``_facts`` what ``_add_conditions`` reads, so it has to run first.
         """
-        card_bytes = self._card_bytes()
-        capacity = self._capacity(given_block_tokens)
+        card_bytes = self._derive_card_bytes()
+        capacity = self._derive_capacity(given_block_tokens)
         cards = self._facts.cards
         on_cards = None
         in_pool = None
         details = f"{capacity:,} tokens" if capacity else "no memory size"
         if capacity and (card_bytes or self._pools):
-            cards = self._cards(given_cards)
+            cards = self._derive_card_count(given_cards)
             if self._pools:
-                card_bytes, per_token = self._of_pools()
+                card_bytes, per_token = self._derive_sizes_from_pools()
             else:
                 per_token = card_bytes / capacity
             on_cards = cards * per_token
@@ -103,8 +106,12 @@ class StartFigure:
         facts = self._facts
         return max(1, facts.head_cards // facts.kv_heads) if facts.head_cards and facts.kv_heads else 1
 
-    def _card_bytes(self) -> int:
-        """The KV memory of the smallest worker; 0 if none is logged."""
+    def _derive_card_bytes(self) -> int:
+        """Returns the KV memory of the smallest worker, or 0 if none is logged. May add notes and conditions.
+
+        If the number of blocks was overridden, only the used share counts. Raises ``WorkloadError`` if the log says
+        that no memory is left.
+        """
         workers = max(self._facts.cards or 1, sum(line.sizes.kv_tokens is not None for line in self._lines))
         worker_bytes = []
         for writer, sizes in self._memory.items():
@@ -132,11 +139,15 @@ class StartFigure:
             )
         return round(min(worker_bytes, default=0) * (ratio or 1))
 
-    def _capacity(self, given_block_tokens: int | None) -> int | None:
-        """The cache's size in tokens. Adds what that shows (the block size, a hybrid model) to ``_facts``."""
-        tokens = _least(line.sizes.kv_tokens for line in self._lines)
-        by_concurrency = _least(line.sizes.kv_tokens_by_concurrency for line in self._lines)
-        blocks = _least(line.sizes.kv_blocks for line in self._lines)
+    def _derive_capacity(self, given_block_tokens: int | None) -> int | None:
+        """Returns the cache's size in tokens, and records what that shows (block size, hybrid model) in ``_facts``.
+
+        Returns ``None`` if the log has only blocks of unknown size and no memory. Raises ``WorkloadError`` if the size
+        is 0 or otherwise unknown.
+        """
+        tokens = _min_ignoring_none(line.sizes.kv_tokens for line in self._lines)
+        by_concurrency = _min_ignoring_none(line.sizes.kv_tokens_by_concurrency for line in self._lines)
+        blocks = _min_ignoring_none(line.sizes.kv_blocks for line in self._lines)
         if 0 in {tokens, blocks} or (tokens is None and by_concurrency == 0):
             raise WorkloadError(
                 "the log says that the KV cache has room for 0 tokens",
@@ -147,7 +158,7 @@ class StartFigure:
             if by_concurrency:  # rounded to two decimals, but exact enough to show the block size
                 # Tokens per block, rounded to a power of two. If that does not fit, the block size is not derived.
                 size = 2 ** max(0, round(math.log2(by_concurrency / blocks)))
-                if abs(size * blocks - by_concurrency) > DISAGREEMENT * by_concurrency:
+                if abs(size * blocks - by_concurrency) > DISAGREEMENT_RATIO * by_concurrency:
                     return by_concurrency
                 self._facts = self._facts.updated(StartFacts(block_tokens=size))
             block_tokens = self._facts.block_tokens or given_block_tokens
@@ -161,7 +172,7 @@ class StartFigure:
                 )
             self._notes.append(f"{blocks:,} blocks of {block_tokens} tokens")
             return blocks * block_tokens
-        if tokens and by_concurrency and abs(by_concurrency - tokens) > DISAGREEMENT * tokens:
+        if tokens and by_concurrency and abs(by_concurrency - tokens) > DISAGREEMENT_RATIO * tokens:
             self._notes.append(
                 f"a hybrid model: the log says {tokens:,} tokens, but {by_concurrency:,} by its maximum concurrency, which"
                 " counts"
@@ -178,13 +189,17 @@ class StartFigure:
             )
         return tokens or by_concurrency
 
-    def _cards(self, given: int | None) -> int:
-        """The logged configuration is certain. Workers are a lower bound, since not all of them may log here."""
+    def _derive_card_count(self, given: int | None) -> int:
+        """Returns the logged number of cards, else ``given``, but at least the number of ranks that log.
+
+        Records a conflict if the numbers disagree, and raises ``UsageError`` if neither is known. The logged
+        configuration is certain. Workers are a lower bound, since not all of them may log here.
+        """
         writers = [*self._memory, *self._pools]
         ranks = len({writer.name for writer in writers if RANK.search(writer.name)})
         stated = max(line.facts.cards or 0 for line in self._lines)
         if not stated and given is None:
-            raise unknown_cards()
+            raise unknown_cards_error()
         cards = max(ranks, stated or given or 1)
         workers = ranks or len(writers)
         if given is not None and cards != given:
@@ -199,8 +214,11 @@ class StartFigure:
             )
         return cards
 
-    def _of_pools(self) -> tuple[int, float]:
-        """Bytes, and bytes per token, of one card: the mean over the pipeline stages."""
+    def _derive_sizes_from_pools(self) -> tuple[int, float]:
+        """Returns one card's bytes and bytes per token by the logged KV pools, averaged over the pipeline stages.
+
+        Adds a condition if a card has several pools, and raises ``WorkloadError`` for a pool without room.
+        """
         stages: dict[str, list[tuple[int, int]]] = {}
         smallest_first = sorted(self._pools, key=lambda writer: sum(size for size, _ in self._pools[writer]))
         for writer in smallest_first:  # the smallest worker of each stage counts
@@ -223,6 +241,7 @@ class StartFigure:
         return round(statistics.fmean(stage_bytes)), statistics.fmean(stage_bytes_per_token)
 
     def _add_conditions(self) -> None:
+        """Records the caveats about max-model-len and pipeline stages, and the number of stages in ``_facts``."""
         facts = self._facts
         length = (
             f"max-model-len {facts.max_request_tokens:,}"
@@ -248,5 +267,5 @@ class StartFigure:
             self._conditions.append(equal_stages_condition(stages))
 
 
-def _least(values: Iterable[int | None]) -> int | None:
+def _min_ignoring_none(values: Iterable[int | None]) -> int | None:
     return min((value for value in values if value is not None), default=None)

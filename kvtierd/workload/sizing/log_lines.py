@@ -8,10 +8,10 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from kvtierd.units.client_text import LOGGED_REQUEST, without_log_tags
+from kvtierd.units.output.client_text import LOGGED_REQUEST, without_log_tags
 
 MAX_LINE_CHARACTERS: Final = 64 * 1024
-JOURNAL_BYTES: Final = '"MESSAGE":['
+JOURNAL_BYTES_MARKER: Final = '"MESSAGE":['
 """``journalctl -o json`` writes a coloured line as an array of bytes, in which no marker can be found."""
 
 # Also as rsyslog and "cat -v" spell the escape character, and as it is left after pasting.
@@ -42,8 +42,11 @@ _OTHER_PREFIX: Final = re.compile(r"\[?([\w./@-]+(?: [\w./@-]+){0,2})(?:\]:?|:| 
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class LineWriter:
-    """Who wrote a line. ``source`` is the container, pod or unit; ``parents`` are the pids that passed the line on."""
+class LineOrigin:
+    """The process that wrote a log line.
+
+    ``source`` is the container, pod or unit; ``parents`` are the pids that passed the line on.
+    """
 
     source: str = ""
     name: str = ""
@@ -54,7 +57,10 @@ class LineWriter:
 
 
 def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
-    """The lines that contain a marker, in order. Many times faster than a test of each line."""
+    """Yields the lines that contain a marker, in order and with their line breaks. No marker may be empty.
+
+    This is many times faster than a test of each line.
+    """
     # A set, since a line may have several markers. No marker may be empty, or its search would never end.
     spans = set()
     for marker in markers:
@@ -67,8 +73,12 @@ def lines_with(text: str, markers: Iterable[str]) -> Iterator[str]:
 
 
 def plain_lines(line: str) -> Iterator[str]:
-    """The text of a line without JSON wrapping, colours, log tags and quoted requests, split at carriage returns."""
-    prefix, text = _unwrapped(line)
+    """Yields a line's text without JSON wrapping, colours, log tags and quoted requests, split at line breaks.
+
+    Empty parts are dropped, and long parts cut to ``MAX_LINE_CHARACTERS``. Each part gets the prefix of its container
+    or unit, if there is one.
+    """
+    prefix, text = _unwrap_json_record(line)
     for part in re.split(r"[\r\n]+", text):
         if part:
             plain = _COLOUR.sub("", without_log_tags(part[:MAX_LINE_CHARACTERS]))
@@ -79,8 +89,8 @@ def plain_lines(line: str) -> Iterator[str]:
             yield prefix + LOGGED_REQUEST.split(plain, maxsplit=1)[0]
 
 
-def _unwrapped(line: str) -> tuple[str, str]:
-    """A prefix and the message of a JSON record of Docker, journald or a JSON log formatter."""
+def _unwrap_json_record(line: str) -> tuple[str, str]:
+    """Returns a source prefix and the message of a JSON log record (Docker, journald); else ``("", line)``."""
     if not line.startswith("{"):
         return "", line
     try:
@@ -94,12 +104,12 @@ def _unwrapped(line: str) -> tuple[str, str]:
         return "", line
     names = ("CONTAINER_NAME", "container_name", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT", "SYSLOG_IDENTIFIER")
     name = next((record[key] for key in names if key in record), None)
-    # The prefix imitates the journal's text form, which ``writer_of`` reads with ``_JOURNAL``.
+    # The prefix imitates the journal's text form, which ``parse_line_origin`` reads with ``_JOURNAL``.
     return f"{record.get('_HOSTNAME', '')} {name}[{record.get('_PID', 0)}]: " if name else "", message
 
 
 def _journal_source(line: str, journal: re.Match[str]) -> str:
-    """The host and the unit. For a unit that runs Compose, the service takes the unit's place."""
+    """Returns "HOST UNIT" for a journal line. For a unit that runs Compose, the service takes the unit's place."""
     name = journal["unit"]
     container = _COMPOSE_OR_KUBECTL.match(line, journal.end())
     if container and container["service"]:
@@ -107,7 +117,11 @@ def _journal_source(line: str, journal: re.Match[str]) -> str:
     return f"{journal['host']} {name}" if journal["host"] else name
 
 
-def writer_of(line: str) -> LineWriter:
+def parse_line_origin(line: str) -> LineOrigin:
+    """Returns who wrote the line, by the first 1024 characters. Fields that the line does not show stay empty.
+
+    Of several process prefixes, the innermost is the writer and the others are ``parents``.
+    """
     head = line[:1024]
     processes = list(_PROCESS.finditer(head))
     rank = _SGLANG.search(head)
@@ -129,7 +143,7 @@ def writer_of(line: str) -> LineWriter:
     if rank and rank[1]:
         names.append(rank[1].strip())
     replica = _REPLICA.search(" ".join(names))
-    return LineWriter(
+    return LineOrigin(
         source=source,
         name=names[-1] if names else "",
         replica=replica[1] if replica else "",

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.engine_start import StartFacts
-from kvtierd.workload.sizing.log_lines import LineWriter
+from kvtierd.workload.sizing.log_lines import LineOrigin
 
 _MAX_CONCURRENT_STARTS: Final = 16
 # The distances of a process that is known to belong to a start. They win over any difference of pids.
@@ -26,7 +26,7 @@ class StartLine:
     """A parsed line. ``order`` grows through the log."""
 
     order: int
-    writer: LineWriter
+    writer: LineOrigin
     sizes: EngineObservation
     facts: StartFacts
 
@@ -47,14 +47,15 @@ class LoggedStart:
         self.lines: list[StartLine] = []
         self.guessed = False
         self.pids: set[int] = set()
-        self.with_memory: set[LineWriter] = set()
-        self.with_capacity: set[LineWriter] = set()
+        self.memory_writers: set[LineOrigin] = set()
+        self.capacity_writers: set[LineOrigin] = set()
         self._parents: set[int] = set()
         self._pid_by_role: dict[tuple[str, str], int | None] = {}  # a role is (replica, name)
         self._begun: set[tuple[str, str]] = set()
         self._replicated = False
 
     def add(self, line: StartLine) -> None:
+        """Appends the line, and records its process and the start-up steps that the line reports."""
         writer = line.writer
         self.lines.append(line)
         self._pid_by_role[writer.replica, writer.name] = writer.pid
@@ -65,37 +66,41 @@ class LoggedStart:
         if line.facts.begins:
             self._begun.add((line.facts.begins, writer.replica or writer.name))
         if line.has_memory:
-            self.with_memory.add(writer)
+            self.memory_writers.add(writer)
         if line.has_capacity:
-            self.with_capacity.add(writer)
+            self.capacity_writers.add(writer)
 
     def is_past(self, line: StartLine) -> bool:
-        """Whether this start has already passed the step that the line reports."""
+        """Returns whether this start has already passed the step that the line reports.
+
+        False for a line that reports neither a beginning nor a memory size.
+        """
         writer = line.writer
         if line.facts.begins:
             has_begun_before = (line.facts.begins, writer.replica or writer.name) in self._begun
-            return has_begun_before or _shares_replica(writer, self.with_memory | self.with_capacity)
+            return has_begun_before or _shares_replica(writer, self.memory_writers | self.capacity_writers)
         if not line.has_memory:
             return False
         is_pool_line = line.sizes.kv_pool_tokens is not None
-        if is_pool_line and writer not in self.with_capacity:
+        if is_pool_line and writer not in self.capacity_writers:
             return False  # a worker may log several pools before its capacity
         is_separate_worker = writer.name.startswith("Ray") or RANK.search(writer.name) is not None
         may_log_late = is_pool_line or self._replicated or is_separate_worker
-        if may_log_late and writer not in self.with_memory:
+        if may_log_late and writer not in self.memory_writers:
             return False  # its first memory line may follow the capacity of another worker
-        return bool(self.with_memory) and _shares_replica(writer, self.with_capacity)
+        return bool(self.memory_writers) and _shares_replica(writer, self.capacity_writers)
 
     @property
-    def ids(self) -> set[int]:
-        """The pids of its processes and their parents."""
+    def pids_with_parents(self) -> set[int]:
+        """The pids of the start's processes and of their parents."""
         return self._parents | self.pids
 
-    def _has_other_parent(self, writer: LineWriter) -> bool:
-        return bool(writer.parents and self._parents) and not writer.parents & self.ids
+    def _has_other_parent(self, writer: LineOrigin) -> bool:
+        """Returns whether both writer and start have known parents, and no parent of the writer belongs to the start."""
+        return bool(writer.parents and self._parents) and not writer.parents & self.pids_with_parents
 
-    def excludes(self, writer: LineWriter) -> bool:
-        """Whether the process has another parent, or another process has its role here."""
+    def is_foreign_process(self, writer: LineOrigin) -> bool:
+        """Returns whether the process has another parent, or another process has the same role in this start."""
         if self._has_other_parent(writer):
             return True
         is_worker_of_any_replica = (
@@ -105,27 +110,28 @@ class LoggedStart:
             return False
         return self._pid_by_role.get((writer.replica, writer.name), writer.pid) != writer.pid
 
-    def distance(self, writer: LineWriter) -> float:
-        """Zero or less for a known process or parent; otherwise how far away the nearest pid is."""
+    def pid_distance(self, writer: LineOrigin) -> float:
+        """Returns -1 for a known process or one without a pid, 0 for a relative, else the gap to the nearest pid."""
         if writer.pid is None or (writer.pid in self.pids and not self._has_other_parent(writer)):
             return _SAME_PROCESS
-        if writer.pid in self._parents or writer.parents & self.ids:
+        if writer.pid in self._parents or writer.parents & self.pids_with_parents:
             return _RELATED_PROCESS
         return min((abs(pid - writer.pid) for pid in self.pids), default=math.inf)
 
     @property
     def has_ended(self) -> bool:
-        """Whether it came as far as its capacity, or failed in the line that gives its memory."""
+        """Whether the start has logged its capacity, or has failed in the line that gives its memory."""
         has_failed = any(line.has_memory and line.sizes.fatal for line in self.lines)
-        return bool(self.with_capacity) or has_failed
+        return bool(self.capacity_writers) or has_failed
 
-    def logs_size_since(self, first: StartLine) -> bool:
-        """Whether it logs its memory or its capacity in that line or a later one."""
+    def has_logged_size_since(self, first: StartLine) -> bool:
+        """Returns whether the start logs its memory or capacity in line ``first`` or later."""
         return any(line.has_memory or line.has_capacity for line in self.lines if line.order >= first.order)
 
     def _lines_of_replica(self, replica: str) -> list[StartLine]:
-        has_own_memory = any(writer.replica == replica for writer in self.with_memory)
-        has_own_capacity = any(writer.replica == replica for writer in self.with_capacity)
+        """Returns the replica's lines plus the lines of no replica, except sizes that the replica logs itself."""
+        has_own_memory = any(writer.replica == replica for writer in self.memory_writers)
+        has_own_capacity = any(writer.replica == replica for writer in self.capacity_writers)
         lines = []
         for line in self.lines:
             is_superseded = (has_own_memory and line.has_memory) or (has_own_capacity and line.has_capacity)
@@ -134,21 +140,21 @@ class LoggedStart:
                 lines.append(line)
         return lines
 
-    def replicas(self) -> list[list[StartLine]]:
-        """The lines by data-parallel engine. Sizes without a number apply to each engine that lacks its own."""
-        numbers = {writer.replica for writer in self.with_memory | self.with_capacity if writer.replica}
+    def lines_by_replica(self) -> list[list[StartLine]]:
+        """Returns the lines of each data-parallel engine. Unnumbered sizes apply to each engine that lacks its own."""
+        numbers = {writer.replica for writer in self.memory_writers | self.capacity_writers if writer.replica}
         if not numbers:
             return [self.lines]
         return [self._lines_of_replica(number) for number in sorted(numbers)]
 
 
-def _shares_replica(writer: LineWriter, others: set[LineWriter]) -> bool:
-    """Whether one of the others is of the writer's data-parallel engine. A writer without a number fits any."""
+def _shares_replica(writer: LineOrigin, others: set[LineOrigin]) -> bool:
+    """Returns whether any of ``others`` is in the writer's data-parallel engine. An unnumbered writer fits any."""
     return any(writer.replica in {"", other.replica} for other in others)
 
 
 def group_starts(lines: Sequence[StartLine]) -> list[LoggedStart]:
-    """The starts that logged a size, oldest first."""
+    """Groups the lines into engine starts, and returns the starts that logged a size, oldest first."""
     # A nameless process that logs both sizes under one pid (journald's) is an engine of its own.
     memory_writers = {line.writer for line in lines if line.has_memory}
     capacity_writers = {line.writer for line in lines if line.has_capacity}
@@ -161,14 +167,14 @@ def group_starts(lines: Sequence[StartLine]) -> list[LoggedStart]:
             writer = dataclasses.replace(writer, name="main")
         line = dataclasses.replace(logged, writer=writer)
         # A process that repeats a step was restarted: in a container it gets the same pid again.
-        running = [s for s in running if not (s.distance(writer) == _SAME_PROCESS and s.is_past(line))]
-        possible = [s for s in running if not s.excludes(writer) and not s.is_past(line)]
+        running = [s for s in running if not (s.pid_distance(writer) == _SAME_PROCESS and s.is_past(line))]
+        possible = [s for s in running if not s.is_foreign_process(writer) and not s.is_past(line)]
         # An unknown process more likely belongs to a start that has not logged its capacity yet.
-        likely = [s for s in possible if not s.with_capacity or s.distance(writer) <= _RELATED_PROCESS]
+        likely = [s for s in possible if not s.capacity_writers or s.pid_distance(writer) <= _RELATED_PROCESS]
         if likely:
             possible = likely
         if possible:
-            distances = [s.distance(writer) for s in possible]
+            distances = [s.pid_distance(writer) for s in possible]
             start = possible[distances.index(min(distances))]  # the newest start wins a tie
             start.guessed |= len(possible) > 1 and min(distances) > _RELATED_PROCESS
         else:
@@ -176,24 +182,26 @@ def group_starts(lines: Sequence[StartLine]) -> list[LoggedStart]:
             starts.append(start)
             running = [start, *running[: _MAX_CONCURRENT_STARTS - 1]]
         start.add(line)
-    return [start for start in starts if start.with_memory or start.with_capacity]
+    return [start for start in starts if start.memory_writers or start.capacity_writers]
 
 
 def join_hosts(sources: dict[str, list[LoggedStart]]) -> None:
     """Moves the workers on an engine's other hosts, which log memory only, to the one source with a capacity.
 
+    Removes the joined sources. Does nothing unless exactly one source has a capacity.
+
     Changes ``sources`` in place. Each needs at least one start, oldest first; only its newest start is looked at.
     """
-    heads = [starts[-1] for starts in sources.values() if starts[-1].with_capacity]
+    heads = [starts[-1] for starts in sources.values() if starts[-1].capacity_writers]
     if len(heads) != 1:
         return
     for source, starts in list(sources.items()):
-        names = {writer.name for writer in starts[-1].with_memory}
+        names = {writer.name for writer in starts[-1].memory_writers}
         # Computed for each source anew, since it grows with every host that is joined.
-        taken = {writer.name for writer in heads[0].with_memory}
+        taken = {writer.name for writer in heads[0].memory_writers}
         further_ranks = all(RANK.search(name) for name in names) and not names & taken
         # Also a line whose prefix was lost, or was only the unfinished line of another process.
         lost_prefix = not taken and "" in {source, heads[0].lines[0].writer.source}
-        if not starts[-1].with_capacity and (further_ranks or lost_prefix):
+        if not starts[-1].capacity_writers and (further_ranks or lost_prefix):
             for line in sources.pop(source)[-1].lines:
                 heads[0].add(line)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.errors import WorkloadError
 from kvtierd.quantities import format_size
-from kvtierd.workload.needs import need
+from kvtierd.workload.optional_imports import import_optional
 from kvtierd.workload.sizing.figures import GB
 from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, HitRates
 from kvtierd.workload.sizing.ssd import SsdCurve
@@ -19,7 +19,7 @@ _TB: Final = 1000 * GB
 
 
 def check_plot(path: Path) -> None:
-    """Checks, before a long computation, that the plot can be written.
+    """Raises, before a long computation, unless the suffix is .png or .svg and directory and matplotlib exist.
 
     Raises:
         WorkloadError: ``sizing.plot``, ``workload.missing-package``.
@@ -36,17 +36,17 @@ def check_plot(path: Path) -> None:
             hint="make it first",
             code="sizing.plot",
         )
-    need("matplotlib", "draw plots")
+    import_optional("matplotlib", "draw plots")
 
 
-def plot(rates: HitRates, path: Path, *, title: str, ssd: SsdCurve | None = None) -> None:
-    """Draws hit rate against pool size with the knee, without a display.
+def write_hit_rate_plot(rates: HitRates, path: Path, *, title: str, ssd: SsdCurve | None = None) -> None:
+    """Writes a PNG or SVG of hit rate against pool size, with the knee marked. Needs no display.
 
     Raises:
         WorkloadError: as ``check_plot``, and when the file cannot be written.
     """
     check_plot(path)
-    figure_class = need("matplotlib.figure", "draw plots").Figure
+    figure_class = import_optional("matplotlib.figure", "draw plots").Figure
     factor = GB
     unit = "GB"
     if rates.all_bytes >= 3 * _TB:
@@ -107,7 +107,7 @@ def plot(rates: HitRates, path: Path, *, title: str, ssd: SsdCurve | None = None
     axes.set_ylim(0, max(5.0, min(100.0, 115 * rates.max_hit_rate)))
     axes.set_xlabel(f"KV cache that the pool holds ({unit})")
     axes.set_ylabel("prompt tokens found (%)")
-    axes.set_title(readable(title), fontsize=11, parse_math=False)
+    axes.set_title(sanitize(title), fontsize=11, parse_math=False)
     axes.grid(visible=True, color="#dddddd", linewidth=0.6)
     axes.legend(loc="lower right", fontsize=9)
     try:

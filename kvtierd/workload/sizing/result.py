@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.sizing.ask import number
 from kvtierd.workload.sizing.demand import PoolSize
+from kvtierd.workload.sizing.engine_sources import round_for_json
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.hit_rates import HitRates
 from kvtierd.workload.sizing.ssd import SsdCurve
@@ -31,8 +31,8 @@ class TraceResult:
     left_out: list[str]
 
     def hit_rate(self, blocks: float) -> float:
-        """The hit rate of a pool that holds so many blocks."""
-        # ``hit_rates`` has refused a trace without prompt tokens.
+        """Returns the share of prompt tokens that hit in a pool of ``blocks`` blocks."""
+        # ``compute_hit_rates`` has refused a trace without prompt tokens.
         return float(self.curve.hits(blocks)) * self.facts.block_tokens / self.rates.prompt_tokens
 
 
@@ -66,11 +66,11 @@ class Estimate:
 
     @property
     def conditions(self) -> list[str]:
-        """What must be so for the figures to hold."""
+        """The assumptions under which the figures are valid, from all sources."""
         return [condition for figure in self.figures for condition in figure.conditions]
 
     def as_dict(self) -> dict[str, Any]:
-        """The JSON that ``kvtierctl size --help`` describes."""
+        """Returns the JSON document that ``kvtierctl size --help`` describes."""
         document: dict[str, Any] = self._sources_dict(self.best) if self.best else {"bytes_per_token": None}
         document |= {"conditions": self.conditions, "disagreements": self.disagreements, "notes": self.notes}
         if self.traced is not None:
@@ -89,16 +89,20 @@ class Estimate:
         return document
 
     def _sources_dict(self, best: TokenFigure) -> dict[str, Any]:
+        """Returns the JSON fields of the best figure, plus the lists "sources" and "engines".
+
+        If ``best`` is from a log or metrics, the bytes per token of all figures are rounded to integers.
+        """
         # A measured figure has no fractions that mean anything.
         is_measured = best.source in {"log", "metrics"} and best.bytes_per_token is not None
 
-        def shown(figure: TokenFigure) -> dict[str, Any]:
+        def figure_as_dict(figure: TokenFigure) -> dict[str, Any]:
             per_token = figure.bytes_per_token
             gb = figure.gb_per_1k_tokens
             return {
                 "bytes_per_token": round(per_token)
                 if is_measured and per_token is not None
-                else number(per_token),
+                else round_for_json(per_token),
                 "gb_per_1k_tokens": None if gb is None else round(gb, 6),
                 "kv_tokens": figure.kv_tokens,
                 "kv_bytes": figure.kv_bytes,
@@ -106,13 +110,19 @@ class Estimate:
                 "details": figure.details,
             }
 
-        return shown(best) | {
-            "sources": [{**shown(f), "bytes_on_cards": number(f.bytes_on_cards)} for f in self.figures],
-            "engines": [{"name": name, **shown(engine)} for f in self.figures for name, engine in f.engines],
+        return figure_as_dict(best) | {
+            "sources": [
+                {**figure_as_dict(f), "bytes_on_cards": round_for_json(f.bytes_on_cards)}
+                for f in self.figures
+            ],
+            "engines": [
+                {"name": name, **figure_as_dict(engine)} for f in self.figures for name, engine in f.engines
+            ],
         }
 
 
 def _trace_dict(traced: TraceResult, *, in_tokens: bool) -> dict[str, Any]:
+    """Returns the JSON fields of a trace's result. With ``in_tokens``, sizes are in tokens and bytes are ``None``."""
     rates = traced.rates
     facts = traced.facts
     knee = dataclasses.asdict(rates.knee)
@@ -141,6 +151,7 @@ def _trace_dict(traced: TraceResult, *, in_tokens: bool) -> dict[str, Any]:
 
 
 def _pool_dict(pool: PoolSize) -> dict[str, Any]:
+    """Returns the pool's JSON fields, without plan and notes. "pool_bytes" is the KV cache, not the capacity."""
     return {
         "pool_bytes": pool.kv_bytes,
         "dram_bytes": pool.dram_bytes,

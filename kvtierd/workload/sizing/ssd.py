@@ -13,19 +13,21 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from kvtierd.plan.ssd import DISK_EVICT_PERCENT, MIN_DISK_BYTES, RESERVED_DISK_BYTES
+from kvtierd.plan.pool.ssd import DISK_EVICT_PERCENT, MIN_DISK_BYTES, RESERVED_DISK_BYTES
 from kvtierd.quantities import GIB
 
 if TYPE_CHECKING:
     from kvtierd.workload.sizing.curve import BlockTrace
 
 MAX_REFERENCES: Final = 500_000
-_SIZES: Final = 10
+_DISK_SIZE_COUNT: Final = 10
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SsdPoint:
-    """``ssd_bytes`` is one host's disk; ``pool_bytes`` (KV held) and ``written_bytes`` are of all hosts.
+    """The simulated result for one disk size.
+
+    ``ssd_bytes`` is one host's disk; ``pool_bytes`` (KV stored) and ``written_bytes`` are of all hosts.
 
     ``ssd_hit_rate`` is the part of ``hit_rate`` that is read from an SSD.
     """
@@ -39,7 +41,10 @@ class SsdPoint:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SsdCurve:
-    """``curve`` begins with no SSD. ``chosen`` is the given disk, or else the first with the wanted share of all hits."""
+    """Hit rates by disk size, beginning with no SSD.
+
+    ``chosen`` is the given disk, or else the smallest with the wanted share of all hits.
+    """
 
     dram_bytes: int
     curve: tuple[SsdPoint, ...]
@@ -59,13 +64,18 @@ class SsdSetup:
     fill_with_ssd: float
 
 
-def ssd_curve(trace: BlockTrace, setup: SsdSetup, *, block_tokens: int, bytes_per_token: float) -> SsdCurve:
-    """Call it before ``trace.curve``, which consumes the trace."""
+def simulate_ssd_curve(
+    trace: BlockTrace, setup: SsdSetup, *, block_tokens: int, bytes_per_token: float
+) -> SsdCurve:
+    """Replays a sample of the trace on DRAM with SSDs of several sizes, and returns the hit rates.
+
+    Call this before ``trace.consume_into_curve``, which empties the trace.
+    """
     requests, rate = trace.sample(MAX_REFERENCES)
     block_bytes = block_tokens * bytes_per_token
     token_share = block_tokens / max(1, trace.prompt_tokens)
 
-    def at(ssd_bytes: int) -> SsdPoint:
+    def simulate_disk_size(ssd_bytes: int) -> SsdPoint:
         dram = setup.nodes * setup.dram_bytes * (setup.fill_with_ssd if ssd_bytes else setup.fill_alone)
         ssd = setup.nodes * max(0, ssd_bytes * DISK_EVICT_PERCENT // 100 - RESERVED_DISK_BYTES)
         # The sample has ``rate`` of the blocks, so both media shrink by that factor, and the counts are scaled back.
@@ -83,7 +93,7 @@ def ssd_curve(trace: BlockTrace, setup: SsdSetup, *, block_tokens: int, bytes_pe
 
     all_bytes = len({block for blocks, _ in requests for block in blocks}) / rate * block_bytes
     sizes = _disk_sizes(setup.dram_bytes, all_bytes / setup.nodes)
-    points = {size: at(size) for size in sorted({0, setup.ssd_bytes or 0, *sizes})}
+    points = {size: simulate_disk_size(size) for size in sorted({0, setup.ssd_bytes or 0, *sizes})}
     wanted = setup.share * max(point.hit_rate for point in points.values())
     # The points are in ascending size. --share is at most 1, so the best point always qualifies.
     chosen = setup.ssd_bytes or next(size for size, point in points.items() if point.hit_rate >= wanted)
@@ -91,16 +101,22 @@ def ssd_curve(trace: BlockTrace, setup: SsdSetup, *, block_tokens: int, bytes_pe
 
 
 def _disk_sizes(dram_bytes: int, all_bytes: float) -> set[int]:
-    """Whole GiB in equal ratios, from the size of the DRAM to a disk that holds ``all_bytes``."""
+    """Returns disk sizes in bytes, whole GiB in equal ratios, from the DRAM's size to a disk for ``all_bytes``."""
     first = max(MIN_DISK_BYTES, dram_bytes)
     last = max(first, (all_bytes + RESERVED_DISK_BYTES) * 100 / DISK_EVICT_PERCENT)
-    return {math.ceil(first * (last / first) ** (n / (_SIZES - 1)) / GIB) * GIB for n in range(_SIZES)}
+    return {
+        math.ceil(first * (last / first) ** (n / (_DISK_SIZE_COUNT - 1)) / GIB) * GIB
+        for n in range(_DISK_SIZE_COUNT)
+    }
 
 
 def _replay(
     requests: Sequence[tuple[list[int], int]], dram_blocks: float, ssd_blocks: float
 ) -> tuple[int, int, int]:
-    """Blocks missed, read from the SSD, and written. A request hits up to its first missing block."""
+    """Simulates an LRU DRAM with a FIFO SSD, and returns the blocks missed, read from the SSD, and written.
+
+    A request hits up to its first missing block.
+    """
     dram: collections.OrderedDict[int, None] = collections.OrderedDict()
     ssd: collections.OrderedDict[int, None] = collections.OrderedDict()
     misses = ssd_hits = writes = 0

@@ -24,7 +24,7 @@ from kvtierd.workload.dataset.conversations import Conversation, TraceRequest
 from kvtierd.workload.dataset.forms import Form
 from kvtierd.workload.dataset.requests import RequestReader
 from kvtierd.workload.dataset.skips import Skips
-from kvtierd.workload.needs import need
+from kvtierd.workload.optional_imports import import_optional
 from kvtierd.workload.tokens import Encode, load_tokenizer
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ T = TypeVar("T")
 R = TypeVar("R", Conversation, TraceRequest)
 
 _BATCH_BYTES: Final = 2 * 1024 * 1024
-# The item sizes of the array types "I" (tokens) and "Q" (block ids). ``_Batch`` needs multiples of 4 bytes.
+# The item sizes of the array types "I" (tokens) and "Q" (block ids). ``_BlockHasher`` needs multiples of 4 bytes.
 _TOKEN_BYTES: Final = 4
 _ID_BYTES: Final = 8
 
@@ -67,7 +67,7 @@ def read_trace(
     rate: float | None = None,
     progress: Progress | None = None,
 ) -> tuple[BlockTrace, TraceFacts]:
-    """Reads a whole trace.
+    """Reads a whole dataset or trace, and returns its block references and statistics.
 
     Args:
         path: The file; gzip and zstd are unpacked.
@@ -85,20 +85,21 @@ def read_trace(
     reader = RequestReader(path, skips, form=form, progress=progress)
     if reader.form is None:
         raise reader.empty_error(unknown_form=bool(skips.total) and not skips.hint)
-    need("numpy", "compute hit rates against pool sizes")
+    import_optional("numpy", "compute hit rates against pool sizes")
     from kvtierd.workload.sizing.curve import BlockTrace  # imports numpy
 
     trace = BlockTrace(rate=rate)
     facts = TraceFacts(reader.form, block_tokens, "tokens")
     if reader.is_trace:
-        _add_trace(trace, facts, reader, concurrent)
+        _add_trace_requests(trace, facts, reader, concurrent)
     else:
         encode = _load_tokenizer(tokenizer) if tokenizer else None
-        _add_texts(trace, facts, reader, encode, concurrent)
+        _add_conversations(trace, facts, reader, encode, concurrent)
     return trace, facts
 
 
 def _load_tokenizer(path: Path) -> Encode:
+    """Calls ``load_tokenizer``, and re-raises a load failure with the code ``sizing.tokenizer``."""
     try:
         return load_tokenizer(path)
     except WorkloadError as error:
@@ -107,9 +108,13 @@ def _load_tokenizer(path: Path) -> Encode:
         raise WorkloadError(error.message, why=error.why, hint=error.hint, code="sizing.tokenizer") from None
 
 
-def _add_trace(trace: BlockTrace, facts: TraceFacts, reader: RequestReader, concurrent: int) -> None:
+def _add_trace_requests(trace: BlockTrace, facts: TraceFacts, reader: RequestReader, concurrent: int) -> None:
+    """Adds the blocks of the reader's trace requests to ``trace``, and updates ``facts`` and their block size.
+
+    Raises ``WorkloadError`` if no block size fits, or the trace has only lengths and no sessions.
+    """
     given_tokens = facts.block_tokens
-    id_tokens = reader.block_tokens(facts.block_tokens)
+    id_tokens = reader.detect_block_tokens(facts.block_tokens)
     if id_tokens is None:
         raise WorkloadError(
             f"the trace's blocks are not of {given_tokens} tokens, nor of another usual size",
@@ -123,14 +128,14 @@ def _add_trace(trace: BlockTrace, facts: TraceFacts, reader: RequestReader, conc
             f"the trace's block ids stand for {id_tokens} tokens each, not {given_tokens}:"
             f" the curve is in blocks of {id_tokens}"
         )
-    batch = _Batch(trace, facts, _ID_BYTES)
+    batch = _BlockHasher(trace, facts, _ID_BYTES)
     tokens = 0
     has_sessions = False
     requests = _count_backwards(reader.trace_requests(id_tokens), facts)
     if concurrent > 1:
-        requests = _interleaved(map(iter, _sessions(requests)), concurrent)
+        requests = _interleave(map(iter, _group_by_session(requests)), concurrent)
     for request in requests:
-        batch.add(_packed("Q", request.hash_ids), request.input_tokens)
+        batch.add(_pack_integers("Q", request.hash_ids), request.input_tokens)
         tokens += request.input_tokens
         has_sessions = has_sessions or bool(request.session)
     batch.flush()
@@ -143,12 +148,16 @@ def _add_trace(trace: BlockTrace, facts: TraceFacts, reader: RequestReader, conc
         )
 
 
-def _add_texts(
+def _add_conversations(
     trace: BlockTrace, facts: TraceFacts, reader: RequestReader, encode: Encode | None, concurrent: int
 ) -> None:
-    batch = _Batch(trace, facts, facts.block_tokens * _TOKEN_BYTES)
+    """Adds the prompt blocks of the reader's conversations to ``trace``, and updates ``facts``.
+
+    Without ``encode``, a byte counts as a token.
+    """
+    batch = _BlockHasher(trace, facts, facts.block_tokens * _TOKEN_BYTES)
     conversations = _count_backwards(reader.conversations(), facts)
-    for prompt in _interleaved((_prompts(c, encode, facts) for c in conversations), concurrent):
+    for prompt in _interleave((_tokenize_prompts(c, encode, facts) for c in conversations), concurrent):
         batch.add(prompt, len(prompt) // _TOKEN_BYTES)
     batch.flush()
     if encode is None and facts.with_token_ids < facts.requests:
@@ -164,6 +173,7 @@ def _add_texts(
 
 
 def _count_backwards(requests: Iterator[R], facts: TraceFacts) -> Iterator[R]:
+    """Yields the requests unchanged, and counts each decreasing timestamp in ``facts.backwards``."""
     last = float("-inf")
     for request in requests:
         if request.timestamp_seconds is not None:
@@ -173,8 +183,11 @@ def _count_backwards(requests: Iterator[R], facts: TraceFacts) -> Iterator[R]:
         yield request
 
 
-def _sessions(requests: Iterator[TraceRequest]) -> Iterator[list[TraceRequest]]:
-    """Groups each request with the turns of its session that follow it without a time of their own."""
+def _group_by_session(requests: Iterator[TraceRequest]) -> Iterator[list[TraceRequest]]:
+    """Groups each request with the turns of its session that follow it directly, without a time of their own.
+
+    An empty input gives one empty group.
+    """
     turns: list[TraceRequest] = []
     for request in requests:
         follows = request.session and request.timestamp_seconds is None
@@ -185,8 +198,8 @@ def _sessions(requests: Iterator[TraceRequest]) -> Iterator[list[TraceRequest]]:
     yield turns
 
 
-def _interleaved(conversations: Iterator[Iterator[T]], concurrent: int) -> Iterator[T]:
-    """Requests in the order they are sent when ``concurrent`` conversations take turns."""
+def _interleave(conversations: Iterator[Iterator[T]], concurrent: int) -> Iterator[T]:
+    """Yields the requests in sending order, with ``concurrent`` conversations taking turns."""
     running = deque(itertools.islice(conversations, concurrent))
     while running:
         conversation = running.popleft()
@@ -197,11 +210,18 @@ def _interleaved(conversations: Iterator[Iterator[T]], concurrent: int) -> Itera
             running.append(conversation)
 
 
-def _prompts(conversation: Conversation, encode: Encode | None, facts: TraceFacts) -> Iterator[bytes]:
-    """The tokens of each request of a conversation, four bytes each."""
+def _tokenize_prompts(
+    conversation: Conversation, encode: Encode | None, facts: TraceFacts
+) -> Iterator[bytes]:
+    """Yields the prompt of each request of the conversation, with the chat history, as four bytes per token.
+
+    Without ``encode``, each UTF-8 byte is a token. If ``facts.form`` is a chat form, each message includes its role.
+
+    A conversation with token ids yields just those ids, and is counted in ``facts``.
+    """
     if conversation.token_ids:
         facts.with_token_ids += 1
-        yield _packed("I", conversation.token_ids)
+        yield _pack_integers("I", conversation.token_ids)
         return
     chat = facts.form in {"sharegpt", "openai"}
     history = b""
@@ -212,12 +232,13 @@ def _prompts(conversation: Conversation, encode: Encode | None, facts: TraceFact
         if encode is None:  # widens each byte to four
             history += text.encode("utf-8", "surrogatepass").decode("latin-1").encode("utf-32-le")
         else:
-            history += _packed("I", encode(text))
+            history += _pack_integers("I", encode(text))
         if turn.role == "user":
             yield history
 
 
-def _packed(typecode: Literal["I", "Q"], numbers: Iterable[int]) -> bytes:
+def _pack_integers(typecode: Literal["I", "Q"], numbers: Iterable[int]) -> bytes:
+    """Returns the numbers as native unsigned integers. Negative and oversized numbers wrap around."""
     try:
         return array.array(typecode, numbers).tobytes()
     except OverflowError:
@@ -226,7 +247,7 @@ def _packed(typecode: Literal["I", "Q"], numbers: Iterable[int]) -> bytes:
         return array.array(typecode, [number % modulus for number in numbers]).tobytes()
 
 
-class _Batch:
+class _BlockHasher:
     """Collects requests and hashes their blocks, of ``block_bytes`` each, many at a time. End with ``flush``."""
 
     def __init__(self, trace: BlockTrace, facts: TraceFacts, block_bytes: int) -> None:
@@ -244,7 +265,10 @@ class _Batch:
         self._tokens = 0
 
     def add(self, content: bytes, tokens: int) -> None:
-        """One request: its whole blocks are cached, and at least its last token is computed."""
+        """Queues the whole blocks of a request, counts the request in the facts, and flushes a full batch.
+
+        The block with the last token cannot hit, since at least that token is computed.
+        """
         facts = self._facts
         size = facts.block_tokens
         whole_blocks = min(len(content) // self._block_bytes, tokens // size)

@@ -19,18 +19,18 @@ from importlib import resources
 
 from kvtierd.base.deadline import WaitLimit, wait_timeout
 from kvtierd.base.http import http_request
+from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.probes import EngineProbes
-from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
-from kvtierd.workload.verify.subject import EngineUnderTest, miss_memory_seconds
+from kvtierd.workload.verify.engine_under_test import EngineUnderTest, miss_memory_seconds
 from kvtierd.workload.verify.verdict import (
     MIN_RESTORED_SHARE,
-    Fault,
     RestoreContext,
     StepName,
+    VerifyFault,
     VerifyStep,
-    enough_restored,
+    is_enough_restored,
     judge_again,
     judge_cold,
     judge_restored,
@@ -40,14 +40,14 @@ from kvtierd.workload.verify.verdict import (
     shows_l3,
 )
 
-TEXT = "alice_in_wonderland.txt"
-TRIES = 3
+SOURCE_TEXT_FILE = "alice_in_wonderland.txt"
+RESTORE_ATTEMPTS = 3
 MIN_LENGTH = 200
 SPECIAL_TOKENS = 8  # what a tokenizer may add to a prompt, whose characters take at most a token each
 PUSH_OUT_FACTOR = 1.25  # times the tokens of L1
 PUSH_OUT_REQUESTS = 4  # at a time
 STABLE_SECONDS = 1.5
-COUNTED_SECONDS = 5.0
+COUNTER_LAG_SECONDS = 5.0
 SCRAPE_SECONDS = 5.0
 MAX_PROBE_TOKENS = 64
 """The prompt tokens that kvtierd's readiness probe may account for on an otherwise unused engine."""
@@ -90,14 +90,16 @@ class Proof:
     engine: str
     seed: int
     steps: tuple[VerifyStep, ...]
-    fault: Fault | None
+    fault: VerifyFault | None
     remarks: tuple[str, ...]
     l1_only: bool = False
     answered: str = ""
 
 
-async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Proof:
-    """Runs all steps within the deadline.
+async def verify_engine(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Proof:
+    """Runs the verification's steps, which may empty L1 and L2 or restart the engine, and returns the result.
+
+    A missed deadline is returned as a fault.
 
     Raises:
         KvtierError: The engine does not answer, or others' blocks would be dropped without --yes (``verify.in-use``).
@@ -107,9 +109,9 @@ async def prove(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Pr
         async with wait_timeout(options.limit, lambda: run.is_restarting):
             await run.run_steps()
     except TimeoutError:
-        run.fault = Fault(
+        run.fault = VerifyFault(
             "deadline",
-            f"not done within {options.deadline_seconds:g} s; the last step was {run.doing}",
+            f"not done within {options.deadline_seconds:g} s; the last step was {run.current_step}",
             "raise --deadline; kvtierctl status shows whether the engine is ready and how many requests wait",
         )
     return Proof(
@@ -132,30 +134,34 @@ class _Verification:
         self._written_before: int | None = None
         self.steps: list[VerifyStep] = []
         self.remarks: list[str] = []
-        self.fault: Fault | None = None
-        self.doing = "none"
+        self.fault: VerifyFault | None = None
+        self.current_step = "none"
         self.is_restarting = False
         self.l1_only = False
         self.answered = ""
         self._l1_is_off = False
-        self._pushed = 0  # prompts sent to fill L1; each attempt goes on with new ones
+        self._filler_prompt_count = 0  # prompts sent to fill L1; each attempt goes on with new ones
         self._miss_forgotten_at = 0.0
         self._loses_pool = options.restart and subject.holds_pool
 
     async def run_steps(self) -> None:
+        """Probes the engine and, unless an answer is all that is verified, verifies the cache tiers."""
         await self._probe()
         if not self.answered:
             await self._prove_tiers()
 
     async def _probe(self) -> None:
-        """Sets ``answered`` if an answer is all that is wanted, or all that this engine can show."""
+        """Sends a probe if the engine may embed or only an answer is wanted, and sets ``answered`` if that suffices.
+
+        Does nothing for an engine without a planned generation request.
+        """
         spec = self._subject.spec
         driver = self._subject.driver
         generation = spec.talk.generation if spec.talk else None
         may_embed = hasattr(driver, "embedding_api")
         if generation is None or not (may_embed or self._options.answer_only):
             return
-        self.doing = "a first short request"
+        self.current_step = "a first short request"
         probes = EngineProbes(lambda _: driver)
         embedding = await probes.send(spec, "", timeout_seconds=self._options.deadline_seconds + 5)
         if embedding is not None:
@@ -165,15 +171,16 @@ class _Verification:
             self.answered = generation.path
 
     async def _prove_tiers(self) -> None:
+        """Runs the cold, warm, restored and again steps that the engine's tiers allow, and records the first fault."""
         if not self._model:
-            self._model, _ = await self._served_model()
+            self._model, _ = await self._fetch_served_model()
         first = await self._scrape()
         subject = self._subject
         has_l3 = not subject.detached and (subject.spec.uses_pool or bool(first and first.l3_query_tokens))
         if has_l3:
             await self._check_flush_allowed(first)
         self._written_before = None if first is None else first.l3_written_tokens
-        cold = await self._first_step()
+        cold = await self._run_cold_step()
         seconds = 0.0 if self._options.restart else miss_memory_seconds(subject.driver, subject.spec.argv)
         self._miss_forgotten_at = time.monotonic() + seconds
         if self._record_fault(judge_cold(cold)):
@@ -184,7 +191,7 @@ class _Verification:
         if self._l1_is_off:
             await self._prove_l3_alone(cold)
             return
-        warm = await self._step("warm")
+        warm = await self._run_step("warm")
         if self._record_fault(judge_warm(warm)):
             return
         if not has_l3:  # it may have one that is not the pool
@@ -194,26 +201,31 @@ class _Verification:
                 return
             # Judged by the first scrape: a later one would count this proof's own requests as use by others.
             await self._check_flush_allowed(first)
-        restored = await self._restore(warm.tokens.l1 or 0)
+        restored = await self._run_restored_step(warm.tokens.l1 or 0)
         if restored is None:
             return
-        again = await self._step("again")
+        again = await self._run_step("again")
         fault, remark = judge_texts(cold, warm, restored, again)
         if remark:
             self.remarks.append(remark)
         if not self._record_fault(fault):
             self._record_fault(judge_again(again))
 
-    async def _first_step(self) -> VerifyStep:
-        """Shortens the prompt only after a refusal, since only the engine knows how many tokens it makes of it."""
+    async def _run_cold_step(self) -> VerifyStep:
+        """Runs the cold step. If the engine refuses the prompt, shortens it for all steps and retries.
+
+        Raises ``EngineRefusedError`` unless the status is 400 or 413 and a known token limit allows ``MIN_LENGTH``.
+
+        The prompt is shortened only after a refusal, since only the engine knows its number of tokens.
+        """
         try:
-            return await self._step("cold")
+            return await self._run_step("cold")
         except EngineRefusedError as error:
             if error.status not in {400, 413}:
                 raise
             limit = 0
             with contextlib.suppress(KvtierError):
-                _, limit = await self._served_model()
+                _, limit = await self._fetch_served_model()
             length = limit - self._options.max_tokens - SPECIAL_TOKENS
             if not MIN_LENGTH <= length < self._options.length:
                 message = re.search(r'"message": ?"((?:[^"\\]|\\.)*)', error.why)  # the JSON may be cut off
@@ -225,47 +237,52 @@ class _Verification:
                 ) from None
         self.remarks.append(f"the engine takes {limit:,} tokens, so --length was lowered to {length:,}")
         self._options = dataclasses.replace(self._options, length=length)
-        return await self._first_step()
+        return await self._run_cold_step()
 
     async def _prove_l3_alone(self, cold: VerifyStep) -> None:
-        """With prefix caching off, the repeated prompt comes from L3 at once, and only the computed text can judge it."""
+        """Verifies that L3 restores the prompt on an engine without prefix caching, and records any fault.
+
+        The repeated prompt comes from L3 at once, so only the computed text is there to compare with.
+        """
         self.remarks.append("the engine's prefix caching is off, so it has no L1 to prove or to empty")
         # No hit from L1 tells how much of the prompt fills whole blocks. At least half does, if one block fits.
-        restored = await self._restore((cold.tokens.prompt or 0) // 2)
+        restored = await self._run_restored_step((cold.tokens.prompt or 0) // 2)
         if restored is not None:
             self._record_fault(judge_text_without_l1(cold, restored))
 
     def _end_without_l3(self, cold: VerifyStep, warm: VerifyStep) -> None:
-        """A missing L3 is a fault unless the settings want none."""
+        """Marks the result as L1 only, and records a fault unless the settings want no L3. Remarks on differing texts."""
         self.l1_only = True
         if cold.text != warm.text:
             self.remarks.append("the engine gives another text from L1 than when it computes the prompt")
         if not self._subject.l3_optional:
-            self.fault = Fault(
+            self.fault = VerifyFault(
                 "no-l3",
                 "L1 works, but the engine has no L3",
                 self._subject.detached or "start it with a KV connector (vLLM) or a storage backend (SGLang)",
             )
 
-    async def _restore(self, wanted_tokens: int) -> VerifyStep | None:
-        """Flushes L1 and L2 and sends the prompt, with retries because L3 is written asynchronously.
+    async def _run_restored_step(self, wanted_tokens: int) -> VerifyStep | None:
+        """Empties L1 and L2 and sends the prompt, with retries because L3 is written asynchronously.
 
-        Returns ``None`` if it failed, and has then recorded the fault.
+        Returns the step, or records the fault and returns ``None``.
         """
-        await self._wait_written(wanted_tokens)
+        await self._wait_for_l3_writes(wanted_tokens)
         remembered_seconds = 0.0
-        for attempt in range(TRIES):
-            if not await self._empty():
+        for attempt in range(RESTORE_ATTEMPTS):
+            if not await self._empty_l1_and_l2():
                 return None
-            restored = await self._step("restored")
-            if enough_restored(wanted_tokens, restored):
+            restored = await self._run_step("restored")
+            if is_enough_restored(wanted_tokens, restored):
                 # A retry that had to wait for the engine to forget its miss does not show that L3 was slow.
                 if attempt and remembered_seconds <= 0:
-                    self.remarks.append(f"L3 had the prompt at attempt {attempt + 1} of {TRIES} only")
+                    self.remarks.append(
+                        f"L3 had the prompt at attempt {attempt + 1} of {RESTORE_ATTEMPTS} only"
+                    )
                 break
             l1_was_empty = restored.tokens.l1 == 0  # None means that the engine does not say
             waiting_may_help = l1_was_empty and not self._loses_pool
-            if not waiting_may_help or attempt == TRIES - 1:
+            if not waiting_may_help or attempt == RESTORE_ATTEMPTS - 1:
                 break
             self._say(f"L3 gave back {restored.tokens.l3 or 0} of {wanted_tokens} tokens: once more")
             remembered_seconds = self._miss_forgotten_at - time.monotonic()
@@ -274,7 +291,7 @@ class _Verification:
             await asyncio.sleep(max(2.0 * 2**attempt, remembered_seconds))
         sample = await self._scrape()
         stored = RestoreContext(
-            written_tokens=self._written(sample),
+            written_tokens=self._l3_tokens_written(sample),
             has_l3=None if sample is None else sample.l3_query_tokens is not None,
             l2_capacity_tokens=None if sample is None else sample.l2_capacity_tokens,
             after_restart=self._options.restart,
@@ -284,8 +301,8 @@ class _Verification:
         )
         return None if self._record_fault(judge_restored(wanted_tokens, restored, stored)) else restored
 
-    async def _only_probed(self, sample: EngineObservation) -> bool:
-        """Whether the engine has served only idle probes. Sends one probe to learn its size."""
+    async def _probe_whether_unused(self, sample: EngineObservation) -> bool:
+        """Returns whether the engine has served only idle probes. May send one probe to learn a probe's size."""
         talk = self._subject.spec.talk
         query_tokens = sample.l1_query_tokens
         requests = max((sample.ttft_buckets or {}).values(), default=0)
@@ -297,7 +314,7 @@ class _Verification:
         ):
             return False
         try:
-            body = await self._subject.ask(talk.generation, timeout_seconds=SCRAPE_SECONDS)
+            body = await self._subject.send_request(talk.generation, timeout_seconds=SCRAPE_SECONDS)
             return query_tokens <= MAX_PROBE_TOKENS + requests * (
                 self._subject.driver.tokens(body).prompt or 0
             )
@@ -305,13 +322,16 @@ class _Verification:
             return False
 
     async def _check_flush_allowed(self, sample: EngineObservation | None) -> None:
-        """Requires --yes if the engine is in use, since flushing drops other users' cached blocks."""
+        """Raises ``verify.in-use`` without --yes if the engine may be in use, since a flush drops others' blocks.
+
+        Unknown counters count as use. May send one probe to the engine.
+        """
         if self._options.yes:
             return
         query_tokens = None if sample is None else sample.l1_query_tokens
         if query_tokens is not None and query_tokens <= MAX_PROBE_TOKENS:
             return
-        if sample is not None and await self._only_probed(sample):
+        if sample is not None and await self._probe_whether_unused(sample):
             return
         how = (
             "is not known to be unused"
@@ -327,13 +347,18 @@ class _Verification:
             code="verify.in-use",
         )
 
-    async def _empty(self) -> bool:
-        """Empties L1 and L2. ``False``: it could not, and the fault says why."""
+    async def _empty_l1_and_l2(self) -> bool:
+        """Empties L1 and L2 by a restart, a flush or filler prompts. Records a fault and returns False if impossible.
+
+        If L1 is off and no restart is wanted, does nothing and returns True.
+        """
         subject = self._subject
         if self._options.restart:
             if subject.restart is None:
                 self._record_fault(
-                    Fault("no-restart", "this engine is not kvtierd's: it cannot be restarted from here")
+                    VerifyFault(
+                        "no-restart", "this engine is not kvtierd's: it cannot be restarted from here"
+                    )
                 )
                 return False
             self._say("restarting the engine: that empties L1 and L2")
@@ -345,11 +370,11 @@ class _Verification:
         if self._l1_is_off:
             return True
         if subject.flush is None:
-            pushed_out = await self._push_out()
+            pushed_out = await self._evict_l1_with_fillers()
             if pushed_out:
                 return True
             self._record_fault(
-                Fault(
+                VerifyFault(
                     "no-flush",
                     f"L1 and L2 cannot be emptied without L3: {subject.no_flush}",
                     "--restart is no substitute here: the pool's memory is in the engine's processes"
@@ -361,37 +386,45 @@ class _Verification:
             return False
         self._say("emptying L1 and L2, not L3")
         for call in subject.flush:
-            await subject.ask(call, timeout_seconds=30.0)
+            await subject.send_request(call, timeout_seconds=30.0)
         return True
 
-    async def _push_out(self) -> bool:
-        """Fills L1 with other prompts, for an engine without a flush. ``False`` if it has an L2, or L1's size is unknown."""
+    async def _evict_l1_with_fillers(self) -> bool:
+        """Fills L1 with other prompts, for an engine without a flush, and returns whether that was done.
+
+        Sends nothing if the engine has an L2, or the size of L1 or of the prompt is unknown.
+        """
         sample = await self._scrape()
         tokens = self.steps[0].tokens.prompt  # of the cold step; the other prompts have as many characters
         if sample is None or not (sample.l1_capacity_tokens and tokens) or sample.l2_capacity_tokens:
             return False
         count = math.ceil(PUSH_OUT_FACTOR * sample.l1_capacity_tokens / tokens)
         self._say(f"pushing the prompt out of L1 with {count} others, since the engine has no flush")
-        self.doing = "pushing the prompt out of L1"
-        numbers = iter(range(self._pushed, self._pushed + count))  # shared: each goes to one sender
-        self._pushed += count
+        self.current_step = "pushing the prompt out of L1"
+        numbers = iter(
+            range(self._filler_prompt_count, self._filler_prompt_count + count)
+        )  # shared: each goes to one sender
+        self._filler_prompt_count += count
 
-        async def send() -> None:
+        async def send_filler_prompts() -> None:
             for number in numbers:
-                call = self._call()
+                call = self._build_completion_call()
                 other = {
-                    "prompt": prompt_of(self._options.seed + 1 + number, self._options.length),
+                    "prompt": random_prompt(self._options.seed + 1 + number, self._options.length),
                     "max_tokens": 1,
                 }
                 call = call.model_copy(update={"body": {**(call.body or {}), **other}})
-                await self._subject.ask(call, timeout_seconds=self._options.deadline_seconds)
+                await self._subject.send_request(call, timeout_seconds=self._options.deadline_seconds)
 
-        await asyncio.gather(*(send() for _ in range(PUSH_OUT_REQUESTS)))
+        await asyncio.gather(*(send_filler_prompts() for _ in range(PUSH_OUT_REQUESTS)))
         return True
 
-    async def _wait_written(self, wanted_tokens: int) -> None:
-        """Waits until the L3 write counter is high enough and stable, or for a fixed time without such a counter."""
-        self.doing = "writing to L3"
+    async def _wait_for_l3_writes(self, wanted_tokens: int) -> None:
+        """Waits until the L3 write counter is high enough and stable, or for a fixed time without such a counter.
+
+        Stops polling without an error after a third of the deadline.
+        """
+        self.current_step = "writing to L3"
         sample = await self._scrape()
         if sample is None or sample.l3_written_tokens is None:
             self._say(
@@ -401,10 +434,10 @@ class _Verification:
             return
         self._say("waiting until L3 has been written")
         deadline = time.monotonic() + self._options.deadline_seconds / 3
-        last = self._written(sample)
+        last = self._l3_tokens_written(sample)
         changed_at = time.monotonic()
         while time.monotonic() < deadline:
-            written_tokens = self._written(await self._scrape())
+            written_tokens = self._l3_tokens_written(await self._scrape())
             if written_tokens != last:
                 last = written_tokens
                 changed_at = time.monotonic()
@@ -413,17 +446,24 @@ class _Verification:
                 return
             await asyncio.sleep(0.25)
 
-    def _written(self, sample: EngineObservation | None) -> int | None:
+    def _l3_tokens_written(self, sample: EngineObservation | None) -> int | None:
+        """Returns the tokens written to L3 since the verification or the engine's restart began; ``None`` if unknown."""
         if sample is None or sample.l3_written_tokens is None:
             return None
         return sample.l3_written_tokens - (self._written_before or 0)
 
-    async def _step(self, name: StepName) -> VerifyStep:
-        self.doing = name
+    async def _run_step(self, name: StepName) -> VerifyStep:
+        """Sends the prompt once, then records and returns the step. A "restored" step replaces an earlier attempt.
+
+        Raises ``WorkloadError`` if the driver cannot read the answer.
+        """
+        self.current_step = name
         self._say(f"asking: {name}")
         before = await self._scrape()
         started = time.perf_counter()
-        body = await self._subject.ask(self._call(), timeout_seconds=self._options.deadline_seconds + 5)
+        body = await self._subject.send_request(
+            self._build_completion_call(), timeout_seconds=self._options.deadline_seconds + 5
+        )
         seconds = time.perf_counter() - started
         try:
             tokens = self._subject.driver.tokens(body)
@@ -436,25 +476,30 @@ class _Verification:
                 code="verify.answer",
             ) from None
         if tokens.l1 is None:
-            tokens = await self._counted(tokens, before)
+            tokens = await self._measure_tokens_by_counters(tokens, before)
         step = VerifyStep(name, tokens, text, seconds)
         if name == "restored":  # an attempt before this one did not count
             self.steps = [s for s in self.steps if s.name != "restored"]
         self.steps.append(step)
         return step
 
-    async def _counted(self, tokens: TierTokens, before: EngineObservation | None) -> TierTokens:
-        """Derives the tokens per tier from counter deltas, for engines whose responses lack them."""
+    async def _measure_tokens_by_counters(
+        self, tokens: TierTokens, before: EngineObservation | None
+    ) -> TierTokens:
+        """Polls the engine's counters and returns the tokens per tier, for engines whose responses lack them.
+
+        Returns ``tokens`` unchanged if the counters do not show the request. Adds a remark if others used the engine.
+        """
         if before is None or before.l1_query_tokens is None or tokens.prompt is None:
             return tokens
         query_tokens = 0
-        deadline = time.monotonic() + COUNTED_SECONDS
+        deadline = time.monotonic() + COUNTER_LAG_SECONDS
         while True:
             after = await self._scrape()
             if after is not None:
                 # With prefix caching off, vLLM never asks L1, and asks L3 for the whole prompt.
                 counter = "l1_query_tokens" if after.l1_query_tokens else "l3_query_tokens"
-                query_tokens = _grown(before, after, counter) or 0
+                query_tokens = _counter_delta(before, after, counter) or 0
             if query_tokens >= tokens.prompt or time.monotonic() > deadline:
                 break
             await asyncio.sleep(0.1)
@@ -464,17 +509,20 @@ class _Verification:
             remark = "others used the engine meanwhile: its counters are of all requests together"
             if remark not in self.remarks:
                 self.remarks.append(remark)
-        l1, l2, l3 = (_grown(before, after, f"{tier}_hit_tokens") for tier in ("l1", "l2", "l3"))
+        l1, l2, l3 = (_counter_delta(before, after, f"{tier}_hit_tokens") for tier in ("l1", "l2", "l3"))
         hit_tokens = sum(part or 0 for part in (l1, l2, l3))
         return TierTokens(
             prompt=tokens.prompt, l1=l1, l2=l2, l3=l3, computed=max(0, tokens.prompt - hit_tokens)
         )
 
-    def _call(self) -> HttpCall:
-        """Greedy and of a fixed length. ``return_cached_tokens_details`` is SGLang's; others ignore it."""
+    def _build_completion_call(self) -> HttpCall:
+        """Returns the greedy, fixed-length completion request for the verification's prompt.
+
+        ``return_cached_tokens_details`` is SGLang's; other engines ignore it.
+        """
         body = {
             "model": self._model,
-            "prompt": prompt_of(self._options.seed, self._options.length),
+            "prompt": random_prompt(self._options.seed, self._options.length),
             "max_tokens": self._options.max_tokens,
             "temperature": 0,
             "seed": 0,
@@ -483,9 +531,14 @@ class _Verification:
         }
         return HttpCall(path="/v1/completions", body=body)
 
-    async def _served_model(self) -> tuple[str, int]:
-        """The first model's name, and its limit in tokens, which adapters share; 0 if it does not say."""
-        body = await self._subject.ask(HttpCall(method="GET", path="/v1/models"), timeout_seconds=10.0)
+    async def _fetch_served_model(self) -> tuple[str, int]:
+        """Returns the first listed model's name and token limit, which adapters share. An unknown limit is 0.
+
+        Raises ``WorkloadError`` if the engine lists no model.
+        """
+        body = await self._subject.send_request(
+            HttpCall(method="GET", path="/v1/models"), timeout_seconds=10.0
+        )
         try:
             model = json.loads(body)["data"][0]
             return str(model["id"]), int(model.get("max_model_len") or 0)
@@ -508,15 +561,15 @@ class _Verification:
                 return self._subject.driver.observe(answer.body.decode(errors="replace"))
         return None
 
-    def _record_fault(self, fault: Fault | None) -> bool:
+    def _record_fault(self, fault: VerifyFault | None) -> bool:
         """Records the fault, if there is one, and returns whether the proof has failed at this step."""
         self.fault = fault or self.fault
         return fault is not None
 
 
-def prompt_of(seed: int, length: int) -> str:
-    """Words at random, so that no other prompt begins like this one; the same seed gives the same prompt."""
-    text = resources.files("kvtierd.data").joinpath(TEXT).read_text(encoding="utf-8")
+def random_prompt(seed: int, length: int) -> str:
+    """Returns ``length`` characters of random words with a unique beginning. The same seed gives the same prompt."""
+    text = resources.files("kvtierd.data").joinpath(SOURCE_TEXT_FILE).read_text(encoding="utf-8")
     # Sorted, because the order of a set differs between processes and the seed has to give the same prompt.
     words = sorted(set(re.findall(r"[a-z]{3,}", text)))
     rng = random.Random(seed)
@@ -528,7 +581,7 @@ def prompt_of(seed: int, length: int) -> str:
     return " ".join(drawn)[:length]
 
 
-def _grown(before: EngineObservation, after: EngineObservation, field: str) -> int | None:
-    """A counter's increase; one that was absent before counts from zero."""
+def _counter_delta(before: EngineObservation, after: EngineObservation, field: str) -> int | None:
+    """Returns a counter's increase, from zero if absent in ``before``; ``None`` if absent in ``after``."""
     new = getattr(after, field)
     return None if new is None else new - (getattr(before, field) or 0)

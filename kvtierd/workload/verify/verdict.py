@@ -43,7 +43,7 @@ class RestoreContext:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Fault:
+class VerifyFault:
     """Why the proof failed: a stable code, what was seen, what to do."""
 
     code: str
@@ -51,82 +51,85 @@ class Fault:
     hint: str = ""
 
 
-def judge_cold(cold: VerifyStep) -> Fault | None:
-    """A prompt that nobody has asked before must be computed."""
+def judge_cold(cold: VerifyStep) -> VerifyFault | None:
+    """Returns a fault if caches served over a tenth of the new prompt, or the tiers are unknown; else ``None``."""
     tokens = cold.tokens
-    if _unknown(tokens):
-        return _details_off(tokens)
+    if _is_l1_count_unknown(tokens):
+        return _tiers_unreported_fault(tokens)
     hit_tokens = (tokens.l1 or 0) + (tokens.l2 or 0) + (tokens.l3 or 0)
     if hit_tokens * 10 > (tokens.prompt or 0):
-        return Fault(
+        return VerifyFault(
             "not-cold",
-            f"the first request was served from a cache already ({_describe(tokens)})",
+            f"the first request was served from a cache already ({_format_tier_tokens(tokens)})",
             "use another --seed: with this one the prompt was asked before",
         )
     return None
 
 
-def judge_warm(warm: VerifyStep) -> Fault | None:
-    """The same prompt again must come from L1, and from L1 only."""
+def judge_warm(warm: VerifyStep) -> VerifyFault | None:
+    """Returns a fault unless L1 served any part of the repeated prompt, and no other tier did."""
     tokens = warm.tokens
-    if _unknown(tokens):
-        return _details_off(tokens)
+    if _is_l1_count_unknown(tokens):
+        return _tiers_unreported_fault(tokens)
     if not tokens.l1:
-        return Fault(
+        return VerifyFault(
             "no-l1-hit",
-            f"the same prompt again was not served from L1 ({_describe(tokens)})",
+            f"the same prompt again was not served from L1 ({_format_tier_tokens(tokens)})",
             "the engine's own prefix cache is off, the prompt is shorter than one block (raise --length; hybrid models"
             " need thousands of tokens), or L1 is too small to keep it",
         )
     if tokens.l2 or tokens.l3:
-        return Fault(
+        return VerifyFault(
             "l1-incomplete",
-            f"L1 did not have the whole prompt a moment after it was computed ({_describe(tokens)})",
+            f"L1 did not have the whole prompt a moment after it was computed ({_format_tier_tokens(tokens)})",
             "others use the engine now, or L1 is too small: try when it is quiet, or lower --length",
         )
     return None
 
 
 def shows_l3(warm: VerifyStep, l3_query_tokens: int | None) -> bool:
-    """Whether the engine has an L3, after it has computed a new prompt.
+    """Returns whether the engine has an L3, judged after the engine has computed a new prompt.
 
     vLLM exports its counter of lookups without an L3 too, at 0. SGLang may export none yet, but names L3 in its answer.
     """
     return warm.tokens.l3 is not None if l3_query_tokens is None else l3_query_tokens > 0
 
 
-def enough_restored(wanted: int, restored: VerifyStep) -> bool:
-    """L3 gave back the ``wanted`` tokens, and the tiers above it were empty."""
+def is_enough_restored(wanted: int, restored: VerifyStep) -> bool:
+    """Returns whether L3 served at least 90 % of the ``wanted`` tokens, and L1 and L2 served none."""
     tokens = restored.tokens
     return not tokens.l1 and not tokens.l2 and (tokens.l3 or 0) >= MIN_RESTORED_SHARE * wanted
 
 
-def judge_restored(wanted: int, restored: VerifyStep, stored: RestoreContext) -> Fault | None:
-    """After L1 and L2 were emptied the prompt must come from L3. Its text is judged separately."""
+def judge_restored(wanted: int, restored: VerifyStep, context: RestoreContext) -> VerifyFault | None:
+    """Returns a fault unless L3 served 90 % of the ``wanted`` tokens, and the emptied L1 and L2 served none.
+
+    ``context`` only chooses the diagnosis. The text is judged separately.
+    """
     tokens = restored.tokens
     if tokens.l1:
-        return Fault(
+        return VerifyFault(
             "flush-no-effect",
-            f"L1 still had the prompt after it was emptied ({_describe(tokens)})",
+            f"L1 still had the prompt after it was emptied ({_format_tier_tokens(tokens)})",
             "requests of others hold its blocks: try when the engine is idle",
         )
-    if _unknown(tokens):
-        return _details_off(tokens)
+    if _is_l1_count_unknown(tokens):
+        return _tiers_unreported_fault(tokens)
     if tokens.l2:
-        return Fault(
+        return VerifyFault(
             "flush-no-effect",
-            f"L2 still had the prompt after it was emptied ({_describe(tokens)})",
+            f"L2 still had the prompt after it was emptied ({_format_tier_tokens(tokens)})",
             "try when the engine is idle",
         )
-    if not enough_restored(wanted, restored):
-        return _not_restored(tokens, wanted, stored)
+    if not is_enough_restored(wanted, restored):
+        return _diagnose_failed_restore(tokens, wanted, context)
     return None
 
 
 def judge_texts(
     cold: VerifyStep, warm: VerifyStep, restored: VerifyStep, again: VerifyStep
-) -> tuple[Fault | None, str]:
-    """Whether a tier changed the text, and a remark about the engine itself.
+) -> tuple[VerifyFault | None, str]:
+    """Returns a fault if L3's text matches neither L1's nor the computed text, and a remark on the engine, or "".
 
     The output from L3 is compared with that from L1. Recomputing a prompt may round differently from the cached KV,
     so a difference is only a remark as long as L3 matches one of the two.
@@ -150,7 +153,7 @@ def judge_texts(
         )
     if warm.text != again.text:
         return (
-            Fault(
+            VerifyFault(
                 "engine-differs",
                 "the engine gives different texts for one prompt even from L1, so the texts prove nothing about L3",
                 "verify with a deterministic engine: temperature 0, no speculative decoding, no other load",
@@ -158,7 +161,7 @@ def judge_texts(
             "",
         )
     return (
-        Fault(
+        VerifyFault(
             "wrong-text",
             "what L3 gave back changed the text: wrong KV is worse than none",
             "kvtierctl purge, then verify again; if it stays, take L3 off the engine and report it",
@@ -167,102 +170,112 @@ def judge_texts(
     )
 
 
-def judge_text_without_l1(cold: VerifyStep, restored: VerifyStep) -> Fault | None:
-    """Without L1 there is no answer from cached KV to compare with, so a difference may be one of rounding."""
+def judge_text_without_l1(cold: VerifyStep, restored: VerifyStep) -> VerifyFault | None:
+    """Returns a fault if the text from L3 differs from the computed text, else ``None``.
+
+    Without L1 there is no answer from cached KV to compare with, so a difference may come from rounding.
+    """
     if restored.text == cold.text:
         return None
-    return Fault(
+    return VerifyFault(
         "text-differs",
         "the text from L3 differs from the computed one; with prefix caching off, wrong KV cannot be told from rounding",
         "verify with other --seed values, and once with prefix caching on; if they fail too, take L3 off the engine",
     )
 
 
-def judge_again(again: VerifyStep) -> Fault | None:
-    """What L3 gave back must be in L1 now."""
+def judge_again(again: VerifyStep) -> VerifyFault | None:
+    """Returns a fault unless L1 served any part of the prompt after L3 had restored the prompt."""
     if not again.tokens.l1:
-        return Fault(
+        return VerifyFault(
             "not-in-l1-again",
-            f"after L3 had given the prompt back, L1 did not have it ({_describe(again.tokens)})",
+            f"after L3 had given the prompt back, L1 did not have it ({_format_tier_tokens(again.tokens)})",
             "L1 is too small, or others use the engine: try when it is quiet",
         )
     return None
 
 
-def _not_restored(tokens: TierTokens, wanted: int, stored: RestoreContext) -> Fault:
-    """The first cause that fits. Certain causes come first, since they also show the symptoms of the later ones."""
+def _diagnose_failed_restore(tokens: TierTokens, wanted: int, context: RestoreContext) -> VerifyFault:
+    """Returns the fault for the first cause that explains why L3 served too few tokens.
+
+    Certain causes come first, since they also show the symptoms of the later ones.
+    """
     shortfall = f"L3 gave back {tokens.l3 or 0} of {wanted} tokens"
-    if stored.support.obstacle:
-        return Fault("pool-cannot-hit", f"{shortfall}: {stored.support.obstacle}", stored.support.remedy)
-    if stored.has_l3 is False:
-        return Fault(
+    if context.support.obstacle:
+        return VerifyFault(
+            "pool-cannot-hit", f"{shortfall}: {context.support.obstacle}", context.support.remedy
+        )
+    if context.has_l3 is False:
+        return VerifyFault(
             "no-l3",
             f"{shortfall}: the engine has no L3",
             "l3 is off in its settings, or detached: kvtierctl status",
         )
-    if stored.pool_lost:
-        return Fault(
+    if context.pool_lost:
+        return VerifyFault(
             "pool-in-engine",
             f"{shortfall}: the pool's memory is in the engine's processes, and the blocks there were lost with the restart",
             'verify without --restart (vllm-ascend needs VLLM_SERVER_DEV_MODE = "1" under [engine.env] for that)',
         )
-    written = stored.written_tokens
+    written = context.written_tokens
     if written is not None and written < MIN_RESTORED_SHARE * wanted:
-        return Fault(
+        return VerifyFault(
             "not-persisted",
             f"{shortfall}: only {written} tokens had been written to it",
             "wait longer (--deadline); SGLang writes after the first request only with"
             " --hicache-write-policy write_through; a pool that is full or has no holder takes nothing (kvtierctl status)",
         )
     if not tokens.l3:
-        if stored.after_restart and stored.hash_seed in {None, "random"}:
-            seed_state = "is not set" if stored.hash_seed is None else "is random"
-            return Fault(
+        if context.after_restart and context.hash_seed in {None, "random"}:
+            seed_state = "is not set" if context.hash_seed is None else "is random"
+            return VerifyFault(
                 "hash-seed",
                 f"{shortfall} after the restart: PYTHONHASHSEED {seed_state}, so block names differ in every process",
                 'PYTHONHASHSEED = "0" under [engine.env], on every host',
             )
         if written is None:
-            return Fault(
+            return VerifyFault(
                 "not-restored",
                 f"{shortfall}: not written yet, or not asked for (the engine does not say how much it wrote)",
                 "wait longer (--settle); kvtierctl status shows whether the pool's use grew and whether lookups hit",
             )
-        return Fault(
+        return VerifyFault(
             "not-prefetched",
             f"{shortfall}, though {written} tokens had been written to it",
             "SGLang: --hicache-storage-prefetch-policy wait_complete; others: the pool was purged or evicted meanwhile",
         )
-    capacity = stored.l2_capacity_tokens
+    capacity = context.l2_capacity_tokens
     if capacity is not None and capacity < wanted:
-        return Fault(
+        return VerifyFault(
             "host-too-small",
             f"{shortfall}: they pass through L2, which has room for {capacity} tokens",
             "give the engine more L2 (l2 in its settings, SGLang's --hicache-size), or lower --length",
         )
-    return Fault(
+    return VerifyFault(
         "partly-restored",
         f"{shortfall}",
         "the prefetch was cut off (SGLang: wait_complete), the pool evicted the rest, or the engine's host memory is short",
     )
 
 
-def _unknown(tokens: TierTokens) -> bool:
+def _is_l1_count_unknown(tokens: TierTokens) -> bool:
     return tokens.l1 is None
 
 
-def _details_off(tokens: TierTokens) -> Fault:
-    return Fault(
+def _tiers_unreported_fault(tokens: TierTokens) -> VerifyFault:
+    return VerifyFault(
         "details-off",
-        f"the engine does not say which tier served the prompt ({_describe(tokens)})",
+        f"the engine does not say which tier served the prompt ({_format_tier_tokens(tokens)})",
         "SGLang: --enable-cache-report and --enable-metrics; vLLM: its metrics (no --disable-log-stats)",
     )
 
 
-def _describe(tokens: TierTokens) -> str:
-    parts = [f"{name} {'unknown' if value is None else value}" for name, value in _tiers(tokens)]
+def _format_tier_tokens(tokens: TierTokens) -> str:
+    parts = [
+        f"{name} {'unknown' if value is None else value}" for name, value in _tokens_by_tier_name(tokens)
+    ]
     return f"of {'unknown' if tokens.prompt is None else tokens.prompt} tokens: {', '.join(parts)}"
 
 
-def _tiers(tokens: TierTokens) -> tuple[tuple[str, int | None], ...]:
+def _tokens_by_tier_name(tokens: TierTokens) -> tuple[tuple[str, int | None], ...]:
     return (("L1", tokens.l1), ("L2", tokens.l2), ("L3", tokens.l3))

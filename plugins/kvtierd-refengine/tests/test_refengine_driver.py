@@ -23,7 +23,7 @@ from prometheus_client import generate_latest
 
 from kvtierd import hookspecs
 from kvtierd.plan.engine import EngineContext, EngineObservation
-from kvtierd.plan.engines import plan_engine
+from kvtierd.plan.engines.launch import plan_engine
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import HttpProbe
 from kvtierd.plan.remarks import Remarks

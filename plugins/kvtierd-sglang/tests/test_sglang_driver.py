@@ -463,3 +463,10 @@ def test_memcache_s_own_tls_is_refused_since_its_json_would_be_without() -> None
     conf = plain.local_conf.model_copy(update={"extra": {"ock.mmc.tls.enable": "true"}})
     launch = DRIVER.launch(plain.model_copy(update={"local_conf": conf}))
     assert "engine.memcache-tls" in [r.code for r in launch.refusals]
+
+
+@pytest.mark.parametrize("name", ["log-level", "log-level-http"])
+@pytest.mark.parametrize("value", [["info"], {"a": "info"}])
+def test_a_list_or_table_as_log_level_counts_as_quiet(name: str, value: Any) -> None:
+    launch = DRIVER.launch(context(args={"tp-size": 2, name: value}))
+    assert "engine.quiet-log" in [note.code for note in launch.notes]

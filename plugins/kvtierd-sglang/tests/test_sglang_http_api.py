@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kvtierd_sglang.http_api import generated, generation, tokens
+from kvtierd_sglang.http_api import generation_call, parse_generated_text, parse_tier_tokens
 from sglang_contexts import context
 
 from kvtierd.plan.engine import TierTokens
@@ -59,7 +59,7 @@ def native(cached: int | None, details: Any) -> bytes:
     ],
 )  # fmt: skip
 def test_tiers(answer: bytes, expected: TierTokens) -> None:
-    assert tokens(answer) == expected
+    assert parse_tier_tokens(answer) == expected
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_tiers(answer: bytes, expected: TierTokens) -> None:
     ],
 )
 def test_a_generated_token(answer: Any, text: str) -> None:
-    assert generated(body(answer)) == text
+    assert parse_generated_text(body(answer)) == text
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_a_generated_token(answer: Any, text: str) -> None:
 )
 def test_no_generated_token(answer: bytes) -> None:
     with pytest.raises(ValueError, match=r"no generated token|not"):
-        generated(answer)
+        parse_generated_text(answer)
 
 
 @given(st.recursive(st.none() | st.booleans() | st.integers() | st.text(max_size=5),
@@ -99,7 +99,7 @@ def test_no_generated_token(answer: bytes) -> None:
                                          "cached_tokens_details", "prompt_tokens", "sglext"]), inner)
                     | st.lists(inner, max_size=3)))  # fmt: skip
 def test_any_json_is_survived(value: Any) -> None:
-    for read in (tokens, generated):
+    for read in (parse_tier_tokens, parse_generated_text):
         try:
             read(body(value))
         except ValueError:
@@ -107,11 +107,11 @@ def test_any_json_is_survived(value: Any) -> None:
 
 
 def test_the_proof_is_one_token_and_half_a_pair_can_give_it_too() -> None:
-    call = generation(context())
+    call = generation_call(context())
     assert (call.method, call.path) == ("POST", "/generate")
     assert call.body is not None
     assert call.body["sampling_params"]["max_new_tokens"] == 1
     assert "bootstrap_host" not in call.body
-    half = generation(context(role="prefill")).body
+    half = generation_call(context(role="prefill")).body
     assert half is not None
     assert half["bootstrap_room"] == 0

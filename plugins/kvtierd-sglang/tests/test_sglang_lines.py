@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kvtierd_sglang.lines import LISTENS, host_pools, is_ready, kv_pools, read_line
+from kvtierd_sglang.lines import LISTENS, is_ready, parse_host_pools, parse_kv_pools, read_line
 from sglang_contexts import GIB, RECORDED
 
 from kvtierd.plan.engine import EngineObservation
@@ -111,7 +111,7 @@ def test_hybrid_models_have_labels_of_their_own() -> None:
     ],
 )
 def test_pools_of_l1(line: str, name: str, tokens: int, gib: float) -> None:
-    (pool,) = kv_pools(line)
+    (pool,) = parse_kv_pools(line)
     assert (pool.name, pool.tokens, pool.size_bytes) == (name, tokens, round(gib * GIB))
     found = read_line(line)
     assert found is not None
@@ -119,9 +119,11 @@ def test_pools_of_l1(line: str, name: str, tokens: int, gib: float) -> None:
 
 
 def test_pools_of_l2() -> None:
-    (pool,) = host_pools("[t] Allocating kv hierarchical KV host pool: 976576 tokens, 1.00 GB host memory.")
+    (pool,) = parse_host_pools(
+        "[t] Allocating kv hierarchical KV host pool: 976576 tokens, 1.00 GB host memory."
+    )
     assert pool == ("kv", 976576, 10**9)
-    assert host_pools("Allocating kv hierarchical KV host pool: 9765") == ()
+    assert parse_host_pools("Allocating kv hierarchical KV host pool: 9765") == ()
 
 
 @pytest.mark.parametrize(
@@ -165,7 +167,7 @@ def test_the_recorded_runs() -> None:
     assert sum(found.running is not None for found in seen) == sum(" batch, " in line for line in start)
     assert sum(map(is_ready, start)) == 1
     assert sum(LISTENS in line for line in start) == 1
-    assert sum(len(host_pools(line)) for line in start) == 1
+    assert sum(len(parse_host_pools(line)) for line in start) == 1
     for name, text in (("port-in-use", "Errno 98"), ("bad-model", "couldn't connect")):
         lines = (RECORDED / f"{name}.log").read_text().splitlines()
         fatal = [found.fatal for line in lines if (found := read_line(line)) is not None and found.fatal]

@@ -19,7 +19,7 @@ from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.planner import make_plan
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.settings import load_settings
 
 PLANS = FIXTURES / "plans"

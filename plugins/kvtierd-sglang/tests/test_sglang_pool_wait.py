@@ -4,8 +4,8 @@ import pytest
 from kvtierd_sglang.driver import SglangDriver
 from sglang_contexts import context
 
+from kvtierd.plan.engines.pool_wait import action_after_wait, spanned_nodes, without_pool
 from kvtierd.plan.model import UnitSpec
-from kvtierd.plan.pool_wait import after_wait, spanned_nodes, without_pool
 from kvtierd.settings import Settings
 
 DRIVER = SglangDriver()
@@ -29,4 +29,7 @@ def test_a_part_of_an_engine_waits_only_if_the_others_are_unknown():
     engine = {"name": "e", "plugin": DRIVER.name, "nodes": ["a", "b"]}
     known, unknown = (Settings(pool={"dram": "1GiB"}, engine=engines) for engines in ([engine], []))
     assert [spanned_nodes(u, known, DRIVER) for u in (unit(), part)] == [(), ("a", "b")]
-    assert [after_wait(part, s, DRIVER, endpoint=True) for s in (known, unknown)] == ["restart", "wait"]
+    assert [action_after_wait(part, s, DRIVER, endpoint=True) for s in (known, unknown)] == [
+        "restart",
+        "wait",
+    ]

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kvtierd_sglang.flags import Options, read_options
-from kvtierd_sglang.sizing import GB, is_hybrid, ranks_of, size_l2
+from kvtierd_sglang.flags import SglangOptions, read_options
+from kvtierd_sglang.sizing import GB, count_ranks, is_hybrid, size_l2
 from sglang_contexts import GIB, context, pool
 
 from kvtierd.plugin_api import version_of
 
 
-def options(args: dict[str, Any]) -> Options:
+def options(args: dict[str, Any]) -> SglangOptions:
     return read_options(args, ready_deadline_seconds=1, drain_seconds=1)
 
 
@@ -32,7 +32,7 @@ def options(args: dict[str, Any]) -> Options:
     ],
 )
 def test_ranks(args: dict[str, Any], ranks: int) -> None:
-    assert ranks_of(options(args)) == ranks
+    assert count_ranks(options(args)) == ranks
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from sglang_contexts import FIXTURES
 
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.planner import make_plan
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.settings import Settings
 
 URL, PROTOCOL = "ASCEND_MF_STORE_URL", "ASCEND_MF_TRANSFER_PROTOCOL"

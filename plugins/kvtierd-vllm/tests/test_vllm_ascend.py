@@ -9,9 +9,9 @@ from typing import Any
 
 import pluggy
 import pytest
-from kvtierd_vllm.arguments import command_line
+from kvtierd_vllm.arguments import render_args
 from kvtierd_vllm.ascend import VllmAscendDriver
-from kvtierd_vllm.forms import FORMS, form_of
+from kvtierd_vllm.forms import FORMS, choose_form
 from packaging.specifiers import SpecifierSet
 from vllm_contexts import TWO_NODES, context, noted, option, refused, transfer
 
@@ -94,28 +94,28 @@ def test_a_plain_engine() -> None:
 )
 def test_values(value: Any, argv: tuple[str, ...]) -> None:
     remarks = Remarks()
-    assert command_line({"x-y": value}, remarks) == argv
+    assert render_args({"x-y": value}, remarks) == argv
     assert remarks.refusals == []
 
 
 @pytest.mark.parametrize("value", ["", [], {}, None, {"a": object()}, object()])
 def test_values_that_say_nothing_are_refused(value: Any) -> None:
     remarks = Remarks()
-    assert command_line({"x-y": value}, remarks) == ()
+    assert render_args({"x-y": value}, remarks) == ()
     assert [r.code for r in remarks.refusals] == ["engine.bad-argument"]
 
 
 def test_spelling_is_kept_and_the_same_option_twice_is_refused() -> None:
     remarks = Remarks()
-    assert command_line({"max-num_seqs": 20}, remarks) == ("--max-num_seqs", "20")
-    command_line({"max-num_seqs": 20, "max_num_seqs": 30}, remarks)
+    assert render_args({"max-num_seqs": 20}, remarks) == ("--max-num_seqs", "20")
+    render_args({"max-num_seqs": 20, "max_num_seqs": 30}, remarks)
     assert [r.code for r in remarks.refusals] == ["engine.argument-twice"]
 
 
 @pytest.mark.parametrize("key", ["x y", "--x", "", "x=y", "x;y"])
 def test_what_is_no_option_is_refused(key: str) -> None:
     remarks = Remarks()
-    command_line({key: 1}, remarks)
+    render_args({key: 1}, remarks)
     assert remarks.refusals
 
 
@@ -162,7 +162,7 @@ def test_the_declared_versions_are_those_of_the_table() -> None:
         inside = any(f.first <= (0, minor) < f.before for f in FORMS)
         assert (f"0.{minor}.0" in declared) == inside
         remarks = Remarks()
-        form_of(f"0.{minor}.0", remarks)
+        choose_form(f"0.{minor}.0", remarks)
         assert bool(remarks.notes) != inside
 
 

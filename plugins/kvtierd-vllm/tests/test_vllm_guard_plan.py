@@ -12,9 +12,9 @@ from kvtierd_vllm.load_guard.known_code import KNOWN_CODE
 from vllm_contexts import context, refused, transfer
 from vllm_plans import SPLIT, planned, settings_of
 
-from kvtierd.node.carry_out import sync_files
+from kvtierd.node.host_setup import sync_files
+from kvtierd.plan.changes.upgrade import accept_pre_upgrade_digests
 from kvtierd.plan.engine_profile import EngineProfile
-from kvtierd.plan.upgrade import accept_earlier_forms
 
 PUBLISHED = {file: known[0].ljust(64, "0") for file, known in KNOWN_CODE.items()}
 OTHER_CODE = dict.fromkeys(KNOWN_CODE, "")
@@ -146,5 +146,5 @@ def test_an_upgrade_that_changes_the_guard_restarts_no_engine(monkeypatch):
     after, unit = plan_of_the_guide(runner="host")
     assert unit.digest != running.digest
     upgraded = after.model_copy(update={"made_by": "the next release"})
-    accepted = accept_earlier_forms(upgraded, before, {running.id: running.digest}, same_settings=True)
+    accepted = accept_pre_upgrade_digests(upgraded, before, {running.id: running.digest}, same_settings=True)
     assert accepted.unit(unit.id).earlier_digest == running.digest

@@ -120,11 +120,11 @@ def test_nothing_is_said_where_nothing_is_known(line: str) -> None:
 
 
 def test_a_hybrid_model_s_figures_disagree() -> None:
-    hybrid = lines.kv_size(SHAPES["hybrid"][0])
+    hybrid = lines.parse_kv_size(SHAPES["hybrid"][0])
     assert hybrid is not None
     assert hybrid.tokens != hybrid.by_concurrency
     assert hybrid.by_concurrency == 1_082_655
-    plain = lines.kv_size(
+    plain = lines.parse_kv_size(
         "CPU KV cache size: 1,048,576 tokens, Maximum concurrency for 8,192 tokens per request: 128.00x"
     )
     assert plain is not None
@@ -136,11 +136,11 @@ def test_v0_blocks_need_a_block_size_and_swap_is_not_the_cache() -> None:
         "# GPU blocks: 507, # CPU blocks: 1024": 507,
         "# cpu blocks: 127626": 127_626,
     }.items():
-        size = lines.kv_size(line)
+        size = lines.parse_kv_size(line)
         assert size is not None
         assert size.blocks == blocks
         assert size.tokens is None
-    assert lines.kv_size("# CPU blocks: 1024") is None
+    assert lines.parse_kv_size("# CPU blocks: 1024") is None
 
 
 def test_several_workers_on_one_line_count_as_the_smallest() -> None:
@@ -157,8 +157,8 @@ def test_no_memory_left_is_a_fatal_sign(text: str) -> None:
 
 
 def test_the_unit_counts() -> None:
-    assert lines.kv_memory_bytes("Available KV cache memory: 1.5GB") == 1_500_000_000
-    assert lines.kv_memory_bytes("Available KV cache memory: 512 MiB") == 512 * 1024**2
+    assert lines.parse_kv_memory_bytes("Available KV cache memory: 1.5GB") == 1_500_000_000
+    assert lines.parse_kv_memory_bytes("Available KV cache memory: 512 MiB") == 512 * 1024**2
 
 
 OPTIONAL: dict[str, dict[str, float]] = {
@@ -185,7 +185,7 @@ def test_any_fields_in_any_order_say_what_they_say_and_the_rest_is_unknown(
 ) -> None:
     line = f"{start}: Avg prompt throughput: 0.0 tokens/s, " + ", ".join(fields)
     said = {name: value for field in fields for name, value in OPTIONAL[field].items()}
-    record = lines.stats(line)
+    record = lines.parse_stats(line)
     if not said:
         assert record is None
         return

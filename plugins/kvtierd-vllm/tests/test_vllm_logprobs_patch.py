@@ -8,7 +8,7 @@ import pytest
 from kvtierd_vllm.ascend import VllmAscendDriver
 from vllm_contexts import TWO_NODES, context, noted
 
-from kvtierd.node.carry_out import sync_files
+from kvtierd.node.host_setup import sync_files
 
 
 def launch(args=None, **changes):

@@ -9,7 +9,7 @@ import pytest
 from kvtierd_vllm.ascend import VllmAscendDriver
 from vllm_plans import CURRENT, PLANS, cases, golden, planned, prefill_and_decode, settings_of, several
 
-from kvtierd.plan.engines import ARGUMENTS
+from kvtierd.plan.engines.launch import ARGUMENTS
 from kvtierd.plan.model import IDENTITY_MARK, UnitSpec
 
 CASES = cases()

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from kvtierd_vllm.ascend import VllmAscendDriver
 from kvtierd_vllm.cpu import VllmCpuDriver
-from kvtierd_vllm.serving import quiet_access_log
+from kvtierd_vllm.serving import quiet_access_log_argv
 from vllm_contexts import context
 
 from kvtierd.plan.engine_profile import EngineOption, EngineProfile
@@ -33,7 +33,9 @@ OTHER = EngineProfile(version="0.35.0", options=(EngineOption(names=("--port",),
 def test_kvtierds_looks_stay_out_of_the_access_log_where_the_engine_can(
     changes: dict[str, Any], passed: bool
 ) -> None:
-    assert quiet_access_log(context(**changes)) == ((f"--{OPTION}", "/health,/metrics") if passed else ())
+    assert quiet_access_log_argv(context(**changes)) == (
+        (f"--{OPTION}", "/health,/metrics") if passed else ()
+    )
 
 
 @pytest.mark.parametrize(

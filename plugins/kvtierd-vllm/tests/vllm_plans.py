@@ -15,7 +15,7 @@ from kvtierd_vllm.plugin import kvtierd_engine_drivers
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.planner import make_plan
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.settings import Settings, load_settings
 
 ROOT = Path(__file__).parents[3]

@@ -167,7 +167,7 @@ class SimulatedBackend:
     async def tail(self, unit_id, lines=20):
         return self.runs[unit_id].lines[-lines:] if unit_id in self.runs else []
 
-    async def logged(self, unit_id, text):
+    async def has_logged(self, unit_id, text):
         return any(text in line for line in self._get(unit_id).lines)
 
     async def follow(self, unit_id, lines=20, *, instance=None):

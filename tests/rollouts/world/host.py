@@ -16,7 +16,7 @@ from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.host.view import HostView
 from kvtierd.node.access import HostAccess
 from kvtierd.rollout.boot_settings import choose_settings
-from kvtierd.units.choice import Choice
+from kvtierd.units.backend_choice import BackendChoice
 from tests.rollouts.layout import OPTION_FILE, HostSettings, model_path
 from tests.rollouts.world.backend import SimulatedBackend
 from tests.rollouts.world.driver import make_plugins
@@ -150,8 +150,8 @@ class Host:
         )
         try:
             start = choose_settings(self.settings_file)
-            start.record()
-            choice = Choice(self.backend, "")
+            start.record_start()
+            choice = BackendChoice(self.backend, "")
             daemon = NodeDaemon(
                 self.settings_file, start.settings, choice, access=access, fallback=start.fallback
             )

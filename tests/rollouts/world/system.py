@@ -15,8 +15,8 @@ from kvtierd.base.sockets import Listener
 from kvtierd.errors import EndpointError
 from kvtierd.host.mounted_paths import PathAnswer
 from kvtierd.host.view import CommandResult
-from kvtierd.node.assembly import read_inventory
-from kvtierd.node.option_files import with_option_files
+from kvtierd.node.planning.inputs import read_inventory
+from kvtierd.node.planning.option_files import with_option_files
 from kvtierd.units.procfs import Stat
 from tests.rollouts.world import servers
 from tests.rollouts.world.clients import start_counting

@@ -101,7 +101,7 @@ def benefits(traffic, engine, seed):
         seen = dict(totals)
         calls = seen.pop("lookups", 0)
         lookups = (calls, calls * traffic.lookup_seconds)
-        tracker.take(
+        tracker.record_scrape(
             at, EngineObservation(**seen), instance="1", detached=at > traffic.detach_at, lookups=lookups
         )
         yield tracker.benefit

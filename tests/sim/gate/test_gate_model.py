@@ -8,9 +8,9 @@ import textwrap
 import pytest
 
 from kvtierd.endpoint.gate import grants
-from kvtierd.endpoint.gate.grants import Grants
+from kvtierd.endpoint.gate.grants import GrantQueue
+from kvtierd.endpoint.gate.ledger import ClaimLedger
 from kvtierd.endpoint.gate.lost_leases import LostLeases
-from kvtierd.endpoint.gate.owner import Owner
 from kvtierd.endpoint.gate.provider import Provider
 from kvtierd.endpoint.gate.reuse import ReuseGate
 from tests.sim.gate.world import World
@@ -19,40 +19,60 @@ RUNS = int(os.environ.get("GATE_RUNS") or 1000)
 MAX_RUNS_FOR_A_MUTANT = 4000
 
 MUTANTS = {
-    "grants are not held": (grants._must_wait, "provider.owner.paid >= due", "True"),
+    "grants are not held": (grants._must_wait, "provider.ledger.paid_debts >= due", "True"),
     "a list is outdated before that is saved": (grants._must_wait, "not provider.is_known_outdated", "False"),
-    "an earlier confirmation counts": (Provider.notice_confirmed, "sequence == self._awaited_notice", "True"),
-    "a trusted list stays known as outdated": (Provider.trust, "self.is_known_outdated = False", "pass"),
-    "a block is overwritten on its way to an SSD": (Owner.is_adding_within, "rank == added_rank", "False"),
-    "late additions pass": (Owner.begin_change, "return False", "return True"),
-    "an unfinished write is listed": (Owner.begin_change, " and address not in self._writing", ""),
+    "an earlier confirmation counts": (
+        Provider.on_notice_confirmed,
+        "sequence == self._awaited_notice",
+        "True",
+    ),
+    "a trusted list stays known as outdated": (Provider.trust_list, "self.is_known_outdated = False", "pass"),
+    "a block is overwritten on its way to an SSD": (
+        ClaimLedger.is_adding_within,
+        "rank == added_rank",
+        "False",
+    ),
+    "late additions pass": (ClaimLedger.begin_change, "return False", "return True"),
+    "an unfinished write is listed": (ClaimLedger.begin_change, " and address not in self._writing", ""),
     "a key that is added again loses its claim": (
-        Owner.begin_change,
-        "self._leaving.discard(address)",
+        ClaimLedger.begin_change,
+        "self._removing.discard(address)",
         "pass",
     ),
-    "any answer confirms": (Owner.answered, "if confirmed:", "if True:"),
-    "a replay claims nothing": (Owner.take_over, "medium == SSD", "True"),
-    "an ungated list is trusted": (ReuseGate._trusts, "return history is ListHistory.GATED", "return True"),
+    "any answer confirms": (ClaimLedger.end_change, "if confirmed:", "if True:"),
+    "a replay claims nothing": (ClaimLedger.claim_replayed, "medium == SSD", "True"),
+    "an ungated list is trusted": (
+        ReuseGate._can_trust_list,
+        "return status is ListStatus.GATED",
+        "return True",
+    ),
     "an ungated list returns at any time": (
-        ReuseGate._trusts,
+        ReuseGate._can_trust_list,
         "return self._rebuilding and",
         "return True or",
     ),
-    "a discarded list is not erased": (ReuseGate._replay, "debts.extend(entries)", "debts.extend([])"),
+    "a discarded list is not erased": (
+        ReuseGate._handle_replay_part,
+        "debts.extend(entries)",
+        "debts.extend([])",
+    ),
     "a list is trusted before it is erased": (Provider.send_next_change, "not owner.debts and ", ""),
     "two changes are under way": (Provider.send_next_change, " or self._change is not None", ""),
-    "a purge leaves the lists": (ReuseGate.purge, "provider.distrust()", "pass"),
-    "a broken replay stays in the index": (ReuseGate._connect, "registration.media", "()"),
-    "a grant outlives its mount": (Grants._find_owner, " and asked_at >= provider.mounted_at", ""),
+    "a purge leaves the lists": (ReuseGate.purge, "provider.distrust_list()", "pass"),
+    "a broken replay stays in the index": (ReuseGate._add_provider, "registration.media", "()"),
+    "a grant outlives its mount": (
+        GrantQueue._find_provider_or_refuse,
+        " and asked_at >= provider.mounted_at",
+        "",
+    ),
     "a held grant outlives its mount": (
-        Grants._release,
+        GrantQueue._release,
         "self._providers.get(provider.rank) is not provider",
         "False",
     ),
     "a save slips through the pause": (ReuseGate._begin_replay, "self.lost_leases.may_be_in_use", "False"),
     "a new provider does not wait": (
-        ReuseGate._drop,
+        ReuseGate._drop_provider,
         "self.lost_leases.record_loss(now + UNMOUNT_SECONDS)",
         "pass",
     ),
@@ -61,7 +81,11 @@ MUTANTS = {
         "if has_returned_to_same_server",
         "if False",
     ),
-    "open copies are not waited for": (LostLeases.review, " and copying_since > self._lost_at", ""),
+    "open copies are not waited for": (
+        LostLeases.clear_if_copies_ended,
+        " and copying_since > self._lost_at",
+        "",
+    ),
     "a closed link's copies are forgotten": (
         LostLeases.record_closed_link,
         ", copying_until)",
@@ -75,7 +99,7 @@ MUTANTS = {
     ),
     "a first save completes a second": (ReuseGate._end_writes, "if superseded_keys else", "if False else"),
     "a gate turns off and leaves the lists": (ReuseGate._turn_off, "provider.stop_guarding()", "pass"),
-    "a gate that has turned off holds no grant": (ReuseGate._hold_unread, "p.owner.debts or ", ""),
+    "a gate that has turned off holds no grant": (ReuseGate._hold_unparsed_grant, "p.ledger.debts or ", ""),
 }
 
 

@@ -11,8 +11,8 @@ import itertools
 import math
 import random
 
-from kvtierd.endpoint.gate import history, reuse
-from kvtierd.endpoint.gate.history import NOTICE, ListHistory
+from kvtierd.endpoint.gate import list_status, reuse
+from kvtierd.endpoint.gate.list_status import NOTICE_OPCODE, ListStatus
 from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
 from kvtierd.endpoint.gate.outbox import Side
 from kvtierd.memcache import framing, key_lists
@@ -157,7 +157,7 @@ class World:
         if self._is_open and not all(map(self._is_true, self.readable.values())):
             raise WrongBytesError("in the index")
         # After a kill, the provider's endpoint would know only what it has saved.
-        is_gated = ListHistory.GATED in (self.histories.get(0), self.saved_histories.get(0))
+        is_gated = ListStatus.GATED in (self.histories.get(0), self.saved_histories.get(0))
         if is_gated and not all(map(self._is_true, self.listed.values())):
             raise WrongBytesError("in a gated list")
 
@@ -190,17 +190,17 @@ class World:
         elif opcode == Opcode.ALLOC and side is Side.CLIENT:
             operation = sequence_of(frame)
             entry = self.asked.pop(operation)
-            if framing.granted_keys(Opcode.ALLOC, frame, 1):
+            if framing.count_granted_keys(Opcode.ALLOC, frame, 1):
                 self.saves.append(Copy(operation, entry, self.now, list(cells_of(entry))))
                 self.leases[operation] = entry
 
     def _on_providers_link(self, side, frame):
         opcode = frame[framing.OPCODE_AT]
-        if opcode == NOTICE:
-            self.recorder.record(history.label_of(frame))
+        if opcode == NOTICE_OPCODE:
+            self.recorder.record(list_status.read_label(frame))
             if sequence_of(frame):
                 self.after_saving.append(frame)
-            elif history.label_of(frame) is ListHistory.UNGATED:
+            elif list_status.read_label(frame) is ListStatus.UNGATED:
                 self.saved_histories = dict(self.histories)  # sooner than a new key can be listed and evicted
         elif (opcode, side) == (Opcode.REPLICATE, Side.CLIENT):
             self.unapplied.append(frame)
@@ -256,7 +256,7 @@ class World:
 
     def allocate(self):
         # A relay process may not have heard of the pause yet. Only a gate that is on makes up for that.
-        is_paused = self.gate.pauses_saves and not (self.gate.guards and self.random.random() < 0.3)
+        is_paused = self.gate.pauses_saves and not (self.gate.is_guarding and self.random.random() < 0.3)
         if not self.is_mounted or not self._is_open or is_paused:
             return
         key = self.random.choice(self.keys)
@@ -271,13 +271,13 @@ class World:
         self.asked[operation] = self.leases[operation] = entry
         self._send(self.client_link, Side.CLIENT, frames.allocate(operation, key))
         self.grants_on_their_way.append(frames.grant(operation, entry))
-        if is_saved_anew or not self.gate.guards:
+        if is_saved_anew or not self.gate.is_guarding:
             self.pass_grant()
 
     @property
     def _sees_each_grant_at_once(self):
         """Only then can the gate keep the end of a key's first save from completing its second; MemCache does not."""
-        return self.gate.guards and self.max_claims > 1 and not self.grants_on_their_way
+        return self.gate.is_guarding and self.max_claims > 1 and not self.grants_on_their_way
 
     def pass_grant(self):
         if self.grants_on_their_way:
@@ -338,7 +338,7 @@ class World:
         for operation, entry in changes:
             if operation != REMOVE:
                 self.listed.setdefault(key_of(entry), entry)
-                if self.gate.guards and not self.purge_due and not self._is_true(entry, any_purge=True):
+                if self.gate.is_guarding and not self.purge_due and not self._is_true(entry, any_purge=True):
                     raise WrongBytesError("on their way to an SSD")
             elif self.listed.get(key_of(entry)) == entry:
                 del self.listed[key_of(entry)]
@@ -361,7 +361,7 @@ class World:
         if self.is_mounted or not self.is_running:
             return
         entries = [self.unreplayed.pop()] if self.unreplayed else []
-        request = self.recorder.label(frames.register(next(self.numbers), entries))
+        request = self.recorder.label_registration(frames.register(next(self.numbers), entries))
         self.gate.receive(self.link, Side.CLIENT, request, self.now)
         self._deliver()
         if entries:
@@ -384,7 +384,9 @@ class World:
         self.now += self.random.choices((0.01, 0.3, 4.0), (20, 10, self.long_waits))[0]
         self._end_overdue_copies()
         seen = [copy.granted_at for copy in self.saves + self.loads if copy.is_seen]
-        self.gate.review_copies(copying_since=min(seen, default=math.inf), seen_at=self.now, now=self.now)
+        self.gate.resume_if_copies_ended(
+            copying_since=min(seen, default=math.inf), seen_at=self.now, now=self.now
+        )
         self.gate.tick(self.now)
 
     # -- faults
@@ -406,9 +408,9 @@ class World:
 
     def break_link_unnoticed(self):
         """The provider's link breaks, but not that to the config store. The MetaService goes on granting loads."""
-        self.gate.link_closed(self.link, self.now)
+        self.gate.on_link_closed(self.link, self.now)
         self.link = next(self.numbers)
-        self.recorder = history.HistoryRecorder(self.histories, 0, None)
+        self.recorder = list_status.ListStatusRecorder(self.histories, 0, None)
         self.unreplayed = list(self.listed.values())
         self.unapplied = []
         self.answers = []
@@ -431,10 +433,10 @@ class World:
         self._unmount()
         self.gate.begin_rebuild()
         self.is_rebuilding = True
-        self.purge_due |= not self.gate.guards
+        self.purge_due |= not self.gate.is_guarding
 
     def kill_providers_endpoint(self):
-        self.histories = {0: ListHistory.GATED} if self.saved_histories.get(0) is ListHistory.GATED else {}
+        self.histories = {0: ListStatus.GATED} if self.saved_histories.get(0) is ListStatus.GATED else {}
         self.cut()
 
     def kill_endpoint(self):
@@ -474,7 +476,7 @@ class World:
 
     def end_save_late(self):
         """A save that has outlasted its lease lands and ends. The gate must ask for a purge, which follows."""
-        is_watched = self.gate.guards and self.is_mounted and not self.gate.pauses_saves
+        is_watched = self.gate.is_guarding and self.is_mounted and not self.gate.pauses_saves
         if not self.overdue_saves or not is_watched:
             return
         save = self.random.choice(self.overdue_saves)
@@ -506,7 +508,7 @@ class World:
             if copy.is_seen:
                 self.gate.lost_leases.record_closed_link(copy.granted_at + LEASE_SECONDS)
             copy.is_seen = False
-        self.gate.link_closed(self.client_link, self.now)
+        self.gate.on_link_closed(self.client_link, self.now)
         self.client_link = next(self.numbers)
         self.asked.clear()
         self.grants_on_their_way.clear()

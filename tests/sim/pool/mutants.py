@@ -10,9 +10,9 @@ import sys
 from unittest import mock
 
 from kvtierd.policy import limits
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.decider import Decider
-from kvtierd.policy.history import ActionHistory
-from kvtierd.policy.limits import DecisionContext, Limits
+from kvtierd.policy.limits import ActionLimits, DecisionContext
 from kvtierd.policy.rules import growth, pool, readings, thresholds
 from kvtierd.settings.policy import PolicySettings
 from tests.sim.pool.run import play
@@ -46,16 +46,16 @@ def no_hold_for_a_short_host(_stack):
 @mutant("spikes of memory")
 def what_is_over_still_counts(stack):
     """A condition that has cleared keeps its time."""
-    real = Decider._evaluate
+    real = Decider._judge_finding
 
     def evaluate(self, rule, finding, snapshot, context):
-        before = dict(self._since)
+        before = dict(self._holding_since)
         explanation = real(self, rule, finding, snapshot, context)
         if finding.state == "clear" and finding.name in before:
-            self._since[finding.name] = before[finding.name]
+            self._holding_since[finding.name] = before[finding.name]
         return explanation
 
-    stack.enter_context(mock.patch.object(Decider, "_evaluate", evaluate))
+    stack.enter_context(mock.patch.object(Decider, "_judge_finding", evaluate))
 
 
 @mutant("lukewarm")
@@ -80,7 +80,7 @@ def no_budget(_stack):
 
 @mutant("engines get lost")
 def all_at_once(stack):
-    stack.enter_context(mock.patch.object(Limits, "_conflict", return_value=None))
+    stack.enter_context(mock.patch.object(ActionLimits, "_find_conflict", return_value=None))
 
 
 @mutant("scan")
@@ -101,7 +101,7 @@ def the_smallest_rank_decides(stack):
         smallest = min(segment.total_bytes for segment in pool_snapshot.segments)
         return 100 * policy.value_headroom * (pool_snapshot.mean_value_bytes or 0) / smallest
 
-    stack.enter_context(mock.patch.object(thresholds, "_need_percent", need_percent))
+    stack.enter_context(mock.patch.object(thresholds, "_needed_headroom_percent", need_percent))
 
 
 @mutant("advice on a scan")
@@ -116,16 +116,16 @@ def short_hosts_are_forgotten(_stack):
 
 @mutant("figures stand still")
 def old_figures_count(stack):
-    stack.enter_context(mock.patch.object(readings, "age_problem", return_value=""))
+    stack.enter_context(mock.patch.object(readings, "why_stale", return_value=""))
 
 
 @mutant("paused")
 def a_pause_is_overlooked(stack):
-    real = Limits.why_not
+    real = ActionLimits.why_not_act
     stack.enter_context(
         mock.patch.object(
-            Limits,
-            "why_not",
+            ActionLimits,
+            "why_not_act",
             lambda self, p, rule, now, _, master: real(self, p, rule, now, DecisionContext(), master),
         )
     )

@@ -197,7 +197,7 @@ class World:
         for act in [a for a in self.pending if a.done_seconds <= self.now]:
             self.pending.remove(act)
             ok = self.failure_rng.random() >= self.scenario.failing and self.apply(act.proposal.action)
-            self.decider.outcome(act.proposal.id, ok=ok, text="", now_seconds=self.now)
+            self.decider.record_outcome(act.proposal.id, ok=ok, text="", now_seconds=self.now)
         for proposal in self.decider.step(self.snapshot(), DecisionContext(paused=self.paused)):
             if proposal.is_advice:
                 self.advice.append((self.now, proposal))

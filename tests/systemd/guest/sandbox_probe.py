@@ -69,15 +69,15 @@ def hugepages_of_each_numa_node_can_be_written() -> None:
 @probe
 def the_listener_of_another_user_is_told_from_a_stranger() -> None:
     from kvtierd.plan.model import UnitSpec
-    from kvtierd.units.port_owner import PortOwnerCheck
+    from kvtierd.units.ownership.ports import PortOwnerCheck
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         ports = (listener.getsockname()[1],)
         child = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[listener.fileno()], user="nobody")
     spec = UnitSpec(id="kvtier-engine-a", kind="engine", name="a", argv=("cat",), ports=ports)
     with child:
-        assert PortOwnerCheck().conflict(spec, child.pid) is None
-        assert f"cat (pid {child.pid})" in (PortOwnerCheck().conflict(spec, None) or "")
+        assert PortOwnerCheck().find_conflict(spec, child.pid) is None
+        assert f"cat (pid {child.pid})" in (PortOwnerCheck().find_conflict(spec, None) or "")
 
 
 @probe
@@ -136,7 +136,7 @@ def systemd_answers_over_d_bus_and_starts_a_unit() -> None:
 
 @probe
 def a_command_runs_outside_in_the_host_s_namespace_and_leaves_no_trace() -> None:
-    from kvtierd.host.outside import run_outside
+    from kvtierd.host.sandbox import run_outside
     from kvtierd.host.view import HostView
 
     def run(*words: str, seconds: float = 20, **options) -> CommandResult:
@@ -160,11 +160,11 @@ def a_command_runs_outside_in_the_host_s_namespace_and_leaves_no_trace() -> None
 
 @probe
 def the_journal_of_a_unit_can_be_followed() -> None:
-    from kvtierd.units.systemd.journal import follow, of_service
+    from kvtierd.units.systemd.journal import follow, service_matches
 
     async def first_line() -> None:
         async with asyncio.timeout(20):
-            async for line in follow(of_service(TALKER), 0):
+            async for line in follow(service_matches(TALKER), 0):
                 assert line == "talking"
                 return
 

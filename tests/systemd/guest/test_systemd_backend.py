@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import UnitError
-from kvtierd.units import choice
-from kvtierd.units.client_text import without_client_text
-from kvtierd.units.owned import owned_pids
+from kvtierd.units import backend_choice
+from kvtierd.units.output.client_text import without_client_text
+from kvtierd.units.ownership.owned_pids import owned_pids
 from kvtierd.units.systemd import backend as systemd_backend
 from kvtierd.units.systemd import journal
 from kvtierd.units.systemd.backend import SystemdBackend
@@ -366,6 +366,6 @@ async def test_a_process_that_cannot_be_killed_is_an_error_in_time(
 
 
 async def test_systemd_is_chosen_here(tmp_path: Path) -> None:
-    chosen = await choice.choose_backend("auto", tmp_path / "run", tmp_path / "log")
+    chosen = await backend_choice.choose_backend("auto", tmp_path / "run", tmp_path / "log")
     assert (chosen.backend.name, chosen.note) == ("systemd", "")
     await chosen.backend.close()

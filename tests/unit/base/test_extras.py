@@ -13,9 +13,9 @@ GIT = "git+https://example.org/k.git@abc"
 
 
 def installed_from(monkeypatch, origin, installer="pip"):
-    real = extras._metadata
+    real = extras._read_metadata_file
     files = {"direct_url.json": json.dumps(origin), "INSTALLER": installer}
-    monkeypatch.setattr(extras, "_metadata", lambda file: files.get(file) or real(file))
+    monkeypatch.setattr(extras, "_read_metadata_file", lambda file: files.get(file) or real(file))
 
 
 def arguments(hint):

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.base.http import HttpError, TlsFiles, http_request, kept_connections
-from kvtierd.cluster.certificates.authority import Authority, make_authority
+from kvtierd.cluster.certificates.authority import CertificateAuthority, make_authority
 from kvtierd.plan.model import HttpProbe, HttpTls
 from kvtierd.units.probes import run_probe
 from tests.support.waiting import PATIENCE_SECONDS
@@ -28,7 +28,7 @@ class Certificates:
         place = self.directory / authority
         if not place.exists():
             make_authority(place)
-        issued = Authority.load(place).issue(node, "c")
+        issued = CertificateAuthority.load(place).issue(node, "c")
         cert, key = place / f"{node}.pem", place / f"{node}.key"
         cert.write_bytes(issued.certificate_pem)
         key.write_bytes(issued.key_pem)

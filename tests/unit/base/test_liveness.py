@@ -8,9 +8,9 @@ import sys
 import pytest
 
 from kvtierd.base.liveness import is_running
-from kvtierd.endpoint.identity import identity_of, is_alive
-from kvtierd.host.card_owners import has_ended
-from kvtierd.host.network import PortOwner, still_listening
+from kvtierd.endpoint.connect.process_lookup import identify_process, is_alive
+from kvtierd.host.network import PortOwner, filter_still_listening
+from kvtierd.host.npu.card_owners import has_ended
 from kvtierd.host.view import HostView
 from kvtierd.units import procfs
 from tests.support.waiting import wait_until
@@ -22,13 +22,13 @@ def test_a_process_has_ended_before_it_is_reaped(asker):
         subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child,
         socket.create_server(("127.0.0.1", 0)) as server,
     ):
-        identity = identity_of(child.pid)
+        identity = identify_process(child.pid)
         owner = PortOwner(port=server.getsockname()[1], address="127.0.0.1", pid=child.pid)
         lives = {
             "liveness": lambda: is_running(child.pid),
             "endpoint": lambda: is_alive(identity),
             "cards": lambda: not has_ended(HostView(), child.pid),
-            "ports": lambda: still_listening([owner]),
+            "ports": lambda: filter_still_listening([owner]),
         }[asker]
         assert lives()
         child.kill()

@@ -8,7 +8,7 @@ import pytest
 import structlog
 from hypothesis import given
 
-from kvtierd.base.readable import readable, readable_lines
+from kvtierd.base.sanitize import sanitize, sanitize_lines
 from kvtierd.daemon.notify import configure_logging
 from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people
 
@@ -27,7 +27,7 @@ from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people
     ],
 )
 def test_ordinary_text_stays(text):
-    assert readable(text) == text
+    assert sanitize(text) == text
 
 
 @pytest.mark.parametrize(
@@ -43,20 +43,20 @@ def test_ordinary_text_stays(text):
     ],
 )
 def test_what_acts_hides_or_reorders_is_written_out(text, shown):
-    assert readable(text) == shown
+    assert sanitize(text) == shown
 
 
 def test_several_lines_stay_several_lines():
-    assert readable_lines("one\n\x1btwo\n") == "one\n\\x1btwo\n"
+    assert sanitize_lines("one\n\x1btwo\n") == "one\n\\x1btwo\n"
 
 
 @FEW
 @given(HOSTILE)
 def test_any_text_is_fit_for_people_and_shown_the_same_way_twice(text):
-    shown = readable(text)
+    shown = sanitize(text)
     assert "\n" not in shown
     assert_fit_for_people(shown, text)
-    assert readable(shown) == shown
+    assert sanitize(shown) == shown
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from kvtierd.base.secrets.files import existing_secret, new_secret, read_secret
-from kvtierd.node.carry_out import sync_files
+from kvtierd.node.host_setup import sync_files
 from kvtierd.plan.model import SECRET_MARK, FileSpec
 
 

@@ -11,9 +11,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtierd.base import text_files
-from kvtierd.base.text_files import TextFileError, errors_as, read_chunks, read_json, read_lines, read_text
+from kvtierd.base.text_files import (
+    TextFileError,
+    read_chunks,
+    read_json,
+    read_lines,
+    read_text,
+    reraise_file_errors,
+)
 from kvtierd.errors import WorkloadError
-from kvtierd.node.assembly import read_inventory
+from kvtierd.node.planning.inputs import read_inventory
 
 BOM = b"\xef\xbb\xbf"
 
@@ -129,6 +136,9 @@ def test_an_inventory_saved_from_a_windows_terminal(file):
 
 def test_callers_keep_their_codes(tmp_path):
     for path, code in ((tmp_path, "other"), (tmp_path / "none", "gone")):
-        with pytest.raises(WorkloadError) as raised, errors_as(WorkloadError, "other", {"missing": "gone"}):
+        with (
+            pytest.raises(WorkloadError) as raised,
+            reraise_file_errors(WorkloadError, "other", {"missing": "gone"}),
+        ):
             read_text(path)
         assert raised.value.stable_code == code

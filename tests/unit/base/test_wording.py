@@ -1,6 +1,6 @@
 import pytest
 
-from kvtierd.base.wording import counted, listed, merged_notes, state_sentence, with_unit_names
+from kvtierd.base.wording import join_names, merge_engine_notes, pluralize, state_sentence, with_unit_names
 
 
 def test_a_sentence_names_units_without_the_prefix():
@@ -30,15 +30,15 @@ def test_a_state_is_said_in_words_that_fit():
 
 
 def test_counts_and_lists():
-    assert [counted(1, "process"), counted(2, "process"), counted(0, "unit")] == [
+    assert [pluralize(1, "process"), pluralize(2, "process"), pluralize(0, "unit")] == [
         "1 process",
         "2 processes",
         "0 units",
     ]
-    assert [listed("a"), listed("ab"), listed("abcd")] == ["a", "a and b", "a, b, c and d"]
-    assert listed("abcdefgh") == "a, b, c and 5 others"
+    assert [join_names("a"), join_names("ab"), join_names("abcd")] == ["a", "a and b", "a, b, c and d"]
+    assert join_names("abcdefgh") == "a, b, c and 5 others"
 
 
 def test_engines_share_a_note():
     notes = ["engine a: slow", "EMULATED", "engine b: slow", "engine b: small"]
-    assert merged_notes(notes) == ["engines a and b: slow", "EMULATED", "engine b: small"]
+    assert merge_engine_notes(notes) == ["engines a and b: slow", "EMULATED", "engine b: small"]

@@ -7,8 +7,10 @@ import pytest
 
 from kvtierd.cli import cluster, cluster_status, main
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
+from kvtierd.control.client import ControlClient
 from kvtierd.daemon.verbs.cluster_status import cluster_message
 from tests.support.cluster_samples import cluster_samples, healthy_peers, healthy_summaries
+from tests.support.mocks import mock_of
 
 
 @pytest.fixture
@@ -17,7 +19,8 @@ def run(capsys, monkeypatch):
 
     def call(peers, summaries, *options):
         connect = mock.MagicMock()
-        connect().__enter__().cluster_status.return_value = cluster_message(peers, summaries)
+        client = connect().__enter__.return_value = mock_of(ControlClient)
+        client.cluster_status.return_value = cluster_message(peers, summaries)
         monkeypatch.setattr(cluster_status, "connect", connect)
         with pytest.raises(SystemExit) as ended:
             main(["status", "--cluster", *options])
@@ -114,7 +117,7 @@ def test_the_samples_do_not_depend_on_the_terminal(monkeypatch):
 def test_peers_on_a_follower_names_the_master_once(capsys):
     reply = healthy_peers()
     reply.role, reply.why = "follower", "n1 is the master: the settings name it"
-    cluster._show(reply, as_json=False)
+    cluster._print_peers(reply, as_json=False)
     assert "epoch 1; the settings name it" in capsys.readouterr().out
 
 

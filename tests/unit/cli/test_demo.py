@@ -7,17 +7,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtierd.cli.progress import progress
+from kvtierd.cli.progress import ProgressLine
 from kvtierd.cli.workload import demo
 
 
 def test_without_a_terminal_a_step_is_one_line_and_a_long_one_shows_signs_of_life(capsys, monkeypatch):
     now = 0
     monkeypatch.setattr(demo, "time", SimpleNamespace(monotonic=lambda: now))
-    with progress(quiet=False) as show:
-        say = demo._Steps(show, quiet=False)
+    with ProgressLine(quiet=False) as show:
+        say = demo._StepPrinter(show, quiet=False)
         for title, seconds in (("short", 20), ("long", 70)):
-            say.step(title)
+            say.begin_step(title)
             for _ in range(seconds):
                 now += 1
                 say("loading")

@@ -6,7 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from kvtierd.cli.app import app
-from kvtierd.cli.doctor import _ask_daemon
+from kvtierd.cli.doctor import _fetch_daemon_report
 from tests.support.waiting import PATIENCE_SECONDS
 
 
@@ -40,5 +40,5 @@ def test_no_daemon_is_an_ordinary_state_and_takes_no_time(tmp_path, monkeypatch,
             listener.bind(str(path))
             listener.listen()
         began = time.monotonic()
-        assert _ask_daemon(None) is None
+        assert _fetch_daemon_report(None) is None
         assert time.monotonic() - began < PATIENCE_SECONDS

@@ -9,7 +9,7 @@ from kvtierd.cli.status_text import render
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.report import mark_pool_unknown, tier_messages
 from kvtierd.observe.snapshot import Snapshot
-from kvtierd.pool.machine import State, TierView
+from kvtierd.pool.state_machine import PoolView, State
 from kvtierd.units.unit_state import UnitState
 
 PAGE = (Path(__file__).parents[3] / "docs/recovery.md").read_text()
@@ -43,7 +43,7 @@ def test_the_states_of_a_unit():
 def test_the_states_of_the_pool_and_their_names_in_the_metric():
     printed = set()
     for state in get_args(State):
-        tiers = tier_messages(Snapshot(0.0, "a"), TierView(state), fresh_seconds=10)
+        tiers = tier_messages(Snapshot(0.0, "a"), PoolView(state), fresh_seconds=10)
         printed.add((printed_state(pb.StatusReply(tiers=tiers), "L3"), state))
         mark_pool_unknown(tiers, "the master is silent")
         printed.add((printed_state(pb.StatusReply(tiers=tiers), "L3"), state))

@@ -15,8 +15,8 @@ from kvtierd.cli.policy import policy_lines, replay_lines, why_lines
 from kvtierd.cli.status_text import render
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ActionError, DaemonUnreachableError
-from kvtierd.policy.recorded import snapshot_line
-from kvtierd.policy.simulate import replay
+from kvtierd.policy.recording import format_snapshot_line
+from kvtierd.policy.simulate import simulate_policy
 from kvtierd.settings.policy import PolicySettings
 from tests.support.scenes import NOW, at, engine, policy, snapshot
 
@@ -171,7 +171,7 @@ def test_texts_are_as_wide_as_the_terminal_and_whole_elsewhere(run, monkeypatch)
     _, out, _ = run(FakeClient(long), "why")
     assert max(map(len, out.splitlines())) > 150
     monkeypatch.setenv("COLUMNS", "80")
-    lines = cli.fitted(why_lines(long, all_rules=False))
+    lines = cli.wrap_to_terminal(why_lines(long, all_rules=False))
     assert max(map(len, lines)) <= 80
     assert [line[:7] for line in lines[1:3]] == ["  pool-", "      w"], "what follows is further in"
     assert " ".join(" ".join(lines).split()) == " ".join(out.split())
@@ -248,7 +248,7 @@ SETTINGS = ("--settings", "examples/emulation.toml")
 
 def test_what_was_recorded_can_be_simulated(run, tmp_path):
     file = tmp_path / "r.jsonl"
-    lines = [snapshot_line(at(NOW + 15 * i, FAILING)) for i in range(5)]
+    lines = [format_snapshot_line(at(NOW + 15 * i, FAILING)) for i in range(5)]
     code, out, _ = run(FakeClient(lines=lines), "policy", "record", file)
     assert (code, out) == (0, f"5 snapshots in {file}\n")
     assert file.read_text().splitlines() == lines
@@ -265,14 +265,17 @@ def test_what_was_recorded_can_be_simulated(run, tmp_path):
 
 
 def test_what_was_kept_back_is_told_with_why():
-    off = replay(
+    off = simulate_policy(
         [at(NOW + 5 * i, FAILING) for i in range(3)],
         policy(engine_actions_per_hour=0, failed_loads="restart"),
     )
     lines = replay_lines(off)
     assert lines[0] == "3 snapshots over 10s"
     assert any(re.match(r"kept back: failed-loads: .*\(3 snapshots\)", line) for line in lines), lines
-    assert replay_lines(replay([], policy())) == ["0 snapshots over 0.0s", "nothing would have been done"]
+    assert replay_lines(simulate_policy([], policy())) == [
+        "0 snapshots over 0.0s",
+        "nothing would have been done",
+    ]
 
 
 def test_a_recording_is_not_lost_to_a_daemon_that_is_not_there(run, tmp_path):
@@ -331,19 +334,19 @@ def test_status_tells_the_last_decision_and_the_next():
         in lines
     )
     assert (
-        "next possible: remove pool holder x (pool-idle), in 1h01m at the earliest, if it stays so: little is used"
-        in lines
+        "next automatic action: remove pool holder x, in 1h01m at the earliest, unless conditions change;"
+        " kvtierctl why has the reason" in lines
     )
     assert all(len(line) <= 80 for line in text_of(status_reply(), 80).splitlines())
     assert "dry run" not in text_of(status_reply(), 200)
     quiet = text_of(pb.StatusReply(node="a", at=AT, started=AT), 200)
     assert "decision" not in quiet
-    assert "next possible" not in quiet
+    assert "next automatic" not in quiet
 
 
 def test_status_next_possible_now():
     reply = pb.StatusReply(next_decision=pb.Decision(rule="r", what="w", why="because", in_seconds=0.0))
-    assert "next possible: w (r), now: because" in text_of(reply, 200)
+    assert "next automatic action: w, now; " in text_of(reply, 200)
 
 
 def test_watch_into_a_pipe_is_one_whole_status_after_the_other(run, monkeypatch):

@@ -21,23 +21,24 @@ from kvtierd.cli.rollout.watch import RolloutWatch
 from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.daemon.verbs.history import HistoryVerbs
+from kvtierd.daemon.verbs.settings_history import SettingsHistoryVerbs
 from kvtierd.errors import SettingsError
-from kvtierd.node import host_plan
+from kvtierd.node.planning import host_plan
 from kvtierd.rollout.client_verdicts import ClientVerdicts
 from kvtierd.rollout.good_settings import (
     MAX_CONTENT_BYTES,
     MAX_ENTRIES,
     GoodSettings,
-    Loaded,
+    LoadedContents,
     RecentSettings,
     SettingsHistory,
 )
-from kvtierd.rollout.history import ChangeHistory
+from kvtierd.rollout.records import RolloutRecord
 from kvtierd.rollout.revision import Contents, Revision
-from kvtierd.rollout.settings_keeper import SettingsKeeper
+from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
+from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, make_applier, unit_spec
 from tests.unit.node.apply_lab import emulated_node, write_settings
 
@@ -56,17 +57,19 @@ class Lab:
         self.file = node.settings_file
         self.drop_in = self.file.parent / "conf.d/more.toml"
         self.drop_in.parent.mkdir()
-        node.runtime.mkdir()
-        self.stored = node.state / "good-settings.json"
+        node.runtime_dir.mkdir()
+        self.stored = node.state_dir / "good-settings.json"
         self.capsys = capsys
-        self.changes = ChangeHistory()
+        self.changes = RolloutRecord()
         self.applier = make_applier(node)
-        self.keeper = SettingsKeeper(node, self.changes)
-        handlers = handlers_of(HistoryVerbs(node, self.keeper, self.applier, mock.Mock(ClientVerdicts))) | {
+        self.keeper = SettingsRecorder(node, self.changes)
+        handlers = handlers_of(
+            SettingsHistoryVerbs(node, self.keeper, self.applier, mock_of(ClientVerdicts))
+        ) | {
             "Reload": lambda restart_changed, retired_names: self.applier.reload(restart_changed),
             "Status": pb.StatusReply,
         }
-        self.server = ControlServer(handlers, node.runtime / "kvtierd.sock")
+        self.server = ControlServer(handlers, node.runtime_dir / "kvtierd.sock")
 
     async def apply(self, high=None, *, proves=True):
         if high:
@@ -79,7 +82,7 @@ class Lab:
     async def round(self, *, restart=True):
         if restart:
             self.node.supervisor.run(self.node.plan.units)
-        self.keeper.round()
+        self.keeper.run_round()
         await self.keeper.job.wait()
 
     async def text(self, *options, verb="rollback"):
@@ -116,7 +119,7 @@ class Lab:
                 asyncio.run_coroutine_threadsafe(meanwhile(), loop).result()
             return verdicts.pop(), []
 
-        with mock.patch.object(RolloutWatch, "wait", wait):
+        with mock.patch.object(RolloutWatch, "wait_for_verdict", wait):
             code, output = await self.text("--wait", "--rollback", "--window", "0", "--json", verb="apply")
         assert code == 1, output
         return json.loads(output)["rollback"]
@@ -196,9 +199,9 @@ async def test_a_restart_that_only_waits_is_withdrawn(lab):
     lab.drop_in.write_text(RESTARTS_META)
     await lab.applier.reload(True)
     await lab.round(restart=False)
-    assert META in [r.unit for r in lab.node.restarts.requests if r.pending]
+    assert META in [r.unit for r in lab.node.restarts.requests if r.is_pending]
     assert (await lab.rollback())["stale_units"] == []
-    assert not any(r.pending for r in lab.node.restarts.requests)
+    assert not any(r.is_pending for r in lab.node.restarts.requests)
 
 
 async def test_a_good_change_is_taken_back_once_and_ids_lead_anywhere(lab):
@@ -260,11 +263,11 @@ async def test_what_proves_settings(lab):
 async def test_a_bad_verdict_lasts_until_a_good_one(lab):
     await lab.apply(80)
     change = lab.keeper.history.change
-    await HistoryVerbs(lab.node, lab.keeper, lab.applier, mock.Mock(ClientVerdicts)).report_verdict(
+    await SettingsHistoryVerbs(lab.node, lab.keeper, lab.applier, mock_of(ClientVerdicts)).report_verdict(
         change, bad=True
     )
-    lab.keeper = SettingsKeeper(lab.node, lab.changes)  # the next daemon
-    verbs = HistoryVerbs(lab.node, lab.keeper, lab.applier, mock.Mock(ClientVerdicts))
+    lab.keeper = SettingsRecorder(lab.node, lab.changes)  # the next daemon
+    verbs = SettingsHistoryVerbs(lab.node, lab.keeper, lab.applier, mock_of(ClientVerdicts))
     lab.drop_in.write_text("# a comment makes them no better\n")
     await lab.apply()
     assert lab.ids == [1]
@@ -463,7 +466,7 @@ async def test_a_daemon_that_is_down_and_settings_that_do_not_parse(lab):
     good = lab.file.read_text()
     await lab.server.close()
     lab.file.write_text(good + "[[[")
-    hung_daemon = DirectoryLock(lab.node.state)
+    hung_daemon = DirectoryLock(lab.node.state_dir)
     hung_daemon.acquire()
     assert "does not answer" in (await lab.refusal(code=3))["message"]
     hung_daemon.release()
@@ -472,7 +475,7 @@ async def test_a_daemon_that_is_down_and_settings_that_do_not_parse(lab):
         assert lab.file.read_text() == good
     lab.file.unlink()
     assert (await lab.refusal())["code"] == "rollback.no-state"
-    await lab.rollback("--state", str(lab.node.state), code=3)
+    await lab.rollback("--state", str(lab.node.state_dir), code=3)
     assert lab.file.read_text() == good
 
 
@@ -511,13 +514,13 @@ async def test_changed_weights_are_named_and_cost_no_earlier_change(lab, tmp_pat
     (tmp_path / "v1").mkdir()
     link = tmp_path / "model"
     contents = Contents(real_paths={str(link): str(tmp_path / "v1")}, weights="1")
-    lab.changes.of(ENGINE).record_ready(Revision(spec=unit_spec(ENGINE), contents=contents), "1")
+    lab.changes.get_or_add(ENGINE).record_ready(Revision(spec=unit_spec(ENGINE), contents=contents), "1")
     await lab.apply(80, proves=False)
     change_plan(lab.node, units=(*lab.node.plan.units, unit_spec(ENGINE)))
     await lab.round()
     link.symlink_to("v1")
     assert (await lab.rollback("--dry-run"))["to"] == 1
-    lab.changes.of(ENGINE).starting = Revision(spec=unit_spec(ENGINE), contents=Contents(weights="2"))
+    lab.changes.get_or_add(ENGINE).starting = Revision(spec=unit_spec(ENGINE), contents=Contents(weights="2"))
     lab.node.supervisor.change(ENGINE, state="failed")
     report = await lab.rollback("--dry-run")
     assert (report["to"], "other weights" in report["not_taken_back"][0]) == (2, True)
@@ -534,15 +537,15 @@ def entry(digest="", **fields):
 
 def test_a_moved_tag_is_named(monkeypatch):
     monkeypatch.setattr(leftovers, "image_id", lambda _: "sha256:2")
-    ran_with = entry(engines={ENGINE: Loaded(images={"moved:1": "sha256:1", "same:1": "sha256:2"})})
-    (sentence,) = leftovers.changed_engines(SettingsHistory(), ran_with)
+    ran_with = entry(engines={ENGINE: LoadedContents(images={"moved:1": "sha256:1", "same:1": "sha256:2"})})
+    (sentence,) = leftovers.describe_changed_engines(SettingsHistory(), ran_with)
     assert "docker tag sha256:1 moved:1" in sentence
 
 
 def test_an_earlier_weights_id_needs_its_link_back_first(tmp_path):
     link = tmp_path / "model"
     older, newer = (
-        entry(engines={ENGINE: Loaded(paths={str(link): str(tmp_path / v)})}) for v in ("v1", "v2")
+        entry(engines={ENGINE: LoadedContents(paths={str(link): str(tmp_path / v)})}) for v in ("v1", "v2")
     )
     engine = {"name": "a", "plugin": "refengine", "port": 8000, "model": str(link), "weights_id": "v1"}
     settings = Settings(pool={"dram": 1 << 30}, engine=[engine])
@@ -559,10 +562,10 @@ def test_an_earlier_weights_id_needs_its_link_back_first(tmp_path):
 def test_other_voters_are_named():
     peers = [{"name": name, "address": f"127.0.0.{number}"} for number, name in enumerate("cba", 1)]
     settings = Settings(pool={"dram": 1 << 30}, cluster={"mode": "lease", "peers": peers})
-    assert leftovers.changed_voters(SettingsHistory(voters=tuple("abc")), settings) == []
+    assert leftovers.describe_changed_voters(SettingsHistory(voters=tuple("abc")), settings) == []
     assert (
         "voters accept --removed d "
-        in leftovers.changed_voters(SettingsHistory(voters=tuple("abd")), settings)[0]
+        in leftovers.describe_changed_voters(SettingsHistory(voters=tuple("abd")), settings)[0]
     )
 
 
@@ -586,7 +589,7 @@ def test_large_settings_displace_all_but_the_newest_good_ones():
 @pytest.mark.parametrize("verdict", [RolloutVerdict.UNCHANGED, RolloutVerdict.READY, RolloutVerdict.BAD])
 async def test_a_rollback_ends_with_its_result_and_not_with_a_verdict(lab, verdict):
     await lab.apply(80)
-    with mock.patch.object(RolloutWatch, "wait", return_value=(verdict, [])):
+    with mock.patch.object(RolloutWatch, "wait_for_verdict", return_value=(verdict, [])):
         code, output = await lab.text("--wait")
         assert "verdict" not in output
         assert (code, "the rollback is finished" in output) == ((1, False) if verdict == "bad" else (0, True))
@@ -600,13 +603,13 @@ async def test_a_rollback_ends_with_its_result_and_not_with_a_verdict(lab, verdi
 async def test_ctrl_c_after_a_bad_verdict_names_the_command_that_rolls_back(lab, step, remains):
     write_settings(lab.file, high=80)
     with (
-        mock.patch.object(RolloutWatch, "wait", return_value=(RolloutVerdict.BAD, [])),
+        mock.patch.object(RolloutWatch, "wait_for_verdict", return_value=(RolloutVerdict.BAD, [])),
         mock.patch.object(Rollback, step, side_effect=KeyboardInterrupt),
         mock.patch("kvtierd.cli.interruption.print_text") as said,
     ):
         code, _ = await lab.text("--wait", "--rollback", "--window", "0", verb="apply")
     *_, what, advice = said.call_args.args
     assert (code, remains in what, lab.high) == (130, True, 80)
-    with mock.patch.object(RolloutWatch, "wait", return_value=(RolloutVerdict.READY, [])):
+    with mock.patch.object(RolloutWatch, "wait_for_verdict", return_value=(RolloutVerdict.READY, [])):
         await lab.rollback(*advice.partition("kvtierctl rollback")[2].split())
     assert lab.high == 90

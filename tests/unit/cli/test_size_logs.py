@@ -216,7 +216,7 @@ def test_a_driver_without_markers_sees_every_line():
 
     log = from_engine.EngineLog({**load_plugins().drivers, "own": Driver()})
     log.add("a\nroom\nb\n")
-    assert log.figure(cards=1).bytes_per_token == 10
+    assert log.compute_figure(cards=1).bytes_per_token == 10
 
 
 def test_a_restart_loop_is_bounded(size, monkeypatch):

@@ -15,20 +15,20 @@ from rich.cells import cell_len
 import kvtierd.cli
 from kvtierd.checks import Check, Outcome
 from kvtierd.cli import doctor, inventory, main, plan, plugins
-from kvtierd.cli.progress import progress
+from kvtierd.cli.progress import ProgressLine
 from kvtierd.cli.workload import demo, verify
 from kvtierd.control.client import ControlClient
 from kvtierd.control.handlers import SERVICE
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.doctor.run import CheckResult
 from kvtierd.errors import KvtierError
-from kvtierd.node.assembly import plan_for, read_inventory
+from kvtierd.node.planning.inputs import plan_for, read_inventory
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from kvtierd.workload.stream import Completion
 from kvtierd.workload.verify.proof import Proof
-from kvtierd.workload.verify.verdict import Fault, VerifyStep
+from kvtierd.workload.verify.verdict import VerifyFault, VerifyStep
 from tests.compat.fake_daemon import filled
 from tests.compat.printed import ASKING
 from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people
@@ -115,7 +115,7 @@ TOKENS = TierTokens(prompt=4, l1=1, l2=1, l3=1, computed=1)
 
 def show_doctor(text):
     check = Check("host.x", text, text, text, lambda _: None)
-    doctor._show((CheckResult(check, Outcome("fail", text)),), everything=True, hints=True)
+    doctor._print_results((CheckResult(check, Outcome("fail", text)),), include_passed=True, hints=True)
 
 
 def show_plugins(text):
@@ -135,11 +135,11 @@ def show_plugins(text):
         "default_port": 1,
         "problems": [text],
     }
-    plugins._show([row, {**row, "details": [driver]}])
+    plugins._print_plugin_table([row, {**row, "details": [driver]}])
 
 
 def show_demo(text):
-    passes = [demo.Pass(text, (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), demo.HitTokens(1, 1))]
+    passes = [demo.DemoPass(text, (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), demo.HitTokens(1, 1))]
     demo._print_passes(passes)
 
 
@@ -153,10 +153,12 @@ SHOWN = {
     "doctor": show_doctor,
     "plugins": show_plugins,
     "demo": show_demo,
-    "inventory": lambda text: inventory._print(INVENTORY.model_copy(update={"hostname": text, "problems": (text,)})),
+    "inventory": lambda text: inventory._print_inventory(
+        INVENTORY.model_copy(update={"hostname": text, "problems": (text,)})
+    ),
     "plan": lambda text: plan.print_plan(PLAN.model_copy(update={"node": text, "memcache_version": text})),
-    "verify": lambda text: verify._show(
-        Proof(text, 7, (VerifyStep("cold", TOKENS, text, 1.0),), Fault("c", text, text), (text,))
+    "verify": lambda text: verify._print_proof(
+        Proof(text, 7, (VerifyStep("cold", TOKENS, text, 1.0),), VerifyFault("c", text, text), (text,))
     ),
 }  # fmt: skip
 
@@ -191,7 +193,7 @@ def test_a_file_with_anything_in_it(terminal, tmp_path):
 
 def test_progress_on_a_terminal_and_in_a_file(terminal, monkeypatch, capsys):
     def show():
-        with progress(quiet=False) as say:
+        with ProgressLine(quiet=False) as say:
             say("[/INST] \x1b]0;title\x07")
 
     monkeypatch.setenv("TERM", "xterm")
@@ -262,7 +264,7 @@ def test_wide_characters_keep_the_tables_straight(terminal):
             "warnings": [],
         }
 
-    lines = terminal(lambda: plugins._show([row("ref"), row("引擎一")])).splitlines()[1:]
+    lines = terminal(lambda: plugins._print_plugin_table([row("ref"), row("引擎一")])).splitlines()[1:]
     assert len({cell_len(line[: line.index("why")]) for line in lines}) == 1
 
 

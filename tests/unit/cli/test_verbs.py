@@ -393,7 +393,7 @@ def test_status_tells_the_node_s_part_in_its_cluster(fields, told):
 
 def test_peers_are_a_table_that_tells_the_truth(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "160")
-    from kvtierd.cli.cluster import _show
+    from kvtierd.cli.cluster import _print_peers
     from kvtierd.control.v1 import control_pb2 as pb
 
     peers = [
@@ -405,12 +405,12 @@ def test_peers_are_a_table_that_tells_the_truth(capsys, monkeypatch):
         cluster="prod", mode="lease", role="master", epoch=4, master="a", lease_left_seconds=4.25, paused=True, peers=peers,
         problems=["w: no route"],
     )  # fmt: skip
-    _show(reply, as_json=False)
+    _print_peers(reply, as_json=False)
     told = capsys.readouterr().out
     for text in ("cluster prod (mode lease)", "master a", "epoch 4", "lease ends in 4.2s", "PAUSED", "(observer)",
                  "(witness)", "2.0s ago", "never", "-0.50s", "! w: no route"):  # fmt: skip
         assert text in told, told
-    _show(reply, as_json=True)
+    _print_peers(reply, as_json=True)
     found = json.loads(capsys.readouterr().out)
     assert found["peers"][2]["last_contact_seconds"] is None
     assert found["lease_left_seconds"] == 4.25

@@ -7,11 +7,13 @@ import pytest
 from kvtierd.base.deadline import WaitLimit
 from kvtierd.cli import main
 from kvtierd.cli.workload import verify
-from kvtierd.cli.workload.verify import _show
+from kvtierd.cli.workload.verify import _print_proof
+from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.engine import TierTokens
 from kvtierd.workload.verify.proof import Proof
-from kvtierd.workload.verify.verdict import Fault, VerifyStep
+from kvtierd.workload.verify.verdict import VerifyFault, VerifyStep
+from tests.support.mocks import mock_of
 
 
 @pytest.mark.parametrize(
@@ -46,7 +48,8 @@ def test_wait_knows_an_engine_by_every_name_of_its_unit(name, polls, monkeypatch
         return pb.StatusReply(units=[meta, engine])
 
     connect = mock.MagicMock()
-    asked = connect.return_value.__enter__.return_value.status
+    client = connect.return_value.__enter__.return_value = mock_of(ControlClient)
+    asked = client.status
     asked.side_effect = map(status, ["planned", "starting", "ready"])
     monkeypatch.setattr(verify, "connect", connect)
     monkeypatch.setattr(verify, "time", mock.Mock(monotonic=lambda: 0.0))
@@ -60,7 +63,9 @@ def test_a_failed_proof_says_which_tier_served_what_and_what_to_do(capsys, monke
         VerifyStep("cold", TierTokens(prompt=3000, l1=0, l3=0, computed=3000), "t", 1.25),
         VerifyStep("restored", TierTokens(prompt=3000, l1=0, l3=1234, computed=1766), "t", 0.5),
     )
-    _show(Proof("e", 7, steps, Fault("partly-restored", "L3 gave back 1234", "do this"), ("a remark",)))
+    _print_proof(
+        Proof("e", 7, steps, VerifyFault("partly-restored", "L3 gave back 1234", "do this"), ("a remark",))
+    )
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines())) <= 80
     lines = [line.split() for line in out.splitlines()]

@@ -76,7 +76,7 @@ def test_wrong_seconds_restart_nothing(requests_of, arguments):
     ],
 )
 def test_the_verbs_of_settings(verb, arguments, wait, timeout):
-    given = app._load(verb).make_context(verb, arguments.split()).params
+    given = app._load_verb_command(verb).make_context(verb, arguments.split()).params
     assert (given["wait"], given["timeout"]) == (wait, timeout)
 
 

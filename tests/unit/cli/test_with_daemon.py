@@ -21,7 +21,7 @@ from kvtierd.cli.events import parse_since
 from kvtierd.cli.units import unit_reason
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.control.v1 import control_pb2_grpc
-from kvtierd.control.wire import pack
+from kvtierd.control.wire import pack_error
 from kvtierd.errors import UnitError
 from kvtierd.settings.runtime_dir import find_runtime_dir, record_validated, validated_runtime_dir
 
@@ -58,7 +58,7 @@ class Daemon(control_pb2_grpc.ControlServicer):
 
     def ControlUnit(self, request, context):
         if request.unit == self.removed:
-            context.set_trailing_metadata(pack(UnitError("there is no such unit", code="unit.unknown")))
+            context.set_trailing_metadata(pack_error(UnitError("there is no such unit", code="unit.unknown")))
             context.abort(grpc.StatusCode.NOT_FOUND, "")
         if request.unit == "fatal":
             ended = threading.Event()
@@ -117,7 +117,7 @@ def daemon(capsys, monkeypatch):
     ],
 )
 def test_when_apply_asks(daemon, monkeypatch, terminal, blocks, flags, answer, code, applied):
-    monkeypatch.setattr("kvtierd.cli.apply._on_terminal", lambda: terminal)
+    monkeypatch.setattr("kvtierd.cli.apply._is_interactive", lambda: terminal)
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     daemon.blocks = blocks
     ended, out, _ = daemon.run("apply", *flags)
@@ -310,7 +310,7 @@ def test_bash_completes_names(daemon, line, offers):
         f'COMP_WORDS=(kvtierctl {line}); COMP_CWORD={len(line.split())}; _kvtierctl; echo "${{COMPREPLY[@]}}"'
     )
     done = subprocess.run(
-        ["bash", "-c", completion.bash() + press_tab], cwd=daemon.file.parent, capture_output=True, text=True,
+        ["bash", "-c", completion.render_bash_script() + press_tab], cwd=daemon.file.parent, capture_output=True, text=True,
         env={"PATH": f"{Path(sys.executable).parent}:{os.defpath}"},
     )  # fmt: skip
     assert (done.stdout.split(), done.stderr) == (offers, "")

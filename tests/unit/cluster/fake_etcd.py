@@ -9,7 +9,7 @@ import asyncio
 import dataclasses
 import random
 
-from kvtierd.cluster.etcd.client import Contact, EtcdError
+from kvtierd.cluster.etcd.client import EtcdError, EtcdMemberContact
 from kvtierd.cluster.etcd.v3 import rpc_pb2 as pb
 
 ELECTION_SECONDS = 1.0
@@ -176,7 +176,7 @@ class FakeClient:
 
     def __init__(self, etcd, *, attempt_seconds=1.0, lost=0.0, unheard=0.0, late=0.0, stall=0.0, delay=0.01):
         self.etcd = etcd
-        self.contacts = {"etcd:2379": Contact()}
+        self.contacts = {"etcd:2379": EtcdMemberContact()}
         self.endpoint = "etcd:2379"
         self.attempt_seconds = attempt_seconds
         self.lost, self.unheard, self.late, self.stall, self.delay = lost, unheard, late, stall, delay
@@ -233,7 +233,7 @@ class FakeClient:
     async def read(self, request):
         return await self._ask("read", lambda: self.etcd.read(request))
 
-    async def change(self, request):
+    async def transact(self, request):
         return await self._ask("change", lambda: self.etcd.change(request))
 
     async def grant(self, ttl):

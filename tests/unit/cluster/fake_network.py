@@ -5,7 +5,7 @@ import types
 
 from kvtierd.cluster.leadership import LeadershipState, PeerContact
 from kvtierd.cluster.peers.leader_cache import LeaderCache
-from kvtierd.cluster.peers.refusals import Refusals
+from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.server import RpcHandlers
 from kvtierd.errors import ClusterError
 
@@ -22,7 +22,7 @@ class FakeNetwork:
         )
         self.links = {name: None for name in names if name != node}
         self.leadership = LeadershipState("unknown")
-        self.refusals = Refusals()
+        self.refusals = RefusalCounter()
         self.leader_cache = LeaderCache(node, set(names), self.refusals)
         self.handlers = RpcHandlers(lambda: None)
         self.hint = ""
@@ -54,7 +54,7 @@ class FakeNetwork:
     async def reach(self, name, seconds):
         return name in await self.send_heartbeats([name])
 
-    def just_heard(self, name):
+    def has_fresh_facts(self, name):
         return name in self.heard
 
     def uptime_seconds(self, name):
@@ -65,7 +65,7 @@ class FakeNetwork:
             raise ClusterError(f"{to} cannot be reached", code="cluster.unreachable")
         return await self.on_take_over(to, epoch)
 
-    def set_hint(self, master):
+    def set_master_hint(self, master):
         self.hint = master
 
     def contact(self, name):

@@ -8,9 +8,9 @@ import trustme
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.certificates.tls import PeerTls
-from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
 from kvtierd.cluster.coordinators.master_store import MasterStore
+from kvtierd.cluster.coordinators.master_tracker import MasterTracker
 from kvtierd.cluster.coordinators.observer import ObserverCoordinator
 from kvtierd.cluster.coordinators.static import StaticCoordinator
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
@@ -143,7 +143,7 @@ class LabNode:
                 self.network, store, ask_seconds=lab.ask_seconds, now=lab.now
             )
         else:
-            following = Following(
+            following = MasterTracker(
                 self.network.leader_cache, SeenEpochStore(state / "seen", CLUSTER), self.network.refusals
             )
             if self.name in chosen.voters:

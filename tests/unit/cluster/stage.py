@@ -27,6 +27,7 @@ from kvtierd.cluster.election.messages import (
     LeaseRenewed,
     LeaseRequest,
     Persist,
+    PreVoteGranted,
     Probe,
     Release,
     Send,
@@ -227,6 +228,8 @@ class Stage:
 
 
 def kind_of(message: AnyMessage) -> str:
+    if isinstance(message, PreVoteGranted):
+        return "willing"  # its name on the wire
     return type(message).__name__.removeprefix("Lease").lower()
 
 

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from kvtierd.cli import main
 from kvtierd.cluster.certificates import authority as certs
-from kvtierd.cluster.certificates.identity import check_identity
+from kvtierd.cluster.certificates.validation import find_certificate_problems
 from kvtierd.endpoint.peers.names import matches_node
 from kvtierd.errors import ClusterError, EndpointError
 from tests.support.mentions import Mentions
@@ -65,8 +65,10 @@ def ca(tmp_path, shared_ca):
 
 def put_in_place(ca, directory, node, cluster="prod", **more):
     directory.mkdir(exist_ok=True)
-    made = certs.Authority.load(ca).issue(node, cluster, ["127.0.0.1"], **more)
-    certs.write_pair(directory / "node.pem", made.certificate_pem, directory / "node.key", made.key_pem)
+    made = certs.CertificateAuthority.load(ca).issue(node, cluster, ["127.0.0.1"], **more)
+    certs.write_certificate_and_key(
+        directory / "node.pem", made.certificate_pem, directory / "node.key", made.key_pem
+    )
     (directory / "ca.pem").write_bytes((ca / "ca.pem").read_bytes())
     return directory
 
@@ -79,7 +81,7 @@ def test_keys_are_of_the_size_that_memcache_wants(tmp_path, monkeypatch):
     monkeypatch.setattr(certs, "KEY_BITS", FULL_KEY_BITS)
     made = certs.make_authority(tmp_path / "ca").issue("host-a", "prod")
     assert made.certificate.public_key().key_size == 3072
-    assert certs.describe(tmp_path / "ca/ca.pem")[0].key == "RSA 3072"
+    assert certs.describe_certificates(tmp_path / "ca/ca.pem")[0].key == "RSA 3072"
 
 
 def test_an_authority_s_files(tmp_path):
@@ -90,7 +92,7 @@ def test_an_authority_s_files(tmp_path):
         os.umask(before)
     assert mode(tmp_path / "new" / "ca") == 0o700
     assert (mode(tmp_path / "new/ca/ca.key"), mode(tmp_path / "new/ca/ca.pem")) == (0o600, 0o644)
-    (made,) = certs.describe(tmp_path / "new/ca/ca.pem")
+    (made,) = certs.describe_certificates(tmp_path / "new/ca/ca.pem")
     assert made.authority
     assert 3648 <= made.days_left <= 3650
 
@@ -110,7 +112,9 @@ def test_an_authority_is_not_overwritten(ca):
 
 
 def test_a_node_s_certificate(ca):
-    made = certs.Authority.load(ca).issue("host-a", "prod", ["10.0.0.1", "::1", "10.0.0.1", "host-a.example"])
+    made = certs.CertificateAuthority.load(ca).issue(
+        "host-a", "prod", ["10.0.0.1", "::1", "10.0.0.1", "host-a.example"]
+    )
     certificate = made.certificate
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == ["host-a", "host-a.prod.kvtierd"]
@@ -126,7 +130,7 @@ def test_a_node_s_certificate(ca):
 
 
 def test_two_clusters_of_one_authority_do_not_mix(ca):
-    names = certs.Authority.load(ca).issue("host-a", "other").certificate
+    names = certs.CertificateAuthority.load(ca).issue("host-a", "other").certificate
     carried = names.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     dns = carried.get_values_for_type(x509.DNSName)
     assert matches_node(dns, "host-a", "other")
@@ -143,13 +147,13 @@ def test_a_certificate_does_not_outlive_its_authority(tmp_path):
 @pytest.mark.parametrize("node", ["", "Host", "../x", "a b", "x" * 64])
 def test_names_that_cannot_be_in_a_certificate(ca, node):
     with pytest.raises(EndpointError):
-        certs.Authority.load(ca).issue(node, "prod")
+        certs.CertificateAuthority.load(ca).issue(node, "prod")
 
 
 @pytest.mark.parametrize("days", [0, -1, 36501])
 def test_days_out_of_range(ca, tmp_path, days):
     for attempt in (
-        lambda: certs.Authority.load(ca).issue("host-a", "prod", days=days),
+        lambda: certs.CertificateAuthority.load(ca).issue("host-a", "prod", days=days),
         lambda: certs.make_authority(tmp_path / "x", days=days),
     ):
         with pytest.raises(ClusterError) as refused:
@@ -159,7 +163,7 @@ def test_days_out_of_range(ca, tmp_path, days):
 
 def code_of_loading(directory, **more):
     with pytest.raises(ClusterError) as refused:
-        certs.Authority.load(directory, **more)
+        certs.CertificateAuthority.load(directory, **more)
     return refused.value.stable_code
 
 
@@ -215,7 +219,7 @@ def test_openssl_s_own_rules_for_a_chain(ca, tmp_path):
 
 
 def problems(directory, **more):
-    return [p.code for p in check_identity(cluster_settings(directory), **more)]
+    return [p.code for p in find_certificate_problems(cluster_settings(directory), **more)]
 
 
 def test_a_good_certificate_has_no_problems(ca, tmp_path):
@@ -223,11 +227,11 @@ def test_a_good_certificate_has_no_problems(ca, tmp_path):
 
 
 def test_a_node_that_needs_no_certificate(tmp_path):
-    assert check_identity(cluster_settings(tmp_path, insecure=True)) == []
+    assert find_certificate_problems(cluster_settings(tmp_path, insecure=True)) == []
 
 
 def test_missing_files_are_named_each(tmp_path):
-    found = check_identity(cluster_settings(tmp_path))
+    found = find_certificate_problems(cluster_settings(tmp_path))
     assert [p.code for p in found] == ["certs.missing"] * 3
     assert str(tmp_path / "node.key") in found[2].message
 
@@ -240,7 +244,7 @@ def test_times(ca, tmp_path):
     assert problems(node, now_unix_seconds=began + 71 * day) == ["certs.expires-soon"]
     assert problems(node, now_unix_seconds=began + 101 * day) == ["certs.expired"]
     assert problems(node, now_unix_seconds=began - day) == ["certs.not-yet-valid"]
-    found = check_identity(cluster_settings(node), now_unix_seconds=began + 71 * day)
+    found = find_certificate_problems(cluster_settings(node), now_unix_seconds=began + 71 * day)
     assert not found[0].fatal
     assert "in 28 days" in found[0].message or "in 29 days" in found[0].message
 
@@ -357,7 +361,9 @@ def test_one_node(run, tmp_path):
     code, _, err = run("certs", "issue", "host-x", *place, *settings)
     assert (code, err == Mentions("peers", "host-a, host-b")) == (2, True)
     assert run("certs", "issue", "host-x", "--address", "10.0.0.9", *place, *settings)[0] == 0
-    assert certs.describe(tmp_path / "out" / "host-x.pem")[0].dns_names[1] == "host-x.prod.kvtierd"
+    assert (
+        certs.describe_certificates(tmp_path / "out" / "host-x.pem")[0].dns_names[1] == "host-x.prod.kvtierd"
+    )
     assert run("certs", "issue", "host-a", *place, *settings)[0] == 0
     code, _, err = run("certs", "issue", "host-a", *place, *settings)
     assert (code, "are there already" in err) == (1, True)
@@ -373,7 +379,7 @@ def test_usage_errors(run, tmp_path):
     assert (code, "--cluster" in err) == (2, True)
     code, _, err = run("certs", "issue", "ca", "--cluster", "prod", "--force", *place)
     assert (code, "authority" in err) == (2, True)
-    assert certs.Authority.load(tmp_path / "ca")
+    assert certs.CertificateAuthority.load(tmp_path / "ca")
     code, _, err = run("certs", "issue", "host-a", "--cluster", "a.b", *place)
     assert (code, "no dot" in err) == (1, True)
     code, out, _ = run("certs", "issue", "host-a", "--cluster", "prod", "--ca", tmp_path / "none", "--json")

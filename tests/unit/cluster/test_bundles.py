@@ -10,7 +10,7 @@ import pytest
 
 from kvtierd.cli import main
 from kvtierd.cluster.certificates import authority
-from kvtierd.cluster.certificates.identity import check_identity
+from kvtierd.cluster.certificates.validation import find_certificate_problems
 from kvtierd.settings import load_settings
 from kvtierd.settings.load import check_settings
 from tests.support.ports import free_port
@@ -67,7 +67,7 @@ def test_a_bundle_makes_a_node_and_has_no_key_of_the_ca(hosts, tmp_path):
     done = hosts.run("join", file, "-s", hosts.target)
     assert (done["saved"], done["started"]) == ([f"{hosts.target}.before-join"], False)
     settings = load_settings(hosts.target)
-    assert (settings.node.name, settings.pool.dram, check_identity(settings)) == ("a", 2 << 30, [])
+    assert (settings.node.name, settings.pool.dram, find_certificate_problems(settings)) == ("a", 2 << 30, [])
     assert hosts.target.read_text() == hosts.source.read_text()
     assert hosts.run("join", file, "-s", hosts.target)["saved"] == []
 
@@ -204,7 +204,7 @@ def test_nothing_is_replaced_if_a_copy_cannot_be_kept(hosts):
 
 
 def test_an_expired_bundle_is_refused(hosts, monkeypatch):
-    monkeypatch.setattr(authority, "_now", lambda: datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC))
+    monkeypatch.setattr(authority, "_utc_now", lambda: datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC))
     error = hosts.refused("join", hosts.bundle())
     assert (error["code"], error["why"]) == ("bundle.invalid", "its certificate expired on 2022-04-05")
 

@@ -211,8 +211,8 @@ async def test_nodes_that_do_not_fit_together_are_found_by_their_heartbeats(tmp_
     lab = Lab(tmp_path, "abc", mode="static")
     lab.facts = {"a": {"hash_seed": "0"}, "b": {"hash_seed": "0"}, "c": {"hash_seed": "1"}}
     async with running(lab):
-        await lab.until(lambda: len(lab["a"].network.differences()) == 1)
-        ((name, texts),) = lab["a"].network.differences().items()
+        await lab.until(lambda: len(lab["a"].network.mismatches_by_peer()) == 1)
+        ((name, texts),) = lab["a"].network.mismatches_by_peer().items()
         assert name == "c"
         assert texts[0] == Mentions("hash_seed", "1 there", "0 here")
 

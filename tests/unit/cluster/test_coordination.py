@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 import trustme
 
-from kvtierd.cluster.coordination import facts_of, make_coordination
+from kvtierd.cluster.coordination import make_coordination, make_node_facts
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.epoch_store import SeenEpochStore
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.membership import Membership
-from kvtierd.cluster.peers.facts import NodeFacts, differences
+from kvtierd.cluster.peers.facts import NodeFacts, describe_mismatches
 from kvtierd.cluster.peers.server import RpcHandlers
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.errors import ClusterError
@@ -47,7 +47,7 @@ async def test_a_node_begins_with_the_highest_epoch_that_it_followed_in_any_mode
         make_coordination(chosen, "a", lambda: NodeFacts("a"), RpcHandlers()).coordinator.leadership.epoch
         == 40
     )
-    assert seen(tmp_path).admit(50, "c")
+    assert seen(tmp_path).try_follow(50, "c")
     made = make_coordination(chosen, "a", lambda: NodeFacts("a"), RpcHandlers())
     assert isinstance(made.coordinator, EtcdCoordinator)
     assert made.coordinator.leadership.epoch == 50
@@ -60,7 +60,7 @@ async def test_what_the_others_say_later_is_minded_too_and_its_own_word_reaches_
     assert isinstance(coordinator, EtcdCoordinator)
     assert made.fence is not None
     leader_cache.offer(ClusterView(70, "b"), 1, 0.0, "b")
-    await made.fence._admit()
+    await made.fence._accept_newest_view()
     assert coordinator._fence() == (70, "b")
     coordinator._on_leadership(LeadershipState("follower", 71, "c"))
     assert made.network.hint == "c"
@@ -69,7 +69,7 @@ async def test_what_the_others_say_later_is_minded_too_and_its_own_word_reaches_
 
 async def test_a_memory_that_is_damaged_is_refused_and_not_read_as_none(tmp_path: Path) -> None:
     store = seen(tmp_path)
-    store.admit(5, "b")
+    store.try_follow(5, "b")
     store.path.write_bytes(store.path.read_bytes().replace(b"5", b"4", 1))
     with pytest.raises(ClusterError) as refused:
         make_coordination(settings(tmp_path), "a", lambda: NodeFacts("a"), RpcHandlers())
@@ -79,12 +79,12 @@ async def test_a_memory_that_is_damaged_is_refused_and_not_read_as_none(tmp_path
 def test_settings_that_differ_are_named_by_key():
     ours = cluster_settings()
     theirs = cluster_settings(names=("host-a", "host-b", "host-d"), lease="9s")
-    mine, told = facts_of(None, ours), facts_from_wire(facts_to_wire(facts_of(None, theirs)))
-    assert sorted(differences(mine, told)) == [
+    mine, told = make_node_facts(None, ours), facts_from_wire(facts_to_wire(make_node_facts(None, theirs)))
+    assert sorted(describe_mismatches(mine, told)) == [
         "[cluster] lease is 9.0 there and 6.0 here: all nodes need the same",
         "[cluster] peers differs: all nodes need the same",
     ]
-    (of_an_older_node,) = differences(mine, NodeFacts("b", settings_digest=told.settings_digest))
+    (of_an_older_node,) = describe_mismatches(mine, NodeFacts("b", settings_digest=told.settings_digest))
     assert of_an_older_node.startswith("settings_digest is")
 
 
@@ -103,8 +103,8 @@ async def test_other_peers_are_followed_and_links_to_the_rest_are_kept():
         cluster_settings(mode="static", master="host-a", insecure=True, names=("host-a", "host-b", "d"))
     )
     membership.send_heartbeats = lambda: None
-    assert await membership.follow_peers() == "the peers are now host-a, host-b, d"
-    assert (list(membership.network.links), membership.outdated) == (["host-b", "d"], "")
+    assert await membership.apply_peer_changes() == "the peers are now host-a, host-b, d"
+    assert (list(membership.network.links), membership.pending_change_note) == (["host-b", "d"], "")
     assert membership.network.links["host-b"] is kept
     with pytest.raises(ClusterError, match="host-c is not among the peers"):
         await membership.network.prepare("host-c", 1, 1.0, 1.0)
@@ -124,16 +124,16 @@ async def test_what_needs_a_restart_is_named_and_not_followed(change, said):
     membership = member(chosen)
     membership.network.links["host-b"].facts = NodeFacts("host-b")
     chosen.append(cluster_settings(insecure=True, **change))
-    assert await membership.follow_peers() == ""
+    assert await membership.apply_peer_changes() == ""
     assert list(membership.network.links) == ["host-b", "host-c"]
-    assert said in membership.outdated
+    assert said in membership.pending_change_note
 
 
 async def test_a_node_that_is_cut_off_is_not_told_to_stop_the_others():
     chosen = [cluster_settings(insecure=True, port=5600)]
     membership = member(chosen)
     chosen.append(cluster_settings(insecure=True))
-    assert "until kvtierd is restarted" in membership.outdated
+    assert "until kvtierd is restarted" in membership.pending_change_note
 
 
 @pytest.mark.parametrize(("days", "notes", "problems"), [(31, 0, 0), (29, 1, 0), (-1, 0, 1)])

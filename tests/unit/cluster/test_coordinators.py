@@ -8,9 +8,9 @@ import asyncio
 
 import pytest
 
-from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.coordinators.master_store import MasterStore
+from kvtierd.cluster.coordinators.master_tracker import MasterTracker
 from kvtierd.cluster.coordinators.static import StaticCoordinator
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
@@ -58,7 +58,7 @@ class LeaseDriver(PeersDriver):
         network = JoinedNetwork(node, tuple(nodes), self.joined, self.lost)
         config = ElectorConfig("prod", node, tuple(nodes), lease_seconds=LEASE_SECONDS)
         directory = self.directory / node
-        following = Following(
+        following = MasterTracker(
             network.leader_cache, SeenEpochStore(directory / "seen", "prod"), network.refusals
         )
         return LeaseCoordinator(config, network, EpochStore(directory / "epoch", config), following)

@@ -219,7 +219,7 @@ seen = SeenEpochStore(path.with_name("seen.json"), "prod")
 store.load(), seen.load()
 for epoch in range(start, start + 100_000):
     store.save(EpochState(epoch, "b" * (1 + epoch % 60), epoch, 7.25, 456))
-    assert seen.admit(epoch, "b")
+    assert seen.try_follow(epoch, "b")
     print(epoch, flush=True)
 """
 
@@ -256,33 +256,33 @@ def seen_path(tmp_path: Path) -> Path:
 def test_the_fence_lets_nobody_back(seen_path):
     fence = SeenEpochStore(seen_path, "prod")
     assert fence.load() == 0
-    assert fence.admit(3, "a")
-    assert fence.admit(3, "a")
-    assert not fence.admit(3, "b"), "an epoch belongs to one node"
-    assert not fence.admit(2, "b")
-    assert fence.admit(5, "b")
+    assert fence.try_follow(3, "a")
+    assert fence.try_follow(3, "a")
+    assert not fence.try_follow(3, "b"), "an epoch belongs to one node"
+    assert not fence.try_follow(2, "b")
+    assert fence.try_follow(5, "b")
     again = SeenEpochStore(seen_path, "prod")
     assert again.load() == 5
     assert again.master == "b"
-    assert not again.admit(3, "a")
+    assert not again.try_follow(3, "a")
 
 
 def test_the_fence_is_on_disk_before_a_master_is_followed(seen_path, monkeypatch):
     fence = SeenEpochStore(seen_path, "prod")
-    fence.admit(3, "a")
+    fence.try_follow(3, "a")
 
     def full(descriptor):
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    assert code_of(lambda: fence.admit(4, "b")) == "state.full"
+    assert code_of(lambda: fence.try_follow(4, "b")) == "state.full"
     monkeypatch.undo()
     assert fence.epoch == 3
     assert SeenEpochStore(seen_path, "prod").load() == 3
 
 
 def test_a_damaged_or_foreign_fence_is_refused(seen_path):
-    SeenEpochStore(seen_path, "prod").admit(3, "a")
+    SeenEpochStore(seen_path, "prod").try_follow(3, "a")
     assert code_of(SeenEpochStore(seen_path, "other").load) == "cluster.epoch-foreign"
     whole = seen_path.read_bytes()
     for length in range(len(whole)):
@@ -291,6 +291,6 @@ def test_a_damaged_or_foreign_fence_is_refused(seen_path):
 
 
 def test_the_two_files_are_not_taken_for_each_other(path):
-    SeenEpochStore(path, "prod").admit(3, "a")
+    SeenEpochStore(path, "prod").try_follow(3, "a")
     assert code_of(EpochStore(path, CONFIG).load) == "cluster.epoch-damaged"
     assert "kind" in json.loads(path.read_bytes().split(b"\n")[0])

@@ -7,8 +7,9 @@ import pytest
 
 from kvtierd.cluster.etcd.client import EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
-from kvtierd.cluster.etcd.coordinator import EtcdCoordinator, etcd_coordinator
-from kvtierd.cluster.etcd.keys import Keys
+from kvtierd.cluster.etcd.coordinator import EtcdCoordinator, make_etcd_coordinator
+from kvtierd.cluster.etcd.keys import EtcdKeys
+from kvtierd.cluster.etcd.terms import TermOperations
 from kvtierd.cluster.leadership import FOREVER
 from kvtierd.errors import ClusterError
 from tests.support.mentions import Mentions
@@ -259,11 +260,11 @@ async def test_an_etcd_that_is_full_keeps_its_master(stage):
         raise EtcdError("etcd etcd:2379: mvcc: database space exceeded", refused=True)
 
     client = stage.clients["a"]
-    client.grant = client.change = full
+    client.grant = client.transact = full
     stage.etcd.new_leader(old_is_stuck=False)
     await asyncio.sleep(60)
     assert stage.leadership("a").role == "master"
-    del client.grant, client.change
+    del client.grant, client.transact
     await asyncio.sleep(5)
     assert stage.etcd.leases.keys() >= {stage.etcd.keys[ROOT + b"leader"].lease}
 
@@ -498,13 +499,13 @@ def test_hand_over_that_nobody_hears_of(happened):
         client = stage.clients["a"]
 
         async def unheard(request):
-            del client.change
+            del client.transact
             if happened:
                 stage.etcd.change(request)
             await asyncio.sleep(1)
             raise EtcdError("etcd etcd:2379: does not answer")
 
-        client.change = unheard
+        client.transact = unheard
         stage.nodes["a"].set_eligible(False, "paused")
         handing_over = asyncio.create_task(stage.nodes["a"].hand_over("b"))
         await asyncio.sleep(0.5)
@@ -530,11 +531,11 @@ async def test_a_change_that_comes_late_is_refused(stage):
     client, sent = stage.clients["a"], []
 
     async def lost(request):
-        del client.change
+        del client.transact
         sent.append(request)
         raise EtcdError("etcd etcd:2379: does not answer")
 
-    client.change = lost
+    client.transact = lost
     with pytest.raises(ClusterError):
         await stage.nodes["a"].hand_over("b")
     await stage.until(lambda: stage.master() == "a", 3.0)
@@ -694,17 +695,17 @@ def test_the_key_outlives_the_term_whatever_the_clocks_do(lease, granted):
 
 
 def test_keys_of_clusters_do_not_overlap():
-    mine, other, longer = Keys("/kvtierd", "x"), Keys("/kvtierd/", "y"), Keys("/kvtierd", "x2")
-    assert mine.first == b"/kvtierd/x/"
+    mine, other, longer = EtcdKeys("/kvtierd", "x"), EtcdKeys("/kvtierd/", "y"), EtcdKeys("/kvtierd", "x2")
+    assert mine.range_start == b"/kvtierd/x/"
     for keys in (other, longer):
-        assert not mine.first <= keys.leader < mine.end
-    assert mine.first <= mine.leader < mine.end
+        assert not mine.range_start <= keys.leader < mine.range_end
+    assert mine.range_start <= mine.leader < mine.range_end
 
 
 def test_a_node_that_is_not_a_peer():
     settings = cluster_settings(mode="etcd", insecure=True, etcd={"endpoints": ["127.0.0.1:2379"]})
     with pytest.raises(ClusterError) as refused:
-        etcd_coordinator(settings, "host-x")
+        make_etcd_coordinator(settings, "host-x")
     assert refused.value.stable_code == "cluster.no-such-node"
 
 
@@ -715,7 +716,7 @@ async def test_from_settings():
         insecure=True,
         etcd={"endpoints": ["127.0.0.1:1", "127.0.0.1:2"], "prefix": "/p"},
     )
-    made = etcd_coordinator(settings, "host-b", highest_epoch=4)
+    made = make_etcd_coordinator(settings, "host-b", highest_epoch=4)
     assert made.config == EtcdConfig(
         "prod", "host-b", ("host-a", "host-b", "host-c"), ("127.0.0.1:1", "127.0.0.1:2"), "/p", 3.0
     )
@@ -723,3 +724,24 @@ async def test_from_settings():
     assert [contact.name for contact in made.peers()] == ["127.0.0.1:1", "127.0.0.1:2"]
     with contextlib.suppress(asyncio.CancelledError):
         await made.close()
+
+
+@scene
+async def test_a_lease_that_is_attached_too_late_does_not_revive_the_term(stage):
+    client = FakeClient(stage.etcd)
+    now = 0.0
+    terms = TermOperations(CONFIG, client, "boot-a", lambda: now)
+    term = await terms.campaign(await terms.read_snapshot(), 0)
+    end = term.until_seconds
+    transact = client.transact
+
+    async def answer_late(request):
+        nonlocal now
+        now = end + 0.1
+        return await transact(request)
+
+    client.transact = answer_late
+    term.raft_term += 1  # etcd's differs, as after a change of its leader
+    now = end - 1
+    await terms.renew(term, now)
+    assert term.until_seconds == end < now

@@ -272,13 +272,13 @@ def test_never_two_masters(part):
 
 def from_the_answer(monkeypatch):
     """The term is counted from when the answer came."""
-    original = etcd_terms.Terms.prove
+    original = etcd_terms.TermOperations.renew
 
     async def prove(self, term, sent):
         await original(self, term, sent)
         return await original(self, term, self._clock() + 1.0)
 
-    monkeypatch.setattr(etcd_terms.Terms, "prove", prove)
+    monkeypatch.setattr(etcd_terms.TermOperations, "renew", prove)
 
 
 def no_drift(monkeypatch):
@@ -294,7 +294,7 @@ def no_blind_wait(monkeypatch):
 
 
 def the_lease_stays_when_the_leader_changes(monkeypatch):
-    original = etcd_terms.Terms._attach
+    original = etcd_terms.TermOperations._attach_new_lease
 
     async def attach(self, term):
         if term.raft_term:  # 0: it is resumed
@@ -302,40 +302,42 @@ def the_lease_stays_when_the_leader_changes(monkeypatch):
             return True
         return await original(self, term)
 
-    monkeypatch.setattr(etcd_terms.Terms, "_attach", attach)
+    monkeypatch.setattr(etcd_terms.TermOperations, "_attach_new_lease", attach)
 
 
 def a_failed_hand_over_leaves_the_master(monkeypatch):
-    original = EtcdCoordinator._lose
+    original = EtcdCoordinator._step_down
 
     def lose(self, why):
         if not why.startswith("handing over"):
             original(self, why)
 
-    monkeypatch.setattr(EtcdCoordinator, "_lose", lose)
+    monkeypatch.setattr(EtcdCoordinator, "_step_down", lose)
 
 
 def a_restart_forgets_to_wait(monkeypatch):
-    original = etcd_terms.Terms.resume
+    original = etcd_terms.TermOperations.resume
 
     async def resume(self, holder, last, serve_after):
         return await original(self, holder, last, 0.0)
 
-    monkeypatch.setattr(etcd_terms.Terms, "resume", resume)
+    monkeypatch.setattr(etcd_terms.TermOperations, "resume", resume)
 
 
 def anybody_of_the_name(monkeypatch):
     """Of two hosts of one name each goes on with the other's term."""
-    monkeypatch.setattr(etcd_terms.Terms, "is_own", lambda self, holder: holder.node == self._config.node)
+    monkeypatch.setattr(
+        etcd_terms.TermOperations, "is_own", lambda self, holder: holder.node == self._config.node
+    )
 
 
 def released_before_it_served(monkeypatch):
-    original = etcd_keys.Keys.release
+    original = etcd_keys.EtcdKeys.release_txn
 
     def release(self, holder, to, lease, *, served):
         return original(self, holder, to, lease, served=True)
 
-    monkeypatch.setattr(etcd_keys.Keys, "release", release)
+    monkeypatch.setattr(etcd_keys.EtcdKeys, "release_txn", release)
 
 
 # Mutant -> what must happen for it to show, and the faults of requests. All of it shows in EVERYTHING too, only later.

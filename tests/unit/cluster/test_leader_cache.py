@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.leader_cache import LeaderCache
-from kvtierd.cluster.peers.refusals import Refusals
+from kvtierd.cluster.peers.refusals import RefusalCounter
 from tests.support.waiting import PATIENCE_SECONDS
 
 
@@ -18,7 +18,7 @@ def now():
 
 @pytest.fixture
 def refusals():
-    return Refusals()
+    return RefusalCounter()
 
 
 @pytest.fixture
@@ -105,24 +105,28 @@ def test_the_age_is_that_of_the_masters_word_whoever_passed_it_on(leader_cache, 
 def test_the_master_publishes_and_its_view_never_grows_old(leader_cache, now):
     assert leader_cache.publish(view(5, "a", why="bare"))
     assert leader_cache.publish(view(5, "a", why="full"))
-    assert (leader_cache.newest.why, leader_cache.entry.revision, leader_cache.mine) == ("full", 2, True)
+    assert (leader_cache.newest.why, leader_cache.entry.revision, leader_cache.is_own_view) == (
+        "full",
+        2,
+        True,
+    )
     now[0] += 100.0
     assert leader_cache.age_seconds() == 0.0
     leader_cache.withdraw()
     now[0] += 3.0
-    assert not leader_cache.mine
+    assert not leader_cache.is_own_view
     assert leader_cache.age_seconds() == pytest.approx(3.0)
 
 
 def test_what_a_master_published_is_its_word_until_the_end_of_its_lease_whether_it_has_noticed_or_not(
     leader_cache, now
 ):
-    leader_cache.mine_until_seconds = now[0] + 6.0
+    leader_cache.own_view_until_seconds = now[0] + 6.0
     leader_cache.publish(view(5, "a"))
     now[0] += 5.0
-    assert (leader_cache.mine, leader_cache.age_seconds()) == (True, 0.0)
+    assert (leader_cache.is_own_view, leader_cache.age_seconds()) == (True, 0.0)
     now[0] += 11.0  # frozen meanwhile
-    assert not leader_cache.mine
+    assert not leader_cache.is_own_view
     assert leader_cache.age_seconds() == pytest.approx(10.0)
     leader_cache.withdraw()
     assert leader_cache.age_seconds() == pytest.approx(10.0)
@@ -140,7 +144,7 @@ def test_publishing_what_is_posted_already_wakes_nobody(leader_cache):
 def test_a_replaced_master_can_not_publish_any_more(leader_cache):
     leader_cache.publish(view(5, "a"))
     assert leader_cache.offer(view(6, "b"), 1, 0.0, "b")
-    assert not leader_cache.mine
+    assert not leader_cache.is_own_view
     assert not leader_cache.publish(view(5, "a", why="still"))
     assert not leader_cache.publish(view(6, "a"))
     assert leader_cache.newest.master == "b"
@@ -163,10 +167,10 @@ def test_a_memory_gives_way_to_any_word_in_the_same_epoch(leader_cache):
 
 async def test_waiting_for_a_change(leader_cache):
     first = leader_cache.entry
-    assert await leader_cache.changed(first, 0.01) is first
-    waiting = asyncio.create_task(leader_cache.changed(first, 2 * PATIENCE_SECONDS))
+    assert await leader_cache.wait_for_change(first, 0.01) is first
+    waiting = asyncio.create_task(leader_cache.wait_for_change(first, 2 * PATIENCE_SECONDS))
     await asyncio.sleep(0)
     leader_cache.publish(view(1, "a"))
     async with asyncio.timeout(PATIENCE_SECONDS):
         assert (await waiting).view == view(1, "a")
-    assert (await leader_cache.changed(first, 10.0)).view == view(1, "a")
+    assert (await leader_cache.wait_for_change(first, 10.0)).view == view(1, "a")

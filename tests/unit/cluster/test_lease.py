@@ -7,10 +7,10 @@ import pytest
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordinators import lease as module
-from kvtierd.cluster.coordinators.following import Following
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
+from kvtierd.cluster.coordinators.master_tracker import MasterTracker
 from kvtierd.cluster.coordinators.outbox import MAX_SENDS
-from kvtierd.cluster.coordinators.successor import check_successor, wait_until_old_enough
+from kvtierd.cluster.coordinators.successor import check_successor, wait_for_minimum_uptime
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.elector import Elector
 from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
@@ -114,7 +114,7 @@ class Scene:
         self.offset = 0.0
         self.network = FakeNetwork(witnesses=more.pop("witnesses", ()))
         self.disk = store or Disk()
-        self.following = Following(
+        self.following = MasterTracker(
             self.network.leader_cache, SeenEpochStore(tmp_path / "seen", "prod"), self.network.refusals
         )
         self.told = []
@@ -342,12 +342,12 @@ async def test_gaining_renewing_raising_and_losing_a_lease_are_told(scene):
     await scene.message(LeaseLost(8, "nobody answers"))
     assert (scene.told[-1].role, scene.told[-1].master) == ("follower", "")
     assert "nobody answers" in scene.told[-1].why
-    assert not scene.network.leader_cache.mine
+    assert not scene.network.leader_cache.is_own_view
 
 
 async def test_the_guard_is_told_of_a_lease_before_the_other_nodes_are(scene):
     order = []
-    scene.coordinator._changed = lambda leadership: order.append(leadership.role)
+    scene.coordinator._on_change = lambda leadership: order.append(leadership.role)
     scene.network.leader_cache.listeners.append(lambda: order.append("published"))
     await scene.gain()
     assert order[:2] == ["master", "published"]
@@ -368,7 +368,7 @@ async def test_the_end_of_a_lease_is_told_even_while_the_disk_hangs(scene):
     stuck = asyncio.create_task(scene.message(Persist(STATE)))
     await scene.until(lambda: scene.told[-1].role == "follower", seconds=3)
     assert not stuck.done()
-    assert not scene.network.leader_cache.mine
+    assert not scene.network.leader_cache.is_own_view
     scene.disk.free.set()
     await stuck
 
@@ -417,7 +417,7 @@ async def test_a_restarted_daemon_goes_on_with_the_lease_that_its_guard_still_ho
         assert (scene.told[-1].role, scene.told[-1].epoch) == ("master", 5)
         assert scene.told[-1].until_seconds == held.until_seconds
         assert scene.told[-1].serve_after_seconds <= scene.now()
-        assert scene.network.leader_cache.mine
+        assert scene.network.leader_cache.is_own_view
 
 
 @pytest.mark.parametrize(
@@ -547,11 +547,11 @@ async def test_handing_over_gives_the_lease_back_when_the_target_can_take_it(sce
     assert scene.leadership.role == "follower"
 
 
-@pytest.mark.parametrize("just_heard", [False, True])
-async def test_a_successor_is_asked_whether_it_is_there_unless_it_has_just_said_so(scene, just_heard):
-    scene.network.heard = {"b"} if just_heard else set()
+@pytest.mark.parametrize("has_fresh_facts", [False, True])
+async def test_a_successor_is_asked_whether_it_is_there_unless_it_has_just_said_so(scene, has_fresh_facts):
+    scene.network.heard = {"b"} if has_fresh_facts else set()
     scene.network.unreachable.add("b")
-    with contextlib.nullcontext() if just_heard else pytest.raises(ClusterError, match="cannot be reached"):
+    with contextlib.nullcontext() if has_fresh_facts else pytest.raises(ClusterError, match="cannot be reached"):
         await check_successor(scene.network, ("b", "c"), "b", 1.0)
 
 
@@ -609,7 +609,7 @@ async def test_nobody_waits_for_a_successor_that_is_old_enough_or_far_too_young(
     scene.network.uptimes["b"] = 2.0
     clock = asyncio.get_running_loop().time
     started = clock()
-    await wait_until_old_enough(scene.network, "b", promise_seconds)
+    await wait_for_minimum_uptime(scene.network, "b", promise_seconds)
     assert clock() - started < 0.01
 
 

@@ -1,22 +1,25 @@
 """What a node says about a voter that it has lost and a master that it does not hear of, with real peers."""
 
-from types import SimpleNamespace
-
 import pytest
 
+from kvtierd.cluster.certificates.tls import PeerTls
+from kvtierd.cluster.coordination import Coordination
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
-from kvtierd.cluster.peers.facts import Farewell
+from kvtierd.cluster.peers.facts import ShutdownNotice
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
 from kvtierd.settings import Settings
+from tests.support.mocks import mock_of
 from tests.unit.cluster.peer_lab import Lab, running
 
 
 def membership_of(node):
     settings = Settings(pool={"dram": 1 << 30}, cluster=node.network.settings)
     membership = Membership(lambda: settings, lambda: node.name)
-    security = SimpleNamespace(problem="", own=None, validity_problems=list)
-    membership.join(SimpleNamespace(coordinator=node.coordinator, network=node.network, security=security))
+    security = mock_of(PeerTls, problem="", own_certificate=None, validity_problems=list)
+    membership.join(
+        mock_of(Coordination, coordinator=node.coordinator, network=node.network, security=security)
+    )
     return membership
 
 
@@ -80,16 +83,16 @@ async def test_without_a_majority_the_reason_is_not_that_no_master_is_known(lab)
     assert "no master is known" not in master.leadership.why
 
 
-@pytest.mark.parametrize("farewell", Farewell)
+@pytest.mark.parametrize("farewell", ShutdownNotice)
 async def test_a_farewell_explains_a_silence_but_not_a_later_crash(tmp_path, farewell):
     lab = Lab(tmp_path, "ab", mode="static")
     async with running(lab):
         link = lab["a"].network.links["b"]
         assert await lab["b"].network.reach("a", 10)
-        await lab["b"].network.say_farewell(farewell)
+        await lab["b"].network.announce_shutdown(farewell)
         await lab["b"].stop()
         await lab.until(lambda: "stopped on purpose" in link.problem)
-        assert link.is_stopped == (farewell is Farewell.HOST)
+        assert link.is_stopped == (farewell is ShutdownNotice.HOST)
         await lab["b"].start()
         assert await lab["b"].network.reach("a", 10)
         await lab["b"].stop()

@@ -14,9 +14,9 @@ from kvtierd.base import tasks
 from kvtierd.base.events import Event
 from kvtierd.cli import voters
 from kvtierd.cluster.certificates import bundle
-from kvtierd.cluster.certificates.identity import why_peer_distrusts
 from kvtierd.cluster.certificates.tls import PeerTls
-from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, LeaseRefusal, Reason
+from kvtierd.cluster.certificates.validation import probe_tls_trust
+from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, LeaseRefusal, VoteRefusalReason
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers import server as module
 from kvtierd.cluster.peers.facts import NodeFacts
@@ -157,7 +157,7 @@ async def test_an_election_message_goes_to_the_elector_and_its_answers_come_back
 
 async def test_a_voter_with_other_settings_is_counted_and_logged_once(secure):
     async def elect(message):
-        return [LeaseRefusal(CLUSTER, "digest", "a", 0, 7, Reason.DIGEST_DIFFERS)]
+        return [LeaseRefusal(CLUSTER, "digest", "a", 0, 7, VoteRefusalReason.DIGEST_DIFFERS)]
 
     secure.network.handlers.elect = elect
     other = secure.link_of("b")
@@ -264,7 +264,7 @@ async def test_what_happened_is_told_to_a_peer_and_to_nobody_else(secure):
     events = [Event(n, 5.0, "info", "k", "", f"event {n}") for n in (1, 2, 3)]
     secure.network.handlers.events = lambda: events
     other = secure.link_of("b")
-    assert await other.links["a"].events(0, 1, 5.0) == events[1:]
+    assert await other.links["a"].fetch_events(0, 1, 5.0) == events[1:]
     caller = secure.caller("x")
     request = pb.PeerEventsRequest(cluster=CLUSTER, sender="x")
     assert await status_of(caller.stub.Events(request, timeout=PATIENCE_SECONDS)) == DENIED
@@ -285,7 +285,7 @@ async def test_logs_go_to_a_few_readers_among_the_peers_and_to_nobody_else(secur
                 closed.set()
 
     async def read(unit):
-        return [line async for line in link.logs(unit, 10**6, PATIENCE_SECONDS, follow=False)]
+        return [line async for line in link.stream_logs(unit, 10**6, PATIENCE_SECONDS, follow=False)]
 
     secure.network.handlers.logs = logs
     link = secure.link_of("b").links["a"]
@@ -294,7 +294,7 @@ async def test_logs_go_to_a_few_readers_among_the_peers_and_to_nobody_else(secur
         await read("f")
     assert (raised.value.stable_code, raised.value.hint) == ("unit.unknown", "units: e")
 
-    follower = link.logs("e", 1, PATIENCE_SECONDS, follow=True)
+    follower = link.stream_logs("e", 1, PATIENCE_SECONDS, follow=True)
     await anext(follower)
     with pytest.raises(ClusterError, match="readers of its logs"):
         await read("e")
@@ -378,9 +378,9 @@ async def test_a_caller_without_a_right_certificate_gets_no_call_through_and_is_
             assert (
                 await status_of(stub.Hello(hello(), timeout=PATIENCE_SECONDS)) == grpc.StatusCode.UNAVAILABLE
             )
-        secure.network.server.handshakes.check()
-        secure.network.server.handshakes.check()
-        secure.network.server.handshakes.check()
+        secure.network.server.handshakes.record_failures()
+        secure.network.server.handshakes.record_failures()
+        secure.network.server.handshakes.record_failures()
     assert set(secure.refused) == {("(unknown)", "no-handshake")}
     assert len(logs) == 1
     assert "certificate" in logs[0]["why"]
@@ -403,7 +403,7 @@ async def test_good_callers_are_not_counted_as_failed_handshakes(secure):
     stub = health_pb2_grpc.HealthStub(secure.caller("c").channel)
     await stub.Check(health_pb2.HealthCheckRequest(), timeout=PATIENCE_SECONDS)
     for _ in range(3):
-        secure.network.server.handshakes.check()
+        secure.network.server.handshakes.record_failures()
     assert secure.refused == {}
 
 
@@ -564,7 +564,7 @@ async def test_a_watcher_that_goes_away_leaves_nothing_behind(secure):
 
 
 async def test_a_watcher_that_does_not_take_what_it_gets_is_dropped_others_go_on(secure, monkeypatch):
-    monkeypatch.setattr(module, "SLOW_SECONDS", 0.5)
+    monkeypatch.setattr(module, "SLOW_WATCHER_SECONDS", 0.5)
     small_window = [
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", 4096),
@@ -666,7 +666,7 @@ async def test_a_peer_without_the_call_has_no_gateway_and_no_problem(tmp_path, m
     async def unimplemented(_self, _request, context):
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
 
-    monkeypatch.setattr("kvtierd.cluster.peers.server._Servicer.ReportWorkers", unimplemented)
+    monkeypatch.setattr("kvtierd.cluster.peers.server._PeerRpcServicer.ReportWorkers", unimplemented)
     async with serving(tmp_path, trustme.CA()) as served:
         link = served.link_of("b").links["a"]
         assert await link.report_workers(
@@ -694,7 +694,7 @@ async def test_an_idle_connection_whose_peer_has_vanished_is_closed(tmp_path, mo
 
 def failed_handshakes(served):
     for _ in range(2):
-        served.network.server.handshakes.check()
+        served.network.server.handshakes.record_failures()
     return served.refused.get(("(unknown)", "no-handshake"), 0)
 
 
@@ -706,24 +706,24 @@ async def test_a_link_that_connects_again_between_two_heartbeats(tmp_path, ca, g
         other = served.link_of("b")
         link = other.links["a"]
         if not greets:
-            link._greet_when_connected = lambda: None
+            link._queue_health_check = lambda: None
         assert await other.send_heartbeats(["a"], 5.0) == set()
         await served.network.server.start()
         while (state := link._channel.get_state()) != grpc.ChannelConnectivity.READY:
             await link._channel.wait_for_state_change(state)
         if greets:
-            await link._greeting
+            await link._pending_health_check
         assert failed_handshakes(served) == (0 if greets else 1)
 
 
 async def test_the_probes_of_certs_install_and_voters_accept(secure):
     cluster = secure.settings("b")
     peer = cluster.peers[0]
-    assert await asyncio.to_thread(bundle._ask_for_trust, cluster, peer) == ""
-    assert await asyncio.to_thread(voters._listens, cluster, peer)
+    assert await asyncio.to_thread(bundle._probe_peer_trust, cluster, peer) == ""
+    assert await asyncio.to_thread(voters._is_peer_listening, cluster, peer)
     assert failed_handshakes(secure) == 0
-    assert await asyncio.to_thread(why_peer_distrusts, cluster, peer) == ""
+    assert await asyncio.to_thread(probe_tls_trust, cluster, peer) == ""
     assert failed_handshakes(secure) == 1, "the control: a handshake without a call"
     stranger = secure.settings("b", ca=trustme.CA())
-    assert "CA" in await asyncio.to_thread(bundle._ask_for_trust, stranger, peer)
-    assert await asyncio.to_thread(voters._listens, stranger, peer)
+    assert "CA" in await asyncio.to_thread(bundle._probe_peer_trust, stranger, peer)
+    assert await asyncio.to_thread(voters._is_peer_listening, stranger, peer)

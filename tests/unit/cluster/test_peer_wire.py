@@ -13,9 +13,9 @@ from kvtierd.cluster.election.messages import (
     Grant,
     LeaseRefusal,
     LeaseRequest,
+    PreVoteGranted,
     Probe,
     Release,
-    Willing,
 )
 from kvtierd.cluster.leadership import ClusterView, PoolRank
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
@@ -38,7 +38,7 @@ SECONDS = st.floats(0, 1e9)
 BASE = (NAMES, NAMES, NAMES, EPOCHS, NUMBERS)
 MESSAGES = st.one_of(
     st.builds(Probe, *BASE, NUMBERS, SECONDS),
-    st.builds(Willing, *BASE),
+    st.builds(PreVoteGranted, *BASE),
     st.builds(LeaseRequest, *BASE, NUMBERS, SECONDS),
     st.builds(Grant, *BASE, SECONDS),
     st.builds(

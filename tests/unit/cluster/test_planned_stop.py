@@ -7,14 +7,19 @@ from unittest import mock
 import pytest
 
 from kvtierd.base.clock import boottime_seconds
-from kvtierd.cluster.coordination import held_lease
+from kvtierd.cluster.coordination import read_held_lease
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.etcd.coordinator import EtcdCoordinator
 from kvtierd.cluster.leadership import LeadershipState
+from kvtierd.cluster.membership import Membership
 from kvtierd.errors import UnitError
+from kvtierd.node.state import Node
 from kvtierd.pool.failover import mastership
-from kvtierd.units import shutdown
+from kvtierd.pool.link import PoolLink
+from kvtierd.units import host_shutdown
 from kvtierd.units.unit_state import UnitState
+from kvtierd.units.views import UnitView
+from tests.support.mocks import mock_of
 
 
 @pytest.fixture
@@ -29,24 +34,25 @@ def stop(tmp_path, monkeypatch):
         system="running",
         granted_seconds=60,
     ):
-        node, coordinator = mock.Mock(runtime=tmp_path, state=tmp_path), mock.Mock(spec=kind)
-        node.view.return_value = mock.Mock(pid=pid, state=UnitState(state))
+        node, coordinator = mock_of(Node, runtime_dir=tmp_path, state_dir=tmp_path), mock_of(kind)
+        node.view.return_value = mock_of(UnitView, pid=pid, state=UnitState(state))
         node.settings.daemon.stop_units_on_exit = stop_units
 
         def grant(seconds=granted_seconds):
             coordinator.leadership = LeadershipState(role, 3, until_seconds=boottime_seconds() + seconds)
 
         grant(20)
-        coordinator.extend_lease = mock.Mock(side_effect=grant)
+        if kind is LeaseCoordinator:
+            coordinator.extend_lease = mock.Mock(side_effect=grant)
         answer = {"SystemState": system} if system else UnitError("no bus")
         monkeypatch.setattr(
             "kvtierd.units.systemd.bus.SystemdBus.properties", mock.AsyncMock(side_effect=[answer])
         )
-        monkeypatch.setattr(shutdown, "BOOTED", tmp_path)
+        monkeypatch.setattr(host_shutdown, "SYSTEMD_BOOTED_PATH", tmp_path)
         monkeypatch.setattr(mastership, "EXTEND_TIMEOUT_SECONDS", 0.0)
-        node.membership = mock.Mock(coordinator=coordinator, is_master=role == "master")
+        node.membership = mock_of(Membership, coordinator=coordinator, is_master=role == "master")
         node.membership.leadership.epoch = 3
-        await mastership.Mastership(node, mock.Mock()).extend_lease()
+        await mastership.Mastership(node, mock_of(PoolLink)).extend_lease()
         return coordinator, [call.args[1] for call in node.events.add.call_args_list]
 
     return run
@@ -63,7 +69,7 @@ def stop(tmp_path, monkeypatch):
 async def test_the_guard_gets_what_was_granted(stop, tmp_path, case, event):
     coordinator, events = await stop(**case)
     assert events == [event]
-    held = held_lease(tmp_path)
+    held = read_held_lease(tmp_path)
     assert held.epoch == 3
     assert held.until_seconds == pytest.approx(coordinator.leadership.until_seconds, abs=1e-3)
 
@@ -81,6 +87,6 @@ async def test_the_guard_gets_what_was_granted(stop, tmp_path, case, event):
 )
 async def test_it_is_not_asked_for(stop, tmp_path, case):
     coordinator, events = await stop(**case)
-    coordinator.extend_lease.assert_not_called()
+    assert coordinator.method_calls == []
     assert events == []
-    assert held_lease(tmp_path) is None
+    assert read_held_lease(tmp_path) is None

@@ -98,7 +98,7 @@ async def test_the_named_master_asks_the_others_first_and_then_serves_at_epoch_1
         assert scene.network.heartbeats[0] == {"b", "c"}
         assert scene.leadership.until_seconds == FOREVER
         assert scene.leadership.serve_after_seconds == 0.0
-        assert scene.network.leader_cache.mine
+        assert scene.network.leader_cache.is_own_view
 
 
 async def test_with_nobody_reachable_it_serves_and_says_so(tmp_path):
@@ -380,7 +380,7 @@ async def test_handing_over_makes_the_other_one_the_master_when_it_has_it_on_dis
             "b",
         )
         assert scene.store.saved == MasterRecord(2, "b", "a")
-        assert not scene.network.leader_cache.mine
+        assert not scene.network.leader_cache.is_own_view
 
 
 async def test_an_answer_that_is_lost_is_asked_for_again(tmp_path):

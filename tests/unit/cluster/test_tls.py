@@ -178,7 +178,7 @@ async def test_our_own_certificates_work(tmp_path, quick_keys):
     for name in ("host_a", "host-b.x"):
         (tmp_path / name).mkdir()
         made = authority.issue(name, "prod", ["127.0.0.1"])
-        certs.write_pair(
+        certs.write_certificate_and_key(
             tmp_path / name / "node.pem", made.certificate_pem, tmp_path / name / "node.key", made.key_pem
         )
         (tmp_path / name / "ca.pem").write_bytes((tmp_path / "ca" / "ca.pem").read_bytes())

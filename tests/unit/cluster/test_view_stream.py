@@ -7,8 +7,8 @@ import pytest
 
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.leader_cache import LeaderCache
-from kvtierd.cluster.peers.link import Offer
-from kvtierd.cluster.peers.refusals import Refusals
+from kvtierd.cluster.peers.link import OfferedView
+from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.view_stream import ViewStream
 from kvtierd.errors import ClusterError
 from tests.support.waiting import until
@@ -25,7 +25,7 @@ class FakeLink:
         self.last_contact_seconds = None
         self.opened = 0
         self.open = 0
-        self.current = Offer(None, 0, 0.0)
+        self.current = OfferedView(None, 0, 0.0)
         self._queues = []
 
     async def watch(self, timeout_seconds):
@@ -49,7 +49,7 @@ class FakeLink:
             self._queues.remove(queue)
 
     def say(self, view, revision=1, age_seconds=0.0):
-        self.current = Offer(view, revision, age_seconds)
+        self.current = OfferedView(view, revision, age_seconds)
         for queue in self._queues:
             queue.put_nowait(self.current)
 
@@ -62,7 +62,7 @@ class FakeLink:
 class Scene:
     def __init__(self, *names, **more):
         self.links = {name: FakeLink(name) for name in names}
-        self.refusals = Refusals()
+        self.refusals = RefusalCounter()
         self.leader_cache = LeaderCache("me", {"me", *names}, self.refusals)
         self.hint = ""
         self.stream = ViewStream("me", self.links, self.leader_cache, hint=lambda: self.hint, **more)

@@ -5,7 +5,7 @@ import pytest
 from kvtierd.command_lines.budget import ExpansionBudget
 from kvtierd.command_lines.compose import is_compose, read_compose
 from kvtierd.command_lines.script import read_script
-from kvtierd.command_lines.words import unknowns
+from kvtierd.command_lines.unknown_parts import find_unknown_parts
 
 
 def doubling(template, levels=30):
@@ -69,4 +69,6 @@ def test_malformed_yaml_is_refused_with_its_line(entry):
 
 def test_a_list_in_place_of_a_port_is_unknown():
     (command,) = read_compose(service("ports: [{target: [80]}]")).commands
-    assert [(unknown.line, unknown.text) for unknown in unknowns("".join(command.words))] == [(4, "ports")]
+    assert [(unknown.line, unknown.text) for unknown in find_unknown_parts("".join(command.words))] == [
+        (4, "ports")
+    ]

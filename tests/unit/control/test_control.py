@@ -18,6 +18,7 @@ from kvtierd.control.client import ControlClient
 from kvtierd.control.handlers import SERVICE, handlers_of, verb
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.verbs.logs import LogVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.errors import (
@@ -29,6 +30,8 @@ from kvtierd.errors import (
     StateError,
     UnitError,
 )
+from kvtierd.node.state import Node
+from tests.support.mocks import mock_of
 from tests.support.other_user import system_python
 from tests.support.waiting import PATIENCE_SECONDS
 
@@ -89,7 +92,7 @@ class FakeNode:
         for line in ("{}", "x" * 200_000):
             yield pb.Picture(line=line)
 
-    def resolve(self, unit):
+    def resolve_unit_id(self, unit):
         if unit == "broken":
             raise RuntimeError("a fault of ours")
         if unit != "meta":
@@ -103,14 +106,14 @@ class FakeBackend:
 
 
 class FakeClusterEvents:
-    async def next(self, last):
+    async def fetch_new(self, last):
         return [
             ("n1", Event(3, 1.0, "info", "k", "", "m3")),
             ("n2", Event(9, 2.0, "error", "k", "", "elsewhere")),
         ]
 
     async def follow(self, last):
-        for event in await self.next(last):
+        for event in await self.fetch_new(last):
             yield event
         raise ClusterError("there is no cluster", code="cluster.none")
 
@@ -228,7 +231,7 @@ async def test_a_follower_that_goes_away_leaves_nothing_behind(served):
 
 def node_verbs(reload=None):
     parts = dict.fromkeys(("pool", "gateway", "operations", "l3", "preview"))
-    return NodeVerbs(mock.Mock(), status=mock.Mock(), reload=reload, **parts)
+    return NodeVerbs(mock_of(Node), status=mock_of(StatusCollector), reload=reload, **parts)
 
 
 async def test_a_request_without_an_action_is_refused(tmp_path):

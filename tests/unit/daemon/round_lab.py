@@ -16,7 +16,7 @@ from kvtierd.node.state import PlanState
 from kvtierd.plan.model import NodePlan
 from kvtierd.settings import Settings
 from kvtierd.units.backend import ProcessExit, UnitProcess
-from kvtierd.units.choice import Choice
+from kvtierd.units.backend_choice import BackendChoice
 from tests.support.node_lab import event_kinds
 from tests.support.waiting import until
 
@@ -93,7 +93,9 @@ class RoundLab:
         settings = Settings(**usual | sections)
         self.backend = backend
         self.broken_steps = set()  # any other step that raises fails the test
-        self.daemon = NodeDaemon(directory / "kvtierd.toml", settings, Choice(backend, ""), witness=witness)
+        self.daemon = NodeDaemon(
+            directory / "kvtierd.toml", settings, BackendChoice(backend, ""), witness=witness
+        )
         self.node = self.daemon.node
 
     async def adopt(self, *specs):
@@ -105,9 +107,9 @@ class RoundLab:
     def plan(self, *specs, **fields):
         """Puts a plan with these units in force, and joins the cluster of the settings."""
         usual = {"node": "a", "master": "a", "series": "emulated", "emulated": True, "units": specs}
-        self.node.put_plan(NodePlan(**usual | fields))
+        self.node.set_plan(NodePlan(**usual | fields))
         self.node.plan_state = PlanState.COMPLETE
-        if self.daemon.parts.entry.is_outside:
+        if self.daemon.parts.entry.needs_to_join:
             self.daemon.parts.join_cluster_as("a")
 
     def hear(self, facts):
@@ -118,8 +120,8 @@ class RoundLab:
 
     async def round(self):
         self.node.supervisor.wake()
-        await self.daemon.round()
-        failed = {f"{name} step" for name in self.daemon.parts.table._causes.values()}
+        await self.daemon.run_round()
+        failed = {f"{name} step" for name in self.daemon.parts.table._failure_causes.values()}
         assert failed <= self.broken_steps, [tasks._failures[name] for name in failed]
 
     async def run_until(self, condition):
@@ -154,7 +156,7 @@ async def open_labs(directory, monkeypatch):
     monkeypatch.setattr(tasks, "_failures", {})
     monkeypatch.setattr(Coordination, "start", lambda *_: None)
     monkeypatch.setattr(Membership, "send_heartbeats", lambda _: True)
-    monkeypatch.setattr("kvtierd.daemon.gates.blocking_checks", lambda _: [])
+    monkeypatch.setattr("kvtierd.daemon.preconditions.blocking_checks", lambda _: [])
     monkeypatch.setattr(
         "kvtierd.observe.host.read_npus", mock.AsyncMock(return_value=((), [], (), "missing"))
     )

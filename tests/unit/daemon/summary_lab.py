@@ -1,27 +1,32 @@
 """The verbs of the cluster's status over a node without processes."""
 
-from types import SimpleNamespace
-
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.report import NodeState
+from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.verbs import cluster_status
+from kvtierd.engines.identity import IdentityController
+from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
-from kvtierd.rollout.history import ChangeHistory
+from kvtierd.rollout.records import RolloutRecord
+from kvtierd.traffic.monitor import TrafficMonitor
+from tests.support.mocks import mock_of
 
 
 def verbs_of(node, problems=(), engines=(), keys=(), history=None):
     tiers = [
         pb.Tier(name="L3", state="ready", query_tokens=8, hit_tokens=2, capacity_bytes=64, used_bytes=16)
     ]
-    status = SimpleNamespace(
+    status = mock_of(
+        StatusCollector,
         node=node,
-        keys=SimpleNamespace(own=keys),
+        keys=mock_of(IdentityController, local_keys=keys),
         change_notes=list,
-        traffic=SimpleNamespace(gateway_figures=lambda: None, engine_figures=lambda: None),
-        read=lambda: SimpleNamespace(
-            plan=node.plan, views=node.supervisor.views(), problems=problems, tiers=tiers
+        traffic=mock_of(TrafficMonitor, gateway_figures=lambda: None, engine_figures=lambda: None),
+        read=lambda: mock_of(
+            NodeState, plan=node.plan, views=node.supervisor.views(), problems=problems, tiers=tiers
         ),
-        observer=SimpleNamespace(current=lambda: Snapshot(0.0, "a", engines=engines)),
+        observer=mock_of(Observer, build_snapshot=lambda: Snapshot(0.0, "a", engines=engines)),
     )
     return cluster_status.ClusterStatusVerbs(
-        status, lambda: pb.PeersReply(mode="standalone"), history or ChangeHistory()
+        status, lambda: pb.PeersReply(mode="standalone"), history or RolloutRecord()
     )

@@ -10,21 +10,24 @@ import threading
 from unittest import mock
 
 import pytest
+from kvtierd_refengine.plugin import RefengineDriver
 
 from kvtierd.base import sockets
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.base.http import fetch_text, kept_connections
 from kvtierd.base.tasks import next_tick, seconds_to_tick, sleep_to_tick
-from kvtierd.doctor.registry import BLOCKING, built_in
+from kvtierd.doctor.registry import BLOCKING_MODULES, built_in_checks
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
-from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.pool.clients.find import ProcessCache
 from kvtierd.pool.endpoint_status import EndpointClient
 from kvtierd.units import procfs
-from kvtierd.units.choice import BOOTED
+from kvtierd.units.backend_choice import SYSTEMD_BOOTED_PATH
 from kvtierd.units.shim import file_watch
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.shim.log_reader import OutputFollower
+from kvtierd.units.views import UnitView
+from tests.support.mocks import mock_of
 from tests.support.waiting import PATIENCE_SECONDS
 
 
@@ -32,7 +35,7 @@ def test_the_daemon_imports_nothing_large_that_it_does_not_use():
     code = "import sys, kvtierd.daemon, kvtierd.plugins; kvtierd.plugins.load_plugins(); print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert "structlog" in loaded
-    assert ("dbus_fast" in loaded) == BOOTED.exists()
+    assert ("dbus_fast" in loaded) == SYSTEMD_BOOTED_PATH.exists()
     assert not {"numpy", "typer", "cryptography", "kvtierd.doctor.groups.cluster"}.intersection(loaded)
 
 
@@ -55,7 +58,7 @@ asyncio.run(footprint.keep_heap_trimmed())
 
 
 def test_the_groups_that_the_daemon_loads_have_all_blocking_checks():
-    assert {c.id for c in built_in() if c.blocks} <= {c.id for c in built_in(BLOCKING)}
+    assert {c.id for c in built_in_checks() if c.blocks} <= {c.id for c in built_in_checks(BLOCKING_MODULES)}
 
 
 def test_jitter_does_not_skip_a_turn():
@@ -101,7 +104,9 @@ async def test_a_quiet_log_is_not_polled_and_a_new_line_comes_at_once(tmp_path, 
 
 
 async def test_only_changed_metrics_are_parsed():
-    driver = mock.Mock(observe=mock.Mock(side_effect=lambda text: EngineObservation(running=int(text))))
+    driver = mock_of(
+        EngineDriver, observe=mock.Mock(side_effect=lambda text: EngineObservation(running=int(text)))
+    )
     scraper = EngineScraper(mock.AsyncMock(side_effect="1112"))
     for running in (1, 1, 1, 2):
         await scraper.scrape({"a": ScrapeTarget("a", "", driver)})
@@ -112,7 +117,9 @@ async def test_only_changed_metrics_are_parsed():
 @pytest.mark.parametrize(("ignored", "parsed"), [(("process_",), [0, 2]), ((), [0, 1, 2])])
 async def test_a_change_of_metrics_that_the_driver_ignores_is_not_parsed(ignored, parsed):
     texts = [f"# HELP\nprocess_cpu {cpu}\nin_process_now {now}\n" for cpu, now in ("10", "20", "21")]
-    driver = mock.Mock(ignored_metrics=ignored, observe=mock.Mock(return_value=EngineObservation()))
+    driver = mock_of(
+        RefengineDriver, ignored_metrics=ignored, observe=mock.Mock(return_value=EngineObservation())
+    )
     scraper = EngineScraper(mock.AsyncMock(side_effect=texts))
     for _ in texts:
         await scraper.scrape({"a": ScrapeTarget("a", "", driver)})
@@ -147,7 +154,7 @@ async def test_scrapes_keep_their_own_connection_and_replace_a_closed_one():
 
 @pytest.mark.skipif(os.getppid() == 0, reason="needs its parent process, which is outside this PID namespace")
 async def test_processes_are_looked_up_again_only_when_the_clients_change():
-    cache, units = ProcessCache(), [(mock.Mock(id="a", pid=os.getppid()), ("a",))]
+    cache, units = ProcessCache(), [(mock_of(UnitView, id="a", pid=os.getppid()), ("a",))]
     before = await cache.find(units, [])
     assert await cache.find(units, []) is before
     assert (await cache.find(units, [EndpointClient(pid=os.getpid())]))[0][2] - before[0][2] == {os.getpid()}

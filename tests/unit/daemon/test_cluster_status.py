@@ -1,18 +1,20 @@
 """A node's summary, and how the summaries of all nodes are collected from real peers."""
 
 import asyncio
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from kvtierd.cluster.peers import heartbeat
-from kvtierd.cluster.peers.wire import MAX_PROBLEMS, checked_summary
+from kvtierd.cluster.peers.leader_cache import LeaderCache
+from kvtierd.cluster.peers.link import HeartbeatReply, PeerLink
+from kvtierd.cluster.peers.wire import MAX_PROBLEMS, validate_summary
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.daemon.verbs import cluster_status
 from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.model import PoolPlan
 from kvtierd.plan.shares import EngineShare
+from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, make_node
 from tests.unit.cluster.peer_lab import Lab, running
 from tests.unit.daemon.summary_lab import verbs_of
@@ -44,7 +46,7 @@ def test_an_engine_that_has_left_the_pool_brings_no_memory(tmp_path):
 @pytest.mark.parametrize(("count", "last"), [(MAX_PROBLEMS, "two"), (100, "93 more problems")])
 def test_any_problems_make_a_summary_that_peers_accept(tmp_path, count, last):
     summary = verbs_of(make_node(tmp_path), ["two\nlines \x1b[31m\ud800" + "x" * 5000] * count).summary()
-    assert len(checked_summary(summary).problems) == MAX_PROBLEMS
+    assert len(validate_summary(summary).problems) == MAX_PROBLEMS
     assert summary.problems[-1].startswith(last)
 
 
@@ -53,11 +55,11 @@ async def test_the_page_asks_only_when_it_is_due_and_gets_nothing_outdated(tmp_p
     monkeypatch.setattr(cluster_status, "monotonic_seconds", clock)
     monkeypatch.setattr(cluster_status, "unix_seconds", lambda: 0.0)
     verbs = verbs_of(make_node(tmp_path))
-    assert verbs.recent() is None
+    assert verbs.poll_status() is None
     await verbs.job.wait()
-    assert (verbs.recent().nodes[0].name, verbs.job.busy) == ("a", False)
+    assert (verbs.poll_status().nodes[0].name, verbs.job.busy) == ("a", False)
     clock.return_value = 160.0
-    assert (verbs.recent(), verbs.job.busy) == (None, True)
+    assert (verbs.poll_status(), verbs.job.busy) == (None, True)
     await verbs.job.wait()
 
 
@@ -77,13 +79,17 @@ async def test_hundreds_of_silent_peers_neither_delay_the_answer_nor_hide_the_on
         await asyncio.Event().wait()
 
     links = {
-        f"n{n}": SimpleNamespace(problem="no answer", hello=mock.AsyncMock(side_effect=never))
+        f"n{n}": mock_of(PeerLink, problem="no answer", hello=mock.AsyncMock(side_effect=never))
         for n in range(500)
     }
-    links["alive"] = SimpleNamespace(
-        problem="", hello=mock.AsyncMock(return_value=mock.Mock(summary="its summary"))
+    links["alive"] = mock_of(
+        PeerLink,
+        problem="",
+        hello=mock.AsyncMock(return_value=mock_of(HeartbeatReply, summary="its summary")),
     )
-    sender = heartbeat.Heartbeat("lab", links, mock.Mock(newest=None), lambda: heartbeat.NodeFacts("a"))
+    sender = heartbeat.HeartbeatSender(
+        "lab", links, mock_of(LeaderCache, newest=None), lambda: heartbeat.NodeFacts("a")
+    )
     assert await sender.ask_summaries(0.2) == {"alive": "its summary"}
     assert sum(link.hello.call_count for link in links.values()) == heartbeat.MAX_CONCURRENT + 1
 

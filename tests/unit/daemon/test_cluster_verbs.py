@@ -16,6 +16,7 @@ from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError, MemcacheError
 from kvtierd.plan.units import META_ID
 from tests.support.mentions import raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_kinds,
 )
@@ -33,7 +34,7 @@ async def test_a_switchover_goes_in_order(tmp_path: Path) -> None:
     ]  # fmt: skip
     assert event_kinds(cluster.node) == ["cluster.switchover"]
     assert (reply.epoch, reply.note) == (5, "")
-    assert not cluster.handover.handing_over
+    assert not cluster.handover.is_handing_over
 
 
 @pytest.mark.parametrize(
@@ -163,7 +164,7 @@ async def test_a_target_that_does_not_fit_is_refused_with_what_differs(tmp_path:
 async def test_the_metaservice_is_not_ended_for_a_target_that_the_election_would_refuse(tmp_path):
     cluster = FakeCluster(tmp_path)
     membership = cluster.node.membership
-    coordinator = mock.Mock(LeaseCoordinator, mode="lease", leadership=membership.leadership)
+    coordinator = mock_of(LeaseCoordinator, mode="lease", leadership=membership.leadership)
     coordinator.wait_for_successor.side_effect = ClusterError("b is too young", code="cluster.unreachable")
     with (
         mock.patch.object(type(membership), "coordinator", coordinator),

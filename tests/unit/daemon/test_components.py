@@ -8,13 +8,16 @@ import pytest
 from kvtierd.base import tasks
 from kvtierd.daemon.component_table import CloseStage, Component, ComponentTable, Topic
 from kvtierd.daemon.components import list_components
+from kvtierd.daemon.wiring import Wiring
 from kvtierd.node.restart_queue import Restart
+from kvtierd.plan.model import NodePlan
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import unit_spec
 from tests.unit.daemon.round_lab import open_labs
 
 ENGINE = unit_spec("kvtier-engine-one")
-COMPONENTS = list_components(mock.Mock())
+COMPONENTS = list_components(mock_of(Wiring))
 SAFEGUARDS = {
     "mastership", "renames", "wanted-units", "attempts", "load-check", "multi-host", "gateway", "tier",
     "pending-changes", "gateway-turn",
@@ -41,7 +44,7 @@ async def break_step(lab, name):
     table.fill([dataclasses.replace(each, step=fail) if each.name == name else each for each in working])
     lab.broken_steps.add(f"{name} step")
     for _ in range(tasks.REPEATED_FAILURES):
-        assert await lab.daemon.round() == (name != "supervisor"), "whether the watchdog gets its ping"
+        assert await lab.daemon.run_round() == (name != "supervisor"), "whether the watchdog gets its ping"
     assert await failing_tasks(lab) == [InOrder(f'"{name} step"', "ValueError: injected")]
     return lambda: table.fill(working)
 
@@ -138,10 +141,10 @@ async def test_a_safeguard_that_is_left_out_names_the_step_that_it_needs(table):
             Component(name="independent", step=independent),
         ]
     )
-    await table.round(mock.Mock())
+    await table.run_round(mock_of(NodePlan))
     assert (dependent.call_count, independent.call_count) == (0, 1)
     assert table.why_planned_stops_wait() == InOrder("first step")
-    await table.round(mock.Mock())
+    await table.run_round(mock_of(NodePlan))
     assert (dependent.call_count, table.why_planned_stops_wait()) == (1, None)
 
 

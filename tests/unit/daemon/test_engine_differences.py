@@ -3,10 +3,10 @@
 import pytest
 
 from kvtierd.cluster.peers.facts import EngineKeys
-from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, checked_summary
+from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, validate_summary
 from kvtierd.daemon.engine_differences import engine_differences
-from kvtierd.plan.engine_setup import engine_setup
-from kvtierd.rollout.history import ChangeHistory
+from kvtierd.plan.engines.replica_setup import engine_setup
+from kvtierd.rollout.records import RolloutRecord
 from kvtierd.rollout.revision import Contents, Revision
 from kvtierd.settings import EngineSettings
 from tests.support.node_lab import change_plan, make_node, unit_spec
@@ -26,10 +26,10 @@ def summary_of(tmp_path):
         spec = spec_of(**settings)
         node = make_node(tmp_path, spec.id)
         change_plan(node, units=(spec,))
-        history = ChangeHistory()
-        history.of(spec.id).good = Revision.model_construct(contents=Contents(image=image_id))
-        history.of(spec.id).good_instance = node.view(spec.id).instance
-        return checked_summary(
+        history = RolloutRecord()
+        history.get_or_add(spec.id).good = Revision.model_construct(contents=Contents(image=image_id))
+        history.get_or_add(spec.id).good_instance = node.view(spec.id).instance
+        return validate_summary(
             verbs_of(node, history=history, keys=[EngineKeys(spec.id, loaded_v2=loaded)]).summary()
         )
 

@@ -62,7 +62,7 @@ async def test_prometheus_text_and_openmetrics_by_what_is_accepted():
 
 async def test_the_page_and_its_json():
     async with serving() as (exporter, url, port):
-        exporter.note()
+        exporter.refresh()
         assert json.loads((await http_request(f"{url}/status.json")).body)["history"]["L3"] == [0.8]
         answer = await ask(port, b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         assert b"Content-Security-Policy: default-src 'none'; script-src 'sha256-" in answer
@@ -182,7 +182,7 @@ async def test_a_page_that_cannot_be_made_is_500_without_details_and_the_next_is
             answer = await ask(port, b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")
         assert status_of(answer) == 500
         assert b"secret" not in answer
-        exporter.note()
+        exporter.refresh()
         broken[0] = False
         assert (
             status_of(
@@ -310,14 +310,14 @@ async def test_a_renewed_certificate_counts_for_new_connections(files):
     for source, target in ((cert, server_files.cert), (key, server_files.key)):
         with open(source, "rb") as read, open(target, "wb") as write:
             write.write(read.read())
-    exporter.note()
+    exporter.refresh()
     answer = await http_request(
         f"https://127.0.0.1:{port}/metrics", tls=TlsFiles(server_files.ca, *mine, "host-b")
     )
     assert answer.status == 200
     with open(server_files.key, "w") as write:
         write.write("nonsense")
-    exporter.note()
+    exporter.refresh()
     assert exporter.tls_problem
     answer = await http_request(
         f"https://127.0.0.1:{port}/metrics", tls=TlsFiles(server_files.ca, *mine, "host-b")
@@ -341,5 +341,15 @@ async def test_before_the_first_snapshot_it_answers_too():
 
 async def test_a_note_keeps_history():
     exporter = Exporter(lambda: full(snapshot=snapshot(now_seconds=5.0)))
-    exporter.note()
-    assert exporter.history.as_dict(6.0)["age_seconds"] == [1.0]
+    exporter.refresh()
+    assert exporter.chart_samples.as_dict(6.0)["age_seconds"] == [1.0]
+
+
+async def test_a_certificate_without_its_key_leaves_the_old_pair_in_use(files):
+    server_files, authority, folder = files
+    mine = TlsFiles(server_files.ca, *certificate(authority, folder, "prometheus"), "host-a")
+    async with serving(tls=server_files) as (exporter, _, port):
+        authority.issue_cert("another-host").cert_chain_pems[0].write_to_path(server_files.cert)
+        exporter.refresh()
+        assert exporter.tls_problem
+        assert (await http_request(f"https://127.0.0.1:{port}/metrics", tls=mine)).status == 200

@@ -7,10 +7,10 @@ from prometheus_client.openmetrics import parser
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvtierd.cluster.membership import ClusterState
-from kvtierd.daemon.export.declared import ExporterState
 from kvtierd.daemon.export.families import MAX_LABEL_CHARS, encode, metric_families
+from kvtierd.daemon.export.metric_table import ExporterState
 from kvtierd.observe.snapshot import Snapshot
-from kvtierd.pool.machine import NO_POOL
+from kvtierd.pool.state_machine import NO_POOL
 from kvtierd.units.unit_state import UnitState
 from tests.support.full_snapshot import DECLARED, NOW, engine, full, host, pool, snapshot, unit
 from tests.support.hostile_text import FEW, HOSTILE

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import dataclasses
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvtierd.cluster.leadership import PoolRank
-from kvtierd.daemon.gates import Gates
-from kvtierd.node.carry_out import HugepageState
+from kvtierd.daemon.preconditions import StartPreconditions
+from kvtierd.doctor.start_checks import StartChecks
+from kvtierd.node.host_setup import HugepageState
 from kvtierd.node.pool_fit import PoolFit
 from kvtierd.node.state import Node, PlanState
 from kvtierd.plan.model import PoolPlan, UnitSpec
 from kvtierd.pool.client_recovery import MetaServiceState
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.controller import PoolController
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.state_machine import PoolView
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     change_plan,
     make_node,
@@ -41,13 +44,15 @@ def unit(kind: str, **more: Any) -> UnitSpec:
 
 
 def gates_of(node, keeper=None, checks=None, **mastership):
-    role = SimpleNamespace(**{"may_run_meta": True, "client_gate": lambda: None} | mastership)
-    return Gates(node, make_pool(node, keeper), role, None, checks or StubChecks(None), PoolFit(node, None))
+    role = mock_of(Mastership, **{"may_run_meta": True, "why_not_start_client": lambda: None} | mastership)
+    return StartPreconditions(
+        node, make_pool(node, keeper), role, None, checks or StubChecks(None), PoolFit(node, None)
+    )
 
 
 @pytest.mark.parametrize("kind", ["endpoint", "meta", "pool", "engine"])
 def test_when_all_is_well_everything_may_start(node: Node, kind: str) -> None:
-    assert gates_of(node).why_not(unit(kind), {}) is None
+    assert gates_of(node).check_start(unit(kind), {}) is None
 
 
 @pytest.mark.parametrize(
@@ -56,16 +61,18 @@ def test_when_all_is_well_everything_may_start(node: Node, kind: str) -> None:
         (unit("meta"), {"plan_state": PlanState.NOT_TRIED}, "settings are planned"),
         (unit("pool"), {"hugepages": HugepageState(problem="too few\nmore")}, "too few (kvtierctl reload"),
         (unit("engine", after=("kvtier-pool-0",)), {}, "waits for kvtier-pool-0 (not there)"),
-        (unit("engine"), {"keeper": SimpleNamespace(view=TierView(state="pool_ready", phase="serving", reasons=("x",)))},
+        (unit("engine"),
+         {"controller": mock_of(PoolController, view=PoolView(state="pool_ready", phase="serving", reasons=("x",)))},
          "waits for the pool: x"),
-        (unit("pool"), {"keeper": SimpleNamespace(view=TierView(state="joinable", phase="recovering", reasons=()))},
+        (unit("pool"),
+         {"controller": mock_of(PoolController,view=PoolView(state="joinable", phase="recovering", reasons=()))},
          "are back"),
     ],
 )  # fmt: skip
 def test_what_may_not_start_says_why(node: Node, spec: Any, what: dict[str, Any], word: str) -> None:
     fields = dict(what)
-    keeper = fields.pop("keeper", None)
-    told = gates_of(dataclasses.replace(node, **fields), keeper).why_not(spec, {})
+    keeper = fields.pop("controller", None)
+    told = gates_of(dataclasses.replace(node, **fields), keeper).check_start(spec, {})
     assert told is not None
     assert word in told
 
@@ -73,20 +80,20 @@ def test_what_may_not_start_says_why(node: Node, spec: Any, what: dict[str, Any]
 def test_a_unit_waits_until_those_before_it_are_ready(node: Node) -> None:
     engine = unit("engine", after=("kvtier-pool-0",))
     node.supervisor.show("kvtier-pool-0")
-    assert gates_of(node).why_not(engine, node.units()) is None
+    assert gates_of(node).check_start(engine, node.units()) is None
     node.supervisor.show("kvtier-pool-0", "starting")
-    assert gates_of(node).why_not(engine, node.units()) == "waits for kvtier-pool-0 (starting)" + LIMIT
+    assert gates_of(node).check_start(engine, node.units()) == "waits for kvtier-pool-0 (starting)" + LIMIT
 
 
 def test_a_meta_service_waits_for_mastership_and_nothing_else_does(node: Node) -> None:
     gates = gates_of(node, may_run_meta=False)
-    assert gates.why_not(unit("meta"), {}) == InOrder("master")
-    assert gates.why_not(unit("endpoint"), {}) is None
+    assert gates.check_start(unit("meta"), {}) == InOrder("master")
+    assert gates.check_start(unit("endpoint"), {}) is None
 
 
 def test_only_clients_wait_for_the_master(node: Node) -> None:
-    gates = gates_of(node, client_gate=lambda: "why")
-    assert [gates.why_not(unit(kind), {}) for kind in ("pool", "engine", "endpoint")] == [
+    gates = gates_of(node, why_not_start_client=lambda: "why")
+    assert [gates.check_start(unit(kind), {}) for kind in ("pool", "engine", "endpoint")] == [
         "why",
         "why" + LIMIT,
         None,
@@ -97,7 +104,7 @@ class StubChecks:
     def __init__(self, answer: str | None) -> None:
         self.answer, self.asked = answer, []  # type: ignore[var-annotated]
 
-    def why_not(self, kind: str, unit_id: str) -> str | None:
+    def poll_start_blocker(self, kind: str, unit_id: str) -> str | None:
         self.asked.append((kind, unit_id))
         return self.answer
 
@@ -105,8 +112,8 @@ class StubChecks:
 def test_doctor_is_asked_last_and_only_for_what_could_start_otherwise(node: Node) -> None:
     checks = StubChecks("doctor ascend.driver: none")
     gates = gates_of(node, checks=checks)
-    assert gates.why_not(unit("engine"), {}) == "doctor ascend.driver: none"
-    assert gates.why_not(unit("pool", after=("x",)), {}) == "waits for x (not there)"
+    assert gates.check_start(unit("engine"), {}) == "doctor ascend.driver: none"
+    assert gates.check_start(unit("pool", after=("x",)), {}) == "waits for x (not there)"
     assert checks.asked == [("engine", "kvtier-engine-x")]
 
 
@@ -115,13 +122,13 @@ def test_no_holder_starts_before_the_cut_that_brings_a_role_back(node, role, why
     gates = gates_of(node)
     gates._pool.endpoint = object()
     gates._pool.recovery.meta = MetaServiceState(ranks={0: PoolRank(0, role)})
-    assert gates.why_not(unit("pool"), {}) == why
+    assert gates.check_start(unit("pool"), {}) == why
 
 
 def test_a_start_is_blocked_only_by_what_needs_an_operator(node: Node) -> None:
     def is_blocked(failed_check: bool = False, **fields: Any) -> bool:
         node.supervisor.show("kvtier-pool-0", **{"state": "planned"} | fields)
-        checks = SimpleNamespace(blocks=lambda *_: failed_check)
+        checks = mock_of(StartChecks, is_blocked=lambda *_: failed_check)
         return gates_of(node, checks=checks).is_blocked(node.view("kvtier-pool-0"))
 
     assert not is_blocked()

@@ -15,7 +15,7 @@ OUTPUT = [
 
 
 class LinkToB:
-    async def logs(self, unit, lines, _timeout_seconds, *, follow):
+    async def stream_logs(self, unit, lines, _timeout_seconds, *, follow):
         if unit != "e":
             raise ClusterError(f"there is no unit {unit!r}", hint="units: engine-e", code="unit.unknown")
         yield f"{lines} of b, {follow}"

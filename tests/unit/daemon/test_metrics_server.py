@@ -7,9 +7,7 @@ import json
 import socket
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -20,13 +18,19 @@ from kvtierd.control.messages import message_dict
 from kvtierd.daemon.component_table import Component, ComponentTable
 from kvtierd.daemon.export import server as server_module
 from kvtierd.daemon.export.server import MetricsServer
-from kvtierd.daemon.report import Decisions
+from kvtierd.daemon.report import PolicyDecisions
 from kvtierd.daemon.status import StatusCollector, plan_problems
 from kvtierd.daemon.verbs.service import NodeVerbs
+from kvtierd.engines.identity import IdentityController
+from kvtierd.engines.multi_host import MultiHostEngines
+from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.settings_watch import SettingsWatch
+from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.rollout.restart_record import RestartRecord
+from kvtierd.traffic.monitor import TrafficMonitor
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_messages,
     join_cluster,
@@ -62,14 +66,14 @@ class ServerDriver:
             node=self.node,
             table=table,
             pool=make_pool(self.node),
-            keys=mock.Mock(),
-            gateway=SimpleNamespace(status=lambda: None),
-            observer=SimpleNamespace(current=lambda: Snapshot(0.0, "")),
+            keys=mock_of(IdentityController),
+            gateway=mock_of(GatewayMembership, status=lambda: None),
+            observer=mock_of(Observer, build_snapshot=lambda: Snapshot(0.0, "")),
             restart_record=RestartRecord(self.node, print),
             settings_watch=SettingsWatch(self.node),
-            multi_host=SimpleNamespace(others=lambda _: {}),
-            traffic=SimpleNamespace(table=list, outages=list),
-            decisions=Decisions,
+            multi_host=mock_of(MultiHostEngines, other_parts=lambda _: {}),
+            traffic=mock_of(TrafficMonitor, table=list, outages=list),
+            decisions=PolicyDecisions,
             is_blocked=lambda _: False,
         )
         self.metrics_server = MetricsServer(
@@ -78,8 +82,8 @@ class ServerDriver:
 
     async def round(self, *, later: float = 1.0) -> None:
         self.clock += later
-        self.metrics_server.round()
-        await self.metrics_server._changing.wait()
+        self.metrics_server.run_round()
+        await self.metrics_server._rebind_job.wait()
 
     async def listen(self, address: str, **more: Any) -> None:
         set_settings(self.node, observe={"exporter": address, **more})
@@ -197,7 +201,7 @@ async def test_the_page_has_the_units_problems_and_notes_of_the_status(server: S
     supervisor.show("kvtier-meta-main", "stopped")
     supervisor.is_suspended = lambda unit: unit == "kvtier-meta-main"
     server.status.keys.notes = ["a note"]
-    server.status.observer.current = lambda: Snapshot(0.0, "", problems=("hits is -1",))
+    server.status.observer.build_snapshot = lambda: Snapshot(0.0, "", problems=("hits is -1",))
     unused = dict.fromkeys(("pool", "gateway", "operations", "l3", "reload", "preview"))
     port = free_port()
     await server.listen(f"127.0.0.1:{port}")

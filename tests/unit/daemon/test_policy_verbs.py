@@ -15,13 +15,13 @@ from kvtierd.daemon.verbs import policy as policy_verbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.errors import ActionError, UsageError
 from kvtierd.gateway.membership import GatewayMembership
-from kvtierd.node.restart_queue import Restart, Wait
+from kvtierd.node.restart_queue import Restart, WaitReason
 from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.journal import ActionJournal
 from kvtierd.policy.proposals import DetachL3, RestartUnit
-from kvtierd.policy.recorded import read_line, snapshot_line
+from kvtierd.policy.recording import format_snapshot_line, parse_snapshot_line
 from tests.support.act_lab import GIB, proposal
 from tests.support.full_snapshot import node_state
 from tests.support.mentions import InOrder, raises_code
@@ -44,11 +44,11 @@ class RunningController:
         self.decider = Decider(policy(failed_loads="advise"))
         self.journal = ActionJournal(directory, "a")
         self.taken = [at(NOW + 15 * i, FAILING) for i in range(3)]
-        self.snapshots = [zlib.compress(snapshot_line(one).encode()) for one in self.taken]
-        self.acting = False
+        self.snapshots = [zlib.compress(format_snapshot_line(one).encode()) for one in self.taken]
+        self.is_acting = False
         self.undone = ["thresholds 80/70 are as the settings say again"]
 
-    async def undo_all(self) -> list[str]:
+    async def revert_adjustments(self) -> list[str]:
         return self.undone
 
 
@@ -102,7 +102,7 @@ async def test_why_one_engine_is_not_about_another_whose_name_begins_alike(
 ) -> None:
     controller.decider.step(FAILING)
     for unit in (ONE, TEN):
-        controller.journal.note(proposal(DetachL3(unit), target=unit), "done")
+        controller.journal.record_instant(proposal(DetachL3(unit), target=unit), "done")
         node.events.add("info", "x", f"of {unit}", unit=unit)
     reply = await verbs.why("e1", 0)
     assert (reply.unit, reply.state) == (ONE, "ready")
@@ -117,8 +117,8 @@ async def test_why_the_metaservice_is_about_the_pool(
     controller: RunningController, verbs: PolicyVerbs
 ) -> None:
     controller.decider.step(FAILING)
-    controller.journal.note(proposal(DetachL3(ONE), target=ONE), "done")
-    controller.journal.note(proposal(RestartUnit(META)), "done", "it is ready again")
+    controller.journal.record_instant(proposal(DetachL3(ONE), target=ONE), "done")
+    controller.journal.record_instant(proposal(RestartUnit(META)), "done", "it is ready again")
     reply = await verbs.why("meta", 0)
     assert [a.what for a in reply.actions] == [f"restart {META} in place"]
     rules = {r.rule for r in reply.rules}
@@ -129,7 +129,7 @@ async def test_why_the_metaservice_is_about_the_pool(
 
 async def test_as_many_actions_as_are_asked_for(controller: RunningController, verbs: PolicyVerbs) -> None:
     for number in range(30):
-        controller.journal.note(proposal(RestartUnit(META), reason=f"{number}"), "done")
+        controller.journal.record_instant(proposal(RestartUnit(META), reason=f"{number}"), "done")
     assert [a.why for a in (await verbs.why("", 3)).actions] == ["27", "28", "29"]
     assert len((await verbs.why("", 0)).actions) == 10
     entry = (await verbs.why("meta", 1)).actions[0]
@@ -149,7 +149,7 @@ async def test_show_has_the_policy_what_it_changed_and_what_is_wrong(
         "evict_high": 80, "evict_low": 70, "holders": [{"index": 0, "dram_bytes": GIB}],
     }  # fmt: skip
     assert list(reply.problems) == []
-    (node.state / ADJUSTMENTS.name).write_text("{")
+    (node.state_dir / ADJUSTMENTS.name).write_text("{")
     controller.journal.problem = "the disk is full"
     damaged, full = (await verbs.show()).problems
     assert "cannot be used" in damaged
@@ -159,10 +159,10 @@ async def test_show_has_the_policy_what_it_changed_and_what_is_wrong(
 async def test_reset_waits_for_what_is_being_carried_out(
     controller: RunningController, verbs: PolicyVerbs
 ) -> None:
-    controller.acting = True
+    controller.is_acting = True
     with raises_code(ActionError, "act.busy"):
         await verbs.reset()
-    controller.acting = False
+    controller.is_acting = False
     reply = await verbs.reset()
     assert list(reply.undone) == controller.undone
     assert reply.policy_json
@@ -172,7 +172,7 @@ async def test_snapshots_are_lines_that_can_be_read_again(
     controller: RunningController, verbs: PolicyVerbs
 ) -> None:
     lines = [snapshot.line async for snapshot in verbs.snapshots()]
-    assert [read_line(line, 1) for line in lines] == controller.taken
+    assert [parse_snapshot_line(line, 1) for line in lines] == controller.taken
 
 
 async def test_status_has_the_last_decision_and_the_next(
@@ -189,7 +189,7 @@ async def test_status_has_the_last_decision_and_the_next(
     coming = reply.next_decision
     assert (coming.rule, coming.what) == ("pool-small", InOrder("add", "16 GiB", "b"))
     assert coming.in_seconds == pytest.approx(290.0)
-    decider.outcome(2, ok=False, text="it was busy", now_seconds=NOW)
+    decider.record_outcome(2, ok=False, text="it was busy", now_seconds=NOW)
     reply = status_message(node_state(decisions=verbs.decisions()))
     assert reply.last_decision.outcome == "failed: it was busy"
     assert not reply.dry_run
@@ -200,7 +200,9 @@ async def test_status_has_the_last_decision_and_the_next(
 
 async def test_why_has_all_ways_out_of_a_halt(node: Node, controller: Any) -> None:
     verbs = PolicyVerbs(node, GatewayMembership(node, str), lambda: controller)
-    node.restarts.ask(Restart(ONE, "settings", "changed")).wait(Wait.HALT, "it has failed on b")
+    node.restarts.enqueue(Restart(ONE, "settings", "changed")).mark_waiting(
+        WaitReason.HALT, "it has failed on b"
+    )
     for unit in ("", "e1"):
         ways_out = " ".join((await verbs.why(unit, 1)).ways_out)
         assert ways_out == InOrder("kvtierctl rollback", "kvtierctl apply", "--ignore-halt engine-e1")

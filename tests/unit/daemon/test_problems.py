@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from kvtierd.base.events import EventLog
-from kvtierd.daemon.report import partly_stopped, unit_problems
-from kvtierd.daemon.status import held_up_restarts
+from kvtierd.daemon.report import partial_stop_problems, unit_problems
+from kvtierd.daemon.status import blocked_restart_problems
 from kvtierd.daemon.storage import StorageWatch
-from kvtierd.node.restart_queue import Restart, Wait
+from kvtierd.node.restart_queue import Restart, WaitReason
 from tests.support.mentions import InOrder, Mentions
 from tests.support.node_lab import make_node
 
@@ -30,7 +30,7 @@ def test_a_node_that_is_half_stopped(tmp_path, stopped, problems):
     supervisor = make_node(tmp_path, POOL, A, B).supervisor
     for unit in stopped:
         supervisor.show(unit, "stopped", pid=None)
-    assert partly_stopped(supervisor.views()) == problems
+    assert partial_stop_problems(supervisor.views()) == problems
 
 
 async def test_events_are_written_late_and_the_problem_goes(tmp_path):
@@ -76,8 +76,8 @@ def test_a_halt_is_one_short_problem_that_begins_with_its_cause(tmp_path):
     node = make_node(tmp_path, A, B)
     cause = "engine-a on n2 did not come back from a change (out of memory)"
     for unit in (A, B):
-        node.restarts.ask(Restart(unit, "settings", "changed")).wait(Wait.HALT, cause)
-    (problem,) = held_up_restarts(node)
+        node.restarts.enqueue(Restart(unit, "settings", "changed")).mark_waiting(WaitReason.HALT, cause)
+    (problem,) = blocked_restart_problems(node)
     assert problem.startswith(cause)
     assert problem == InOrder(A, B, "kvtierctl rollback", "kvtierctl why")
     assert "--ignore-halt" not in problem

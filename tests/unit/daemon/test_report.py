@@ -9,23 +9,23 @@ from kvtierd.cli.console import Console
 from kvtierd.cli.status_text import _client_name, render
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.daemon.export.declared import ExporterState
-from kvtierd.daemon.export.status import History, status_json
-from kvtierd.daemon.report import _clients, tier_messages
-from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage
+from kvtierd.daemon.export.metric_table import ExporterState
+from kvtierd.daemon.export.status import ChartSamples, status_json
+from kvtierd.daemon.report import _client_messages, tier_messages
 from kvtierd.memcache.health import PoolState
+from kvtierd.memcache.rest_replies import Capacity, ClusterStatus, MediumUsage
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
 from kvtierd.observe.observer import Observer, Sources
 from kvtierd.observe.snapshot import EngineSnapshot
 from kvtierd.plan.engine import EngineObservation
-from kvtierd.policy.history import ActionHistory
-from kvtierd.policy.rules.hits import zero_hits
+from kvtierd.policy.action_history import ActionHistory
+from kvtierd.policy.rules.hits import evaluate_zero_hits
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.state_machine import PoolView
 from kvtierd.settings import Settings
 from tests.support.mentions import InOrder
 
-WELL = TierView("joinable", ())
+WELL = PoolView("joinable", ())
 
 
 def pool(total=100, used=40):
@@ -47,7 +47,7 @@ def status(snapshot, tier=WELL):
 def lines(*observations, tier=WELL, seen=pool(), now=105.0):
     engines = tuple(engine(f"e{i}", 100.0 + i, o) for i, o in enumerate(observations))
     meta = PoolSample("1", seen, 103.0 if seen else None)
-    return status(SnapshotBuilder().take(NodeSample(now, "a", engines=engines, pool=meta)), tier)
+    return status(SnapshotBuilder().record_sample(NodeSample(now, "a", engines=engines, pool=meta)), tier)
 
 
 def test_status_page_and_rules_show_the_same_hit_rates():
@@ -64,10 +64,10 @@ def test_status_page_and_rules_show_the_same_hit_rates():
             engine("a", second, first),
             engine("b", second, EngineObservation(l1_query_tokens=900 * second)),
         )
-        snapshot = builder.take(NodeSample(second, "a", engines=engines))
+        snapshot = builder.record_sample(NodeSample(second, "a", engines=engines))
     shown = status(snapshot)["L1"]
-    page = json.loads(status_json(ExporterState(4000, 0, snapshot=snapshot), History()))["tiers"][0]
-    finding = next(zero_hits(snapshot, (Settings(pool={"dram": 2**30}).policy), ActionHistory()))
+    page = json.loads(status_json(ExporterState(4000, 0, snapshot=snapshot), ChartSamples()))["tiers"][0]
+    finding = next(evaluate_zero_hits(snapshot, (Settings(pool={"dram": 2**30}).policy), ActionHistory()))
     assert shown.hit_rate_5m == page["hit_rate"]["5m"] == finding.proposal.numbers["repeat_hit_rate"] == 0.25
     assert shown.hit_rate == page["hit_rate_since_start"] == 0.125
 
@@ -75,7 +75,7 @@ def test_status_page_and_rules_show_the_same_hit_rates():
 def test_status_follows_every_scrape_without_a_policy_step():
     engines = []
     observer = Observer(Sources(lambda: "a", lambda: ("a", True), lambda: engines), clock=lambda: 5.0)
-    assert status(observer.current())["L1"].state == "unknown"
+    assert status(observer.build_snapshot())["L1"].state == "unknown"
     for at, instance, hits, shown in [
         (1, "1", 10, 10),
         (2, "1", 30, 30),
@@ -83,7 +83,7 @@ def test_status_follows_every_scrape_without_a_policy_step():
         (3, "2", 4, 4),
     ]:
         engines[:] = [engine("e", at, EngineObservation(l1_query_tokens=100, l1_hit_tokens=hits), instance)]
-        assert status(observer.current())["L1"].hit_tokens == shown
+        assert status(observer.build_snapshot())["L1"].hit_tokens == shown
     assert observer.snapshot is None, "kvtierd_picture_age_seconds must still reveal a stuck loop"
 
 
@@ -98,8 +98,8 @@ def test_missing_or_impossible_counts_give_no_rate(reported, shown):
 
 def test_the_size_of_a_pool_that_stopped_answering_is_unknown():
     builder = SnapshotBuilder()
-    builder.take(NodeSample(1.0, "a", pool=PoolSample("1", pool(), 1.0)))
-    tier = status(builder.take(NodeSample(9.0, "a", pool=PoolSample("1"))))["L3"]
+    builder.record_sample(NodeSample(1.0, "a", pool=PoolSample("1", pool(), 1.0)))
+    tier = status(builder.record_sample(NodeSample(9.0, "a", pool=PoolSample("1"))))["L3"]
     assert (tier.capacity_bytes, tier.used_bytes, tier.age_seconds) == (None, None, 8.0)
 
 
@@ -138,7 +138,7 @@ def test_the_pool_s_state_is_the_tier_s():
         ("meta_up", "degraded"),
         ("down", "down"),
     ]:
-        line = lines(tier=TierView(state, ("why",)))["L3"]
+        line = lines(tier=PoolView(state, ("why",)))["L3"]
         assert (line.state, line.reason) == (shown, "why")
 
 
@@ -175,6 +175,6 @@ def test_workers_of_one_name_are_shown_with_their_engine_and_rank():
     workers = [
         {"pid": 10 + rank, "name": "VLLM::Worker_TP", "rank": rank, "joined": True} for rank in range(3)
     ]
-    clients = _clients(EndpointStatus(clients=workers), [], {10: "engine-a", 11: "engine-a"})
+    clients = _client_messages(EndpointStatus(clients=workers), [], {10: "engine-a", 11: "engine-a"})
     names = ["engine-a (pool rank 0)", "engine-a (pool rank 1)", "VLLM::Worker_TP"]
     assert list(map(_client_name, clients)) == names

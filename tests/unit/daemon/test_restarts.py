@@ -1,18 +1,18 @@
 """Restarts carried out: the drain, what may happen during it, and what the requester hears."""
 
 import asyncio
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from kvtierd.daemon.restarts import Restarter
-from kvtierd.engines.drain import Drained
+from kvtierd.engines.drain import DrainResult
 from kvtierd.errors import ActionError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.restart_queue import Restart
 from kvtierd.policy.actions import NodeActions
 from kvtierd.policy.proposals import Proposal, RestartUnit
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, make_node, make_pool
 from tests.support.scheduler_lab import SchedulerLab
 
@@ -33,11 +33,11 @@ def make_restarter(node, operations=None):
 async def one_round(node, during_drain=lambda: None):
     async def drain_only(*_):
         during_drain()
-        return Drained(1.0, 0)
+        return DrainResult(1.0, 0)
 
     await asyncio.sleep(0)
-    restarter = make_restarter(node, SimpleNamespace(drain=drain_only))
-    restarter.round(None)
+    restarter = make_restarter(node, mock_of(GatewayMembership, drain=drain_only))
+    restarter.run_round(None)
     await asyncio.gather(*restarter._tasks._tasks)
     return node.supervisor.restarted
 
@@ -71,7 +71,7 @@ async def test_one_that_is_stopped_during_the_drain_is_not_started_again(node):
 async def test_a_process_that_starts_after_the_turn_was_given_is_not_stopped(node, run, restarted):
     node.queue_restart(Restart(A, "settings", "why", drain=False))
     restarter = make_restarter(node)
-    restarter.round(None)
+    restarter.run_round(None)
 
     node.supervisor.show(A, "starting", run=run)
     await asyncio.gather(*restarter._tasks._tasks)
@@ -131,8 +131,8 @@ async def test_the_debug_log_has_each_decision_of_the_queue_once(node, monkeypat
 
     def logged_in_two_rounds():
         log.reset_mock()
-        restarter.round(None)
-        restarter.round(None)
+        restarter.run_round(None)
+        restarter.run_round(None)
         calls = log.debug.call_args_list
         assert all(call.kwargs["unit"] == A for call in calls)
         return [(call.args[0], call.kwargs.get("why") or call.kwargs.get("outcome")) for call in calls]

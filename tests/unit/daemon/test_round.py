@@ -15,21 +15,23 @@ from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.membership import Membership
 from kvtierd.cluster.peers.facts import Incident, NodeFacts
-from kvtierd.engines.drain import Drained
+from kvtierd.endpoint.control import EndpointControl
+from kvtierd.engines.drain import DrainResult
 from kvtierd.gateway.workers import Confirmation
-from kvtierd.node.restart_queue import Restart, Wait
+from kvtierd.node.restart_queue import Restart, WaitReason
 from kvtierd.plan.gateway import GatewayPlan, Worker
 from kvtierd.plan.inventory import Disk, Npu
 from kvtierd.plan.model import HugepagePlan, KeyPlan, PoolPlan, SsdDisk, SsdPlan
 from kvtierd.pool.client_recovery import PoolClient
 from kvtierd.pool.failover import switchover
 from kvtierd.pool.link import PoolLink
-from kvtierd.pool.machine import TierView
-from kvtierd.rollout.settings_keeper import SettingsKeeper
+from kvtierd.pool.state_machine import PoolView
+from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.settings.copies import load_and_copy
 from kvtierd.workload.demo import free_ports
 from tests.support.fake_kernel import MIB2, FakeKernel
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, unit_spec
 from tests.support.waiting import until
 from tests.unit.daemon.round_lab import FOLLOWER, IDLE_SECONDS, open_labs
@@ -75,9 +77,9 @@ def accept_settings(lab):
 
 def stored_good_settings(lab):
     """Returns the entries that ``kvtierctl rollback`` can return to."""
-    if not (lab.node.state / GOOD_SETTINGS.name).exists():
+    if not (lab.node.state_dir / GOOD_SETTINGS.name).exists():
         return ()
-    return SettingsKeeper(lab.node, lab.daemon.parts.attempts.history).history.entries
+    return SettingsRecorder(lab.node, lab.daemon.parts.attempts.record).history.entries
 
 
 async def test_a_witness_keeps_its_settings_for_a_rollback(make_lab):
@@ -96,8 +98,8 @@ async def test_a_planned_unit_starts(make_lab):
 
 
 async def test_an_engine_that_has_started_without_the_pool_is_a_problem(make_lab, monkeypatch):
-    monkeypatch.setattr("kvtierd.engines.pool_wait.wait_seconds", lambda *_: 0.0)
-    monkeypatch.setattr("kvtierd.engines.pool_wait.after_wait", lambda *_, **__: "join")
+    monkeypatch.setattr("kvtierd.engines.pool_wait.pool_wait_seconds", lambda *_: 0.0)
+    monkeypatch.setattr("kvtierd.engines.pool_wait.action_after_wait", lambda *_, **__: "join")
     lab = make_lab()
     lab.plan(unit_spec(ENGINE.id, uses_pool=True, after=(HOLDER.id,)))
     await lab.run_until(lambda: lab.state(ENGINE.id) == "degraded")
@@ -110,8 +112,10 @@ async def test_settings_are_kept_for_a_rollback_once_their_units_are_ready(make_
     lab.plan(HOLDER)
     await lab.run_until_ready()
     await lab.round()
-    assert not lab.daemon.parts.history.history.entries, "the lab has no MetaService, so its pool is down"
-    with mock.patch.object(PoolLink, "tier", TierView("joinable", ())):
+    assert not lab.daemon.parts.settings_recorder.history.entries, (
+        "the lab has no MetaService, so its pool is down"
+    )
+    with mock.patch.object(PoolLink, "pool_view", PoolView("joinable", ())):
         await lab.run_until(lambda: stored_good_settings(lab))
     assert lab.state(HOLDER.id) == "ready"
 
@@ -218,14 +222,14 @@ async def test_a_follower_ends_the_metaservice_that_it_still_runs(make_lab, monk
 async def test_no_unit_starts_while_a_switchover_holds_the_calls(make_lab, monkeypatch):
     monkeypatch.setattr(switchover, "HOLD_SECONDS", 3600.0)
     monkeypatch.setattr(switchover, "MAX_ROUND_DELAY_SECONDS", 3600.0)
-    monkeypatch.setattr(Membership, "knows_as_master", lambda *_: True)
+    monkeypatch.setattr(Membership, "is_known_master", lambda *_: True)
     lab = make_lab(cluster=FOLLOWER)
     await lab.adopt(HOLDER)  # on a follower, the first member of the pool would wait for the master
     lab.plan(HOLDER, ENGINE, master="b")
 
     async def take(step):
-        with mock.patch.object(lab.daemon.parts.pool, "endpoint", mock.AsyncMock()):
-            await lab.daemon.parts.switchover.take("b", 1, step, "a")
+        with mock.patch.object(lab.daemon.parts.pool, "endpoint", mock_of(EndpointControl)):
+            await lab.daemon.parts.switchover.take_step("b", 1, step, "a")
 
     await take(switchover.Step.HOLD)
     looping = asyncio.create_task(lab.run_until(lambda: lab.backend.starting))
@@ -285,7 +289,7 @@ class FakeGateway:
             for spec in (ENGINE, SECOND_ENGINE)
         }
         self.plan = GatewayPlan(driver="smg", nodes=(host,), workers=workers)
-        lab.daemon.parts.gateway._deliver = self._deliver
+        lab.daemon.parts.gateway._deliver_report = self._deliver
 
     async def _deliver(self, name, report):
         if name != self._host:
@@ -300,7 +304,7 @@ async def test_the_last_routed_engine_stays_until_the_gateway_routes_to_its_rest
     make_lab, monkeypatch
 ):
     monkeypatch.setattr("kvtierd.gateway.membership.CONFIRM_SECONDS", 3600.0)
-    monkeypatch.setattr("kvtierd.gateway.membership.drain", mock.AsyncMock(return_value=Drained(0.0, 0)))
+    monkeypatch.setattr("kvtierd.gateway.membership.drain", mock.AsyncMock(return_value=DrainResult(0.0, 0)))
     lab = make_lab()
     gateway = FakeGateway(lab, "a")
     lab.plan(ENGINE, SECOND_ENGINE, gateway=gateway.plan)
@@ -316,12 +320,14 @@ async def test_the_last_routed_engine_stays_until_the_gateway_routes_to_its_rest
 
 
 async def test_a_renamed_engine_is_routed_to_until_its_turn(make_lab, monkeypatch):
-    monkeypatch.setattr("kvtierd.gateway.membership.drain", mock.AsyncMock(return_value=Drained(0.0, 0)))
-    monkeypatch.setattr("kvtierd.rollout.renames.is_alone", lambda _: False)
+    monkeypatch.setattr("kvtierd.gateway.membership.drain", mock.AsyncMock(return_value=DrainResult(0.0, 0)))
+    monkeypatch.setattr("kvtierd.rollout.renames.is_single_engine_node", lambda _: False)
     lab = make_lab()
     gateway = FakeGateway(lab, "a")
     lab.plan(ENGINE, gateway=gateway.plan)
-    await lab.run_until(lambda: gateway.routed and lab.daemon.parts.attempts.history.find(ENGINE.id).good)
+    await lab.run_until(
+        lambda: gateway.routed and lab.daemon.parts.attempts.record.get_or_empty(ENGINE.id).good
+    )
     workers = {SECOND_ENGINE.id: gateway.plan.workers[SECOND_ENGINE.id]}
     lab.plan(SECOND_ENGINE, gateway=gateway.plan.model_copy(update={"workers": workers}))
     assert ENGINE.id in lab.node.plan.gateway.workers
@@ -338,5 +344,5 @@ async def test_a_restart_asks_for_the_turn_of_an_earlier_release_without_waiting
     lab.hear(NodeFacts("b", takes_turns=False))
     lab.node.membership.network.heartbeat.ask_facts = mock.AsyncMock(return_value={})
     restart = lab.node.queue_restart(Restart(ENGINE.id, "operator", "asked"))
-    await lab.run_until(lambda: restart.waits_for is Wait.EARLIER_RELEASE)
+    await lab.run_until(lambda: restart.waits_for is WaitReason.EARLIER_RELEASE)
     await until(lambda: gateway.reports[-1].restart == "waiting", idle_seconds=IDLE_SECONDS)

@@ -1,13 +1,14 @@
 """The table of ``tests.round_steps`` covers the round with tests that CI runs, and the tool judges them strictly."""
 
 import ast
-from unittest import mock
 
 import pytest
 
+from kvtierd.daemon.wiring import Wiring
 from tests.check.suites import find_suite
 from tests.round_steps.__main__ import Run, read_outcome, verdict
 from tests.round_steps.steps import NO_PLAN, TABLE, TEST_OF_STEP, without_step
+from tests.support.mocks import mock_of
 from tests.support.releases import CHECKOUT
 
 SUITES_OF_CI = {"unit", "main_path", "slow", "e2e"}
@@ -22,7 +23,7 @@ def markers_in(nodes):
 def steps_in(source):
     module = {}
     exec(source, module)
-    components = module["list_components"](mock.Mock())
+    components = module["list_components"](mock_of(Wiring))
     without_plan = {NO_PLAN + each.name for each in components if each.step_without_plan}
     return without_plan | {each.name for each in components if each.step}
 

@@ -7,9 +7,11 @@ import pytest
 
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.daemon.notify import ServiceManager
+from kvtierd.daemon.wiring import Wiring
 from kvtierd.errors import SettingsError
-from kvtierd.node.witness import is_witness
+from kvtierd.node.joining.witness import is_witness
 from kvtierd.settings import load_settings
+from tests.support.mocks import mock_of
 from tests.support.waiting import PATIENCE_SECONDS
 
 
@@ -27,11 +29,11 @@ def manager_socket(tmp_path, monkeypatch):
 def test_what_systemd_hears(manager_socket):
     service = ServiceManager()
     assert service.watchdog_seconds == 30
-    service.ready()
-    service.status("tier joinable")
-    service.alive()
-    service.reloading(12.5)
-    service.stopping()
+    service.notify_ready()
+    service.set_status("tier joinable")
+    service.ping_watchdog()
+    service.notify_reloading(12.5)
+    service.notify_stopping()
     heard = [manager_socket.recv(200).decode() for _ in range(5)]
     assert heard == [
         "READY=1",
@@ -56,7 +58,7 @@ def test_without_systemd_nothing_happens(monkeypatch):
     for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
         monkeypatch.delenv(name, raising=False)
     service = ServiceManager()
-    service.ready()
+    service.notify_ready()
     assert service.watchdog_seconds is None
 
 
@@ -68,13 +70,13 @@ async def test_a_reload_by_signal_is_told_from_begin_to_end_even_when_it_fails(m
         assert manager_socket.recv(200).startswith(b"RELOADING=1\nMONOTONIC_USEC=")  # before anything is done
         raise SettingsError("broken settings")
 
-    daemon.parts = mock.Mock(reload=reload)
+    daemon.parts = mock_of(Wiring, reload=reload)
     await daemon._reload_by_signal(ServiceManager())
     assert manager_socket.recv(200) == b"READY=1"
 
 
 def heard(server, service):
-    service.stopping()
+    service.notify_stopping()
     return list(iter(lambda: server.recv(200), b"STOPPING=1"))
 
 
@@ -88,8 +90,8 @@ def test_pings_follow_the_watchdog_and_not_the_rounds(manager_socket, monkeypatc
     service, messages = ServiceManager(clock), []
     for tick in range(160):
         clock.return_value = tick / 16
-        service.alive()
-        service.status("starting")
+        service.ping_watchdog()
+        service.set_status("starting")
         messages += heard(manager_socket, service)
     assert sorted(messages) == [b"STATUS=starting"] + [b"WATCHDOG=1"] * pings
 
@@ -97,11 +99,13 @@ def test_pings_follow_the_watchdog_and_not_the_rounds(manager_socket, monkeypatc
 @pytest.mark.parametrize("is_supervised", [True, False])
 async def test_only_a_round_whose_supervision_works_pings(manager_socket, monkeypatch, is_supervised):
     monkeypatch.setattr("kvtierd.daemon.loop.BUSY_ROUND_SECONDS", 0)
-    daemon = mock.Mock(round=mock.AsyncMock(return_value=is_supervised), _pause_seconds=lambda: 60)
+    daemon = mock_of(
+        NodeDaemon, run_round=mock.AsyncMock(return_value=is_supervised), _seconds_to_next_round=lambda: 60
+    )
     daemon.parts.stopping = asyncio.Event()
     daemon.node.supervisor.wait = mock.AsyncMock(side_effect=lambda _: daemon.parts.stopping.set())
     service = ServiceManager()
-    await NodeDaemon._loop(daemon, service)
+    await NodeDaemon._run_until_stopped(daemon, service)
     assert (b"WATCHDOG=1" in heard(manager_socket, service)) == is_supervised
     daemon.node.supervisor.wait.assert_called_once_with(7.5)
 

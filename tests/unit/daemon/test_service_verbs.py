@@ -7,18 +7,36 @@ from unittest import mock
 import pytest
 
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.operations import UnitOperations
+from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.verbs.service import NodeVerbs, _is_outcome
+from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import UnitError
+from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.restart_queue import Restart
+from kvtierd.node.settings_watch import SettingsWatch
+from kvtierd.pool.link import PoolLink
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 from tests.support.mentions import raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node
 
 BEFORE = UnitView(
     id="u", kind="engine", name="e", state=UnitState.FAILED, reason="", pid=None, since_unix_seconds=1.0, restarts=0,
     next_try_in_seconds=None, last_lines=(), stale=False, instance="one", last_exit=None,
 )  # fmt: skip
+
+
+def mock_parts():
+    return {
+        "pool": mock_of(PoolLink),
+        "gateway": mock_of(GatewayMembership),
+        "operations": mock_of(UnitOperations),
+        "l3": mock_of(L3Control),
+        "reload": mock.Mock(),
+        "preview": mock.Mock(),
+    }
 
 
 def now(**changes):
@@ -53,9 +71,9 @@ def test_a_state_from_before_the_request_is_not_its_outcome(action, seen, news):
 )
 async def test_an_old_process_that_is_still_ready_is_no_restart(tmp_path, state, detail, wait_seconds, words):
     unit = "kvtier-engine-e"
-    parts = {name: mock.Mock() for name in ("pool", "gateway", "operations", "l3", "reload", "preview")}
+    parts = mock_parts()
     parts["operations"].restart.return_value = Restart(unit, "operator", "", state=state, detail=detail)
-    status = mock.Mock(settings_watch=mock.AsyncMock(note=""))
+    status = mock_of(StatusCollector, settings_watch=mock_of(SettingsWatch, note=""))
     verbs = NodeVerbs(make_node(tmp_path, unit), status=status, **parts)
     restart = pb.ControlUnitRequest.ACTION_RESTART
     with raises_code(UnitError, "unit.not-restarted", words):
@@ -69,9 +87,9 @@ async def test_a_start_that_only_an_operator_can_unblock_is_not_waited_for(tmp_p
     unit = "kvtier-pool-0"
     node = make_node(tmp_path, unit)
     node.supervisor.show(unit, "planned", pid=None, reason="too few hugepages")
-    parts = {name: mock.Mock() for name in ("pool", "gateway", "operations", "l3", "reload", "preview")}
+    parts = mock_parts()
     is_blocked = mock.Mock(side_effect=[False, False, True])
-    status = mock.Mock(settings_watch=mock.AsyncMock(note=""), is_blocked=is_blocked)
+    status = mock_of(StatusCollector, settings_watch=mock_of(SettingsWatch, note=""), is_blocked=is_blocked)
     verbs = NodeVerbs(node, status=status, **parts)
     reply = await verbs.control_unit(unit, pb.ControlUnitRequest.ACTION_START, 3600, force=False)
     assert (reply.unit.reason, is_blocked.call_count) == ("too few hugepages", 3)
@@ -89,9 +107,11 @@ async def test_a_wait_can_follow_a_long_start(tmp_path, monkeypatch, state, foll
     node = make_node(tmp_path, unit)
     node.supervisor.show(unit, state)
     loop.call_later(10, node.supervisor.show, unit, "ready")
-    parts = {name: mock.Mock() for name in ("pool", "gateway", "operations", "l3", "reload", "preview")}
+    parts = mock_parts()
     parts["gateway"].is_joining.return_value = False
-    verbs = NodeVerbs(node, status=mock.Mock(settings_watch=mock.AsyncMock(note="")), **parts)
+    verbs = NodeVerbs(
+        node, status=mock_of(StatusCollector, settings_watch=mock_of(SettingsWatch, note="")), **parts
+    )
     start = pb.ControlUnitRequest.ACTION_START
     reply = await verbs.control_unit(unit, start, 1, force=False, follows_starts=follows_starts)
     assert reply.unit.state == reported_state

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.daemon.export.families import metric_families
 from kvtierd.daemon.sources import NodeSources
 from kvtierd.engines.monitor import EngineMonitor
@@ -26,9 +26,11 @@ from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import EngineTalk, HttpCall, HugepagePlan, PoolPlan
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.client_recovery import MetaServiceState, PoolClient
+from kvtierd.pool.controller import PoolController
 from kvtierd.pool.curve.feed import CurveFeed
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.state_machine import PoolView
 from tests.support.full_snapshot import full
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     META_ADDRESS,
     change_plan,
@@ -72,7 +74,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 
 @pytest.fixture
 def link(node):
-    return make_pool(node, SimpleNamespace(pool="the pool"))
+    return make_pool(node, mock_of(PoolController, pool="the pool"))
 
 
 @pytest.fixture
@@ -89,7 +91,7 @@ def whole(node, link, engines):
 
 @pytest.fixture
 def sources(whole):
-    return whole.sources()
+    return whole.make_sources()
 
 
 def sample_clients(link, *, is_open: bool = True) -> None:
@@ -104,8 +106,8 @@ def join(node: Node, *, is_master: bool = True) -> None:
 
 
 def peer(node: Node, name: str, *, age: float = 1.0, **facts: Any) -> None:
-    node.membership.network.links[name] = SimpleNamespace(
-        facts=NodeFacts(name, **facts), facts_at_seconds=NOW - age
+    node.membership.network.links[name] = mock_of(
+        PeerLink, facts=NodeFacts(name, **facts), facts_at_seconds=NOW - age
     )
 
 
@@ -161,7 +163,7 @@ async def test_links_tell_who_is_registered(link, node: Node, sources: Sources) 
         GIB,
         "no answer",
     )
-    node.detached.mark(ENGINE, "1")
+    node.detached.set_detached(ENGINE, "1")
     assert sources.engines()[0].engine.l3_detached
     change_plan(node, units=(unit_spec(ENGINE, uses_pool=False),))
     assert sources.engines()[0].engine.registered is None
@@ -209,7 +211,7 @@ async def test_the_pool_is_the_master_s(link, node: Node, sources: Sources) -> N
     source = sources.pool()
     assert source is not None
     assert source.instance is None
-    link.keeper = None
+    link.controller = None
     assert sources.pool() is None
 
 
@@ -267,7 +269,7 @@ async def test_the_master_knows_the_others_memory_and_its_age(node: Node, source
     peer(node, "b", age=700.0, memory=HostMemory(9 * GIB, 64 * GIB, 4 * GIB, GIB, ("kvtier-pool-added-0",)))
     peer(node, "c", memory=HostMemory(9 * GIB, 0, 4 * GIB, None))
     peer(node, "d")
-    node.membership.network.links["e"] = SimpleNamespace(facts=None, facts_at_seconds=None)
+    node.membership.network.links["e"] = mock_of(PeerLink, facts=None, facts_at_seconds=None)
     b, c = sources.peers()
     assert b == HostSnapshot(
         "b", NOW - 700.0, 9 * GIB, 64 * GIB, 4 * GIB, holders=("kvtier-pool-added-0",), room_bytes=GIB
@@ -322,7 +324,7 @@ def test_a_pool_out_of_reach_is_no_fault_of_the_engines(
     engines, link, node: Node, sources: Sources, state: str, is_open: bool
 ) -> None:
     """Else a cut network would have engines restarted, as unregistered or as hung."""
-    link.keeper.view = TierView(state=state)
+    link.controller.view = PoolView(state=state)
     sample_clients(link, is_open=is_open)
     assert sources.engines()[0].engine.registered is (False if is_open else None)
     assert engines.hangs._pool_away() is (state != "joinable")

@@ -6,11 +6,11 @@ from hypothesis import given
 from kvtierd.base.events import Event
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.status import (
-    HISTORY_POINTS,
+    CHART_POINTS,
     MAX_EVENTS,
     MAX_SHOWN,
-    History,
-    Surroundings,
+    ChartSamples,
+    ClusterOverview,
     status_json,
 )
 from kvtierd.observe.snapshot import TierWindow
@@ -20,7 +20,7 @@ from tests.support.mentions import Mentions
 
 
 def told(state, history=None):
-    return json.loads(status_json(state, history or History()))
+    return json.loads(status_json(state, history or ChartSamples()))
 
 
 def test_it_says_what_there_is():
@@ -52,7 +52,7 @@ def test_it_is_bounded():
         events=tuple(dataclasses.replace(event, id=n, message="x" * 100_000) for n in range(500)),
         problems=tuple("y" * 10_000 for _ in range(500)),
     )
-    body = status_json(state, History())
+    body = status_json(state, ChartSamples())
     assert len(told(state)["events"]) == MAX_EVENTS
     assert len(body) < 200_000
 
@@ -62,8 +62,8 @@ def test_of_too_many_nodes_and_workers_those_in_trouble_are_kept():
         {"name": "ill", "state": "problems", "problems": ["x"]}
     ]
     workers = [{"state": "in"}] * 499 + [{"state": "out"}]
-    around = Surroundings(pb.ClusterStatusReply(nodes=nodes))
-    found = json.loads(status_json(full(gateway=pb.Gateway(workers=workers)), History(), around))
+    around = ClusterOverview(pb.ClusterStatusReply(nodes=nodes))
+    found = json.loads(status_json(full(gateway=pb.Gateway(workers=workers)), ChartSamples(), around))
     cluster, routing = found["cluster_status"], found["routing"]
     assert (cluster["nodes"][0]["name"], routing["workers"][0]["state"]) == ("ill", "out")
     assert len(cluster["nodes"]) == len(routing["workers"]) == MAX_SHOWN
@@ -80,11 +80,11 @@ def at(seconds, rate=0.5):
 
 
 def test_the_history_takes_a_point_every_quarter_of_a_minute_for_an_hour():
-    history = History()
+    history = ChartSamples()
     for second in range(0, 7200, 2):
         history.add(at(float(second)))
     found = history.as_dict(7200.0)
-    assert 200 <= len(found["age_seconds"]) <= HISTORY_POINTS
+    assert 200 <= len(found["age_seconds"]) <= CHART_POINTS
     assert found["age_seconds"][0] <= 3600
     assert found["age_seconds"] == sorted(found["age_seconds"], reverse=True)
     assert set(found["L3"]) == {0.5}
@@ -93,7 +93,7 @@ def test_the_history_takes_a_point_every_quarter_of_a_minute_for_an_hour():
 
 
 def test_a_clock_that_goes_back_begins_it_anew():
-    history = History()
+    history = ChartSamples()
     history.add(at(NOW))
     history.add(at(NOW + 20))
     history.add(at(5.0))
@@ -106,7 +106,7 @@ def test_whatever_others_wrote_is_text_on_the_page():
     def check(text):
         units = (unit("e0", reason=text),)
         events = (Event(1, 0.0, "info", "unit.ready", "kvtier-engine-e0", text),)
-        told = json.loads(status_json(full(problems=(text,), units=units, events=events), History()))
+        told = json.loads(status_json(full(problems=(text,), units=units, events=events), ChartSamples()))
         for shown in (told["problems"][0], told["units"][0]["reason"], told["events"][0]["message"]):
             assert "\n" not in shown
             assert_fit_for_people(shown, text[:40])

@@ -15,10 +15,11 @@ from kvtierd.daemon import loop
 from kvtierd.daemon.notify import configure_logging
 from kvtierd.daemon.status import MAX_FAILING_TASKS
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.link import PoolLink
 from kvtierd.settings import Settings
-from kvtierd.units.choice import Choice
+from kvtierd.units.backend import UnitBackend
+from kvtierd.units.backend_choice import BackendChoice
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 
 SECRET = "hunter2hunter2"
 
@@ -41,10 +42,9 @@ def log_lines(monkeypatch):
 async def daemon(tmp_path, monkeypatch):
     monkeypatch.setattr(tasks, "_failures", {})
     paths = dict.fromkeys(("state", "runtime", "logs"), str(tmp_path))
-    backend = mock.Mock()
-    backend.name = "shim"
+    backend = mock_of(UnitBackend, name="shim")
     settings = Settings(pool={"dram": 1 << 30}, paths=paths)
-    daemon = loop.NodeDaemon(tmp_path / "kvtierd.toml", settings, Choice(backend, ""))
+    daemon = loop.NodeDaemon(tmp_path / "kvtierd.toml", settings, BackendChoice(backend, ""))
     yield daemon
     await daemon.parts.tasks.close()
 
@@ -56,7 +56,7 @@ async def task_problems(daemon):
 
 @pytest.mark.parametrize(
     "work",
-    ["storage.StorageWatch.check", "loop.NodeDaemon._prune_traces", "loop.NodeDaemon._trim_logs"],
+    ["storage.StorageWatch.check", "loop.NodeDaemon._prune_traces", "loop.NodeDaemon._trim_unit_logs"],
 )
 async def test_a_loop_goes_on_and_is_a_problem_while_it_fails(daemon, log_lines, monkeypatch, work):
     rounds = asyncio.Queue()
@@ -70,7 +70,7 @@ async def test_a_loop_goes_on_and_is_a_problem_while_it_fails(daemon, log_lines,
     monkeypatch.setattr(loop, "FILES_SECONDS", 0.01)
     monkeypatch.setattr(loop.traces, "PRUNE_SECONDS", 0.01)
     daemon._watch_files()
-    daemon._keep_logs_pruned()
+    daemon._start_log_pruning()
 
     first = await rounds.get()
     first.set_exception(ValueError(f"api_key={SECRET}"))
@@ -94,10 +94,10 @@ async def test_a_loop_goes_on_and_is_a_problem_while_it_fails(daemon, log_lines,
 async def test_endless_work_has_recovered_once_it_has_run_for_a_while(monkeypatch):
     monkeypatch.setattr(tasks, "_failures", {})
     for _ in range(2):
-        with tasks.surviving_endless("watching"):
+        with tasks.survive_errors_endless("watching"):
             raise ValueError("broken")
     await asyncio.sleep(2 * tasks.RECOVERED_SECONDS)
-    with tasks.surviving_endless("watching"):
+    with tasks.survive_errors_endless("watching"):
         assert [failure.count for failure in tasks.repeated_failures()] == [2]
         await asyncio.sleep(2 * tasks.RECOVERED_SECONDS)
         assert tasks.repeated_failures() == []
@@ -106,13 +106,13 @@ async def test_endless_work_has_recovered_once_it_has_run_for_a_while(monkeypatc
 async def test_failing_work_of_the_endpoint_is_a_problem_too(daemon, monkeypatch):
     failure = {"name": "admitting a client", "count": 3, "error": "ValueError: broken", "at_seconds": 1.0}
     endpoint = EndpointStatus.model_validate({"failing_tasks": [failure]})
-    monkeypatch.setattr(PoolLink, "status", property(lambda _: endpoint), raising=False)
+    monkeypatch.setattr(daemon.parts.pool, "status", endpoint)
     assert await task_problems(daemon) == [InOrder("admitting a client", "3 times", "logs endpoint")]
 
 
 async def test_the_problems_are_bounded(daemon, log_lines):
     for number in [*range(20)] * 2:
-        with tasks.surviving(f"work {number}"):
+        with tasks.survive_errors(f"work {number}"):
             raise ValueError("long " * 500)
     problems = await task_problems(daemon)
     assert len(problems) == MAX_FAILING_TASKS + 1
@@ -123,7 +123,7 @@ async def test_libraries_log_errors_as_one_line_and_no_details(log_lines):
     logging.getLogger("grpc").debug("a poll")
     logging.getLogger("aiohttp.access").info("a request")
     asyncio.get_running_loop().call_exception_handler({"message": "100%\nlost", "exception": KeyError("x")})
-    with tasks.suppressed("ask a peer", OSError):
+    with tasks.suppress_and_log("ask a peer", OSError):
         raise OSError("it is down")
     of_asyncio, of_kvtierd = log_lines()
     assert of_asyncio["logger"] == "asyncio"

@@ -6,15 +6,20 @@ import pytest
 
 from kvtierd.cluster.coordination import Coordination
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
+from kvtierd.cluster.peers.leader_cache import LeaderCache
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.control.handlers import SERVICE
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.errors import ActionError
-from kvtierd.node.restart_queue import Restart, Wait
+from kvtierd.node.restart_queue import Restart, WaitReason
 from kvtierd.plan.model import NodePlan
+from kvtierd.policy.controller import PolicyController
 from kvtierd.settings import Settings
-from kvtierd.units.choice import Choice
+from kvtierd.units.backend import UnitBackend
+from kvtierd.units.backend_choice import BackendChoice
 from tests.support.mentions import raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import join_cluster
 
 PLAN = NodePlan(node="a", master="a", series="emulated")
@@ -25,7 +30,7 @@ CLUSTER = {"mode": "static", "master": "a", "peers": PEERS}
 def make_daemon(directory, **sections):
     paths = dict.fromkeys(("state", "runtime", "logs"), str(directory))
     settings = Settings(pool={"dram": 1 << 30}, paths=paths, **sections)
-    return NodeDaemon(directory / "kvtierd.toml", settings, Choice(mock.Mock(), ""))
+    return NodeDaemon(directory / "kvtierd.toml", settings, BackendChoice(mock_of(UnitBackend), ""))
 
 
 @pytest.fixture
@@ -42,7 +47,7 @@ def test_it_implements_every_rpc(tmp_path):
 
 async def test_a_standalone_node_joins_nothing(tmp_path, started):
     daemon = make_daemon(tmp_path)
-    daemon.node.put_plan(PLAN)
+    daemon.node.set_plan(PLAN)
     await daemon.parts.join_cluster()
     assert (started, daemon.node.membership.master, daemon.node.membership.state().role) == ([], "a", "")
 
@@ -53,10 +58,14 @@ async def test_a_node_joins_once_when_it_has_a_plan(tmp_path, started, monkeypat
     membership = daemon.node.membership
     await daemon.parts.join_cluster()
     assert (started, membership.master, membership.is_master) == ([], "", False)
-    daemon.node.put_plan(PLAN)
+    daemon.node.set_plan(PLAN)
     await daemon.parts.join_cluster()
     await daemon.parts.join_cluster()
-    assert (started, list(membership.network.links), membership.outdated) == (["a"], ["b", "c"], "")
+    assert (started, list(membership.network.links), membership.pending_change_note) == (
+        ["a"],
+        ["b", "c"],
+        "",
+    )
     assert membership.network.facts().node == "a"
     with raises_code(ActionError, "act.not-yet"):
         await membership.network.handlers.change_holders(HolderChange("b", 1, "token", "why", 1))
@@ -64,19 +73,19 @@ async def test_a_node_joins_once_when_it_has_a_plan(tmp_path, started, monkeypat
 
 async def test_no_client_of_the_pool_starts_outside_the_cluster(tmp_path, started):
     daemon = make_daemon(tmp_path, node={"name": "x"}, cluster=CLUSTER)
-    daemon.node.put_plan(PLAN)
+    daemon.node.set_plan(PLAN)
     await daemon.parts.join_cluster()
     assert (started, daemon.parts.mastership.may_run_meta) == ([], False)
-    assert "joined its cluster" in daemon.parts.mastership.client_gate()
+    assert "joined its cluster" in daemon.parts.mastership.why_not_start_client()
     assert "this node (x) is not among the peers" in daemon.parts.table.problems()[0]
 
 
 async def test_the_facts_for_peers_include_the_memory_once_the_policy_runs(tmp_path):
     daemon = make_daemon(tmp_path, observe={"exporter": "off"})
-    daemon.node.put_plan(PLAN)
+    daemon.node.set_plan(PLAN)
     await daemon.parts.observe()
     assert daemon.parts.facts().memory is None
-    daemon.parts.controller = mock.Mock(add_facts=lambda facts: facts)
+    daemon.parts.controller = mock_of(PolicyController, add_facts=lambda facts: facts)
     while daemon.parts.facts().memory is None:  # the host's files are read in a thread
         await daemon.parts.observe()
     assert daemon.parts.facts().memory.available_bytes > 0
@@ -94,9 +103,11 @@ async def test_the_facts_for_peers_include_the_memory_once_the_policy_runs(tmp_p
 )
 def test_l3_is_ready_only_while_the_master_confirms_it(tmp_path, master, age_seconds, problem, state):
     daemon = make_daemon(tmp_path, cluster=CLUSTER)
-    daemon.node.put_plan(PLAN)
-    cache = mock.Mock(newest=ClusterView(1, master, tier_state="joinable"), age_seconds=lambda: age_seconds)
-    links = {"b": mock.Mock(problem=problem, facts=None)}
+    daemon.node.set_plan(PLAN)
+    cache = mock_of(
+        LeaderCache, newest=ClusterView(1, master, tier_state="joinable"), age_seconds=lambda: age_seconds
+    )
+    links = {"b": mock_of(PeerLink, problem=problem, facts=None)}
     join_cluster(daemon.node, LeadershipState("follower", 1, master), leader_cache=cache, links=links)
     tiers = daemon.parts.status.read().tiers
     assert [tier.state for tier in tiers if tier.name == "L3"] == [state]
@@ -106,12 +117,12 @@ def test_l3_is_ready_only_while_the_master_confirms_it(tmp_path, master, age_sec
 async def test_only_a_daemon_that_was_told_to_stop_says_farewell(tmp_path):
     daemon = make_daemon(tmp_path, cluster=CLUSTER)
     say = mock.AsyncMock()
-    join_cluster(daemon.node, LeadershipState("follower", 1, "b"), say_farewell=say)
-    await daemon._say_farewell(host_shuts_down=False)
+    join_cluster(daemon.node, LeadershipState("follower", 1, "b"), announce_shutdown=say)
+    await daemon._send_shutdown_notice(host_shuts_down=False)
     say.assert_not_called()
-    daemon._stop()
-    await daemon._say_farewell(host_shuts_down=False)
-    await daemon._say_farewell(host_shuts_down=True)
+    daemon._request_stop()
+    await daemon._send_shutdown_notice(host_shuts_down=False)
+    await daemon._send_shutdown_notice(host_shuts_down=True)
     assert say.await_args_list == [mock.call("daemon"), mock.call("host")]
 
 
@@ -119,8 +130,10 @@ async def test_the_summary_notes_an_edit_and_a_restart_that_waits_for_its_turn(t
     daemon = make_daemon(tmp_path)
     assert daemon.parts.cluster_status.summary().notes == []
     daemon.node.settings_file.write_text('[pool]\ndram = "2GiB"\n')
-    await daemon.parts.settings_watch._read()
-    restart = Restart("kvtier-engine-e", "settings", "changed", detail="b restarts one", waits_for=Wait.TURN)
+    await daemon.parts.settings_watch._update_from_disk()
+    restart = Restart(
+        "kvtier-engine-e", "settings", "changed", detail="b restarts one", waits_for=WaitReason.TURN
+    )
     daemon.node.restarts.requests.append(restart)
     notes = daemon.parts.cluster_status.summary().notes
     assert "the changes are not in force" in notes[0]

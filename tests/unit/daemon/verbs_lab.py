@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 from kvtierd.cluster.leadership import ClusterView, LeadershipState, PeerContact
-from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.errors import ClusterError
 from kvtierd.plan.units import META_ID
-from kvtierd.pool.failover.handover import Handover
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.failover.mastership import Mastership
+from kvtierd.pool.failover.switchover import SwitchoverSteps
+from kvtierd.pool.failover.switchover_state import SwitchoverState
+from kvtierd.pool.state_machine import PoolView
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_kinds,
     join_cluster,
@@ -37,7 +40,7 @@ class FakeCluster:
         }
         self.quiet = True
         self.peer_events = mock.AsyncMock(return_value=[])
-        self.view = TierView()
+        self.view = PoolView()
         self.unprepared = False
         self.newest = ClusterView(4, "a" if master else "b", since_unix_seconds=1000.0)
         leadership = (
@@ -48,8 +51,12 @@ class FakeCluster:
         self.node = make_node(directory, META_ID)
         set_settings(self.node, cluster=cluster)
         links = {
-            n: SimpleNamespace(
-                facts=f, clock=SimpleNamespace(seconds=0.25), events=self.peer_events, is_stopped=False
+            n: mock_of(
+                PeerLink,
+                facts=f,
+                clock=mock_of(ClockOffset, seconds=0.25),
+                fetch_events=self.peer_events,
+                is_stopped=False,
             )
             for n, f in self.facts.items()
         }
@@ -71,13 +78,14 @@ class FakeCluster:
                 contact=lambda name: PeerContact(name, True, 1.0, "" if name in self.answers else "no route"),
             )
         self.pool = None  # as the keeper has last seen it
-        self.handover, self.link = Handover(), make_pool(self.node, keeper=self)
-        mastership = SimpleNamespace(
-            handover=self.handover,
+        self.handover, self.link = SwitchoverState(), make_pool(self.node, keeper=self)
+        mastership = mock_of(
+            Mastership,
+            switchover_state=self.handover,
             kill_meta=self.kill_meta,
-            update_fitness=lambda: self.calls.append("judged"),
+            update_eligibility=lambda: self.calls.append("judged"),
         )
-        self.verbs = ClusterVerbs(self.node, self.link, mastership, mock.AsyncMock())
+        self.verbs = ClusterVerbs(self.node, self.link, mastership, mock_of(SwitchoverSteps))
 
     def age_seconds(self) -> float:
         return 0.5
@@ -100,7 +108,7 @@ class FakeCluster:
 
     async def kill_meta(self, why: str) -> None:
         self.calls.append("end-meta")
-        assert self.handover.handing_over, "nothing may start it again"
+        assert self.handover.is_handing_over, "nothing may start it again"
         del self.node.supervisor.shown[META_ID]
 
     async def hand_over(self, to: str) -> None:

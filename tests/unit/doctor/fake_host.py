@@ -6,8 +6,8 @@ import asyncio
 import time
 
 from kvtierd.checks import CheckContext, Outcome
-from kvtierd.doctor.registry import built_in
-from kvtierd.doctor.run import examine
+from kvtierd.doctor.registry import built_in_checks
+from kvtierd.doctor.run import run_checks
 from kvtierd.host.view import CommandResult, HostView
 from kvtierd.plan.inventory import Inventory, Nic, Npu
 from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
@@ -91,9 +91,9 @@ def examined(
         confs=tuple(confs),
         now_unix=0.0,
     )
-    chosen = [c for c in built_in() if c.id == check]
+    chosen = [c for c in built_in_checks() if c.id == check]
     assert chosen, f"there is no check {check}"
     started = time.monotonic()
-    (one,) = asyncio.run(examine(context, chosen))
+    (one,) = asyncio.run(run_checks(context, chosen))
     assert time.monotonic() - started < PATIENCE_SECONDS
     return one.outcome

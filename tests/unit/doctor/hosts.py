@@ -26,8 +26,8 @@ import tomllib
 from pathlib import Path
 
 from kvtierd.doctor.context import DaemonReport, build_context
-from kvtierd.doctor.registry import built_in
-from kvtierd.doctor.run import CheckResult, examine
+from kvtierd.doctor.registry import built_in_checks
+from kvtierd.doctor.run import CheckResult, run_checks
 from kvtierd.plugins import load_plugins
 
 HOSTS = Path(__file__).parents[2] / "fixtures" / "hosts"
@@ -58,8 +58,8 @@ def examined(name: str, only: frozenset[str] = frozenset()) -> tuple[CheckResult
             now_unix=about.get("now", NOW).timestamp(),
             machine=about.get("machine"),
         )
-        checks = [check for check in built_in() if not only or check.id in only]
-        return asyncio.run(examine(context, checks))
+        checks = [check for check in built_in_checks() if not only or check.id in only]
+        return asyncio.run(run_checks(context, checks))
 
 
 def told(results: tuple[CheckResult, ...]) -> dict[str, list[str]]:

@@ -11,7 +11,7 @@ import pytest
 
 from kvtierd.checks import Check, ok
 from kvtierd.control.client import ControlClient
-from kvtierd.doctor.bundle import TAIL_BYTES, journal_lines, tail, write_bundle
+from kvtierd.doctor.bundle import TAIL_BYTES, read_journal_rows, read_tail, write_bundle
 from kvtierd.doctor.context import build_context
 from kvtierd.errors import KvtierError
 from kvtierd.plugins import PluginSet
@@ -166,7 +166,7 @@ def test_an_output_that_is_there_is_not_overwritten(host):
 def test_of_a_long_file_the_end_from_a_whole_line_on(tmp_path):
     path = tmp_path / "long"
     path.write_bytes(b"".join(b"line %d \xff\n" % n for n in range(200_000)))
-    text = tail(path)
+    text = read_tail(path)
     assert len(text) <= TAIL_BYTES + 100
     assert text.startswith("[the last")
     assert text.splitlines()[1].startswith("line ")
@@ -176,12 +176,12 @@ def test_of_a_long_file_the_end_from_a_whole_line_on(tmp_path):
 def test_a_directory_or_a_pipe_where_a_file_should_be(tmp_path):
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(OSError, match="no regular file"):
-        tail(tmp_path / "pipe")
+        read_tail(tmp_path / "pipe")
     with pytest.raises(OSError, match="directory"):
-        tail(tmp_path)
+        read_tail(tmp_path)
 
 
 def test_a_journal_that_is_damaged_is_an_error_that_can_be_told(tmp_path):
     (tmp_path / "j").write_text("no database")
     with pytest.raises(sqlite3.Error):
-        journal_lines(tmp_path / "j")
+        read_journal_rows(tmp_path / "j")

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.doctor.changed_gateway import gateway_refusals
+from kvtierd.doctor.gateway_precheck import gateway_refusals
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
 from kvtierd.node.apply import SettingsApplier
@@ -82,7 +82,7 @@ async def test_a_key_that_the_sandbox_hides_is_not_called_missing(applier, gatew
     write_settings(applier.node.settings_file, more=gateway + 'api_key_file = "/var/tmp/unseen.key"\n')
     with pytest.raises(KvtierError, match="does not exist"):
         await applier.preview()
-    monkeypatch.setattr("kvtierd.doctor.changed_gateway.is_sandboxed", lambda view: True)
+    monkeypatch.setattr("kvtierd.doctor.gateway_precheck.is_sandboxed", lambda view: True)
     assert "kvtier-gateway-main" in (await applier.preview()).new_units
 
 
@@ -90,7 +90,7 @@ async def test_a_key_that_the_sandbox_hides_spares_no_other_check(applier, gatew
     await applier.reload(True)
     mistakes = 'api_key_file = "/var/tmp/unseen.key"\npython = "/bin/false"\n'
     write_settings(applier.node.settings_file, more=gateway + mistakes)
-    monkeypatch.setattr("kvtierd.doctor.changed_gateway.is_sandboxed", lambda view: True)
+    monkeypatch.setattr("kvtierd.doctor.gateway_precheck.is_sandboxed", lambda view: True)
     with pytest.raises(KvtierError, match="cannot import SMG") as refused:
         await applier.preview()
     assert "unseen.key" not in refused.value.message

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvtierd.doctor.registry import built_in
+from kvtierd.doctor.registry import built_in_checks
 from tests.unit.doctor import hosts
 
 BAD = {"note", "warn", "fail", "unknown"}
@@ -14,7 +14,7 @@ def test_doctor_finds_on_each_host_what_is_recorded(name):
     assert hosts.told(hosts.examined(name)) == hosts.expected(name)
 
 
-@pytest.mark.parametrize("check", [check.id for check in built_in() if check.id not in RUN_CONTAINERS])
+@pytest.mark.parametrize("check", [check.id for check in built_in_checks() if check.id not in RUN_CONTAINERS])
 def test_every_check_has_a_host_where_it_finds_something_and_one_where_all_is_well(check):
     seen = [hosts.expected(name).get(check) for name in hosts.names()]
     severities = {entry[0] for entry in seen if entry is not None}

@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.checks import CheckContext
 from kvtierd.doctor.groups import docker
-from kvtierd.host import outside
+from kvtierd.host import sandbox
 from kvtierd.host.view import HostView, SystemRunner
 from tests.support import stand_in_torch
 from tests.support.mentions import Mentions
@@ -52,37 +52,43 @@ class DirectoryImage:
 
 @pytest.fixture
 def image(tmp_path, monkeypatch):
-    monkeypatch.setattr(outside, "is_sandboxed", lambda _view: False)
+    monkeypatch.setattr(sandbox, "is_sandboxed", lambda _view: False)
     return DirectoryImage(tmp_path)
 
 
 async def test_a_thread_is_started_under_the_units_seccomp_profile(image):
-    assert await image.examine(docker.threads) == ("ok", "a thread starts in vllm-memcache")
+    assert await image.examine(docker.check_threads) == ("ok", "a thread starts in vllm-memcache")
     image.forbids_threads = True
-    assert await image.examine(docker.threads) == (
+    assert await image.examine(docker.check_threads) == (
         "fail",
         Mentions("vllm-memcache", "can't start new thread"),
     )
     for remedy in ({"privileged": True}, {"docker_args": ["--security-opt", "seccomp=unconfined"]}):
-        assert await image.examine(docker.threads, meta=IMAGE | remedy) == ("ok", Mentions("a thread starts"))
+        assert await image.examine(docker.check_threads, meta=IMAGE | remedy) == (
+            "ok",
+            Mentions("a thread starts"),
+        )
     assert "--privileged" not in str(image.commands)
 
 
 async def test_memcache_is_imported_as_the_metaservice_will(image, tmp_path):
-    assert await image.examine(docker.memcache) == ("fail", Mentions("No module named 'memcache_hybrid'"))
+    assert await image.examine(docker.check_memcache_import) == (
+        "fail",
+        Mentions("No module named 'memcache_hybrid'"),
+    )
     shutil.copy(stand_in_torch.__file__, tmp_path / "torch.py")
     (tmp_path / "memcache_hybrid.py").write_text("import torch")
-    assert await image.examine(docker.memcache) == ("ok", "imported in vllm-memcache")
+    assert await image.examine(docker.check_memcache_import) == ("ok", "imported in vllm-memcache")
     autoload = IMAGE | {"env": {"TORCH_DEVICE_BACKEND_AUTOLOAD": "1"}}
-    assert await image.examine(docker.memcache, meta=autoload) == ("fail", Mentions("torch_npu"))
+    assert await image.examine(docker.check_memcache_import, meta=autoload) == ("fail", Mentions("torch_npu"))
 
 
 async def test_replicas_share_a_container_and_only_engines_get_the_driver(image):
     replicas = [engine(**IMAGE), engine(**IMAGE, name="f", port=8114, devices=[2, 3])]
-    await image.examine(docker.memcache, engine=replicas)
+    await image.examine(docker.check_memcache_import, engine=replicas)
     assert ["driver/lib64" in command for command in image.commands] == [False, True]
 
 
 async def test_a_container_that_gives_no_verdict_is_no_failure(image, tmp_path):
     (tmp_path / "memcache_hybrid.py").write_text("raise SystemExit(125)")
-    assert await image.examine(docker.memcache) == ("unknown", Mentions("125"))
+    assert await image.examine(docker.check_memcache_import) == ("unknown", Mentions("125"))

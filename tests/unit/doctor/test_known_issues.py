@@ -3,9 +3,9 @@ import pytest
 from kvtierd.doctor.known_issues import (
     CONDITIONS,
     evaluate_conditions,
-    known_issues,
+    load_known_issues,
     parse_issues,
-    read_version,
+    parse_lenient_version,
 )
 from kvtierd.errors import UsageError
 from kvtierd.settings import Settings
@@ -24,7 +24,7 @@ source = "vllm-project/vllm#1"
 
 
 def test_the_table_is_valid_and_every_word_and_component_is_used():
-    issues = known_issues()
+    issues = load_known_issues()
     assert len(issues) >= 20
     assert {issue.component for issue in issues} == {
         "memcache",
@@ -79,7 +79,7 @@ def test_an_id_is_there_once():
     ],
 )
 def test_versions_by_pep_440(version, concerns):
-    assert parse_issues(GOOD)[0].concerns(version) is concerns
+    assert parse_issues(GOOD)[0].affects_version(version) is concerns
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_versions_by_pep_440(version, concerns):
     ],
 )
 def test_versions_as_driver_and_cann_write_them(text, read):
-    assert str(read_version(text)) == read
+    assert str(parse_lenient_version(text)) == read
 
 
 def test_words_by_the_settings():
@@ -122,9 +122,9 @@ def test_words_by_the_settings():
     ],
 )
 def test_what_upstream_has_fixed_is_said_of_older_versions_only(issue, with_it, without):
-    found = next(one for one in known_issues() if one.id == issue)
-    assert found.concerns(with_it)
-    assert not found.concerns(without)
+    found = next(one for one in load_known_issues() if one.id == issue)
+    assert found.affects_version(with_it)
+    assert not found.affects_version(without)
 
 
 @pytest.mark.parametrize(

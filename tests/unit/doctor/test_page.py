@@ -1,20 +1,20 @@
 import re
 from pathlib import Path
 
-from kvtierd.doctor.page import page
-from kvtierd.doctor.registry import built_in
-from kvtierd.doctor.run import anchor
+from kvtierd.doctor.page import render_checks_page
+from kvtierd.doctor.registry import built_in_checks
+from kvtierd.doctor.run import doc_anchor
 
 PAGE = Path(__file__).parents[3] / "docs" / "checks.md"
 
 
 def test_the_page_of_checks_is_what_the_checks_say():
-    assert PAGE.read_text() == page(built_in()), "make docs-checks writes it anew"
+    assert PAGE.read_text() == render_checks_page(built_in_checks()), "make docs-checks writes it anew"
 
 
 def test_each_check_has_one_row_with_the_anchor_that_doctor_prints():
     anchors = re.findall(r'^\| <a id="(.+?)">(?:[^|\n]*\|){4}$', PAGE.read_text(), re.MULTILINE)
-    assert anchors == [anchor(check.id) for check in built_in()]
+    assert anchors == [doc_anchor(check.id) for check in built_in_checks()]
 
 
 def test_titles_are_neutral_subjects():
@@ -23,6 +23,6 @@ def test_titles_are_neutral_subjects():
         r"^(the|an?)\b|\b(is|are|has|have|can|may|does|no|not|all|every|each|only|enough|valid|missing)\b",
         re.IGNORECASE,
     )
-    titles = [check.title for check in built_in()]
+    titles = [check.title for check in built_in_checks()]
     assert [title for title in titles if claim.search(title) or len(title.split()) > 5] == []
     assert len(set(titles)) == len(titles)

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from kvtierd.doctor.processes import engine_processes, families, orphans, read_processes
+from kvtierd.doctor.processes import engine_processes, find_orphaned_workers, group_by_server, read_processes
 from kvtierd.host.view import HostView
 from tests.unit.doctor.fake_host import examined, written
 from tests.unit.doctor.sample_processes import SERVE, process
@@ -36,7 +36,7 @@ def test_workers_whose_server_was_killed_are_left(tmp_path):
     process(tmp_path, 1, 0, "systemd")
     process(tmp_path, 20, 1, "VLLM::EngineCor", "VLLM::EngineCore")
     process(tmp_path, 21, 20, "VLLM::Worker_TP", "VLLM::Worker_TP0")
-    assert [p.pid for p in orphans(read_processes(HostView(tmp_path)))] == [20, 21]
+    assert [p.pid for p in find_orphaned_workers(read_processes(HostView(tmp_path)))] == [20, 21]
 
 
 @pytest.mark.parametrize(
@@ -54,28 +54,28 @@ def test_workers_below_somebody_who_can_end_them_are_not_left(tmp_path, parents)
         process(tmp_path, pid, ppid, comm, *argv)
     process(tmp_path, 20, 10, "VLLM::EngineCor", "VLLM::EngineCore")
     process(tmp_path, 21, 20, "VLLM::Worker_TP", "VLLM::Worker_TP0")
-    assert orphans(read_processes(HostView(tmp_path))) == ()
+    assert find_orphaned_workers(read_processes(HostView(tmp_path))) == ()
 
 
 def test_process_1_of_a_container_may_be_the_server_itself(tmp_path):
     process(tmp_path, 1, 0, "vllm", *SERVE)
     process(tmp_path, 20, 1, "VLLM::EngineCor", "VLLM::EngineCore")
     table = read_processes(HostView(tmp_path))
-    assert orphans(table) == ()
-    assert [p.pid for p in families(table)[1]] == [1, 20]
+    assert find_orphaned_workers(table) == ()
+    assert [p.pid for p in group_by_server(table)[1]] == [1, 20]
 
 
 def test_a_workers_parent_that_is_a_subreaper_is_nobody(tmp_path):
     process(tmp_path, 1, 0, "systemd")
     process(tmp_path, 9, 1, "containerd-shim", "/usr/bin/containerd-shim-runc-v2")
     process(tmp_path, 20, 9, "VLLM::EngineCor", "VLLM::EngineCore")
-    assert [p.pid for p in orphans(read_processes(HostView(tmp_path)))] == [20]
+    assert [p.pid for p in find_orphaned_workers(read_processes(HostView(tmp_path)))] == [20]
 
 
 def test_a_loop_of_parents_ends(tmp_path):
     process(tmp_path, 20, 21, "VLLM::EngineCor", "VLLM::EngineCore")
     process(tmp_path, 21, 20, "VLLM::Worker_TP", "VLLM::Worker_TP0")
-    assert len(orphans(read_processes(HostView(tmp_path)))) == 2
+    assert len(find_orphaned_workers(read_processes(HostView(tmp_path)))) == 2
 
 
 def test_zombies_and_nonsense_are_left_out(tmp_path):
@@ -106,7 +106,7 @@ def test_the_container_of_a_process(tmp_path):
 
 def test_a_command_line_is_never_shown(tmp_path):
     process(tmp_path, 20, 1, "vllm", *SERVE, "--api-key", "secret")
-    assert read_processes(HostView(tmp_path))[20].shown == "vllm (pid 20)"
+    assert read_processes(HostView(tmp_path))[20].label == "vllm (pid 20)"
 
 
 def test_a_root_without_proc(tmp_path):

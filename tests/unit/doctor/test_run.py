@@ -19,10 +19,10 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.cli.doctor import _show
-from kvtierd.doctor.recorded import DirectoryRunner, recording_name
-from kvtierd.doctor.registry import built_in, chosen
-from kvtierd.doctor.run import CheckResult, anchor, examine
+from kvtierd.cli.doctor import _print_results
+from kvtierd.doctor.recorded_commands import DirectoryRunner, recording_name
+from kvtierd.doctor.registry import built_in_checks, select_checks
+from kvtierd.doctor.run import CheckResult, doc_anchor, run_checks
 from kvtierd.errors import HostError, UsageError
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Inventory
@@ -67,7 +67,9 @@ async def test_a_blocked_thread_costs_only_its_check(tmp_path, where):
     unless, function = (blocks, passes) if where == "unless" else (None, blocks)
     group.check("b", title="t", why="w", fix="f", unless=unless)(function)
     try:
-        results = await examine(context_of(tmp_path), [*group.checks, check(passes, "a.c")], all_seconds=0.01)
+        results = await run_checks(
+            context_of(tmp_path), [*group.checks, check(passes, "a.c")], all_seconds=0.01
+        )
     finally:
         release.set()
     assert [r.outcome for r in results] == [unknown(Mentions("no answer")), ok("fine")]
@@ -86,7 +88,7 @@ async def test_a_blocked_thread_costs_only_its_check(tmp_path, where):
 )
 async def test_whatever_a_check_does_is_an_outcome(tmp_path, function, severity, found):
     well = check(lambda _: ok("fine"), "a.well")
-    one, other = await examine(context_of(tmp_path), [check(function), well])
+    one, other = await run_checks(context_of(tmp_path), [check(function), well])
     assert one.severity == severity
     assert found in one.outcome.found
     assert other.outcome == ok("fine")
@@ -113,21 +115,21 @@ async def test_a_check_is_not_asked_where_it_does_not_apply(tmp_path, plain, unl
         return looks(context)
 
     group.check("b", title="t", why="w", fix="f", unless=unless)(looks if plain else looks_awaiting)
-    (one,) = await examine(context_of(tmp_path), group.checks)
+    (one,) = await run_checks(context_of(tmp_path), group.checks)
     assert one.outcome == outcome
     assert bool(asked) == (outcome == ok("looked"))
 
 
 async def test_findings_have_no_secrets(tmp_path):
     hush = fail("--api-key hush hush-too --port 8000", "remove VAULT_PASS=hush")
-    (one,) = await examine(context_of(tmp_path), [check(lambda _: hush)])
+    (one,) = await run_checks(context_of(tmp_path), [check(lambda _: hush)])
     assert one.outcome == fail("--api-key *** --port 8000", "remove VAULT_PASS=***")
 
 
 @pytest.mark.usefixtures("virtual_time")
 async def test_all_checks_together_stay_within_the_time(tmp_path):
     started = asyncio.get_running_loop().time()
-    results = await examine(
+    results = await run_checks(
         context_of(tmp_path), [check(hangs_awaiting, f"a.b{n}") for n in range(20)], all_seconds=0.5
     )
     assert asyncio.get_running_loop().time() - started == pytest.approx(0.5, abs=0.05)
@@ -152,7 +154,7 @@ async def test_what_many_checks_ask_is_asked_once_and_a_late_one_does_not_spoil_
     async def waits(p):
         return ok((await p.inventory()).hostname)
 
-    late, good = await examine(context, [check(impatient), check(waits, "a.c")])
+    late, good = await run_checks(context, [check(impatient), check(waits, "a.c")])
     assert late.severity == "unknown"
     assert good.outcome == ok("h")
     assert asked == [1]
@@ -165,7 +167,7 @@ async def test_an_inventory_that_cannot_be_had_is_unknown(tmp_path):
     async def asks(p):
         return ok(str(await p.inventory()))
 
-    (one,) = await examine(context_of(tmp_path, none), [check(asks)])
+    (one,) = await run_checks(context_of(tmp_path, none), [check(asks)])
     assert one.outcome == unknown(Mentions("inventory", "no /proc"))
 
 
@@ -178,34 +180,36 @@ def test_the_worst_of_many():
 
 
 def test_the_documented_json(tmp_path):
-    (one,) = asyncio.run(examine(context_of(tmp_path), [check(lambda _: warn("w", "do this"))]))
+    (one,) = asyncio.run(run_checks(context_of(tmp_path), [check(lambda _: warn("w", "do this"))]))
     assert one.as_dict() == {
         "id": "a.b", "group": "a", "severity": "warn", "title": "title", "found": "w", "why": "why", "fix": "do this",
         "doc": "docs/plugins.md#checks-for-doctor",
     }  # fmt: skip
-    assert anchor("hugepages.enough") == "hugepagesenough"
+    assert doc_anchor("hugepages.enough") == "hugepagesenough"
 
 
 @pytest.mark.parametrize(("count", "summary"), [(1, "1 check: 1 note"), (2, "2 checks: 2 notes")])
 def test_the_summary_counts_and_only_built_in_checks_link_to_a_row(capsys, count, summary):
-    results = [CheckResult(one, note("n")) for one in (built_in()[0], check(passes))]
-    _show(results[:count], everything=False, hints=True)
+    results = [CheckResult(one, note("n")) for one in (built_in_checks()[0], check(passes))]
+    _print_results(results[:count], include_passed=False, hints=True)
     lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
     assert lines[-1] == summary
-    assert [line for line in lines if "see:" in line] == [f"see: docs/checks.md#{anchor(built_in()[0].id)}"]
+    assert [line for line in lines if "see:" in line] == [
+        f"see: docs/checks.md#{doc_anchor(built_in_checks()[0].id)}"
+    ]
 
 
 def test_choosing_by_group_and_id():
-    checks = built_in()
-    assert chosen(checks, []) == checks
-    assert {c.group for c in chosen(checks, ["platform"])} == {"platform"}
-    assert [c.id for c in chosen(checks, ["hugepages.enough"])] == ["hugepages.enough"]
+    checks = built_in_checks()
+    assert select_checks(checks, []) == checks
+    assert {c.group for c in select_checks(checks, ["platform"])} == {"platform"}
+    assert [c.id for c in select_checks(checks, ["hugepages.enough"])] == ["hugepages.enough"]
     with pytest.raises(UsageError):
-        chosen(checks, ["nonsense"])
+        select_checks(checks, ["nonsense"])
 
 
 def test_ids_are_unique_and_every_check_says_what_to_do():
-    checks = built_in()
+    checks = built_in_checks()
     assert len({c.id for c in checks}) == len(checks)
     assert all(c.title and c.why and c.fix and (c.examine.__doc__ or "").strip() for c in checks)
     with pytest.raises(ValueError, match="no name"):

@@ -5,8 +5,13 @@ import asyncio
 import pytest
 
 from kvtierd.checks import Check, CheckContext, fail, ok, unknown, worst
-from kvtierd.doctor.recorded import DirectoryRunner
-from kvtierd.doctor.starting import AGAIN_SECONDS, FIRST_SECONDS, FRESH_SECONDS, StartChecks
+from kvtierd.doctor.recorded_commands import DirectoryRunner
+from kvtierd.doctor.start_checks import (
+    FIRST_RUN_WAIT_SECONDS,
+    RECHECK_FAILED_SECONDS,
+    RESULT_MAX_AGE_SECONDS,
+    StartChecks,
+)
 from kvtierd.host.view import HostView
 from tests.support.mentions import Mentions
 
@@ -37,12 +42,12 @@ class Starts:
 
 async def test_a_first_start_waits_for_the_first_run_only(tmp_path):
     lab = Starts(tmp_path, lambda _: ok("fine"))
-    assert "waits for doctor" in lab.checks.why_not("engine")
-    assert lab.checks.why_not("meta") is None  # nothing blocks that kind
+    assert "waits for doctor" in lab.checks.poll_start_blocker("engine")
+    assert lab.checks.poll_start_blocker("meta") is None  # nothing blocks that kind
     await lab.settle()
-    assert lab.checks.why_not("engine") is None
-    lab.at += FRESH_SECONDS + 1
-    assert lab.checks.why_not("engine") is None  # at once; looked at anew beside it
+    assert lab.checks.poll_start_blocker("engine") is None
+    lab.at += RESULT_MAX_AGE_SECONDS + 1
+    assert lab.checks.poll_start_blocker("engine") is None  # at once; looked at anew beside it
     await lab.settle()
     assert (lab.runs, lab.told) == (2, [])
 
@@ -50,18 +55,18 @@ async def test_a_first_start_waits_for_the_first_run_only(tmp_path):
 async def test_a_failed_check_holds_the_start_until_it_is_mended(tmp_path):
     state = {"outcome": fail("no driver")}
     lab = Starts(tmp_path, lambda _: state["outcome"])
-    lab.checks.why_not("engine")
+    lab.checks.poll_start_blocker("engine")
     await lab.settle()
-    assert lab.checks.why_not("engine") == Mentions("x.c0", "no driver", "fix it")
+    assert lab.checks.poll_start_blocker("engine") == Mentions("x.c0", "no driver", "fix it")
     assert lab.checks.problems() == ["doctor x.c0: no driver"]
     assert lab.told == [("error", "doctor.failed", Mentions("x.c0", "no driver", "engine", "fix it"))]
-    lab.checks.why_not("engine")
+    lab.checks.poll_start_blocker("engine")
     assert lab.runs == 1  # not in every round
     state["outcome"] = ok("there")
-    lab.at += AGAIN_SECONDS + 1
-    assert lab.checks.why_not("engine") is not None
+    lab.at += RECHECK_FAILED_SECONDS + 1
+    assert lab.checks.poll_start_blocker("engine") is not None
     await lab.settle()
-    assert lab.checks.why_not("engine") is None
+    assert lab.checks.poll_start_blocker("engine") is None
     assert lab.told[1:] == [("info", "doctor.mended", "x.c0: passes again")]
     assert lab.checks.problems() == []
 
@@ -71,35 +76,35 @@ async def test_what_cannot_be_told_or_hangs_holds_nothing_up(tmp_path):
         await asyncio.Event().wait()
 
     lab = Starts(tmp_path, lambda _: unknown("?"), hangs)
-    lab.checks.why_not("engine")
-    lab.at += FIRST_SECONDS + 0.1
-    assert lab.checks.why_not("engine") is None
+    lab.checks.poll_start_blocker("engine")
+    lab.at += FIRST_RUN_WAIT_SECONDS + 0.1
+    assert lab.checks.poll_start_blocker("engine") is None
     await lab.checks.close()
     lab = Starts(tmp_path, lambda _: unknown("?"))
-    lab.checks.why_not("engine")
+    lab.checks.poll_start_blocker("engine")
     await lab.settle()
-    assert lab.checks.why_not("engine") is None
+    assert lab.checks.poll_start_blocker("engine") is None
 
 
 async def test_without_blocking_checks_nothing_runs(tmp_path):
     lab = Starts(tmp_path, lambda _: fail("x"), blocks=())
-    assert lab.checks.why_not("engine") is None
+    assert lab.checks.poll_start_blocker("engine") is None
     await lab.settle()
     assert lab.runs == 0
 
 
 async def test_a_run_that_was_begun_early_answers_the_first_start_at_once(tmp_path):
     lab = Starts(tmp_path, lambda _: ok("fine"), blocks=("meta",))
-    lab.checks.begin()
+    lab.checks.start_first_run()
     await lab.settle()
-    assert lab.checks.why_not("meta") is None
+    assert lab.checks.poll_start_blocker("meta") is None
     assert lab.runs == 1
 
 
 @pytest.mark.parametrize(("more", "blocks_all"), [(ok("fine"), False), (fail("no driver"), True)])
 async def test_a_failure_of_one_engine_blocks_no_other(tmp_path, more, blocks_all):
     lab = Starts(tmp_path, lambda _: worst([fail("a is wrong", units=["kvtier-engine-a"]), more], "fine"))
-    lab.checks.begin()
+    lab.checks.start_first_run()
     await lab.settle()
-    assert lab.checks.why_not("engine", "kvtier-engine-a") == Mentions("a is wrong")
-    assert (lab.checks.why_not("engine", "kvtier-engine-b") is not None) == blocks_all
+    assert lab.checks.poll_start_blocker("engine", "kvtier-engine-a") == Mentions("a is wrong")
+    assert (lab.checks.poll_start_blocker("engine", "kvtier-engine-b") is not None) == blocks_all

@@ -115,3 +115,19 @@ def test_a_cache_directory_that_is_a_file(tmp_path: Path) -> None:
     with pytest.raises(EmulatorError) as caught:
         ensure_driver(tmp_path / "cache")
     assert caught.value.stable_code == "emulator.cache"
+
+
+def test_a_digest_file_with_garbage_causes_a_rebuild(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(build, "_compile_library", lambda _, __, library: library.write_bytes(b"code"))
+    digest = ensure_driver(tmp_path).home / "library.sha256"
+    intact = digest.read_bytes()
+    digest.write_bytes(b"\xff")
+    ensure_driver(tmp_path)
+    assert digest.read_bytes() == intact
+
+
+def test_an_open_quote_in_cc_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CC", 'gcc "-O2')
+    with pytest.raises(EmulatorError) as caught:
+        ensure_driver(tmp_path)
+    assert caught.value.stable_code == "emulator.no-compiler"

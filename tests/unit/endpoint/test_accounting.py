@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvtierd.endpoint.clients import ClientProcess, Identity
+from kvtierd.endpoint.clients import ClientProcess, ProcessIdentity
 from kvtierd.endpoint.relay import accounting
 from kvtierd.endpoint.relay.actions import Action, LinkTimes, Mode, SendClient, SendServer
 from kvtierd.endpoint.relay.in_flight import MAX_IN_FLIGHT
@@ -29,7 +29,7 @@ READERS: list[Callable[[Link], Any]] = [
     lambda link: link.client.counters,
     lambda link: link.client.provider,
     lambda link: link.client.kind,
-    lambda link: (link.client.numbers.gaps, link.client.numbers.next_ones()),
+    lambda link: (link.client.sequence_tracker.has_gaps, link.client.sequence_tracker.guess_lost_numbers()),
     lambda link: (link.client.as_dict(), link.client.carried),
 ]
 
@@ -37,7 +37,7 @@ READERS: list[Callable[[Link], Any]] = [
 class UnbatchedLink(Link):
     """Decides about each frame on its own."""
 
-    def _transparent(self) -> bool:
+    def _is_transparent(self) -> bool:
         return False
 
 
@@ -51,13 +51,13 @@ def request(opcode: int, sequence: int, padding_bytes: int = 64) -> bytes:
 
 def from_client(link: Link, data: bytes, now: float) -> list[Action]:
     sent: list[bytes] = []
-    rest = [] if link.pass_to_server(data, now, sent.append) else link.client_data(data, now)
+    rest = [] if link.pass_to_server(data, now, sent.append) else link.on_client_data(data, now)
     return [*map(SendServer, sent), *rest]
 
 
 def from_server(link: Link, data: bytes, now: float) -> list[Action]:
     sent: list[bytes] = []
-    rest = [] if link.pass_to_client(data, now, sent.append) else link.server_data(data, now)
+    rest = [] if link.pass_to_client(data, now, sent.append) else link.on_server_data(data, now)
     return [*map(SendClient, sent), *rest]
 
 
@@ -74,8 +74,8 @@ def rare_event(link: Link, now: float, rng: random.Random) -> list[Action]:
         lambda: link.set_mode(Mode.SERVE, now),
         lambda: link.set_mode(rng.choice(list(Mode)), now),
         lambda: link.cut(now),
-        lambda: link.server_lost(now),
-        link.client_lost,
+        lambda: link.on_server_lost(now),
+        link.on_client_lost,
         lambda: link.delay_replication() or [],
         link.resume_replication,
         lambda: rng.choice((from_client, from_server))(link, b"\x05" * rng.choice((16, 20)), now),
@@ -85,7 +85,7 @@ def rare_event(link: Link, now: float, rng: random.Random) -> list[Action]:
 
 def transcript(kind: type[Link], seed: int) -> list[Any]:
     """All that two links of one process send and show, under random traffic, faults and single reads."""
-    rng, client = random.Random(seed), ClientProcess(Identity(42, 7), has_rank=True)
+    rng, client = random.Random(seed), ClientProcess(ProcessIdentity(42, 7), has_rank=True)
     links = [(kind(client, Mode.SERVE, 0.0, LinkTimes()), bytearray(), bytearray(), []) for _ in range(2)]
     seen: list[Any] = []
     now, sequence = 0.0, 0
@@ -110,7 +110,7 @@ def transcript(kind: type[Link], seed: int) -> list[Any]:
             if stream:
                 seen.append(receive(link, read_some(stream, rng), now))
     for link, *_ in links:
-        seen += [link.server_lost(now), *(read(link) for read in READERS)]
+        seen += [link.on_server_lost(now), *(read(link) for read in READERS)]
     return seen
 
 
@@ -131,7 +131,7 @@ def test_batched_and_unbatched_give_the_same_bytes_and_state(monkeypatch: pytest
     ],
 )
 def test_a_batch_ends_at_its_limit(padding_bytes: int, gap_seconds: float, frames: int) -> None:
-    link = Link(ClientProcess(Identity(42, 7)), Mode.SERVE, 0.0, LinkTimes())
+    link = Link(ClientProcess(ProcessIdentity(42, 7)), Mode.SERVE, 0.0, LinkTimes())
     accounted = link.client.counters  # kept, so that looking at it does not end the batch
     for number in range(1, 2 * frames + 1):
         frame, sent = request(Opcode.IS_EXIST, number, padding_bytes), []
@@ -142,11 +142,11 @@ def test_a_batch_ends_at_its_limit(padding_bytes: int, gap_seconds: float, frame
 
 
 def test_no_request_over_the_limit_passes_unnoticed() -> None:
-    link = Link(ClientProcess(Identity(42, 7)), Mode.SERVE, 0.0, LinkTimes())
+    link = Link(ClientProcess(ProcessIdentity(42, 7)), Mode.SERVE, 0.0, LinkTimes())
     for number in range(MAX_IN_FLIGHT):
         from_client(link, request(Opcode.IS_EXIST, number), 0.0)
-        assert not link.congested
+        assert not link.is_congested
     last = request(Opcode.IS_EXIST, MAX_IN_FLIGHT)
     assert not link.pass_to_server(last, 0.0, [].append)
-    link.client_data(last, 0.0)
-    assert link.congested
+    link.on_client_data(last, 0.0)
+    assert link.is_congested

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvtierd.endpoint.config import load_config, parse_config
-from kvtierd.endpoint.targets import Address, PeerTarget, Target
+from kvtierd.endpoint.targets import Address, DirectTarget, PeerTarget
 from kvtierd.errors import EndpointError
 
 GOOD: dict[str, Any] = {
@@ -23,7 +23,7 @@ def test_a_minimal_file_and_its_defaults(tmp_path: Path) -> None:
     path.write_text(json.dumps(GOOD))
     config = load_config(path)
     assert config.listen.meta == Address("127.0.0.1", 5000)
-    assert isinstance(config.target, Target)
+    assert isinstance(config.target, DirectTarget)
     assert (config.peers, config.peer_listen, config.tls, config.insecure) == ((), None, None, False)
     assert config.target.config_store == Address("::1", 16000)
     assert str(config.target.config_store) == "[::1]:16000"
@@ -72,8 +72,8 @@ NODE = GOOD | {
 def test_a_node_of_a_cluster() -> None:
     config = parse_config(NODE)
     assert config.target == PeerTarget("node-a")
-    assert config.peer("node-a") == config.peers[0]
-    assert config.peer("node-b") is None  # itself
+    assert config.find_peer("node-a") == config.peers[0]
+    assert config.find_peer("node-b") is None  # itself
     assert config.peers[1].address == Address("fd00::2", 5443)
     assert parse_config(json.loads(json.dumps(config.as_dict()))) == config
     assert parse_config(NODE | {"target": None}).target is None

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.endpoint.epochs import Epochs
 from kvtierd.endpoint.peers.hop import MAX_EPOCH
+from kvtierd.endpoint.state.epochs import Epochs
 from kvtierd.endpoint.targets import AnyTarget, PeerTarget
 from kvtierd.errors import EndpointError
 
@@ -44,13 +44,13 @@ def test_one_epoch_has_one_master_who_may_be_away() -> None:
 
 
 def test_what_was_seen_counts() -> None:
-    epochs = Epochs("prod").assign(5, A).saw(9)
-    assert epochs.outdated
+    epochs = Epochs("prod").assign(5, A).with_seen_epoch(9)
+    assert epochs.is_outdated
     assert code(epochs, 5, A) == "endpoint.stale-epoch"
     assert code(epochs, 8, A) == "endpoint.stale-epoch"
-    assert not epochs.assign(9, B).outdated
-    assert epochs.saw(3) == epochs
-    assert epochs.saw(2**64 - 1).seen == MAX_EPOCH
+    assert not epochs.assign(9, B).is_outdated
+    assert epochs.with_seen_epoch(3) == epochs
+    assert epochs.with_seen_epoch(2**64 - 1).seen == MAX_EPOCH
 
 
 @given(
@@ -65,7 +65,7 @@ def test_no_epoch_ever_has_two_masters_and_none_comes_back(
     epochs, masters, highest = Epochs("prod"), {}, 0
     for assigned, epoch, target in steps:
         if not assigned:
-            epochs = epochs.saw(epoch)
+            epochs = epochs.with_seen_epoch(epoch)
         else:
             try:
                 epochs = epochs.assign(epoch, target)
@@ -77,12 +77,12 @@ def test_no_epoch_ever_has_two_masters_and_none_comes_back(
                 assert masters.setdefault(epoch, target) == target
         highest = max(highest, epoch)
         assert epochs.seen == highest
-        epochs = Epochs.restore(epochs.to_save(), "prod", same_configuration=True)
+        epochs = Epochs.restore(epochs.as_saved_dict(), "prod", same_configuration=True)
 
 
 def test_what_is_restored() -> None:
-    epochs = Epochs("prod").assign(5, A).saw(7)
-    saved = epochs.to_save()
+    epochs = Epochs("prod").assign(5, A).with_seen_epoch(7)
+    saved = epochs.as_saved_dict()
     assert Epochs.restore(saved, "prod", same_configuration=True) == epochs
     changed = Epochs.restore(saved, "prod", same_configuration=False)
     assert (changed.assigned, changed.seen, changed.master) == (5, 7, None)
@@ -94,11 +94,11 @@ def test_what_is_restored() -> None:
     [None, [], {"told": "5"}, {"told": 8}, {"seen": -1}, {"seen": 2**64}, {"cluster": 5}],
 )
 def test_damaged_epochs_are_a_fresh_start(damage: object) -> None:
-    saved = Epochs("prod").assign(5, A).to_save()
+    saved = Epochs("prod").assign(5, A).as_saved_dict()
     damaged = saved | damage if isinstance(damage, dict) else damage
     assert Epochs.restore(damaged, "prod", same_configuration=True) == Epochs("prod")
 
 
 def test_a_damaged_master_costs_only_the_master() -> None:
-    saved = Epochs("prod").assign(5, A).to_save() | {"master": {"x": 1}}
+    saved = Epochs("prod").assign(5, A).as_saved_dict() | {"master": {"x": 1}}
     assert Epochs.restore(saved, "prod", same_configuration=True) == Epochs("prod", 5, 5, None)

@@ -8,12 +8,19 @@ import pytest
 
 from kvtierd.endpoint.gate import ranges
 from kvtierd.endpoint.gate.grants import RECORD_WAIT_SECONDS, REMOVAL_WAIT_SECONDS
-from kvtierd.endpoint.gate.history import NOTICE, HistoryRecorder, ListHistory, label_of, notice, with_label
+from kvtierd.endpoint.gate.list_status import (
+    NOTICE_OPCODE,
+    ListStatus,
+    ListStatusRecorder,
+    encode_notice,
+    read_label,
+    with_label,
+)
 from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
 from kvtierd.endpoint.gate.outbox import Side
 from kvtierd.endpoint.gate.provider import CHANGE_WAIT_SECONDS
 from kvtierd.endpoint.gate.reuse import UNMOUNT_SECONDS, ReuseGate
-from kvtierd.endpoint.gate.tap import Tap
+from kvtierd.endpoint.gate.tap import GatePort, Tap, TappedLink
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import OPCODE_AT, Opcode
 from kvtierd.memcache.key_lists import REMOVE
@@ -43,12 +50,12 @@ class GateDriver:
 
     def wait(self, seconds, copying_since=math.inf):
         self.now += seconds
-        self.gate.review_copies(copying_since=copying_since, seen_at=self.now, now=self.now)
+        self.gate.resume_if_copies_ended(copying_since=copying_since, seen_at=self.now, now=self.now)
         self.gate.tick(self.now)
 
-    def replay(self, entries, history=ListHistory.GATED, *, link="provider", rank=0, copying_since=math.inf):
+    def replay(self, entries, history=ListStatus.GATED, *, link="provider", rank=0, copying_since=math.inf):
         """Connects the provider anew, and returns the entries that reach the MetaService."""
-        self.gate.link_closed(link, self.now)
+        self.gate.on_link_closed(link, self.now)
         self.receive(link, Side.CLIENT, with_label(frames.register(1, entries, rank), history))
         self.unregister(link)
         self.receive(link, Side.CLIENT, with_label(frames.register(2, rank=rank), history))
@@ -68,7 +75,7 @@ class GateDriver:
 
     def confirm_notice(self):
         """The provider's endpoint confirms the last notice."""
-        self.receive("provider", Side.CLIENT, self.take("provider", Side.CLIENT, NOTICE)[-1])
+        self.receive("provider", Side.CLIENT, self.take("provider", Side.CLIENT, NOTICE_OPCODE)[-1])
 
     def end_write(self, operation, entry):
         """Returns whether the MetaService hears of the write as it was reported."""
@@ -82,7 +89,7 @@ class GateDriver:
 
     def grants(self):
         answers = self.take("writer", Side.CLIENT, Opcode.ALLOC)
-        return [bool(framing.granted_keys(Opcode.ALLOC, answer, 1)) for answer in answers]
+        return [bool(framing.count_granted_keys(Opcode.ALLOC, answer, 1)) for answer in answers]
 
     def confirm(self):
         """The provider applies the one change that it has got. Returns that."""
@@ -96,7 +103,7 @@ class GateDriver:
         self.receive("provider", Side.SERVER, key_lists.replicate_request(sequence, [(frames.ADD, entry)]))
 
     def notices(self):
-        return [label_of(frame) for frame in self.take("provider", Side.CLIENT, NOTICE)]
+        return [read_label(frame) for frame in self.take("provider", Side.CLIENT, NOTICE_OPCODE)]
 
 
 @pytest.fixture
@@ -128,7 +135,7 @@ def test_a_slow_owner_costs_no_save_once_its_endpoint_has_recorded_the_list_as_o
     assert driver.gate.as_dict()["outdated_lists"] == 1
 
     assert driver.confirm() == [(REMOVE, OLD)]
-    assert driver.notices() == [ListHistory.GATED]
+    assert driver.notices() == [ListStatus.GATED]
     assert driver.gate.as_dict()["outdated_lists"] == 0
 
 
@@ -143,7 +150,7 @@ def test_a_silent_host_costs_only_the_new_keys_in_its_own_memory(driver):
     driver.wait(RECORD_WAIT_SECONDS)
 
     (answer,) = driver.take("writer", Side.CLIENT, Opcode.BATCH_ALLOC)
-    assert key_lists.allocated(Opcode.BATCH_ALLOC, request, answer).entries == [other]
+    assert key_lists.parse_grant(Opcode.BATCH_ALLOC, request, answer).entries == [other]
     (failure,) = driver.take("writer", Side.SERVER, Opcode.BATCH_UPDATE)
     assert key_lists.ended_writes(failure) == [(0, b"new", 1, False)], (
         "a failure would remove the readable key"
@@ -204,7 +211,7 @@ def test_a_save_that_ends_after_the_pause_puts_the_pool_in_doubt(driver, seconds
     driver.notices()
     driver.end_write(1, ELSEWHERE)
     assert driver.gate.in_doubt == is_late
-    assert (ListHistory.OUTDATED in driver.notices()) == is_late
+    assert (ListStatus.OUTDATED in driver.notices()) == is_late
 
 
 def test_an_end_that_is_reported_twice_is_not_taken_for_a_late_one(driver):
@@ -224,16 +231,16 @@ def test_a_save_whose_memory_was_granted_again_puts_the_pool_in_doubt(driver):
 @pytest.mark.parametrize("is_complete", [True, False])
 def test_a_replay_that_breaks_off_is_reported(driver, is_complete):
     if not is_complete:
-        driver.receive("next link", Side.CLIENT, with_label(frames.register(1, [OLD]), ListHistory.GATED))
+        driver.receive("next link", Side.CLIENT, with_label(frames.register(1, [OLD]), ListStatus.GATED))
         driver.unregister("next link")
-    driver.gate.link_closed("provider" if is_complete else "next link", driver.now)
+    driver.gate.on_link_closed("provider" if is_complete else "next link", driver.now)
     assert driver.gate.broken_replays == (not is_complete)
     assert driver.gate.as_dict()["ranks"] == []
 
 
 def test_a_grant_is_refused_when_its_owner_leaves(driver):
     driver.allocate(1, NEW)
-    driver.gate.link_closed("provider", 0.0)
+    driver.gate.on_link_closed("provider", 0.0)
     assert driver.grants() == [False]
 
 
@@ -279,22 +286,22 @@ def test_the_gate_answers_outdated_changes_itself():
     assert driver.confirm() == [(REMOVE, OLD)]
     assert not driver.take("provider", Side.CLIENT, Opcode.REPLICATE)
     answers = driver.take("provider", Side.SERVER, Opcode.REPLICATE)
-    assert [key_lists.change_results(answer, 3) for answer in answers] == [
+    assert [key_lists.parse_replicate_results(answer, 3) for answer in answers] == [
         (framing.RESULT_NOT_FOUND, 0, 0)
     ] * 2
 
 
-@pytest.mark.parametrize("history", [ListHistory.UNGATED, ListHistory.OUTDATED, ListHistory.NEW])
+@pytest.mark.parametrize("history", [ListStatus.UNGATED, ListStatus.OUTDATED, ListStatus.NEW])
 def test_a_list_that_was_not_always_gated_is_erased_and_then_trusted(history):
     driver = GateDriver()
     driver.gate.begin_rebuild()
     assert driver.replay([OLD], history) == []
-    assert driver.notices() == [ListHistory.OUTDATED]
+    assert driver.notices() == [ListStatus.OUTDATED]
     assert driver.confirm() == [(REMOVE, OLD)]
-    assert driver.notices() == [ListHistory.GATED]
+    assert driver.notices() == [ListStatus.GATED]
 
 
-@pytest.mark.parametrize(("on", "history"), [(False, ListHistory.UNGATED), (True, ListHistory.UNKNOWN)])
+@pytest.mark.parametrize(("on", "history"), [(False, ListStatus.UNGATED), (True, ListStatus.UNKNOWN)])
 def test_an_unproven_list_is_taken_only_by_a_new_metaservice_and_only_once(on, history):
     driver = GateDriver(on=on)
     driver.gate.begin_rebuild()
@@ -304,12 +311,12 @@ def test_an_unproven_list_is_taken_only_by_a_new_metaservice_and_only_once(on, h
     driver.gate.begin_rebuild()
     driver.gate.end_rebuild()
     assert driver.replay([OLD], history) == []
-    assert bool(driver.notices()) == (history is not ListHistory.UNKNOWN)
+    assert bool(driver.notices()) == (history is not ListStatus.UNKNOWN)
 
 
 def test_a_replay_is_progress_only_when_the_metaservice_has_answered():
     driver = GateDriver()
-    driver.receive("provider", Side.CLIENT, with_label(frames.register(1, [OLD]), ListHistory.GATED))
+    driver.receive("provider", Side.CLIENT, with_label(frames.register(1, [OLD]), ListStatus.GATED))
     driver.unregister()
     assert driver.gate.counters.replayed_keys == 0
     driver.receive("provider", Side.SERVER, frames.success(Opcode.REGISTER, 1))
@@ -317,11 +324,11 @@ def test_a_replay_is_progress_only_when_the_metaservice_has_answered():
 
 
 def test_nothing_is_discarded_if_the_operator_forbids_purges():
-    assert GateDriver(on=False, discards=False).replay([OLD], ListHistory.OUTDATED) == [OLD]
+    assert GateDriver(on=False, discards=False).replay([OLD], ListStatus.OUTDATED) == [OLD]
 
 
 def test_a_provider_that_has_missed_a_purge_brings_no_key_back(driver):
-    driver.gate.link_closed("provider", 0.0)
+    driver.gate.on_link_closed("provider", 0.0)
     driver.gate.purge(0.0)
     assert driver.replay([OLD]) == []
 
@@ -363,47 +370,47 @@ def test_a_frame_that_cannot_be_read_turns_the_gate_off_and_saves_go_on(driver, 
 
 
 def test_a_notice_is_confirmed_only_when_it_is_saved():
-    histories = {0: ListHistory.GATED}
+    histories = {0: ListStatus.GATED}
     after_saving = Mock()
     to_server = Mock()
-    tap = Tap(Mock(), to_server, None, HistoryRecorder(histories, 0, after_saving))
-    tap.from_server(notice(ListHistory.OUTDATED, 7))
-    assert histories == {0: ListHistory.OUTDATED}
+    tap = Tap(Mock(spec_set=TappedLink), to_server, None, ListStatusRecorder(histories, 0, after_saving))
+    tap.handle_server_frame(encode_notice(ListStatus.OUTDATED, 7))
+    assert histories == {0: ListStatus.OUTDATED}
     to_server.assert_not_called()
     (saved,) = after_saving.call_args.args
     saved()
-    to_server.assert_called_once_with(notice(ListHistory.OUTDATED, 7))
+    to_server.assert_called_once_with(encode_notice(ListStatus.OUTDATED, 7))
 
 
 def test_a_master_that_says_nothing_counts_as_one_without_a_gate():
-    histories = {0: ListHistory.GATED}
-    recorder = HistoryRecorder(histories, 0, Mock())
-    assert label_of(recorder.label(frames.register(1, [OLD]))) is ListHistory.GATED
-    assert histories == {0: ListHistory.UNGATED}
+    histories = {0: ListStatus.GATED}
+    recorder = ListStatusRecorder(histories, 0, Mock())
+    assert read_label(recorder.label_registration(frames.register(1, [OLD]))) is ListStatus.GATED
+    assert histories == {0: ListStatus.UNGATED}
 
 
 def test_a_tap_hides_the_gates_own_requests_and_knows_what_the_server_waits_for():
-    link = Mock()
-    port = Mock(on=True)
+    link = Mock(spec_set=TappedLink)
+    port = Mock(spec_set=GatePort, on=True)
     tap = Tap(link, Mock(), port, None)
-    tap.from_server(key_lists.replicate_request(7, []))
+    tap.handle_server_frame(key_lists.replicate_request(7, []))
     deliver, _, _ = port.send.call_args.args
     deliver(Side.SERVER, key_lists.failed_write_request(3, key_lists.MemoryGrant([NEW], 3)))
     for sequence in (3, 4):
-        tap.from_server(framing.error_answer(Opcode.BATCH_UPDATE, sequence, 1))
+        tap.handle_server_frame(framing.error_answer(Opcode.BATCH_UPDATE, sequence, 1))
 
     link.receive_from_tap.assert_called_once_with(framing.error_answer(Opcode.BATCH_UPDATE, 4, 1))
     of_link = frozenset({(99, Opcode.REPLICATE), (8, Opcode.SERVER_PING)})
-    assert tap.unanswered(of_link) == {(7, Opcode.REPLICATE), (8, Opcode.SERVER_PING)}
+    assert tap.open_server_requests(of_link) == {(7, Opcode.REPLICATE), (8, Opcode.SERVER_PING)}
 
 
 def test_the_metaservice_hears_of_a_writes_end_only_after_the_gate(driver):
     driver.allocate(1, ELSEWHERE)
     report = frames.write_ended(1, ELSEWHERE)
     to_server = Mock()
-    port = Mock(on=True)
-    tap = Tap(Mock(), to_server, port, None)
-    tap.to_server(report)
+    port = Mock(spec_set=GatePort, on=True)
+    tap = Tap(Mock(spec_set=TappedLink), to_server, port, None)
+    tap.handle_client_frame(report)
     to_server.assert_not_called()
 
     driver.gate.outbox.clear()
@@ -412,7 +419,7 @@ def test_the_metaservice_hears_of_a_writes_end_only_after_the_gate(driver):
     deliver(side, frame)
 
     to_server.assert_called_once_with(report)
-    assert tap.awaited(frozenset()) == set()
+    assert tap.awaited_requests(frozenset()) == set()
 
 
 def test_the_table_finds_every_overlap_across_its_regions(monkeypatch):
@@ -424,7 +431,7 @@ def test_the_table_finds_every_overlap_across_its_regions(monkeypatch):
         address = rng.randrange(200)
         size = rng.choice((1, 3, 8, 30))
         expected = [start for start, end in sorted(ends.items()) if start < address + size and address < end]
-        assert sorted(table.overlapping(address, size)) == expected
+        assert sorted(table.find_overlapping(address, size)) == expected
         for start in expected:
             table.pop(start)
             del ends[start]

@@ -9,13 +9,13 @@ from unittest.mock import AsyncMock
 import psutil
 import pytest
 
-from kvtierd.endpoint.clients import ClientProcess, Identity
-from kvtierd.endpoint.dial import CLUSTER_HANDSHAKES, HopError
+from kvtierd.endpoint.clients import ClientProcess, ProcessIdentity
+from kvtierd.endpoint.connect.dial import CLUSTER_HANDSHAKES, HopError
+from kvtierd.endpoint.connect.watcher import HOLD_DELAY_SECONDS, MetaWatcher
 from kvtierd.endpoint.relay.actions import DropServer, FinishClient, LinkTimes, Mode, SendClient, SendServer
 from kvtierd.endpoint.relay.link import Link
-from kvtierd.endpoint.state import EndpointState
+from kvtierd.endpoint.state.machine import EndpointState
 from kvtierd.endpoint.targets import PeerTarget
-from kvtierd.endpoint.watcher import HOLD_DELAY_SECONDS, BackendWatcher
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Opcode
@@ -35,13 +35,13 @@ MISS = SendClient(framing.miss_answer(Opcode.IS_EXIST, 1, 1))
 
 
 def link_in(mode):
-    return Link(ClientProcess(Identity(42, 7)), mode, 0.0, LinkTimes())
+    return Link(ClientProcess(ProcessIdentity(42, 7)), mode, 0.0, LinkTimes())
 
 
 def leaving_with_a_held_call(now):
     link = link_in(Mode.HOLD)
-    assert link.client_data(exist(1), 0.0) == []
-    assert link.server_lost(0.01) == [DropServer()]
+    assert link.on_client_data(exist(1), 0.0) == []
+    assert link.on_server_lost(0.01) == [DropServer()]
     link.cut(now)
     return link
 
@@ -69,7 +69,7 @@ def test_after_a_miss_the_link_waits_for_the_next_call_before_it_closes(calls_ag
     assert link.tick(0.07) == [MISS]
     assert link.tick(0.09) == []
     if calls_again:
-        link.client_data(exist(2), 0.09)
+        link.on_client_data(exist(2), 0.09)
     assert link.tick(at) == [FinishClient()]
     assert len(link.client.carried_requests) == calls_again
 
@@ -77,7 +77,7 @@ def test_after_a_miss_the_link_waits_for_the_next_call_before_it_closes(calls_ag
 def test_a_link_asks_for_a_tick_when_its_held_call_expires():
     link = link_in(Mode.HOLD)
     assert link.tick_in_seconds(0.0) == LinkTimes().settle
-    link.client_data(exist(1), 0.0)
+    link.on_client_data(exist(1), 0.0)
     assert link.tick(0.01) == []
     assert link.tick_in_seconds(0.01) == LinkTimes().tick
     assert link.tick_in_seconds(0.075) == pytest.approx(0.005)
@@ -89,35 +89,35 @@ def test_a_link_asks_for_a_tick_when_its_held_call_expires():
 def test_a_provider_is_registered_when_its_last_request_is_answered():
     link, seen = link_in(Mode.HOLD), []
     for sequence, request in ((3, REPLAY), (4, LAST)):
-        link.client_data(request, 0.0)
-        seen.append(link.registered)
-        link.server_data(framing.error_answer(Opcode.REGISTER, sequence, 0, 0), 0.0)
-        seen.append(link.registered)
+        link.on_client_data(request, 0.0)
+        seen.append(link.is_registered)
+        link.on_server_data(framing.error_answer(Opcode.REGISTER, sequence, 0, 0), 0.0)
+        seen.append(link.is_registered)
     assert seen == [False, False, False, True]
-    link.server_lost(0.0)
-    assert not link.registered
+    link.on_server_lost(0.0)
+    assert not link.is_registered
 
 
 @pytest.mark.parametrize("has_registered", [True, False])
 def test_a_provider_that_loses_the_server_in_its_replay_has_time_to_give_that_up(has_registered):
     link = link_in(Mode.SERVE)
-    link.client_data(LAST, 0.0)
+    link.on_client_data(LAST, 0.0)
     if has_registered:
-        link.server_data(framing.error_answer(Opcode.REGISTER, 4, 0, 0), 0.0)
-    link.server_lost(0.0)
+        link.on_server_data(framing.error_answer(Opcode.REGISTER, 4, 0, 0), 0.0)
+    link.on_server_lost(0.0)
     link.cut(0.0)
     assert (FinishClient() in link.tick(0.1)) == has_registered
     assert (FinishClient() in link.tick(0.5) + link.tick(0.6)) != has_registered
 
 
-@pytest.mark.parametrize("event", [Link.resume_replication, Link.client_lost])
+@pytest.mark.parametrize("event", [Link.resume_replication, Link.on_client_lost])
 def test_a_delayed_reply_reaches_the_server(event):
     link, reply = link_in(Mode.SERVE), framing.error_answer(Opcode.REPLICATE, 9, 0, 0)
     link.delay_replication()
-    link.server_data(framing.encode_frame(Opcode.REPLICATE, 9, bytes(8)), 0.0)
+    link.on_server_data(framing.encode_frame(Opcode.REPLICATE, 9, bytes(8)), 0.0)
     assert link.owes_replication
-    assert link.client_data(reply + exist(1), 0.0) == [SendServer(exist(1))]
-    assert link.replication_delayed
+    assert link.on_client_data(reply + exist(1), 0.0) == [SendServer(exist(1))]
+    assert link.has_delayed_reply
     assert event(link)[0] == SendServer(reply)
 
 
@@ -171,14 +171,15 @@ async def test_a_peer_that_follows_before_the_successor_has_taken_over_is_not_re
 @pytest.mark.parametrize("held", [False, True])
 async def test_the_old_master_is_checked_later_while_calls_are_held(held):
     state, dialer = EndpointState(PeerTarget("a"), purge_on_unclean=True), AsyncMock()
-    state.backend_found(0.0)
-    state.held_until = math.inf if held else None
+    state.record_meta_found(0.0)
+    if held:
+        state.begin_hold(until=math.inf)
     dialer.open.side_effect = HopError("closed")
-    watching = asyncio.create_task(BackendWatcher(state, dialer, 1.0, lambda: None).run())
+    watching = asyncio.create_task(MetaWatcher(state, dialer, 1.0, lambda: None).run())
     await asyncio.sleep(HOLD_DELAY_SECONDS / 2)
     assert dialer.open.called is not held
     await asyncio.sleep(HOLD_DELAY_SECONDS)
-    assert not state.backend.reachable
+    assert not state.meta.reachable
     watching.cancel()
 
 

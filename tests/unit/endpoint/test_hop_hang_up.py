@@ -9,8 +9,8 @@ import socket
 import pytest
 import uvloop
 
-from kvtierd.endpoint.peer_relay import PeerRelay, RelayTimes
-from kvtierd.endpoint.peers.certificates import Certificates
+from kvtierd.endpoint.inbound.peer_relay import PeerRelay, RelayTimes
+from kvtierd.endpoint.peers.certificates import HopTlsContexts
 from kvtierd.endpoint.peers.hop import Hello, HopReply, HopVerdict, Port
 from kvtierd.endpoint.targets import HopTlsFiles
 from tests.support.endpoint_lab import CLUSTER, NEVER_SECONDS, Authority
@@ -22,7 +22,7 @@ ACCEPTED = HopReply(HopVerdict.ACCEPTED, 1).encode()
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory):
     authority = Authority(tmp_path_factory.mktemp("certificates"))
-    return Certificates(HopTlsFiles(**authority.issue("node-b", "127.0.0.1")))
+    return HopTlsContexts(HopTlsFiles(**authority.issue("node-b", "127.0.0.1")))
 
 
 def after_turns(turns, action):
@@ -42,7 +42,9 @@ def test_a_peer_that_hangs_up_at_its_admission_leaves_no_connection(certificates
         relay = PeerRelay(RelayTimes(*[NEVER_SECONDS] * 3), certificates, messages.append, gate=None)
         accepted, dialed = socket.socketpair()
         relay.receive(["accept", 1, accepted])
-        _, peer = await asyncio.open_connection(sock=dialed, ssl=certificates.client(), server_hostname="any")
+        _, peer = await asyncio.open_connection(
+            sock=dialed, ssl=certificates.client_context(), server_hostname="any"
+        )
         peer.write(Hello(port, 1, CLUSTER, "node-b").encode())
         await until(lambda: messages)
 

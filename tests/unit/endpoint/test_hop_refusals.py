@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import trustme
 
-from kvtierd.endpoint.inbound import MAX_UNKNOWN_PER_HOST
+from kvtierd.endpoint.inbound.listener import MAX_UNADMITTED_PER_HOST
 from kvtierd.endpoint.peers import hop
 from kvtierd.endpoint.peers.hop import ANSWER_BYTES, Hello, HopReply, HopVerdict, Port
 from kvtierd.memcache import framing
@@ -197,7 +197,9 @@ async def test_another_version_is_told_so(cluster: EndpointCluster) -> None:
 )
 async def test_a_connection_flood_is_bounded_and_does_not_keep_others_out(cluster: EndpointCluster) -> None:
     node = cluster["a"]
-    crowd = [await asyncio.open_connection(node.ip, node.peer_port) for _ in range(MAX_UNKNOWN_PER_HOST + 20)]
+    crowd = [
+        await asyncio.open_connection(node.ip, node.peer_port) for _ in range(MAX_UNADMITTED_PER_HOST + 20)
+    ]
     await node.until(lambda s: s["inbound"]["refused"].get("crowded") == 20)
     client = await node.client()
     assert answer_of(await client.ask(exist(1))) == framing.RESULT_NOT_FOUND  # mode recover
@@ -212,7 +214,7 @@ async def test_a_silent_flood_is_dropped_and_leaves_nothing_behind(cluster: Endp
     assert node.process is not None
     descriptors = Path(f"/proc/{node.process.pid}/fd")
     before = len(list(descriptors.iterdir()))
-    crowd = [await asyncio.open_connection(node.ip, node.peer_port) for _ in range(MAX_UNKNOWN_PER_HOST)]
+    crowd = [await asyncio.open_connection(node.ip, node.peer_port) for _ in range(MAX_UNADMITTED_PER_HOST)]
     await node.until(lambda s: s["inbound"]["refused"].get("slow") == len(crowd))
     files = cluster.authority.issue("node-b", "127.0.0.2")
     answer = HopReply.decode(await _first(node, context(files), hello()))

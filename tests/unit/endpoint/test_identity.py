@@ -5,8 +5,8 @@ import socket
 import subprocess
 import sys
 
-from kvtierd.endpoint import identity
-from kvtierd.endpoint.clients import Identity
+from kvtierd.endpoint.clients import ProcessIdentity
+from kvtierd.endpoint.connect import process_lookup
 from tests.support.waiting import PATIENCE_SECONDS
 
 
@@ -19,44 +19,45 @@ def test_finds_the_process_at_the_other_end() -> None:
         server.settimeout(PATIENCE_SECONDS)
         connection, remote = server.accept()
         with connection:
-            found, name = identity.find_client(remote, connection.getsockname())
+            found, name = process_lookup.find_client(remote, connection.getsockname())
             assert found.pid == child.pid
-            assert found == identity.identity_of(child.pid)
+            assert found == process_lookup.identify_process(child.pid)
             assert name.startswith("python")
-            assert identity.find_client(remote, connection.getsockname(), [child.pid])[0] == found
-            assert identity.is_alive(found)
-            assert not identity.is_alive(Identity(found.pid, found.start_ticks + 1))
+            assert process_lookup.find_client(remote, connection.getsockname(), [child.pid])[0] == found
+            assert process_lookup.is_alive(found)
+            assert not process_lookup.is_alive(ProcessIdentity(found.pid, found.start_ticks + 1))
         child.wait(PATIENCE_SECONDS)
-    assert not identity.is_alive(found)
+    assert not process_lookup.is_alive(found)
 
 
 def test_a_reconnected_client_is_found_without_reading_all_its_descriptors(monkeypatch) -> None:
     with socket.socket() as old, socket.socket() as new:
         number = old.fileno()
-        assert identity.owner_of_inode(os.fstat(number).st_ino, [os.getpid()]) == os.getpid()
+        assert process_lookup.find_socket_owner(os.fstat(number).st_ino, [os.getpid()]) == os.getpid()
         os.dup2(new.fileno(), number)
         with monkeypatch.context() as patch:
             patch.setattr(os, "listdir", lambda folder: [])
             assert (
-                identity.owner_of_inode(os.fstat(number).st_ino, [os.getppid(), os.getpid()]) == os.getpid()
+                process_lookup.find_socket_owner(os.fstat(number).st_ino, [os.getppid(), os.getpid()])
+                == os.getpid()
             )
 
 
 def test_a_stranger_is_known_by_its_address_alone() -> None:
-    found, name = identity.find_client(("192.0.2.1", 40000), ("127.0.0.1", 5000))
-    assert found == Identity(address="192.0.2.1")
-    assert identity.is_alive(found)
+    found, name = process_lookup.find_client(("192.0.2.1", 40000), ("127.0.0.1", 5000))
+    assert found == ProcessIdentity(address="192.0.2.1")
+    assert process_lookup.is_alive(found)
     assert name == ""
 
 
 def test_nonsense_is_survived() -> None:
-    assert identity.socket_inode(("not an address", 1), ("127.0.0.1", 2)) is None
-    assert identity.owner_of_inode(1) is None
-    assert identity.identity_of(2**22 + 5) is None
-    assert identity.process_name(2**22 + 5) == ""
+    assert process_lookup.socket_inode(("not an address", 1), ("127.0.0.1", 2)) is None
+    assert process_lookup.find_socket_owner(1) is None
+    assert process_lookup.identify_process(2**22 + 5) is None
+    assert process_lookup.process_name(2**22 + 5) == ""
 
 
 def test_names_the_owner_of_a_port() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        assert f"(pid {os.getpid()})" in identity.port_owner(server.getsockname()[1])
-    assert identity.port_owner(1) == ""
+        assert f"(pid {os.getpid()})" in process_lookup.describe_port_owner(server.getsockname()[1])
+    assert process_lookup.describe_port_owner(1) == ""

@@ -6,8 +6,8 @@ import struct
 
 import pytest
 
-from kvtierd.endpoint.activity import ActivitySummary, describe_activity, is_drained, summarize
-from kvtierd.endpoint.clients import ClientProcess, Identity
+from kvtierd.endpoint.activity import ActivitySummary, describe_activity, is_drained, summarize_activity
+from kvtierd.endpoint.clients import ClientProcess, ProcessIdentity
 from kvtierd.endpoint.relay.actions import (
     LOAD_WAIT_SECONDS,
     LinkState,
@@ -17,7 +17,7 @@ from kvtierd.endpoint.relay.actions import (
     SendServer,
 )
 from kvtierd.endpoint.relay.link import Link
-from kvtierd.endpoint.state import EndpointState
+from kvtierd.endpoint.state.machine import EndpointState
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import FrameDecoder, Opcode
 
@@ -45,7 +45,7 @@ def success(call, sequence=1):
 
 
 def make(mode=Mode.SERVE, *, pid=42, has_rank=True, **fields):
-    link = Link(ClientProcess(Identity(pid, 7), has_rank=has_rank, **fields), mode, 0.0, LinkTimes())
+    link = Link(ClientProcess(ProcessIdentity(pid, 7), has_rank=has_rank, **fields), mode, 0.0, LinkTimes())
     link.tick(0.01)
     return link
 
@@ -60,17 +60,17 @@ def answered(actions):
 @pytest.mark.parametrize("call", CALLS)
 def test_in_a_stall_only_the_loads_of_a_client_that_does_not_recompute_wait(call, recomputes):
     link = make(recomputes=recomputes)
-    link.client_data(request(call), 1.0)
-    early = answered(link.tick(2.0) + link.client_data(request(call, 2), 2.1))
+    link.on_client_data(request(call), 1.0)
+    early = answered(link.tick(2.0) + link.on_client_data(request(call, 2), 2.1))
     waits = call in ROUND_TRIPS_OF_LOADS and not recomputes
     assert link.has_waiting_load(2.5) == waits
-    late = answered(link.server_data(success(call), 3.0))
+    late = answered(link.on_server_data(success(call), 3.0))
     assert (early, late) == (([], [1]) if waits else ([1, 2], []))
 
 
 def test_the_query_of_a_scheduler_is_a_lookup():
     link = make(has_rank=False)
-    link.client_data(request("addresses"), 1.0)
+    link.on_client_data(request("addresses"), 1.0)
     assert answered(link.tick(2.0)) == [1]
 
 
@@ -79,16 +79,16 @@ def test_the_query_of_a_scheduler_is_a_lookup():
 )
 def test_a_load_waits_until_its_deadline_and_is_then_counted(situation):
     link = make(**situation)
-    assert not answered(link.client_data(request("load"), 1.0) + link.tick(LOAD_WAIT_SECONDS))
+    assert not answered(link.on_client_data(request("load"), 1.0) + link.tick(LOAD_WAIT_SECONDS))
     assert answered(link.tick(1.0 + LOAD_WAIT_SECONDS)) == [1]
     assert link.client.counters.overdue_loads == 1
 
 
 def test_ranks_that_stay_stale_cost_one_wait():
     link = make(ranks_stale=True)
-    link.client_data(request("load"), 1.0)
+    link.on_client_data(request("load"), 1.0)
     link.tick(30.0)
-    assert answered(link.client_data(request("load", 2), 31.0)) == [2]
+    assert answered(link.on_client_data(request("load", 2), 31.0)) == [2]
 
 
 @pytest.mark.parametrize("pid", [42, 0], ids=["local", "of-a-peer"])
@@ -96,7 +96,7 @@ def test_ranks_that_stay_stale_cost_one_wait():
 @pytest.mark.parametrize("recomputes", [False, True])
 def test_a_held_load_goes_on_while_lookups_and_saves_miss(mode, pid, recomputes):
     link = make(mode, pid=pid, recomputes=recomputes)
-    link.client_data(request("load") + request("lookup", 2) + request("save", 3), 1.0)
+    link.on_client_data(request("load") + request("lookup", 2) + request("save", 3), 1.0)
     assert answered(link.tick(1.1)) == ([1, 2, 3] if recomputes else [2, 3])
     assert link.set_mode(Mode.SERVE, 5.0) == ([] if recomputes else [SendServer(request("load"))])
 
@@ -105,13 +105,13 @@ def test_a_held_load_goes_on_while_lookups_and_saves_miss(mode, pid, recomputes)
 @pytest.mark.parametrize("crosses_the_fin", [False, True])
 def test_a_load_follows_its_client_to_the_planned_successor(mode, crosses_the_fin):
     old = make(mode)
-    actions = [] if crosses_the_fin else old.client_data(request("load"), 1.0)
-    actions += old.server_lost(1.1) + old.cut(2.0) + old.tick(2.1)
+    actions = [] if crosses_the_fin else old.on_client_data(request("load"), 1.0)
+    actions += old.on_server_lost(1.1) + old.cut(2.0) + old.tick(2.1)
     assert old.state is LinkState.LEFT
     new = Link(old.client, Mode.RECOVER, 2.2, LinkTimes())  # the hold has expired
     actions += new.tick(2.3)
     if crosses_the_fin:
-        actions += old.client_data(request("load"), 2.4)
+        actions += old.on_client_data(request("load"), 2.4)
     assert not answered(actions + new.tick(2.5))
     assert not old.client.carried
     assert 1 not in answered(new.tick(4.0))
@@ -120,19 +120,21 @@ def test_a_load_follows_its_client_to_the_planned_successor(mode, crosses_the_fi
 
 def test_a_cut_waits_for_a_load_in_flight():
     link = make()
-    link.client_data(request("load"), 1.0)
+    link.on_client_data(request("load"), 1.0)
     assert link.cut(1.0) + link.tick(1.5) + link.tick(2.0) == []
-    assert link.server_data(success("load"), 3.0) == [SendClient(success("load"))]
+    assert link.on_server_data(success("load"), 3.0) == [SendClient(success("load"))]
     link.tick(3.1)
     assert link.state is LinkState.LEFT
 
 
 def test_no_address_reaches_a_client_before_its_ranks_are_verified():
     link = make()
-    link.client_data(request("load"), 1.0)
+    link.on_client_data(request("load"), 1.0)
     link.client.ranks_stale = True
     assert (
-        link.client_data(request("load", 2), 2.0) + link.server_data(success("load"), 3.0) + link.tick(3.1)
+        link.on_client_data(request("load", 2), 2.0)
+        + link.on_server_data(success("load"), 3.0)
+        + link.tick(3.1)
         == []
     )
     link.client.ranks_stale = False
@@ -142,14 +144,14 @@ def test_no_address_reaches_a_client_before_its_ranks_are_verified():
 @pytest.mark.parametrize("end", ["crash", "deposed", "fenced"])
 def test_no_load_waits_when_no_metaservice_can_answer(end):
     link = make(ranks_stale=True)
-    assert link.client_data(request("load"), 1.0) == []
+    assert link.on_client_data(request("load"), 1.0) == []
     link.client.fenced = end == "fenced"
     events = {
-        "crash": link.server_lost,
+        "crash": link.on_server_lost,
         "deposed": lambda at: link.set_mode(Mode.RECOVER, at),
         "fenced": link.tick,
     }
-    assert answered(events[end](1.1) + link.client_data(request("load", 2), 1.2)) == [1, 2]
+    assert answered(events[end](1.1) + link.on_client_data(request("load", 2), 1.2)) == [1, 2]
 
 
 def whole_load(who, at):
@@ -177,26 +179,27 @@ def test_a_drain_ends_after_the_last_load_that_a_hit_may_cause(calls, drained_at
     for now in range(20):
         for sequence, (at, who, call) in enumerate(calls, 1):
             if at == now:
-                links[who].client_data(request(call, sequence), now)
-                links[who].server_data(success(call, sequence), now)
+                links[who].on_client_data(request(call, sequence), now)
+                links[who].on_server_data(success(call, sequence), now)
         # Each link is summed up alone, as by a relay process of its own.
-        drained = is_drained([summarize([link], now) for link in links.values()])
+        drained = is_drained([summarize_activity([link], now) for link in links.values()])
         assert now == 0 or drained == (now >= drained_at), now
 
 
 @pytest.mark.parametrize(("call", "drained"), [("lookup", False), ("load", False), ("save", True)])
 def test_a_drain_waits_for_lookups_and_loads_in_flight(call, drained):
     link = make()
-    link.client_data(request("lookup"), 1.0)
-    link.server_data(success("lookup"), 1.0)
-    link.client_data(request(call, 2), 2.0)
-    assert is_drained([summarize([link], 9.0)]) == drained
+    link.on_client_data(request("lookup"), 1.0)
+    link.on_server_data(success("lookup"), 1.0)
+    link.on_client_data(request(call, 2), 2.0)
+    assert is_drained([summarize_activity([link], 9.0)]) == drained
 
 
 def test_drains_overlap_and_each_expires_without_its_daemon():
     state = EndpointState(None, purge_on_unclean=True)
-    state.drains = {"first": 10.0, "second": 20.0}
-    modes = [(state.expire(now), state.link_mode) for now in (9.0, 10.0, 20.0)]
+    state.begin_drain("first", 10.0, now=0.0)
+    state.begin_drain("second", 20.0, now=0.0)
+    modes = [(state.expire(now), state.mode) for now in (9.0, 10.0, 20.0)]
     assert modes == [(False, Mode.DRAIN), (True, Mode.DRAIN), (True, Mode.SERVE)]
 
 

@@ -15,19 +15,20 @@ from unittest import mock
 import pytest
 
 from kvtierd.base import tasks
-from kvtierd.endpoint import inbound, relay_pool
-from kvtierd.endpoint.commands import Commands
+from kvtierd.endpoint.commands.handlers import CommandHandlers
 from kvtierd.endpoint.config import parse_config
-from kvtierd.endpoint.dial import Dialer
+from kvtierd.endpoint.connect.dial import Dialer
 from kvtierd.endpoint.gate.reuse import ReuseGate
 from kvtierd.endpoint.gate.wiring import LocalGate
-from kvtierd.endpoint.peers.certificates import Certificates
+from kvtierd.endpoint.inbound import listener as inbound
+from kvtierd.endpoint.inbound import relay_pool
+from kvtierd.endpoint.inbound.relay_pool import RelayPool, automatic_process_count
+from kvtierd.endpoint.peers.certificates import HopTlsContexts
 from kvtierd.endpoint.peers.channel import RelayChannel
 from kvtierd.endpoint.peers.hop import ANSWER_BYTES, HELLO_BYTES, Hello, HopReply, HopVerdict, Port
-from kvtierd.endpoint.relay_pool import RelayPool, automatic_processes
 from kvtierd.endpoint.service import EndpointService
-from kvtierd.endpoint.state import EndpointState
-from kvtierd.endpoint.targets import Address, HopTlsFiles, PeerTarget, Target
+from kvtierd.endpoint.state.machine import EndpointState
+from kvtierd.endpoint.targets import Address, DirectTarget, HopTlsFiles, PeerTarget
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Opcode
@@ -51,7 +52,7 @@ MISS = framing.RESULT_NOT_FOUND
 class Master:
     def __init__(self, cluster: EndpointCluster) -> None:
         self.node, self.fake, self.control = cluster["a"], cluster.fake, cluster["a"].control
-        self.tls = Certificates(HopTlsFiles(**cluster["b"].config["tls"])).client()
+        self.tls = HopTlsContexts(HopTlsFiles(**cluster["b"].config["tls"])).client_context()
         self.opened: list[Client] = []
 
     async def hello(self, port: Port, *, epoch: int = 1, generation: int = 0) -> tuple[Client, HopReply]:
@@ -198,9 +199,9 @@ async def test_automatic_processes_run_only_on_the_master(
     service = EndpointService(parse_config(large_cluster(tmp_path, 9)))
     relays = service.peer_listener.relays
     await service.set_target(
-        Target.parse({"meta": "127.0.0.1:1", "config_store": "127.0.0.1:2"}, "target"), 1
+        DirectTarget.parse({"meta": "127.0.0.1:1", "config_store": "127.0.0.1:2"}, "target"), 1
     )
-    await relays.started()
+    await relays.wait_started()
     processes = [p.process for p in relays.processes]
     await service.set_target(PeerTarget("host-0"), 2)
     assert (len(processes), relays.processes, relays.failures) == (2, [], 0)
@@ -211,11 +212,11 @@ async def test_automatic_processes_run_only_on_the_master(
 async def test_a_successor_starts_its_processes_before_the_hold(tmp_path, monkeypatch, becomes_master):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64))
     service = EndpointService(parse_config(large_cluster(tmp_path, 9)))
-    relays, command = service.peer_listener.relays, Commands(service).handle
+    relays, command = service.peer_listener.relays, CommandHandlers(service).handle
     await service.set_target(PeerTarget("host-0"), 1)
     await command("serve", {})
     await command("start_relays", {})
-    await relays.started()
+    await relays.wait_started()
     processes = list(relays.processes)
     assert len(processes) == 2
     await command("hold", {"seconds": 60})
@@ -232,7 +233,7 @@ async def test_a_successor_starts_its_processes_before_the_hold(tmp_path, monkey
     ("hosts", "cores", "count"), [(0, 1, 1), (8, 192, 1), (99, 192, 13), (99, 8, 4), (400, 192, 16)]
 )
 def test_the_automatic_number(hosts: int, cores: int, count: int) -> None:
-    assert automatic_processes(hosts, cores) == count
+    assert automatic_process_count(hosts, cores) == count
 
 
 @pytest.mark.parametrize("program", ["/bin/false", "/nonexistent"])
@@ -243,9 +244,9 @@ async def test_the_endpoint_relays_when_no_process_starts(
     relays = RelayPool(
         parse_config(large_cluster(tmp_path, 1)), None, print, print, LocalGate(ReuseGate(), print)
     )
-    relays.grow(2)
-    await relays.started()
-    assert relays.choose() is relays.local_handle
+    relays.grow_to(2)
+    await relays.wait_started()
+    assert relays.choose_relay() is relays.local_handle
     assert relays.failures >= 2
     relays.stop_processes()
 
@@ -256,9 +257,9 @@ async def test_supervisors_go_on_after_unexpected_errors(tmp_path, monkeypatch):
         parse_config(large_cluster(tmp_path, 1)), None, print, print, LocalGate(ReuseGate(), print)
     )
     with mock.patch.object(relay_pool.RelayProcess, "sync", side_effect=KeyError("x")):
-        relays.grow(2)
+        relays.grow_to(2)
         await until(lambda: len(tasks.repeated_failures()) == 2)
-        await relays.started()  # links do not wait while the supervisors pause
+        await relays.wait_started()  # links do not wait while the supervisors pause
     assert relays.failures >= 4
     await until(lambda: len(relays.processes) == 2)
     processes = [p.process for p in relays.processes]

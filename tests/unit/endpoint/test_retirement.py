@@ -8,7 +8,12 @@ import contextlib
 import pytest
 
 from kvtierd.endpoint.relay.actions import RetireServer
-from kvtierd.endpoint.relay.retirement import MAX_ANSWERS, RETIREMENT_SECONDS, Retirement, retire
+from kvtierd.endpoint.relay.retirement import (
+    MAX_ANSWERS,
+    RETIREMENT_SECONDS,
+    DeadClientResponder,
+    retire_connection,
+)
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import FrameDecoder, Opcode
 from tests.support.waiting import PATIENCE_SECONDS
@@ -25,31 +30,31 @@ def asks(sequence: int, opcode: int = Opcode.REPLICATE) -> bytes:
 
 
 def test_open_questions_are_answered_with_an_error_at_once() -> None:
-    retirement = Retirement(RetireServer(b"", frozenset({(7, 7), (3, 17)}), NOTHING))
-    assert answered(retirement.first) == [(3, 17), (7, 7)]
-    (frame, *_) = FrameDecoder().feed(retirement.first)
+    retirement = DeadClientResponder(RetireServer(b"", frozenset({(7, 7), (3, 17)}), NOTHING))
+    assert answered(retirement.first_answers) == [(3, 17), (7, 7)]
+    (frame, *_) = FrameDecoder().feed(retirement.first_answers)
     assert int.from_bytes(frame.body[8:12], "little", signed=True) == framing.RESULT_NOT_LINKED
 
 
 def test_questions_that_still_come_are_answered_and_answers_are_dropped() -> None:
-    retirement = Retirement(RetireServer(b"", NOTHING, frozenset({(5, int(Opcode.IS_EXIST))})))
-    assert retirement.first == b""
+    retirement = DeadClientResponder(RetireServer(b"", NOTHING, frozenset({(5, int(Opcode.IS_EXIST))})))
+    assert retirement.first_answers == b""
     assert answered(retirement.feed(asks(1) + asks(5, Opcode.IS_EXIST) + asks(2))) == [(1, 7), (2, 7)]
 
 
 def test_half_a_question_at_the_death_counts_when_its_rest_comes() -> None:
     whole = asks(9)
-    retirement = Retirement(RetireServer(whole[:20], NOTHING, NOTHING))
-    assert retirement.first == b""
+    retirement = DeadClientResponder(RetireServer(whole[:20], NOTHING, NOTHING))
+    assert retirement.first_answers == b""
     assert answered(retirement.feed(whole[20:])) == [(9, 7)]
 
 
 def test_there_is_an_end_to_it() -> None:
-    retirement = Retirement(RetireServer(b"", NOTHING, NOTHING))
+    retirement = DeadClientResponder(RetireServer(b"", NOTHING, NOTHING))
     with pytest.raises(framing.FramingError):
         retirement.feed(b"".join(asks(n) for n in range(MAX_ANSWERS + 1)))
     with pytest.raises(framing.FramingError):
-        Retirement(RetireServer(b"\x16\x03\x01" + bytes(40), NOTHING, NOTHING))
+        DeadClientResponder(RetireServer(b"\x16\x03\x01" + bytes(40), NOTHING, NOTHING))
 
 
 async def _served(start: RetireServer, then: bytes) -> tuple[bytes, float]:
@@ -71,7 +76,7 @@ async def _served(start: RetireServer, then: bytes) -> tuple[bytes, float]:
         transport, _ = await loop.create_connection(asyncio.Protocol, *server.sockets[0].getsockname())
         transport.pause_reading()
         began = loop.time()
-        retire(transport, start)
+        retire_connection(transport, start)
         return await asyncio.wait_for(done, PATIENCE_SECONDS), loop.time() - began
 
 
@@ -83,6 +88,6 @@ def test_on_a_connection() -> None:
 
 
 def test_what_is_no_protocol_closes_it_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(f"{retire.__module__}.RETIREMENT_SECONDS", 3600)
+    monkeypatch.setattr(f"{retire_connection.__module__}.RETIREMENT_SECONDS", 3600)
     got, _ = asyncio.run(_served(RetireServer(b"", NOTHING, NOTHING), b"\xff" * 64))
     assert got == b""

@@ -36,21 +36,21 @@ def test_the_answer_comes_first_in_every_recorded_order(chunks: list[bytes]) -> 
     now = b"".join(handshake_reply.feed(chunk) for chunk in chunks)
     assert now == ANSWER
     assert handshake_reply.answered
-    assert handshake_reply.finish() == QUESTION
-    assert handshake_reply.finish() == b""
+    assert handshake_reply.take_rest() == QUESTION
+    assert handshake_reply.take_rest() == b""
 
 
 def test_a_refusal_passes_at_once() -> None:
     handshake_reply = StoreHandshake()
     assert handshake_reply.feed(b"\xff\xff") == b"\xff\xff"
-    assert handshake_reply.finish() == b""
+    assert handshake_reply.take_rest() == b""
 
 
 def test_no_byte_of_something_unknown_is_lost() -> None:
     handshake_reply = StoreHandshake()
     assert (
-        handshake_reply.feed(b"HTTP") + handshake_reply.feed(b"/1.1") + handshake_reply.finish()
+        handshake_reply.feed(b"HTTP") + handshake_reply.feed(b"/1.1") + handshake_reply.take_rest()
         == b"HTTP/1.1"
     )
     handshake_reply = StoreHandshake()
-    assert handshake_reply.feed(QUESTION) + handshake_reply.finish() == QUESTION  # the answer never came
+    assert handshake_reply.feed(QUESTION) + handshake_reply.take_rest() == QUESTION  # the answer never came

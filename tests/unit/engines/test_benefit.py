@@ -50,9 +50,9 @@ def test_how_long_a_verdict_lasts(at, mode, kept):
         hits, misses = count // 2, (count + 1) // 2
         totals = (count, 0.1 * hits + 0.4 * misses, 1000 * misses, 0, 1000 * hits)
         seen = EngineObservation(**dict(zip(FIELDS, totals, strict=True)))
-        tracker.take(count, seen, instance="1")
+        tracker.record_scrape(count, seen, instance="1")
     assert tracker.benefit.hit_saving_seconds == pytest.approx(0.3)
-    tracker.take(at, seen, **mode)
+    tracker.record_scrape(at, seen, **mode)
     assert (tracker.benefit is not None) == kept
 
 

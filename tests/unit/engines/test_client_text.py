@@ -4,7 +4,6 @@ import asyncio
 import random
 import stat
 import time
-from types import SimpleNamespace
 
 import pytest
 from kvtierd_sglang.plugin import SglangDriver
@@ -15,16 +14,18 @@ from kvtierd.engines.failed_loads import CONFIRM_SECONDS
 from kvtierd.engines.load_evidence import PEER_SILENCE_SECONDS, LoadEvidence
 from kvtierd.engines.log_records import CUT_START_LINES, ReportOrigin
 from kvtierd.engines.log_tags import LogTags
-from kvtierd.engines.output import CRASH_SECONDS, LineObserver
+from kvtierd.engines.output import CRASH_SECONDS, OutputObserver
 from kvtierd.engines.output_parser import MAX_ERRORS, OutputParser
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.link import PoolLink
+from kvtierd.pool.state_machine import PoolView
 from kvtierd.units.backend import ProcessExit
-from kvtierd.units.client_text import LOG_TAG, Continuation, without_client_text
+from kvtierd.units.output.client_text import LOG_TAG, Continuation, without_client_text
 from kvtierd.units.shim.log import MAX_LINE_BYTES, OutputLog
 from kvtierd.units.shim.log_reader import decode_line, last_lines
-from kvtierd.workload.sizing.log_lines import plain_lines, writer_of
+from kvtierd.workload.sizing.log_lines import parse_line_origin, plain_lines
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, unit_spec
 from tests.support.waiting import until
 
@@ -202,7 +203,7 @@ async def read_log():
                 yield line
             await asyncio.Event().wait()
 
-        observer = LineObserver(follow, lambda _unit: TAG)
+        observer = OutputObserver(follow, lambda _unit: TAG)
         observers.append(observer)
         observer.watch({"e": ("1", VllmAscendDriver())})
         await until(lambda: "e" in observer.readings and observer.readings["e"].kv_tokens)
@@ -282,7 +283,9 @@ class WatchedPool:
         self.node = make_node(directory, *engines)
         self.peers = {"b": NodeFacts("b", ranks=(OwnRank(2, "engine-c"),))}
         self.node.membership.peer_facts = lambda _max_age_seconds: self.peers
-        self.pool = SimpleNamespace(tier=TierView(), status=EndpointStatus(meta_instance="1", drains=0))
+        self.pool = mock_of(
+            PoolLink, pool_view=PoolView(), status=EndpointStatus(meta_instance="1", drains=0)
+        )
         self.incidents = []
         self.evidence = LoadEvidence(self.node, self.pool, lambda: self.incidents)
         self.now_seconds = 0.0
@@ -297,7 +300,7 @@ class WatchedPool:
         return self.evidence.last_sign_seconds(unit) > 0
 
     def set_tier(self, state, phase="serving"):
-        self.pool.tier = TierView(state, (), phase)
+        self.pool.pool_view = PoolView(state, (), phase)
 
     def set_endpoint(self, **fields):
         self.pool.status = self.pool.status.model_copy(update=fields)
@@ -431,4 +434,4 @@ def test_an_empty_prefix_of_the_operator_stays_empty(tmp_path):
 @pytest.mark.parametrize("tag_first", [False, True])
 def test_size_finds_the_host_before_a_tagged_record(tag_first):
     (line,) = plain_lines("host-a: " + vllm_record("INFO", "a.py:1", "hello", tag_first=tag_first))
-    assert writer_of(line).source == "host-a"
+    assert parse_line_origin(line).source == "host-a"

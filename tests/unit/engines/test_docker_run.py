@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from kvtierd.plan.docker import client_env, container_of, docker_argv
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.docker import container_of, docker_argv, docker_client_env
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.settings.section import RunnerSettings
 from tests.support.stand_in_docker import StandInDocker
 
@@ -23,7 +23,9 @@ def run(program, env=None, mounts=(), **options):
     command = ("serve", "-v", "/a:/b", "--", "--name", "other")
     argv = docker_argv(tools, settings, name="unit", command=command, env=env or {}, **options)
     assert container_of(argv) == ("unit", str(program))
-    return subprocess.run(argv, env=client_env(tools, env or {}), capture_output=True, text=True, timeout=30)
+    return subprocess.run(
+        argv, env=docker_client_env(tools, env or {}), capture_output=True, text=True, timeout=30
+    )
 
 
 def test_a_kill_for_lack_of_memory_is_named(docker):

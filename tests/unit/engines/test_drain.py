@@ -31,7 +31,7 @@ async def run(script, deadline=10.0):
 async def test_it_waits_for_running_and_waiting_requests_and_a_quiet_moment():
     script = Script((2, 1), (1, 0), (0, 0))
     outcome = await run(script)
-    assert outcome.complete
+    assert outcome.is_complete
     assert outcome.seconds >= 1.0 + module.QUIET_SECONDS
     assert "drained" in outcome.describe()
 
@@ -43,7 +43,7 @@ async def test_a_short_lull_is_not_the_end():
 
 async def test_what_is_cut_off_is_said():
     outcome = await run(Script((3, 2)), deadline=4)
-    assert (outcome.left, outcome.complete) == (5, False)
+    assert (outcome.left, outcome.is_complete) == (5, False)
     assert outcome.describe() == Mentions("cuts off 5 requests", "not finished")
     assert outcome.seconds < 6
 
@@ -52,7 +52,7 @@ async def test_an_engine_that_does_not_say_is_not_called_drained():
     for silent in (Script(None), Script((None, None))):
         outcome = await run(silent, deadline=2)
         assert outcome.left is None
-        assert not outcome.complete
+        assert not outcome.is_complete
         assert "does not say" in outcome.describe()
 
 
@@ -70,4 +70,4 @@ async def test_work_that_the_gauges_miss_is_waited_for(hidden):
         return (await script.look()).model_copy(update=hidden(script.now))
 
     outcome = await drain(look, deadline_seconds=10, clock=lambda: script.now)
-    assert (outcome.complete, outcome.seconds) == (True, 4 + module.QUIET_SECONDS)
+    assert (outcome.is_complete, outcome.seconds) == (True, 4 + module.QUIET_SECONDS)

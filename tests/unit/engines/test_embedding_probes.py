@@ -1,7 +1,6 @@
 """An engine that generates no text is probed, and verified, by a route that it has."""
 
 import json
-from unittest import mock
 
 import pytest
 
@@ -9,13 +8,15 @@ from kvtierd.daemon.wiring import Wiring
 from kvtierd.engines.hangs import watch
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
+from kvtierd.engines.scraper import EngineScraper
 from kvtierd.errors import UnitError
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import Settings
 from kvtierd.testing.loopback import Answer, LoopbackServer
 from kvtierd.units.backend import UnitProcess
-from kvtierd.workload.verify.proof import ProofOptions, prove
-from kvtierd.workload.verify.subject import managed
+from kvtierd.workload.verify.engine_under_test import describe_managed_engine
+from kvtierd.workload.verify.proof import ProofOptions, verify_engine
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, make_node, unit_spec
 from tests.support.plan_lab import engine, host, plan
 from tests.support.waiting import PATIENCE_SECONDS, until
@@ -117,7 +118,9 @@ async def test_an_sglang_that_generates_is_asked_for_no_embedding(server, planne
 @pytest.mark.parametrize(("uses_pool", "events"), [(True, ["engine.embeds"]), (False, [])])
 def test_one_that_embeds_with_the_pool_gets_a_warning(tmp_path, uses_pool, events):
     node = make_node(tmp_path)
-    Wiring._warn_of_embedding_with_pool(mock.Mock(node=node), unit_spec("engine-e", uses_pool=uses_pool))
+    Wiring._warn_of_embedding_with_pool(
+        mock_of(Wiring, node=node), unit_spec("engine-e", uses_pool=uses_pool)
+    )
     assert event_kinds(node) == events
 
 
@@ -134,11 +137,13 @@ async def test_the_hang_watch_takes_the_route_that_made_it_ready(
 
     server.requests.clear()
     monkeypatch.setattr(watch, "CHECK_SECONDS", 0.01)
-    monkeypatch.setattr(watch.HangDetector, "probe_due", lambda detector, *_: not detector._probe_waits)
-    monkeypatch.setattr(watch.EngineProcesses, "activity", lambda *_: watch.Activity())
+    monkeypatch.setattr(
+        watch.HangDetector, "is_probe_due", lambda detector, *_: not detector._is_probe_pending
+    )
+    monkeypatch.setattr(watch.EngineProcesses, "sample_activity", lambda *_: watch.ProcessActivity())
     node = make_node(tmp_path, spec, plugins=PLUGINS)
-    hangs = watch.HangWatch(node, mock.Mock(samples={}), probes, lambda: False)
-    hangs.round(node.plan)
+    hangs = watch.HangWatch(node, mock_of(EngineScraper, samples={}), probes, lambda: False)
+    hangs.run_round(node.plan)
     try:
         await until(lambda: len(server.requests) >= 2)
     finally:
@@ -157,6 +162,6 @@ async def test_the_hang_watch_takes_the_route_that_made_it_ready(
 async def test_an_answer_satisfies_verify_only_if_it_embeds_or_no_more_is_asked(
     planned, routes, answer_only, answered
 ):
-    subject = managed(planned("vllm-ascend", routes), "e", PLUGINS, print)
-    proof = await prove(subject, ProofOptions(seed=1, answer_only=answer_only), print)
+    subject = describe_managed_engine(planned("vllm-ascend", routes), "e", PLUGINS, print)
+    proof = await verify_engine(subject, ProofOptions(seed=1, answer_only=answer_only), print)
     assert (proof.answered, proof.fault is None) == (answered, bool(answered))

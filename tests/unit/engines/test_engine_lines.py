@@ -5,8 +5,8 @@ import pytest
 
 from kvtierd.engines import output as module
 from kvtierd.engines import output_parser
-from kvtierd.engines.output import LineObserver
-from kvtierd.engines.output_parser import merged
+from kvtierd.engines.output import OutputObserver
+from kvtierd.engines.output_parser import merge_observations
 from kvtierd.plan.engine import EngineObservation
 from tests.support.mentions import Mentions
 from tests.support.waiting import until
@@ -55,7 +55,7 @@ def say(output, unit, *lines):
 
 
 async def test_what_lines_say_is_kept_and_joined(output):
-    observer = LineObserver(output.follow)
+    observer = OutputObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
     say(output, "e", "hello", "tokens=5", "EngineCore dead", "tokens=7")
     await until(lambda: observer.readings.get("e") == EngineObservation(kv_tokens=7, fatal="EngineCore dead"))
@@ -64,7 +64,7 @@ async def test_what_lines_say_is_kept_and_joined(output):
 
 
 async def test_failed_loads_are_told_line_by_line_and_added_up(output):
-    observer = LineObserver(output.follow)
+    observer = OutputObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
     say(output, "e", "load failed", "load failed", "tokens=5")
     await until(lambda: "e" in observer.readings)
@@ -74,7 +74,7 @@ async def test_failed_loads_are_told_line_by_line_and_added_up(output):
 
 
 async def test_another_run_starts_from_nothing_and_a_gone_engine_is_forgotten(output):
-    observer = LineObserver(output.follow)
+    observer = OutputObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
     say(output, "e", "tokens=5")
     await until(lambda: "e" in observer.readings)
@@ -87,7 +87,7 @@ async def test_another_run_starts_from_nothing_and_a_gone_engine_is_forgotten(ou
 
 
 async def test_a_driver_that_raises_is_named_and_then_left_alone(output):
-    observer = LineObserver(output.follow)
+    observer = OutputObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
     say(output, "e", "boom", "tokens=5")
     await until(lambda: "e" in observer.readings)
@@ -101,9 +101,9 @@ async def test_a_driver_that_raises_is_named_and_then_left_alone(output):
 
 async def test_a_driver_that_is_slow_again_and_again_is_left_alone(output, monkeypatch):
     monkeypatch.setattr(output_parser, "SLOW_SECONDS", -1.0)
-    observer = LineObserver(output.follow)
+    observer = OutputObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
-    say(output, "e", *["x"] * (output_parser.MAX_SLOW + 5))
+    say(output, "e", *["x"] * (output_parser.MAX_SLOW_LINES + 5))
     await until(lambda: "too slow" in observer.problems.get("e", ""))
     await observer.close()
 
@@ -117,7 +117,7 @@ async def test_a_driver_that_hangs_is_named_and_the_loop_goes_on(output, monkeyp
                 release.wait(20)
             return super().read_line(line)
 
-    observer = LineObserver(output.follow)
+    observer = OutputObserver(output.follow)
     observer.watch({"bad": ("one", Hangs()), "good": ("one", Driver())})
     say(output, "bad", "tokens=3")
     await until(lambda: "bad" in observer.readings)
@@ -141,7 +141,7 @@ async def test_a_driver_that_lies_about_a_line_is_named(output):
         def read_line(self, line):
             return {"kv_tokens": 5}
 
-    observer = LineObserver(output.follow)
+    observer = OutputObserver(output.follow)
     observer.watch({"e": ("one", Lies())})
     say(output, "e", "x")
     await until(lambda: "read_line() returned dict" in observer.problems.get("e", ""))
@@ -150,17 +150,19 @@ async def test_a_driver_that_lies_about_a_line_is_named(output):
 
 
 async def test_many_lines_are_read_in_order_and_all(output):
-    observer = LineObserver(output.follow)
+    observer = OutputObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
-    for number in range(3 * module.MAX_WAITING):
+    for number in range(3 * module.MAX_QUEUED_LINES):
         output.queue("e").put_nowait(f"tokens={number}")
-    await until(lambda: observer.readings.get("e") == EngineObservation(kv_tokens=3 * module.MAX_WAITING - 1))
+    await until(
+        lambda: observer.readings.get("e") == EngineObservation(kv_tokens=3 * module.MAX_QUEUED_LINES - 1)
+    )
     await observer.close()
 
 
 def test_newer_figures_win_and_unknown_ones_do_not_erase():
     older = EngineObservation(kv_tokens=5, l1_window_rate=0.5)
-    assert merged(older, EngineObservation(l1_window_rate=0.0)) == EngineObservation(
+    assert merge_observations(older, EngineObservation(l1_window_rate=0.0)) == EngineObservation(
         kv_tokens=5, l1_window_rate=0.0
     )
 
@@ -172,12 +174,12 @@ async def test_a_crash_that_began_before_the_reader_is_found_in_the_log(output, 
     async def tail(unit, count):
         return log[-count:]
 
-    observer = LineObserver(output.follow)
+    observer = OutputObserver(output.follow)
     if followed_late:
         observer.watch({"e": ("one", Driver())})
         say(output, "e", *log[-module.LINES_BEFORE :])
-        await until(lambda: observer.crash("e", "one"))
-        assert observer.crash("e", "one").cause == "server dead; before that: OSError: a request"
+        await until(lambda: observer.crash_of("e", "one"))
+        assert observer.crash_of("e", "one").cause == "server dead; before that: OSError: a request"
     crash = await observer.final_crash("e", "one", Driver(), log[-20:], tail)
     assert crash.cause == "RuntimeError: the first"
     await observer.close()
@@ -185,10 +187,10 @@ async def test_a_crash_that_began_before_the_reader_is_found_in_the_log(output, 
 
 async def test_the_log_of_a_run_that_was_followed_in_time_is_not_read_again(output, monkeypatch):
     monkeypatch.setattr(module, "CRASH_SECONDS", -1)
-    observer = LineObserver(output.follow)
+    observer = OutputObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
     say(output, "e", "EngineCore dead", "RuntimeError: the first", "bye")
-    await until(lambda: observer.crash("e", "one"))
+    await until(lambda: observer.crash_of("e", "one"))
     crash = await observer.final_crash("e", "one", Driver(), ["bye"], tail=None)
     assert crash.cause == "RuntimeError: the first"
     await observer.close()

@@ -29,14 +29,14 @@ def child():
 
 def test_idle_busy_and_stopped(child):
     processes = EngineProcesses(SPEC, child.pid)
-    assert any(not processes.activity().busy for _ in range(1000))
+    assert any(not processes.sample_activity().busy for _ in range(1000))
     child.stdin.write(b"\n")
     child.stdout.readline()
-    assert processes.activity().busy
-    assert not processes.activity().stopped
+    assert processes.sample_activity().busy
+    assert not processes.sample_activity().stopped
     child.send_signal(signal.SIGSTOP)
     os.waitpid(child.pid, os.WUNTRACED)
-    assert str(child.pid) in processes.activity().stopped
+    assert str(child.pid) in processes.sample_activity().stopped
 
 
 # As torch.compile does: it takes a lock in the cache that all engines share, and runs the compiler as a child.
@@ -59,7 +59,7 @@ def test_an_engine_is_busy_while_it_or_another_compiles_under_a_lock(child, tmp_
         engines = [(SPEC.id, child.pid), ("kvtier-engine-other", other.pid)]
 
         def goes_idle(processes, engines, samples):
-            return any(not processes.activity(engines).busy for _ in range(samples))
+            return any(not processes.sample_activity(engines).busy for _ in range(samples))
 
         def step():
             other.stdin.write(b"\n")

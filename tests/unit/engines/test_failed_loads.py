@@ -22,7 +22,9 @@ def by_ranks(text, number=1, ranks=("TP0", "TP1")):
 def count(lines, loads=None, read=None, now_seconds=0.0):
     loads = loads or FailedLoads(400)
     reports = [(line, (read or VllmAscendDriver().read_line)(line)) for line in lines]
-    return sum(loads.count("e", "1", line, report, now_seconds) for line, report in reports if report)
+    return sum(
+        loads.record_genuine("e", "1", line, report, now_seconds) for line, report in reports if report
+    )
 
 
 # The lines of get and put in 0.13.0rc1, 0.13, 0.14 to 0.17, 0.18 and 0.19, and 0.20.
@@ -80,7 +82,7 @@ def test_the_next_daemon_counts_only_new_lines():
     first = FailedLoads(400)
     assert count(by_ranks(SUMMARY), first) == 1
     second = FailedLoads(400)
-    second.restore(first.save())
+    second.restore(first.export_state())
     assert (count(by_ranks(SUMMARY), second), second.take_failed_runs()) == (0, set())
     assert (count(by_ranks(SUMMARY), second), second.take_failed_runs()) == (1, {("e", "1")})
 

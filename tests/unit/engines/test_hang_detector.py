@@ -2,12 +2,12 @@
 
 import pytest
 
-from kvtierd.engines.hangs.detector import Activity, HangDetector, HangLimits
+from kvtierd.engines.hangs.detector import HangDetector, HangLimits, ProcessActivity
 from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.plan.engine import EngineObservation as Seen
 from kvtierd.settings.engine import EngineSettings
 
-STOPPED, IDLE, BUSY = Activity(stopped="core (pid 7)"), Activity(busy=False), Activity()
+STOPPED, IDLE, BUSY = ProcessActivity(stopped="core (pid 7)"), ProcessActivity(busy=False), ProcessActivity()
 EMPTY, LOADED = Seen(progress=1, running=0, waiting=0), Seen(progress=1, running=4, waiting=9)
 
 
@@ -18,11 +18,11 @@ def play(seen, activity, *, probe=20, answered=None, away_until=0, times=range(1
         metrics, doing = (value(now) if callable(value) else value for value in (seen, activity))
         if detector.check(now, metrics, doing, limits, pool_away=now < away_until):
             hung.append(now)
-        if detector.probe_due(now, limits):
+        if detector.is_probe_due(now, limits):
             probes.append(now)
-            detector.probe_sent()
+            detector.record_probe_sent()
             if answered is not None:
-                detector.probe_ended(now, answered=answered)
+                detector.record_probe_end(now, answered=answered)
     return hung, probes
 
 

@@ -1,17 +1,18 @@
 """Partners change their keys together. A prefill and a decode engine run on one node, each with a copy of the model."""
 
 import asyncio
-import types
 from unittest import mock
 
 import pytest
 
 from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, NodeFacts, key_notes
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
-from kvtierd.engines import keys
+from kvtierd.engines import identity
 from kvtierd.engines.load_check import LoadCheck
-from kvtierd.node.identities import Identities, WeightsIdentity
+from kvtierd.node.stores.identities import IdentityStore, WeightsIdentity
 from kvtierd.plan.model import IDENTITY_MARK, KeyPlan
+from kvtierd.plugins import PluginSet
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, set_settings, unit_spec
 
 pytestmark = pytest.mark.usefixtures("weights_read_in_process")
@@ -30,26 +31,30 @@ class Partners:
             unit_spec(unit, argv=(IDENTITY_MARK,), kv_keys=KeyPlan(weights=(str(file.parent),)))
             for unit, file in self.files.items()
         ]
-        self.node = make_node(directory, *specs, plugins=types.SimpleNamespace(drivers={}))
+        self.node = make_node(directory, *specs, plugins=mock_of(PluginSet, drivers={}))
         roles = {"p": "prefill", "d": "decode", "other": "both"}
         set_settings(
             self.node, engine=[{"name": n, "plugin": "x", "model": "/m", "role": r} for n, r in roles.items()]
         )
-        self.store = Identities(directory, print)
-        self.keeper = keys.KeyKeeper(self.node, self.store, mock.create_autospec(LoadCheck, instance=True))
+        self.store = IdentityStore(directory, print)
+        self.keeper = identity.IdentityController(
+            self.node, self.store, mock.create_autospec(LoadCheck, instance=True, spec_set=True)
+        )
         self.supervisor = self.node.supervisor
         self.identities = {}
 
     async def adopt_from_0_3(self, unit):
         spec = self.node.plan.unit(unit)
-        sampled = await self.store.read(spec.kv_keys, None, 1)
+        sampled = await self.store.sample(spec.kv_keys, None, 1)
         started = WeightsIdentity(weights=sampled.weights, shared=sampled.weights)
-        (self.identities[unit],) = self.store.fill(spec, spec.kv_keys, started, sampled.options).argv
+        (self.identities[unit],) = self.store.record_start_and_fill(
+            spec, spec.kv_keys, started, sampled.options
+        ).argv
         return sampled.weights
 
     def hear(self, part):
         """Makes OTHER an engine with this part on node b."""
-        self.keeper._hosts = lambda spec: ("a", "b") if spec.id == OTHER else ()
+        self.keeper._spanned_nodes = lambda spec: ("a", "b") if spec.id == OTHER else ()
         facts = facts_from_wire(facts_to_wire(NodeFacts("b", engine_keys=(part,))))
         self.node.membership.peer_facts = lambda _: {"b": facts}
 
@@ -67,15 +72,15 @@ class Partners:
         """Carries out the restarts that cannot wait until none is asked for, and returns them."""
         restarted = []
         for _ in range(6):
-            self.keeper.round(self.node.plan)
+            self.keeper.run_round(self.node.plan)
             await asyncio.gather(*(job.wait() for job in self.keeper._checks.values()))
-            urgent = [r for r in self.node.restarts.requests if r.pending and r.urgent]
+            urgent = [r for r in self.node.restarts.requests if r.is_pending and r.urgent]
             due = [restart.unit for restart in urgent]
             for restart in urgent:
-                restart.end("done", "")
+                restart.mark_ended("done", "")
                 self.supervisor.change(restart.unit, state="stopping")
             if due:
-                self.keeper.round(self.node.plan)
+                self.keeper.run_round(self.node.plan)
             await self.start(*due)
             restarted += due
         assert not due
@@ -84,7 +89,7 @@ class Partners:
 
 @pytest.fixture
 def lab(tmp_path, monkeypatch):
-    monkeypatch.setattr(keys, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr(identity, "POLL_SECONDS", 0.0)
     return Partners(tmp_path)
 
 
@@ -123,7 +128,7 @@ async def test_one_weights_id_makes_unequal_copies_no_problem(lab):
     lab.write("new", D)
     stated = KeyPlan(weights=("/m",), stated="v7")
     units = tuple(unit.model_copy(update={"kv_keys": stated}) for unit in lab.node.plan.units)
-    lab.node.put_plan(lab.node.plan.model_copy(update={"units": units}))
+    lab.node.set_plan(lab.node.plan.model_copy(update={"units": units}))
     await lab.start(P, D)
     assert (await lab.settle(), lab.keeper.problems()) == ([], [])
 
@@ -135,7 +140,7 @@ async def test_copies_that_only_version_1_tells_apart_are_equal(lab):
     assert lab.identities[P] == lab.identities[D]
     await lab.start(OTHER)
     await lab.settle()
-    (in_use,) = {engine.in_use for engine in lab.keeper.own}  # a healing must reach all three
+    (in_use,) = {engine.id_in_use for engine in lab.keeper.local_keys}  # a healing must reach all three
     assert in_use
 
 
@@ -172,7 +177,7 @@ async def test_a_part_has_the_keys_of_version_1_while_another_parts_node_has_0_3
 async def test_parts_with_different_weights_are_a_problem_that_names_both_hosts(lab, part):
     lab.hear(part)
     await lab.start(OTHER)
-    lab.keeper.round(lab.node.plan)
+    lab.keeper.run_round(lab.node.plan)
     assert lab.keeper.problems()[0].startswith(f"{OTHER} on a and {OTHER} on b work together")
     await lab.keeper._checks[OTHER].wait()
 

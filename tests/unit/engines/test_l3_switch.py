@@ -4,10 +4,10 @@ import pytest
 
 from kvtierd.engines import drain as drain_module
 from kvtierd.engines import l3_switch as module
-from kvtierd.engines.l3_switch import calls_of, switch
-from kvtierd.engines.talk import EngineRefusedError
+from kvtierd.engines.client import EngineRefusedError
+from kvtierd.engines.l3_switch import l3_switch_calls, send_switch_calls
 from kvtierd.errors import StateError, UnitError
-from kvtierd.node.detached import DetachedEngines
+from kvtierd.node.stores.detached_engines import DetachedEngines
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
 
@@ -34,7 +34,7 @@ class Engine:
         return b""
 
     async def switch(self, *calls, deadline=20.0):
-        return await switch(
+        return await send_switch_calls(
             "e", calls or (OFF,), self.ask, self.look, deadline_seconds=deadline, clock=lambda: self.now
         )
 
@@ -112,37 +112,37 @@ def unit(kind="engine", **talk):
 
 def test_what_cannot_be_switched_says_why():
     able = unit(base_url="http://x", l3_detach=(OFF,), l3_attach=(HttpCall(path="/on"),))
-    assert calls_of(able, on=False) == (OFF,)
-    assert calls_of(able, on=True)[0].path == "/on"
+    assert l3_switch_calls(able, on=False) == (OFF,)
+    assert l3_switch_calls(able, on=True)[0].path == "/on"
     with pytest.raises(UnitError) as fixed:
-        calls_of(unit(base_url="http://x", l3_fixed="its connector stays"), on=True)
+        l3_switch_calls(unit(base_url="http://x", l3_fixed="its connector stays"), on=True)
     assert (fixed.value.stable_code, fixed.value.why) == ("engine.l3-fixed", "its connector stays")
     with pytest.raises(UnitError, match="cannot be taken off") as headless:
-        calls_of(unit(), on=True)
+        l3_switch_calls(unit(), on=True)
     assert headless.value.why == "it serves no HTTP"
     with pytest.raises(UnitError, match="not an engine"):
-        calls_of(unit(kind="meta"), on=True)
+        l3_switch_calls(unit(kind="meta"), on=True)
 
 
 def test_what_is_off_is_known_to_the_next_daemon_and_only_of_that_run(tmp_path):
     path = tmp_path / "l3.json"
     first = DetachedEngines(path)
-    assert not first.is_off("e", "one")
-    first.mark("e", "one")
+    assert not first.is_detached("e", "one")
+    first.set_detached("e", "one")
     again = DetachedEngines(path)
-    assert again.is_off("e", "one")
-    assert not again.is_off("e", "two")
-    assert not again.is_off("e", None)
-    assert not again.is_off("f", "one")
-    again.mark("e", None)
-    assert not DetachedEngines(path).is_off("e", "one")
+    assert again.is_detached("e", "one")
+    assert not again.is_detached("e", "two")
+    assert not again.is_detached("e", None)
+    assert not again.is_detached("f", "one")
+    again.set_detached("e", None)
+    assert not DetachedEngines(path).is_detached("e", "one")
 
 
 @pytest.mark.parametrize("text", ["", "[1]", '{"e": ', "\x00"])
 def test_a_damaged_file_is_no_memory(tmp_path, text):
     path = tmp_path / "l3.json"
     path.write_text(text)
-    assert not DetachedEngines(path).is_off("e", "one")
+    assert not DetachedEngines(path).is_detached("e", "one")
 
 
 def test_a_file_that_cannot_be_written_is_said_and_this_daemon_knows_it(tmp_path):
@@ -150,5 +150,5 @@ def test_a_file_that_cannot_be_written_is_said_and_this_daemon_knows_it(tmp_path
     (tmp_path / "f").write_text("no directory")
     engines = DetachedEngines(path)
     with pytest.raises(StateError):
-        engines.mark("e", "one")
-    assert engines.is_off("e", "one")
+        engines.set_detached("e", "one")
+    assert engines.is_detached("e", "one")

@@ -6,16 +6,17 @@ import types
 import pytest
 
 from kvtierd.engines import l3 as module
+from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.scraper import EngineScraper
-from kvtierd.engines.talk import EngineRefusedError
 from kvtierd.errors import UnitError
-from kvtierd.node.detached import DetachedEngines
-from kvtierd.node.identities import Identities
-from kvtierd.plan.model import EngineTalk, HttpCall, PoolPlan, UnitSpec
+from kvtierd.node.stores.detached_engines import DetachedEngines
+from kvtierd.node.stores.identities import IdentityStore
+from kvtierd.plan.model import EngineTalk, HttpCall, MetaAddress, PoolPlan, UnitSpec
 from kvtierd.units.unit_state import UnitState
 from kvtierd.workload.demo import free_ports
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     change_plan,
     event_kinds,
@@ -42,7 +43,7 @@ def node(tmp_path):
 
 
 def control(node, *, replaced=()):
-    identities = Identities(node.state, print)
+    identities = IdentityStore(node.state_dir, print)
     return L3Control(node, make_pool(node), EngineScraper(None), identities, lambda unit: unit in replaced)
 
 
@@ -57,7 +58,7 @@ def engine(monkeypatch):
             await engine.answer()
         return b""
 
-    monkeypatch.setattr(module, "ask", ask)
+    monkeypatch.setattr(module, "call_engine", ask)
     return engine
 
 
@@ -67,20 +68,20 @@ async def test_off_and_on_are_said_and_remembered(node, engine):
     assert (off.unit, off.on, engine.asked) == (ID, False, ["DELETE"])
     assert "kvtierctl l3 attach e" in off.note
     assert "part of the pool" not in off.note
-    assert "detached by an operator" in node.remark(node.view(ID))
+    assert "detached by an operator" in node.detached_l3_note(node.view(ID))
     on = await verbs.switch("e", on=True, wait_seconds=5)
     assert (on.on, engine.asked) == (True, ["DELETE", "PUT"])
-    assert node.remark(node.view(ID)) == ""
+    assert node.detached_l3_note(node.view(ID)) == ""
     assert event_kinds(node) == ["engine.l3-detached", "engine.l3-attached"]
 
 
 async def test_who_took_it_off_is_said_and_known_to_the_next_daemon(node, engine, tmp_path):
     off = await control(node).switch("e", on=False, wait_seconds=5, by="the policy")
     assert off.note == InOrder("detached", "policy")
-    assert "detached by the policy" in node.remark(node.view(ID))
+    assert "detached by the policy" in node.detached_l3_note(node.view(ID))
     file = tmp_path / "l3-detached.json"
     again = DetachedEngines(file)
-    assert (again.is_off(ID, node.view(ID).instance), again.by(ID)) == (True, "the policy")
+    assert (again.is_detached(ID, node.view(ID).instance), again.detached_by(ID)) == (True, "the policy")
 
 
 async def test_a_client_that_brings_memory_takes_it_along_and_that_is_said(node, engine):
@@ -94,13 +95,13 @@ async def test_it_stays_off_while_other_clients_may_still_use_its_former_memory(
     change_plan(
         node,
         pool=PoolPlan(placement="engine", providers=1, world_size=2),
-        meta=types.SimpleNamespace(client_config_store_url=f"tcp://127.0.0.1:{closed}"),
+        meta=mock_of(MetaAddress, client_config_store_url=f"tcp://127.0.0.1:{closed}"),
     )
     await control(node).switch("e", on=False, wait_seconds=5)
     with pytest.raises(UnitError, match="release the former memory"):
         await control(node).switch("e", on=True, wait_seconds=5)
     assert engine.asked == ["DELETE"]
-    assert "detached" in node.remark(node.view(ID))
+    assert "detached" in node.detached_l3_note(node.view(ID))
 
 
 async def test_replaced_weights_keep_l3_off_even_if_the_engine_cannot_be_scraped(node, engine):
@@ -114,9 +115,9 @@ async def test_replaced_weights_keep_l3_off_even_if_the_engine_cannot_be_scraped
 async def test_the_remark_is_of_one_run(node, engine):
     await control(node).switch("e", on=False, wait_seconds=5)
     node.supervisor.change(ID, instance="2")
-    assert node.remark(node.view(ID)) == ""
+    assert node.detached_l3_note(node.view(ID)) == ""
     node.supervisor.change(ID, instance="1", pid=None)
-    assert node.remark(node.view(ID)) == "", "it ended"
+    assert node.detached_l3_note(node.view(ID)) == "", "it ended"
 
 
 @pytest.mark.parametrize(
@@ -137,7 +138,7 @@ async def test_a_refusal_changes_nothing_and_is_an_event(node, engine):
     engine.answer = refuse
     with pytest.raises(EngineRefusedError):
         await control(node).switch("e", on=False, wait_seconds=5)
-    assert node.remark(node.view(ID)) == ""
+    assert node.detached_l3_note(node.view(ID)) == ""
     (event,) = node.events.last()
     assert (event.kind, event.severity) == ("engine.l3-switch", "warning")
     assert "Unauthorized" in event.message
@@ -152,7 +153,7 @@ async def test_an_engine_that_restarts_meanwhile_is_not_called_detached(node, en
     with pytest.raises(UnitError) as refused:
         await control(node).switch("e", on=False, wait_seconds=5)
     assert refused.value.stable_code == "engine.restarted"
-    assert node.remark(node.view(ID)) == ""
+    assert node.detached_l3_note(node.view(ID)) == ""
 
 
 @pytest.mark.usefixtures("virtual_time")
@@ -174,7 +175,7 @@ async def test_what_cannot_be_written_down_is_said(node, tmp_path, engine):
     (tmp_path / "l3-detached.json").mkdir()
     reply = await control(node).switch("e", on=False, wait_seconds=5)
     assert "will not know it" in reply.note
-    assert "detached by an operator" in node.remark(node.view(ID))
+    assert "detached by an operator" in node.detached_l3_note(node.view(ID))
 
 
 async def test_an_engine_that_restarts_after_its_answer_is_not_called_detached(node, engine):

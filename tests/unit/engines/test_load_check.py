@@ -8,7 +8,7 @@ import pytest
 from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.engines import load_check
 from kvtierd.errors import UnitError
-from kvtierd.node.identities import Identities, UnprovenLoad
+from kvtierd.node.stores.identities import IdentityStore, UnprovenLoad
 from kvtierd.plan.model import KeyPlan
 from tests.support.node_lab import make_node
 
@@ -27,7 +27,7 @@ class StartLab:
         self.start_daemon()
 
     def start_daemon(self):
-        self.identities = Identities(self.node.state, pytest.fail)
+        self.identities = IdentityStore(self.node.state_dir, pytest.fail)
         self.check = load_check.LoadCheck(
             self.node, self.identities, lambda _unit, _load, why: self.reports.append(why)
         )
@@ -35,7 +35,7 @@ class StartLab:
     async def start(self, url=None):
         await self.check.finish_last_run(UNIT)
         keys = KeyPlan(weights=(str(self.file.parent),))
-        files = (await self.identities.read(keys, None)).files
+        files = (await self.identities.sample(keys, None)).files
         self.check.begin(UNIT, UnprovenLoad(keys=keys, user=None, files=files, uses_pool=True), url)
         self.identities.save()
         self.runs += 1
@@ -43,11 +43,11 @@ class StartLab:
 
     async def rounds(self):
         for _ in range(2):
-            self.check.round()
+            self.check.run_round()
             await asyncio.gather(*(start.reading.wait() for start in self.check._starts.values()))
 
     def why_not_ready(self):
-        return self.check.why_not_ready(self.node.plan.unit(UNIT), str(self.runs), self.other_parts)
+        return self.check.check_readiness(self.node.plan.unit(UNIT), str(self.runs), self.other_parts)
 
     async def becomes_ready(self):
         self.why_not_ready()
@@ -107,7 +107,7 @@ async def test_a_run_that_ends_before_its_proof_is_compared_too(lab, then, switc
 async def test_a_read_that_began_during_the_load_proves_nothing(lab):
     await lab.start()
     lab.check._starts[UNIT].read_at_seconds = 0.0
-    lab.check.round()
+    lab.check.run_round()
     await asyncio.sleep(0)
     lab.why_not_ready()
     await lab.rounds()

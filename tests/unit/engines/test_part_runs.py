@@ -99,7 +99,7 @@ def test_the_last_order_counts_once():
         Pairing(),
         {"b": PartRun("e", order="stop", order_number=5), "c": PartRun("e", order="start", order_number=4)},
     )
-    assert [pairing.take_order(others), pairing.take_order(others)] == ["stop", ""]
+    assert [pairing.adopt_newer_order(others), pairing.adopt_newer_order(others)] == ["stop", ""]
 
 
 def test_a_follower_outlives_a_head_that_finishes_its_requests(pair):

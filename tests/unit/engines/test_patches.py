@@ -8,12 +8,12 @@ PATCH = EnginePatch(name="patch", marker_name="loaded", harm="requests fail")
 def test_only_a_marker_of_this_run_counts(tmp_path):
     spec = unit_spec("engine-a", uses_pool=True, patches=(PATCH,))
     node = make_node(tmp_path, spec, unit_spec("engine-without-pool", patches=(PATCH,)))
-    marker = node.state / "engines" / spec.name / PATCH.marker_name
+    marker = node.state_dir / "engines" / spec.name / PATCH.marker_name
     marker.parent.mkdir(parents=True)
     marker.touch()
     assert describe_missing_patches(node) == []
 
-    remove_markers(node.state, spec)
+    remove_markers(node.state_dir, spec)
     node.supervisor.show(spec.id, "starting")
     assert describe_missing_patches(node) == []
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from kvtierd.engines.hangs.detector import Activity, HangLimits
-from kvtierd.engines.hangs.ranks import RankHangs
+from kvtierd.engines.hangs.detector import HangLimits, ProcessActivity
+from kvtierd.engines.hangs.ranks import RankHangWatch
 from kvtierd.plan.engine import EngineObservation
 
 
@@ -18,13 +18,13 @@ async def test_only_a_rank_that_does_not_answer_is_hung(frozen):
         if frozen:
             await asyncio.Event().wait()
 
-    ranks = RankHangs(ask, lambda: now)
+    ranks = RankHangWatch(ask, lambda: now)
     while now < 200:
         now += 1
         seen = EngineObservation(rank_progress={"0": now, "1": 7})
-        reason = ranks.check(seen, Activity(), HangLimits(30, 100, 20), pool_away=False)
+        reason = ranks.check(seen, ProcessActivity(), HangLimits(30, 100, 20), pool_away=False)
         await asyncio.sleep(0)
-    ranks.cancel()
+    ranks.cancel_probes()
     assert set(asked) == {"1"}
     assert len(asked) <= 10
     assert reason.startswith("on data-parallel rank 1") is frozen

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvtierd.engines.talk import EngineRefusedError, ask
+from kvtierd.engines.client import EngineRefusedError, call_engine
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
 from tests.support.waiting import PATIENCE_SECONDS
@@ -48,7 +48,7 @@ def key_file(tmp_path):
 @pytest.mark.parametrize("method", ["GET", "POST", "PUT", "DELETE"])
 async def test_method_and_key_arrive(engine, key_file, method):
     call = HttpCall(method=method, path="/l3", bearer_file=str(key_file))
-    assert await ask(unit(engine), call, timeout_seconds=PATIENCE_SECONDS) == b"ok"
+    assert await call_engine(unit(engine), call, timeout_seconds=PATIENCE_SECONDS) == b"ok"
     (head,) = engine.heads
     assert head.startswith(f"{method} /l3 HTTP/1.1\r\n")
     assert f"\r\nAuthorization: Bearer {KEY}\r\n" in head
@@ -56,14 +56,14 @@ async def test_method_and_key_arrive(engine, key_file, method):
 
 async def test_the_key_is_read_at_the_moment_of_the_request(engine, key_file):
     call = HttpCall(path="/l3", bearer_file=str(key_file))
-    await ask(unit(engine), call, timeout_seconds=PATIENCE_SECONDS)
+    await call_engine(unit(engine), call, timeout_seconds=PATIENCE_SECONDS)
     key_file.write_text("admin-api-key: kAnotherAnotherAnother\n")
-    await ask(unit(engine), call, timeout_seconds=PATIENCE_SECONDS)
+    await call_engine(unit(engine), call, timeout_seconds=PATIENCE_SECONDS)
     assert "Bearer kAnotherAnotherAnother\r\n" in engine.heads[1]
 
 
 async def test_without_a_key_file_no_key_is_sent(engine):
-    await ask(unit(engine), HttpCall(path="/l3"), timeout_seconds=PATIENCE_SECONDS)
+    await call_engine(unit(engine), HttpCall(path="/l3"), timeout_seconds=PATIENCE_SECONDS)
     assert "authorization" not in engine.heads[0].lower()
 
 
@@ -76,7 +76,7 @@ async def test_a_key_that_cannot_be_read_is_said_and_nothing_is_sent(engine, key
     else:
         key_file.write_text("admin-api-key: x\r\nHost: y")
     with pytest.raises(UnitError) as refused:
-        await ask(
+        await call_engine(
             unit(engine), HttpCall(path="/l3", bearer_file=str(key_file)), timeout_seconds=PATIENCE_SECONDS
         )
     assert refused.value.stable_code == "engine.no-key"
@@ -88,7 +88,7 @@ async def test_a_key_that_cannot_be_read_is_said_and_nothing_is_sent(engine, key
 async def test_an_engine_that_repeats_the_key_does_not_get_it_into_the_error(engine, key_file):
     engine.status, engine.body = 401, f"bad key {KEY}".encode()
     with pytest.raises(EngineRefusedError) as refused:
-        await ask(
+        await call_engine(
             unit(engine), HttpCall(path="/l3", bearer_file=str(key_file)), timeout_seconds=PATIENCE_SECONDS
         )
     error = refused.value

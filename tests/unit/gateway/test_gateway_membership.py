@@ -2,18 +2,20 @@
 
 import itertools
 import json
-import types
 from unittest import mock
 
 import pytest
 
 from kvtierd.base import tasks
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.gateway import local as local_gateway
 from kvtierd.gateway import membership as gateway
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.gateway.workers import EngineEntry, WorkerReport
 from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.gateway import GatewayPlan, Worker, WorkerState
+from kvtierd.plugins import PluginSet
+from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, event_kinds, event_messages, make_node, set_settings
 from tests.support.scheduler_lab import SchedulerLab
 from tests.support.waiting import until
@@ -35,7 +37,7 @@ class NodeBehindGateway:
         self.new_daemon()
 
     def new_daemon(self):
-        plugins = types.SimpleNamespace(gateways={"smg": SmgDriver()}, drivers={})
+        plugins = mock_of(PluginSet, gateways={"smg": SmgDriver()}, drivers={})
         self.node = make_node(self.file.parent, A, B, GATEWAY, plugins=plugins)
         self.gateway = gateway.GatewayMembership(self.node, lambda _: "")
         self.scheduler = SchedulerLab(self.node, self.gateway).scheduler
@@ -55,11 +57,11 @@ class NodeBehindGateway:
         return dict.fromkeys(self.frozen or self.written(), WorkerState(routable=True))
 
     async def reach(self, *states):
-        self.gateway.round()
+        self.gateway.run_round()
         await until(lambda: tuple(w.state for w in self.gateway.status().workers) == states)
 
     def step(self):
-        self.gateway.round()
+        self.gateway.run_round()
         return [restart.unit for restart in self.scheduler.step()]
 
 
@@ -89,23 +91,23 @@ async def test_the_next_restart_waits_until_the_gateway_routes_to_the_last(lab):
 async def test_a_draining_engine_goes_back_in_when_the_other_one_crashes(lab):
     restart = lab.node.queue_restart(Restart(A, "operator", ""))
     assert lab.step() == [A]
-    with lab.gateway.withdrawn(A):
+    with lab.gateway.withdraw_temporarily(A):
         lab.node.supervisor.show(B, "backoff", pid=None)
         await lab.reach("out", "out")
-        assert not lab.scheduler.may_stop(restart)
+        assert not lab.scheduler.confirm_stop(restart)
     await lab.reach("in", "out")
 
 
 async def test_a_stop_waits_for_the_confirmation_but_not_for_ever(lab, monkeypatch):
     monkeypatch.setattr(gateway, "DRAIN_SECONDS", 0)
     lab.frozen = lab.written()
-    assert lab.gateway.why_not_stop(A)
+    assert lab.gateway.drain_before_stop(A)
     lab.node.supervisor.show(A, "stopping")
     await lab.reach("leaving", "in")
     await until(lambda: lab.written() == ["b/1"])
-    assert lab.gateway.why_not_stop(A)
+    assert lab.gateway.drain_before_stop(A)
     monkeypatch.setattr(gateway, "CONFIRM_SECONDS", 0)
-    await until(lambda: not lab.gateway.why_not_stop(A))
+    await until(lambda: not lab.gateway.drain_before_stop(A))
     assert event_kinds(lab.node) == ["gateway.unconfirmed", "engine.drained"]
 
 
@@ -122,8 +124,8 @@ async def test_the_next_daemon_lists_adopted_engines_and_repairs_the_file(lab, t
 
 async def test_without_a_gateway_nothing_is_written_or_delayed(tmp_path):
     alone = gateway.GatewayMembership(make_node(tmp_path, A), lambda _: "")
-    alone.round()
-    assert (alone.why_not_stop(A), alone.status()) == (None, None)
+    alone.run_round()
+    assert (alone.drain_before_stop(A), alone.status()) == (None, None)
     await alone.close()
     assert not list(tmp_path.glob("gateway*"))
 
@@ -133,7 +135,7 @@ async def test_a_peers_unchanged_report_reaches_the_gateway_only_until_it_is_con
     set_settings(lab.node, cluster=CLUSTER)
     report = WorkerReport((EngineEntry(A, "1", Worker(id="b/far", url="http://far:1"), "in"),))
     lab.frozen, lab.asked = lab.written(), 0
-    accept = lab.gateway.local.accept
+    accept = lab.gateway.local.accept_report
     assert not (await accept("b", report)).routed
     lab.frozen = None
     assert [list((await accept("b", report)).routed) for _ in range(10)] == [["b/far"]] * 10
@@ -145,7 +147,7 @@ async def test_a_peers_unchanged_report_reaches_the_gateway_only_until_it_is_con
 async def test_a_witness_lists_no_worker_and_holds_up_no_restart(lab):
     set_settings(lab.node, cluster=CLUSTER)
     report = WorkerReport((EngineEntry(A, "1", Worker(id="w/e", url="http://w:1"), "in"),), "running")
-    answer = await lab.gateway.local.accept("w", report)
+    answer = await lab.gateway.local.accept_report("w", report)
     assert (lab.written(), answer.turn) == (["a/1", "b/1"], "")
 
 
@@ -155,7 +157,7 @@ async def test_only_a_worker_that_was_not_listed_lately_is_reported(lab, monkeyp
     monkeypatch.setattr(local, "_started_seconds", -600.0)
     lab.frozen = [*lab.written(), "stranger"]
     for _ in range(2):  # the gateway still has the two engines that have just left
-        await local.accept("a", WorkerReport())
+        await local.accept_report("a", WorkerReport())
     (message,) = event_messages(lab.node, "gateway.unlisted-worker")
     assert "stranger; its driver cannot remove it" in message
 
@@ -173,14 +175,14 @@ async def test_a_node_without_a_gateway_learns_how_many_engines_all_nodes_have(l
     workers = {unit: Worker(id=f"b/{unit}", url="http://far:1", served_name="code") for unit in (A, B)}
     plan = GatewayPlan(driver="smg", nodes=("a",), workers=workers)
     far.plan = far.plan.model_copy(update={"node": "b", "gateway": plan})
-    far.membership.network.links["a"] = types.SimpleNamespace(report_workers=report_workers)
+    far.membership.network.links["a"] = mock_of(PeerLink, report_workers=report_workers)
     follower = gateway.GatewayMembership(far, lambda _: "")
-    follower.round()
+    follower.run_round()
     await until(lambda: follower.status().workers[0].state == "in")
     counts = [(count.model, count.routed, count.engines) for count in follower.status().counts]
     assert [worker.state for worker in follower.all_workers() if not worker.node] == ["in", "in"]
     lab.node.supervisor.show(B, "backoff", pid=None)
-    lab.gateway.round()
+    lab.gateway.run_round()
     await lab.gateway.refresh()
     await follower.refresh()
     assert [worker.state for worker in follower.all_workers() if not worker.node] == ["in", "out"]
@@ -191,7 +193,7 @@ async def test_a_node_without_a_gateway_learns_how_many_engines_all_nodes_have(l
 
 async def test_reports_go_on_after_a_failure(lab, monkeypatch):
     monkeypatch.setattr(tasks, "_failures", {})
-    with mock.patch.object(lab.gateway.local, "accept", side_effect=RuntimeError("a bug")):
+    with mock.patch.object(lab.gateway.local, "accept_report", side_effect=RuntimeError("a bug")):
         lab.node.supervisor.show(A, run="2")
         await lab.reach("unknown", "unknown")
         await until(tasks.repeated_failures)
@@ -219,13 +221,13 @@ async def test_no_gateway_starts_with_the_ports_of_its_last_launcher(lab, launch
     await until(lambda: lab.written() == ["no-engine-1001"])
     lab.node.supervisor.show(GATEWAY, "backoff", pid=None)
     assert "ports of its last run" in lab.gateway.local.why_not_start()
-    lab.gateway.round()
+    lab.gateway.run_round()
     await until(lambda: lab.gateway.local.why_not_start() is None)
     assert lab.written() == []
 
     launcher.side_effect = [ConnectionRefusedError, ConnectionRefusedError, b'{"m": 1002}']
     lab.node.supervisor.show(GATEWAY, "starting", run="2", pid=2)
-    lab.gateway.round()
+    lab.gateway.run_round()
     await until(lab.written)
     assert lab.written() == ["no-engine-1002"]
 
@@ -235,7 +237,7 @@ async def test_no_gateway_starts_with_the_ports_of_its_last_launcher(lab, launch
 )
 async def test_the_daemon_stands_in_only_for_a_launcher_without_placeholders(lab, launcher, answer, listed):
     launcher.side_effect = itertools.repeat(answer)
-    lab.gateway.round()
+    lab.gateway.run_round()
     await until(lambda: "a/1" not in lab.written())
     assert len(lab.written()) == listed
 
@@ -244,7 +246,7 @@ async def test_a_plugins_gateway_has_the_daemons_placeholders_from_its_start(lab
     lab.node.plugins.gateways["other"] = SmgDriver()
     change_plan(lab.node, gateway=lab.node.plan.gateway.model_copy(update={"driver": "other"}))
     lab.node.supervisor.show(GATEWAY, "backoff", pid=None)
-    lab.gateway.round()
+    lab.gateway.run_round()
     await until(lambda: "a/1" not in lab.written())
     assert len(lab.written()) == 1
     assert lab.gateway.local.why_not_start() is None

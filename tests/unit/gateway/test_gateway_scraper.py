@@ -5,7 +5,7 @@ from kvtierd.gateway.smg import SmgDriver
 from kvtierd.host.view import HostView
 from kvtierd.observe import observer as module
 from kvtierd.plan.gateway import GatewayPlan
-from kvtierd.policy.recorded import read_line, snapshot_line
+from kvtierd.policy.recording import format_snapshot_line, parse_snapshot_line
 from tests.support.full_snapshot import full
 from tests.support.recorded_runner import RecordedRunner
 from tests.unit.daemon.exported import samples, value
@@ -50,11 +50,11 @@ async def test_totals_outlast_a_restart_and_gauges_do_not(tmp_path, monkeypatch)
         target = target._replace(instance=None)
         assert await exported(metrics(9, 9)) == [0, None, 10, 2]
         target = target._replace(instance="second")
-        assert not observer.current().gateway.up
+        assert not observer.build_snapshot().gateway.up
         assert await exported(metrics(20, 3)) == [1, 1, 33, 5]
         assert await exported(http(b"<html>")) == [0, None, 33, 5]
         assert observer.snapshot.gateway.problem
-        assert read_line(snapshot_line(observer.snapshot), 1) == observer.snapshot
+        assert parse_snapshot_line(format_snapshot_line(observer.snapshot), 1) == observer.snapshot
         target = None
         assert not [name for name, _ in samples(full(snapshot=await observer.step())) if "gateway" in name]
         await observer.close()

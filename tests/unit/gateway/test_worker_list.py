@@ -5,18 +5,18 @@ import random
 
 import pytest
 
+from kvtierd.gateway.compat import restart_turn
 from kvtierd.gateway.workers import (
     ADOPTED_SECONDS,
     Confirmation,
     EngineEntry,
     WorkerReport,
-    engine_entry,
-    restart_turn,
-    worker_list,
+    choose_workers,
+    next_engine_entry,
     worker_state,
 )
-from kvtierd.plan.addresses import engine_hosts
 from kvtierd.plan.gateway import Worker
+from kvtierd.plan.network.addresses import allowed_engine_hosts
 from kvtierd.settings import Settings
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
@@ -51,7 +51,7 @@ def view(state, instance="1", *, serving=False):
 
 
 def ids(*engines, **options):
-    return [w.id for w in worker_list({"here": WorkerReport(engines)}, "here", "m", {}, **options)[0]]
+    return [w.id for w in choose_workers({"here": WorkerReport(engines)}, "here", "m", {}, **options)[0]]
 
 
 # event -> the unit's state, whether it serves, whether it must be out
@@ -84,7 +84,7 @@ def test_any_history(seed):
         elif serving:
             answering.add(name)
             healthy.add(name)
-        entries[name] = engine_entry(
+        entries[name] = next_engine_entry(
             view(state, str(instances[name]), serving=serving),
             worker(name, id=f"{name}{instances[name]}", role=roles[name]),
             entries.get(name),
@@ -103,11 +103,15 @@ def test_any_history(seed):
 
 @pytest.mark.parametrize("planned", [worker("moved"), "its model has changed"])
 def test_a_new_plan_does_not_change_a_running_worker(planned):
-    assert engine_entry(view("ready", serving=True), planned, listed("a"), now_unix_seconds=0) == listed("a")
+    assert next_engine_entry(view("ready", serving=True), planned, listed("a"), now_unix_seconds=0) == listed(
+        "a"
+    )
 
 
 def test_an_adopted_engine_that_is_not_proven_in_time_is_only_a_fallback():
-    entry = engine_entry(view("starting"), worker("a"), listed("a"), now_unix_seconds=ADOPTED_SECONDS + 1)
+    entry = next_engine_entry(
+        view("starting"), worker("a"), listed("a"), now_unix_seconds=ADOPTED_SECONDS + 1
+    )
     assert (ids(entry), ids(entry, listed("b"))) == (["a"], ["b"])
 
 
@@ -120,7 +124,7 @@ def test_an_adopted_engine_that_is_not_proven_in_time_is_only_a_fallback():
 )  # fmt: skip
 def test_a_worker_that_does_not_fit_is_excluded(odd):
     report = WorkerReport((listed("a", id="peer/a"), listed("b", id="peer/b", **odd)))
-    workers, excluded = worker_list({"peer": report}, "here", "m", {"peer": {"a", "b"}})
+    workers, excluded = choose_workers({"peer": report}, "here", "m", {"peer": {"a", "b"}})
     assert (workers, list(excluded)) == ([worker("a", id="peer/a")], ["peer/b"])
 
 
@@ -130,7 +134,7 @@ def test_a_worker_that_does_not_fit_is_excluded(odd):
 def test_a_bad_report_that_was_saved_harms_no_other(odd):
     reports = {"here": listed("a", id="here/a"), "peer": listed("b", **{"id": "peer/b"} | odd)}
     reports = {node: WorkerReport((entry,)) for node, entry in reports.items()}
-    assert worker_list(reports, "here", "m", {"peer": {"b"}}) == ([worker("a", id="here/a")], {})
+    assert choose_workers(reports, "here", "m", {"peer": {"b"}}) == ([worker("a", id="here/a")], {})
 
 
 def test_the_addresses_that_the_settings_allow_each_node():
@@ -147,7 +151,7 @@ def test_the_addresses_that_the_settings_allow_each_node():
         ],
         gateway={"engine_addresses": {"a": ["FD00:0::1"]}},
     )
-    assert engine_hosts(settings) == {"a": {"10.0.0.1", "fd00::1"}, "b": {"10.0.0.2", "192.168.5.2"}}
+    assert allowed_engine_hosts(settings) == {"a": {"10.0.0.1", "fd00::1"}, "b": {"10.0.0.2", "192.168.5.2"}}
 
 
 def test_a_changed_model_neither_empties_the_list_nor_mixes_models():
@@ -182,18 +186,20 @@ def test_an_engine_of_an_earlier_release_is_listed_only_where_its_name_is_safe()
         "old",
     ]
     assert ids(stranger, models={}) == ["older"]
-    adopted = engine_entry(
+    adopted = next_engine_entry(
         view("ready", serving=True), worker("a", served_name="chat"), listed("a"), now_unix_seconds=0
     )
     assert adopted.worker.served_name == "chat"
 
 
 def test_an_engine_that_may_be_hung_is_only_a_fallback():
-    entry = engine_entry(
+    entry = next_engine_entry(
         view("ready", serving=True), worker("a"), listed("a"), now_unix_seconds=0, suspect="it stalls"
     )
     assert (entry.listing, entry.reason) == ("fallback", "it stalls")
-    assert engine_entry(view("ready", serving=True), worker("a"), entry, now_unix_seconds=0).listing == "in"
+    assert (
+        next_engine_entry(view("ready", serving=True), worker("a"), entry, now_unix_seconds=0).listing == "in"
+    )
 
 
 def test_the_turn():

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.host.ascend import AscendFindings, find_ascend
+from kvtierd.host.npu.ascend import AscendFindings, find_ascend
 from kvtierd.host.view import HostView
 from tests.support.mentions import Mentions
 from tests.unit.host.tree import DRIVER_INFO, DRIVER_VERSION, plant, toolkit_info

@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.host.disks import inspect_disk, mount_points
 from kvtierd.host.view import CommandResult, HostView
-from kvtierd.plan.disks import refusal
+from kvtierd.plan.pool.disks import why_not_usable
 from kvtierd.pool.ssd.health import DiskHealth, life_left_days
 from kvtierd.pool.ssd.smart import SMARTCTL_OPTIONS, parse_health, read_health
 from tests.support.recorded_runner import RecordedRunner
@@ -48,7 +48,7 @@ def host(root, files, *results):
 async def test_refusal_of_a_prepared_disk(tmp_path, monkeypatch, files, wipefs, code):
     monkeypatch.setattr("os.geteuid", lambda: 0)
     view = host(tmp_path, PREPARED | files, CommandResult(WIPEFS, **{"code": 0} | wipefs))
-    refused = refusal(await inspect_disk(view, "/dev/sdb", str(tmp_path)))
+    refused = why_not_usable(await inspect_disk(view, "/dev/sdb", str(tmp_path)))
     assert (refused and refused.stable_code) == code
 
 

@@ -6,8 +6,8 @@ import hashlib
 import os
 import sys
 
-from kvtierd.host.ask_engine import keys_in
-from kvtierd.host.engine_profiles import Installation, ask_engines
+from kvtierd.host.ask_engine import scan_json_option_keys
+from kvtierd.host.software.engine_profiles import Installation, ask_engines
 from kvtierd.host.view import SystemRunner
 from kvtierd.plan.engine_profile import ProfileSource
 
@@ -61,7 +61,7 @@ async def test_who_asks_often_leaves_one_that_failed_alone_for_a_while(tmp_path,
         (profile,) = await ask_engines([broken], tmp_path, failed=failed)
         assert "No module named" in profile.problem
     assert broken.run.calls == 1
-    monkeypatch.setattr("kvtierd.host.engine_profiles.ASK_AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr("kvtierd.host.software.engine_profiles.ASK_AGAIN_SECONDS", 0.0)
     await ask_engines([broken], tmp_path, failed=failed)
     assert broken.run.calls == 2
 
@@ -75,7 +75,7 @@ async def test_an_image_is_asked_again_when_its_tag_names_another(tmp_path):
 
 
 async def test_without_docker_the_daemon_s_answer_stands_in(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvtierd.host.environments.SERVICE_CACHE", tmp_path)
+    monkeypatch.setattr("kvtierd.host.software.environments.SERVICE_CACHE", tmp_path)
     away = installed(image="engine:1", image_id="a", unreachable=True)
     (unknown,) = await ask_engines([away], tmp_path / "own")
     assert "cannot be run" in unknown.problem
@@ -116,4 +116,4 @@ def test_a_key_that_is_read_through_a_helper_is_found(tmp_path, monkeypatch):
     )
     (tmp_path / "some_engine" / "options.py").write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
-    assert keys_in("some_engine/options.py")["keys"] == ["helped"]
+    assert scan_json_option_keys("some_engine/options.py")["keys"] == ["helped"]

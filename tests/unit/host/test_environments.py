@@ -7,10 +7,10 @@ import sys
 import pytest
 
 from kvtierd.errors import HostError
-from kvtierd.host.environments import Asker, cann_scripts, read_scripts
+from kvtierd.host.software.environments import EnvironmentProber, cann_scripts, source_scripts
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import AscendInstall, Inventory
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.settings import Settings
 
 TOOLS = Toolchain(python=sys.executable, run_meta_script="m", run_pool_script="p")
@@ -44,12 +44,12 @@ def cann(tmp_path):
 def asker(cann, settings=SETTINGS):
     ascend = AscendInstall(cann_home=str(cann))
     inventory = Inventory(hostname="h", memory_total_bytes=1, memory_available_bytes=1, ascend=ascend)
-    return Asker(HostView(), settings, TOOLS, inventory)
+    return EnvironmentProber(HostView(), settings, TOOLS, inventory)
 
 
 async def test_all_three_scripts_are_read_in_a_clean_shell(cann, tmp_path, monkeypatch):
     monkeypatch.setenv("OF_THE_OPERATOR", "x")
-    (start,) = await asker(cann).environments([], tmp_path)
+    (start,) = await asker(cann).probe_environments([], tmp_path)
     assert start.problem == ""
     assert start.cann_env == {
         "ASCEND_HOME_PATH": str(cann),
@@ -65,20 +65,20 @@ async def test_all_three_scripts_are_read_in_a_clean_shell(cann, tmp_path, monke
     ("script", "reason"), [("sleep 60", "no answer within"), ("exit 3", "exit 3"), ("", "ASCEND_OPP_PATH")]
 )
 async def test_the_last_answer_stands_in_for_a_script_that_fails(cann, tmp_path, script, reason):
-    (first,) = await asker(cann).environments([], tmp_path)
+    (first,) = await asker(cann).probe_environments([], tmp_path)
     (cann / "set_env.sh").write_text(script)
     seconds = 0.5 if "sleep" in script else 30
-    (again,) = await asker(cann).environments([], tmp_path, seconds)
+    (again,) = await asker(cann).probe_environments([], tmp_path, seconds)
     assert reason in again.problem
     assert again.cann_env == first.cann_env
-    (fresh,) = await asker(cann).environments([], tmp_path / "other", seconds)
+    (fresh,) = await asker(cann).probe_environments([], tmp_path / "other", seconds)
     assert (fresh.cann_env, fresh.env) == ({}, first.env)
 
 
 async def test_only_what_an_entrypoint_left_undone_is_read(cann):
     done = {"ASCEND_HOME_PATH": str(cann), "ASCEND_OPP_PATH": "/opp", "ATB_HOME_PATH": "/atb/cxx_abi_0"}
-    run = asker(cann).runner(SETTINGS.engine[0], done)
-    found = await read_scripts(run, cann_scripts(str(cann), done), 30)
+    run = asker(cann).make_runner(SETTINGS.engine[0], done)
+    found = await source_scripts(run, cann_scripts(str(cann), done), 30)
     assert found == {"PATH": f"{cann}/tools/bishengir/bin"}
 
 
@@ -90,13 +90,13 @@ def test_the_toolkit_s_script_lay_beside_its_versions_until_cann_8_3():
 async def test_a_shell_that_ends_early_is_no_answer(cann):
     (cann / "set_env.sh").write_text("exit 0")
     with pytest.raises(HostError):
-        await read_scripts(asker(cann).runner(SETTINGS.engine[0], {}), [f"{cann}/set_env.sh"], 30)
+        await source_scripts(asker(cann).make_runner(SETTINGS.engine[0], {}), [f"{cann}/set_env.sh"], 30)
 
 
 async def ask_with_cann_home(cann, home, cache):
     """Returns the environments of an engine without the setting, and of one with it."""
     chosen = {"name": "old", "plugin": "any", "devices": [1], "cann_home": str(home)}
-    return await asker(cann, Settings(engine=[*SETTINGS.engine, chosen])).environments([], cache)
+    return await asker(cann, Settings(engine=[*SETTINGS.engine, chosen])).probe_environments([], cache)
 
 
 async def test_only_the_engine_with_a_cann_home_gets_that_toolkit(cann, tmp_path):
@@ -104,7 +104,7 @@ async def test_only_the_engine_with_a_cann_home_gets_that_toolkit(cann, tmp_path
     home.mkdir(parents=True)
     (home / "set_env.sh").write_text(TOOLKIT)
     usual, chosen = await ask_with_cann_home(cann, f"{home}/", tmp_path)
-    assert (usual,) == await asker(cann).environments([], tmp_path)
+    assert (usual,) == await asker(cann).probe_environments([], tmp_path)
     assert usual.full_key == ("", "", None, ())  # under which earlier releases have stored their answer
     assert chosen.cann_env["LD_LIBRARY_PATH"] == f"/atb/cxx_abi_1/lib:{home}/lib64"
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.host import hccn
+from kvtierd.host.npu import hccn
 
 TABLE = """+--------+--------+--------+----------+-------------+------------+
 | UdieID | PortID | Speed  | PortType | Link Status | Media Type |

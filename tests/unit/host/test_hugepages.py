@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import HugepageError, StateError
-from kvtierd.host.hugepages import Hugepages, default_deadline_seconds
-from kvtierd.host.ledger import Ledger
+from kvtierd.host.hugepages.ledger import HugepageLedger
+from kvtierd.host.hugepages.manager import HugepageManager, default_deadline_seconds
 from kvtierd.plan.model import HugepagePlan
 from tests.support.fake_kernel import GIB1, MIB2, FakeKernel
 from tests.support.mentions import Mentions
@@ -26,7 +26,7 @@ class Clock:
         self.now += seconds
 
 
-Make = Callable[..., Hugepages]
+Make = Callable[..., HugepageManager]
 
 
 @pytest.fixture
@@ -41,18 +41,20 @@ def kernel(tmp_path: Path) -> FakeKernel:
     return FakeKernel(tmp_path / "root")
 
 
-def manager(kernel: FakeKernel, state: Path, **options: object) -> Hugepages:
+def manager(kernel: FakeKernel, state: Path, **options: object) -> HugepageManager:
     clock = Clock()
-    return Hugepages(kernel, Ledger(state, kernel.boot_id), clock=clock, sleep=clock.sleep, **options)  # type: ignore[arg-type]
+    return HugepageManager(
+        kernel, HugepageLedger(state, kernel.boot_id), clock=clock, sleep=clock.sleep, **options
+    )  # type: ignore[arg-type]
 
 
 def test_reserves_what_the_plan_wants_and_reports_it(kernel: FakeKernel, state: Path) -> None:
     report = manager(kernel, state).reserve(HugepagePlan(pages=512))
     assert (report.asked_pages, report.got_pages, report.short_pages) == (512, 512, 0)
-    assert report.complete
+    assert report.is_complete
     assert report.got_bytes == 1024**3
     assert kernel.read(MIB2, None).total == 512
-    assert report.text() == Mentions("2 MiB", "asked 512", "got 512", "1 GiB")
+    assert report.describe() == Mentions("2 MiB", "asked 512", "got 512", "1 GiB")
 
 
 def test_twice_changes_nothing(kernel: FakeKernel, state: Path) -> None:
@@ -60,7 +62,7 @@ def test_twice_changes_nothing(kernel: FakeKernel, state: Path) -> None:
     manager(kernel, state).reserve(plan)
     kernel.writes.clear()
     before = state.stat().st_mtime_ns
-    assert manager(kernel, state).reserve(plan).complete
+    assert manager(kernel, state).reserve(plan).is_complete
     assert kernel.writes == []
     assert state.stat().st_mtime_ns == before
 
@@ -74,7 +76,7 @@ def test_twice_changes_nothing_while_our_units_use_the_pages(kernel: FakeKernel,
     for _ in range(4):
         kernel.use(25)
         report = manager(kernel, state).reserve(plan)
-        assert report.complete
+        assert report.is_complete
         assert report.pools[0].others_pages == 30
     assert kernel.read(MIB2, None).total == 130
 
@@ -99,7 +101,7 @@ def test_promised_pages_of_others_count_although_they_are_free(kernel: FakeKerne
 
 def test_enough_free_pages_means_no_write_and_nothing_to_give_back(kernel: FakeKernel, state: Path) -> None:
     kernel.admin_sets(500)
-    assert manager(kernel, state).reserve(HugepagePlan(pages=100)).complete
+    assert manager(kernel, state).reserve(HugepagePlan(pages=100)).is_complete
     assert kernel.writes == []
     manager(kernel, state).release()
     assert kernel.read(MIB2, None).total == 500
@@ -110,7 +112,7 @@ def test_others_that_grow_into_our_pages_are_made_up_for(kernel: FakeKernel, sta
     manager(kernel, state).reserve(plan)
     kernel.use(40)  # not ours: our units use nothing
     report = manager(kernel, state).reserve(plan, own_use_pages={None: 0})
-    assert report.complete
+    assert report.is_complete
     assert kernel.read(MIB2, None).total == 140
 
 
@@ -121,8 +123,8 @@ def test_release_restores_the_count_of_before(kernel: FakeKernel, state: Path) -
     released = hugepages.release()
     assert kernel.read(MIB2, None).total == 64
     assert released.given_back_bytes == 136 * MIB2
-    assert hugepages.raised() == ()
-    assert "gave back 272 MiB" in released.text()
+    assert hugepages.ledger_entries() == ()
+    assert "gave back 272 MiB" in released.describe()
 
 
 def test_release_never_takes_pages_in_use_and_finishes_later(kernel: FakeKernel, state: Path) -> None:
@@ -131,7 +133,7 @@ def test_release_never_takes_pages_in_use_and_finishes_later(kernel: FakeKernel,
     kernel.use(70)
     released = hugepages.release()
     assert released.still_in_use_bytes == 70 * MIB2
-    assert "still in use" in released.text()
+    assert "still in use" in released.describe()
     counts = kernel.read(MIB2, None)
     assert (counts.total, counts.surplus) == (70, 0)
     kernel.use(-70)
@@ -172,7 +174,7 @@ def test_a_crash_while_giving_back_does_not_give_back_twice(
 
     def write_and_die(size: int, node: int | None, pages: int) -> None:
         write(size, node, pages)
-        monkeypatch.setattr(Ledger, "put", die)
+        monkeypatch.setattr(HugepageLedger, "put", die)
 
     def die(*_: object) -> None:
         raise Crash
@@ -218,7 +220,7 @@ def test_a_smaller_plan_waits_for_units_that_still_use_the_pages(kernel: FakeKer
     hugepages = manager(kernel, state)
     hugepages.reserve(HugepagePlan(pages=100))
     kernel.use(100)
-    assert hugepages.reserve(HugepagePlan(pages=40)).complete
+    assert hugepages.reserve(HugepagePlan(pages=40)).is_complete
     counts = kernel.read(MIB2, None)
     assert (counts.total, counts.surplus) == (100, 0)
     kernel.use(-100)
@@ -230,17 +232,17 @@ def test_no_pages_in_the_plan_gives_all_back(kernel: FakeKernel, state: Path) ->
     hugepages = manager(kernel, state)
     hugepages.reserve(HugepagePlan(pages=100))
     report = hugepages.reserve(HugepagePlan(pages=0))
-    assert report.complete
+    assert report.is_complete
     assert kernel.read(MIB2, None).total == 0
 
 
 def test_a_short_grant_is_reported_with_reason_and_ranks(tmp_path: Path, state: Path) -> None:
     kernel = FakeKernel(tmp_path / "root", capacity=3738)
     report = manager(kernel, state).reserve(HugepagePlan(pages=4096), deadline_seconds=20)
-    assert (report.got_pages, report.short_pages, report.complete) == (3738, 358, False)
+    assert (report.got_pages, report.short_pages, report.is_complete) == (3738, 358, False)
     assert report.short_bytes == 358 * MIB2
     assert report.ranks_that_fit(2 * 1024**3) == 3
-    text = report.text(2 * 1024**3)
+    text = report.describe(2 * 1024**3)
     assert text == Mentions("asked 4096", "got 3738", "7.30 GiB", "short 358", "716 MiB")
     assert text == Mentions("free memory", "one piece")
     assert text == Mentions("2 GiB", "fit: 3")
@@ -251,14 +253,14 @@ def test_a_short_grant_is_reported_with_reason_and_ranks(tmp_path: Path, state: 
 
 def test_compaction_helps(tmp_path: Path, state: Path) -> None:
     kernel = FakeKernel(tmp_path / "root", capacity=1000, fragmented=600)
-    assert manager(kernel, state).reserve(HugepagePlan(pages=900), deadline_seconds=20).complete
+    assert manager(kernel, state).reserve(HugepagePlan(pages=900), deadline_seconds=20).is_complete
     assert kernel.compactions >= 2
 
 
 def test_the_deadline_ends_the_search(tmp_path: Path, state: Path) -> None:
     kernel = FakeKernel(tmp_path / "root", capacity=100)
     clock = Clock()
-    hugepages = Hugepages(kernel, Ledger(state, kernel.boot_id), clock=clock, sleep=clock.sleep)
+    hugepages = HugepageManager(kernel, HugepageLedger(state, kernel.boot_id), clock=clock, sleep=clock.sleep)
     report = hugepages.reserve(HugepagePlan(pages=200), deadline_seconds=0.1)
     assert clock.now <= 0.2
     assert report.pools[0].reason.startswith("time was up")
@@ -266,7 +268,7 @@ def test_the_deadline_ends_the_search(tmp_path: Path, state: Path) -> None:
 
 def test_big_reservations_grow_in_steps(tmp_path: Path, state: Path) -> None:
     kernel = FakeKernel(tmp_path / "root", capacity=200_000)
-    assert manager(kernel, state).reserve(HugepagePlan(pages=133_120)).complete
+    assert manager(kernel, state).reserve(HugepagePlan(pages=133_120)).is_complete
     values = [int(value) for _, value in kernel.writes]
     assert len(values) > 10
     assert max(b - a for a, b in zip([0, *values], values, strict=False)) <= 4096
@@ -277,7 +279,7 @@ def test_the_last_memory_of_the_host_is_not_taken(tmp_path: Path, state: Path) -
     kernel = FakeKernel(tmp_path / "root", available_bytes=2 * 1024**3 + 30 * MIB2)
     report = manager(kernel, state).reserve(HugepagePlan(pages=100))
     assert report.got_pages == 30
-    assert "less than 2048 MiB" in report.text()
+    assert "less than 2048 MiB" in report.describe()
 
 
 def test_per_node_with_one_node_short(tmp_path: Path, state: Path) -> None:
@@ -289,7 +291,7 @@ def test_per_node_with_one_node_short(tmp_path: Path, state: Path) -> None:
     )
     assert [(pool.node, pool.got_pages) for pool in report.pools] == [(0, 80), (1, 40)]
     assert report.ranks_that_fit(80 * MIB2) == 1  # a rank does not span nodes
-    assert report.text() == Mentions("node 1", "asked 80", "got 40", "60", "100")
+    assert report.describe() == Mentions("node 1", "asked 80", "got 40", "60", "100")
     manager(kernel, state).release()
     assert kernel.read(MIB2, 0).total == 0
     assert kernel.read(MIB2, 1).total == 60
@@ -326,7 +328,7 @@ def test_clear_reasons(kernel: FakeKernel, state: Path, number: int, code: str, 
     assert caught.value.stable_code == code
     assert words in str(caught.value)
     assert caught.value.hint
-    assert manager(kernel, state).raised()[0].raised_pages == 0
+    assert manager(kernel, state).ledger_entries()[0].raised_pages == 0
 
 
 def test_compaction_that_is_refused_is_said_and_not_fatal(tmp_path: Path, state: Path) -> None:
@@ -334,7 +336,7 @@ def test_compaction_that_is_refused_is_said_and_not_fatal(tmp_path: Path, state:
     kernel.refuse["/proc/sys/vm"] = errno.EROFS
     report = manager(kernel, state).reserve(HugepagePlan(pages=10), deadline_seconds=5)
     assert report.got_pages == 5
-    assert "compact_memory: EROFS" in report.text()
+    assert "compact_memory: EROFS" in report.describe()
 
 
 def test_a_size_the_kernel_lacks_names_those_it_has(kernel: FakeKernel, state: Path) -> None:

@@ -11,9 +11,9 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from kvtierd.host.hugepage_files import PoolCounts
-from kvtierd.host.hugepages import Hugepages
-from kvtierd.host.ledger import Ledger, LedgerEntry
+from kvtierd.host.hugepages.files import HugepageCounts
+from kvtierd.host.hugepages.ledger import HugepageLedger, LedgerEntry
+from kvtierd.host.hugepages.manager import HugepageManager
 from kvtierd.plan.model import HugepagePlan
 from tests.support.fake_kernel import MIB2, FakeKernel
 
@@ -43,10 +43,10 @@ class MortalKernel(FakeKernel):
     def publish(self) -> None:
         pass
 
-    def read(self, page_size_bytes: int, node: int | None) -> PoolCounts:
+    def read(self, page_size_bytes: int, node: int | None) -> HugepageCounts:
         key = (page_size_bytes, 0)
         total = self.total[key]
-        return PoolCounts(total=total, free=total - self.used[key], surplus=self.surplus[key])
+        return HugepageCounts(total=total, free=total - self.used[key], surplus=self.surplus[key])
 
     def write(self, page_size_bytes: int, node: int | None, pages: int) -> None:
         self.mortal.step()
@@ -60,15 +60,15 @@ class MortalKernel(FakeKernel):
         return 1 << 50
 
 
-class MortalLedger(Ledger):
+class MortalLedger(HugepageLedger):
     def __init__(self, path: Path, boot_id: str, mortal: Mortal) -> None:
         super().__init__(path, boot_id)
         self.mortal = mortal
 
-    def _store(self, entries: dict[tuple[int, int | None], LedgerEntry]) -> None:
+    def _save_entries(self, entries: dict[tuple[int, int | None], LedgerEntry]) -> None:
         self.mortal.step()
         with mock.patch("os.fsync"):  # no power is cut here
-            super()._store(entries)
+            super()._save_entries(entries)
 
 
 class HugepagesMachine(RuleBasedStateMachine):
@@ -88,9 +88,9 @@ class HugepagesMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         shutil.rmtree(getattr(self, "directory", "/nonexistent"), ignore_errors=True)
 
-    def hugepages(self) -> Hugepages:
+    def hugepages(self) -> HugepageManager:
         ledger = MortalLedger(self.directory / "hugepages.json", self.kernel.boot_id, self.mortal)
-        return Hugepages(self.kernel, ledger, clock=lambda: 0.0, sleep=lambda _: None)
+        return HugepageManager(self.kernel, ledger, clock=lambda: 0.0, sleep=lambda _: None)
 
     def total(self) -> int:
         return self.kernel.read(MIB2, None).total
@@ -136,7 +136,7 @@ class HugepagesMachine(RuleBasedStateMachine):
         self.plan = pages
         self.crashed = False
         counts = self.kernel.read(MIB2, None)
-        if report.complete:
+        if report.is_complete:
             assert counts.free >= pages - self.ours, "complete, but our units would not fit"
         else:
             assert self.total() == max(before, self.kernel.capacity), "short, though the kernel had more"
@@ -144,9 +144,9 @@ class HugepagesMachine(RuleBasedStateMachine):
         writes = len(self.kernel.writes)
         again = self.hugepages().reserve(HugepagePlan(pages=pages), own_use_pages={None: self.ours})
         unknown = self.hugepages().reserve(HugepagePlan(pages=pages))
-        if report.complete:
-            assert again.complete
-            assert unknown.complete
+        if report.is_complete:
+            assert again.is_complete
+            assert unknown.is_complete
             assert len(self.kernel.writes) == writes, "the second time changed something"
 
     @rule(pages=st.integers(1, 250), steps=st.integers(0, 6))
@@ -182,7 +182,7 @@ class HugepagesMachine(RuleBasedStateMachine):
         self.hugepages().release()
         self.crashed = False
         assert self.total() == self.admin
-        assert self.hugepages().raised() == ()
+        assert self.hugepages().ledger_entries() == ()
 
     @invariant()
     def nothing_of_others_is_lost(self) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.host.interpreters import parse_set_env, probe_interpreter, probe_run_package
+from kvtierd.host.software.interpreters import parse_set_env, probe_interpreter, probe_run_package
 from kvtierd.host.view import CommandResult, HostView
 from tests.support.mentions import Mentions
 from tests.support.waiting import PATIENCE_SECONDS

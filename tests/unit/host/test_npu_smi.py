@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.host import npu_smi
-from kvtierd.host.npu_smi import NpuProcess
+from kvtierd.host.npu import npu_smi
+from kvtierd.host.npu.npu_smi import NpuProcess
 from kvtierd.plan.inventory import Npu
 from kvtierd.quantities import MIB
 from tests.unit.host.tree import FIXTURES
@@ -119,7 +119,7 @@ def test_mapping_gives_the_drivers_own_numbers() -> None:
     # One that is not in the mapping: all keep their numbers, so that none comes twice.
     strangers = (*dies, Npu(device=4, card=9))
     assert npu_smi.apply_mapping(strangers, mapping) == strangers
-    assert npu_smi.from_mapping(mapping)[2] == Npu(device=2, card=5, name="Ascend910B4")
+    assert npu_smi.npus_from_mapping(mapping)[2] == Npu(device=2, card=5, name="Ascend910B4")
 
 
 def test_mapping_of_950_has_other_columns() -> None:
@@ -128,7 +128,7 @@ def test_mapping_of_950_has_other_columns() -> None:
         (0, 0, None, 3),
         (1, 0, None, 2),
     ]
-    assert [npu.device for npu in npu_smi.from_mapping(rows)] == [0, 1]
+    assert [npu.device for npu in npu_smi.npus_from_mapping(rows)] == [0, 1]
 
 
 def test_list() -> None:

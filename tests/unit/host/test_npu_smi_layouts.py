@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvtierd.host.inventory import read_npus
-from kvtierd.host.npu_smi import parse_info, parse_mapping
+from kvtierd.host.npu.npu_smi import parse_info, parse_mapping
 from kvtierd.host.view import CommandResult, HostView
 from tests.support.mentions import Mentions
 from tests.support.plan_lab import configured, engine, host, plan

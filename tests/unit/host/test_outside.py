@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.host import outside, service_runner
+from kvtierd.host import sandbox, service_runner
 from kvtierd.host.service_runner import ServiceRunner
 from kvtierd.host.view import OUTPUT_LIMIT_BYTES, CommandResult, HostView
 from tests.support.recorded_runner import RecordedRunner
@@ -106,10 +106,10 @@ async def test_a_command_runs_as_the_units_user(tmp_path, monkeypatch, user, exp
     users = {"engine": pwd.struct_passwd(("engine", "x", 1234, 5678, "", "/", "/bin/false"))}
     monkeypatch.setattr(pwd, "getpwnam", users.__getitem__)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(outside, "is_sandboxed", lambda _view: True)
+    monkeypatch.setattr(sandbox, "is_sandboxed", lambda _view: True)
     runner = RecordedRunner()
 
-    await outside.run_outside(HostView(tmp_path, runner), [sys.executable], timeout_seconds=5, user=user)
+    await sandbox.run_outside(HostView(tmp_path, runner), [sys.executable], timeout_seconds=5, user=user)
 
     (argv,) = runner.asked
     assert argv[0] == "systemd-run"

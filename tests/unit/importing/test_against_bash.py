@@ -7,7 +7,7 @@ import shutil
 import subprocess
 
 from kvtierd.errors import KvtierError
-from kvtierd.importing.scripts import engines_in_files
+from kvtierd.importing.scripts import find_engines_in_files
 
 SCRIPTS = 150
 # Arguments, directory and environment, with \1 between them.
@@ -126,7 +126,7 @@ def started_by_bash(file):
 def found_by_import(file):
     """None if import refuses the script, or would refuse a relative path in it."""
     try:
-        (engine,) = engines_in_files([file], lambda words: "vllm serve" in " ".join(words))
+        (engine,) = find_engines_in_files([file], lambda words: "vllm serve" in " ".join(words))
     except KvtierError:
         return None
     arguments = list(engine.argv[engine.argv.index("vllm") + 1 :])

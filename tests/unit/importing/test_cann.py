@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from kvtierd.importing.rights import safe_to_ask
+from kvtierd.importing.rights import sanitize_for_inventory
 from kvtierd.plan.environment import usual_cann_env
 from kvtierd.settings import Settings
 from tests.support.imports import import_running, run_import, write_file
@@ -65,4 +65,4 @@ def test_the_setting_replaces_the_variables_of_a_process(tmp_path, monkeypatch, 
 def test_root_does_not_run_a_toolkit_that_others_can_change(tmp_path, mode, is_asked):
     write_file(tmp_path / "cann/set_env.sh", "").chmod(mode)
     settings = Settings(engine=[{"name": "e", "plugin": "any", "cann_home": f"{tmp_path}/cann"}])
-    assert bool(safe_to_ask(settings).engine[0].cann_home) == is_asked
+    assert bool(sanitize_for_inventory(settings).engine[0].cann_home) == is_asked

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.node.assembly import plan_for, read_inventory
+from kvtierd.node.planning.inputs import plan_for, read_inventory
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.node.assembly import plan_for
+from kvtierd.node.planning.inputs import plan_for
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings

@@ -8,8 +8,8 @@ import pytest
 
 from kvtierd.doctor.processes import Process
 from kvtierd.host.view import HostView
-from kvtierd.importing.engine import engine_table
-from kvtierd.importing.processes import running_engines
+from kvtierd.importing.engine import build_engine_table
+from kvtierd.importing.processes import find_running_engines
 from kvtierd.plugins import load_plugins
 from tests.unit.importing.second_user import acting_as
 
@@ -25,8 +25,10 @@ def imported_table(uid, gid):
         child.stdout.readline()
         processes = {child.pid: Process(child.pid, os.getpid(), "vllm", ("vllm", "serve", "/model"), {})}
         with acting_as(uid, gid):
-            (engine,), _ = running_engines(processes, lambda argv: "vllm" in argv, HostView(), frozenset())
-        return engine_table(engine, load_plugins().bounded, (), "/secrets").table
+            (engine,), _ = find_running_engines(
+                processes, lambda argv: "vllm" in argv, HostView(), frozenset()
+            )
+        return build_engine_table(engine, load_plugins().bounded, (), "/secrets").table
 
 
 def test_an_engine_of_an_ordinary_user_does_not_become_one_of_root():

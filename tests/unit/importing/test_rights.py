@@ -19,14 +19,19 @@ from kvtierd.cli import common, main
 from kvtierd.command_lines.docker import DockerLine
 from kvtierd.doctor.processes import Process
 from kvtierd.errors import KvtierError
-from kvtierd.host.mounted_paths import look_at
+from kvtierd.host.mounted_paths import inspect_path
 from kvtierd.host.view import HostView
 from kvtierd.importing.engine import read_engine_file
-from kvtierd.importing.found import FoundEngine, read_named
-from kvtierd.importing.processes import _engine, _with_user_of, running_engines, running_meta_conf
-from kvtierd.importing.rights import check_can_be_asked, safe_to_ask
-from kvtierd.node.assembly import read_inventory
-from kvtierd.node.model_files import with_model_facts
+from kvtierd.importing.found_engine import FoundEngine, read_referenced_file
+from kvtierd.importing.processes import (
+    _read_engine_process,
+    _with_process_user,
+    find_running_engines,
+    read_running_meta_conf,
+)
+from kvtierd.importing.rights import check_safe_to_probe, sanitize_for_inventory
+from kvtierd.node.planning.inputs import read_inventory
+from kvtierd.node.planning.model_files import with_model_facts
 from kvtierd.settings import Settings, load_settings
 from kvtierd.settings.runtime_dir import record_validated
 from tests.unit.importing.second_user import acting_as
@@ -107,9 +112,9 @@ def process_of(user, shell="/bin/sh", env=None):
 
 def engines_of(process, user):
     with acting_as(user.pw_uid, user.pw_gid):
-        return running_engines({process.pid: process}, lambda argv: "vllm" in argv, HostView(), frozenset())[
-            0
-        ]
+        return find_running_engines(
+            {process.pid: process}, lambda argv: "vllm" in argv, HostView(), frozenset()
+        )[0]
 
 
 @pytest.mark.skipif(not Path(SYSTEM_PYTHON).exists(), reason="needs an interpreter that every user can run")
@@ -280,29 +285,32 @@ def test_a_file_that_names_a_third_user_or_that_anybody_can_change_is_refused(pl
 def test_a_user_cannot_pass_a_script_off_as_roots_by_exchanging_it(place):
     private = write(place / "private", "text", mode=0o600)
     roots = write(place / "home/serve.sh", "")
-    assert read_named(private, roots) == "text\n"
+    assert read_referenced_file(private, roots) == "text\n"
     place.chmod(0o1777)
     link = place / "link.sh"
     link.symlink_to(roots)
     os.lchown(link, NOBODY.pw_uid, -1)
-    assert read_named(private, link) is None
+    assert read_referenced_file(private, link) is None
     link.unlink()
     with pytest.raises(KvtierError):
-        read_named(private, link)
+        read_referenced_file(private, link)
     os.chown(roots.parent, NOBODY.pw_uid, -1)
-    assert read_named(private, roots) is None
+    assert read_referenced_file(private, roots) is None
 
 
 def test_an_ordinary_caller_lends_no_rights_either(place):
     private = write(place / "private", "text", NOBODY, 0o600)
     own = write(place / "own.sh", "", NOBODY)
     foreign = write(place / "foreign.sh", "", pwd.getpwnam("daemon"))
-    read_named(private, own)  # loads the codec, which that user may not be able to reach
+    read_referenced_file(private, own)  # loads the codec, which that user may not be able to reach
     with acting_as(NOBODY.pw_uid, NOBODY.pw_gid):
-        assert (read_named(private, own), read_named(private, foreign)) == ("text\n", None)
-        check_can_be_asked(FoundEngine("", (), {}, sources=(own,)))
+        assert (read_referenced_file(private, own), read_referenced_file(private, foreign)) == (
+            "text\n",
+            None,
+        )
+        check_safe_to_probe(FoundEngine("", (), {}, sources=(own,)))
         with pytest.raises(KvtierError):
-            check_can_be_asked(FoundEngine("", (), {}, sources=(foreign,)))
+            check_safe_to_probe(FoundEngine("", (), {}, sources=(foreign,)))
 
 
 @pytest.mark.parametrize(
@@ -313,14 +321,14 @@ def test_the_files_of_a_process_are_read_with_its_rights(place, user, mode, text
     with process_of(user, env={"MMC_META_CONFIG_PATH": file}) as process:
         (engine,) = engines_of(process, user)
         assert read_engine_file(engine, (), file) == text
-        assert running_meta_conf([process], [engine], HostView(), []) == (text or "")
+        assert read_running_meta_conf([process], [engine], HostView(), []) == (text or "")
 
 
 def test_a_users_process_does_not_configure_roots_metaservice(place):
     file = str(write(place / "meta.conf", "text"))
     remarks = []
     with process_of(ROOT) as roots, process_of(NOBODY, env={"MMC_META_CONFIG_PATH": file}) as users:
-        assert running_meta_conf([users], engines_of(roots, ROOT), HostView(), remarks) == ""
+        assert read_running_meta_conf([users], engines_of(roots, ROOT), HostView(), remarks) == ""
     assert "another user" in remarks[0]
 
 
@@ -336,15 +344,15 @@ def test_a_setuid_program_is_no_engine(place, mode, engines):
 def test_a_process_that_gave_up_root_in_its_container_does_not_get_it_back(user, option):
     with process_of(user) as process:
         ids = (user.pw_uid, user.pw_gid)
-        container = _with_user_of(process, ids, DockerLine((), "engine:1"), os.getpid(), HostView())
+        container = _with_process_user(process, ids, DockerLine((), "engine:1"), os.getpid(), HostView())
     assert container.value("user") == option
 
 
 def test_a_containers_process_does_not_steer_the_client_on_the_host():
     env = {"DOCKER_CONFIG": "/data", "OWN": "1"}
     with process_of(ROOT, env=env) as process:
-        assert _engine(process, (0, 0), None, {}).env == env
-        contained = _engine(process, (0, 0), DockerLine((), "engine:1"), {})
+        assert _read_engine_process(process, (0, 0), None, {}).env == env
+        contained = _read_engine_process(process, (0, 0), DockerLine((), "engine:1"), {})
     assert contained.env == {"OWN": "1"}
     assert contained.remarks[0].startswith("DOCKER_CONFIG: left out")
 
@@ -354,7 +362,7 @@ def test_a_private_model_tells_a_user_nothing(place, runner):
     write(place / "config.json", '{"model_type": "qwen3", "num_hidden_layers": 4}', mode=0o600)
     for user, facts in ((None, {str(place): False}), ("nobody", {})):
         engine = {"name": "e", "plugin": "vllm-ascend", "model": str(place), "user": user, **runner}
-        settings = safe_to_ask(Settings.model_validate({"engine": [engine]}))
+        settings = sanitize_for_inventory(Settings.model_validate({"engine": [engine]}))
         inventory = asyncio.run(with_model_facts(read_inventory(RECORDED[1]), settings, HostView(), None))
         assert inventory.hybrid_models == facts
 
@@ -366,8 +374,8 @@ async def test_a_link_in_a_container_does_not_lead_to_the_host(place):
         pytest.skip("root lacks CAP_SYS_CHROOT")
     (root / "link").symlink_to(write(place / "file", "the host's"))
     write(Path(f"{root}{place}/file"), "its own")
-    assert (await look_at(f"{root}/link", with_text=True)).text == "the host's\n"
-    assert (await look_at("/link", with_text=True, root=str(root))).text == "its own\n"
+    assert (await inspect_path(f"{root}/link", with_text=True)).text == "the host's\n"
+    assert (await inspect_path("/link", with_text=True, root=str(root))).text == "its own\n"
 
 
 @pytest.mark.parametrize("series", ["auto", "emulated"])
@@ -393,7 +401,7 @@ def test_an_operator_reaches_the_daemon_in_spite_of_a_private_drop_in(place, mon
     socket = write(place / "kvtierd.sock", "")
     monkeypatch.setattr(common, "DEFAULT_SETTINGS", file)
     monkeypatch.setattr(common, "final_warnings", set())
-    monkeypatch.setattr(common, "chosen", {"settings": None, "socket": None})
+    monkeypatch.setattr(common, "global_options", {"settings": None, "socket": None})
     load_settings(file)
     if validated:
         record_validated(file, place)

@@ -3,14 +3,14 @@
 import pytest
 
 from kvtierd.errors import KvtierError
-from kvtierd.importing.scripts import engines_in_files
+from kvtierd.importing.scripts import find_engines_in_files
 
 
 @pytest.fixture
 def found(tmp_path):
     def found(script):
         (tmp_path / "s.sh").write_text(script)
-        (engine,) = engines_in_files([tmp_path / "s.sh"], lambda words: "vllm serve" in " ".join(words))
+        (engine,) = find_engines_in_files([tmp_path / "s.sh"], lambda words: "vllm serve" in " ".join(words))
         return engine
 
     return found

@@ -10,7 +10,7 @@ import pytest
 from kvtierd.cli import main
 from kvtierd.errors import KvtierError
 from kvtierd.importing import service_files
-from kvtierd.importing.scripts import engines_in_files
+from kvtierd.importing.scripts import find_engines_in_files
 
 HOST = Path(__file__).parents[2] / "fixtures/inventory/a2-8cards.json"
 START = "ExecStart=/usr/local/python3.11.14/bin/vllm serve /m"
@@ -35,7 +35,7 @@ def unit(*lines, name="llm.service"):
 
 
 def engines(*files):
-    return engines_in_files([Path(file) for file in files], lambda argv: "vllm serve" in " ".join(argv))
+    return find_engines_in_files([Path(file) for file in files], lambda argv: "vllm serve" in " ".join(argv))
 
 
 def engine(*files):

@@ -17,8 +17,8 @@ from kvtierd.command_lines.engine import read_line
 from kvtierd.doctor.processes import read_processes
 from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
-from kvtierd.importing.processes import running_engines
-from kvtierd.importing.scripts import engines_in_files
+from kvtierd.importing.processes import find_running_engines
+from kvtierd.importing.scripts import find_engines_in_files
 from kvtierd.quantities import format_cpu_list
 
 HOST = Path(__file__).parents[2] / "fixtures/inventory/a2-8cards.json"
@@ -52,7 +52,9 @@ def found(write):
     """The one engine of some files, which is the same in each of their orders."""
 
     def found(files):
-        results = [engines_in_files(paths, starts_engine) for paths in itertools.permutations(write(files))]
+        results = [
+            find_engines_in_files(paths, starts_engine) for paths in itertools.permutations(write(files))
+        ]
         assert all(result == results[0] for result in results)
         (engine,) = results[0]
         return engine
@@ -306,7 +308,7 @@ def test_a_script_counts_as_often_as_it_is_started(write):
         "y/b.sh": "vllm serve /y",
         "a.sh": "/srv/x/b.sh 1 & sh x/b.sh 2 & y/b.sh",
     }
-    engines = engines_in_files(write(files) * 2, starts_engine)
+    engines = find_engines_in_files(write(files) * 2, starts_engine)
     assert [engine.argv[2] for engine in engines] == ["/x1", "/x2", "/y"]
 
 
@@ -390,8 +392,8 @@ def test_a_running_wrapper_is_not_taken_for_its_engine(tmp_path):
     with subprocess.Popen([*wrappers, sys.executable, "-u", *argv], env=env, stdin=-1, stdout=-1) as launcher:
         launcher.stdout.readline()
         processes = {pid: p for pid, p in read_processes(HostView()).items() if launcher.pid in {pid, p.ppid}}
-        (engine,), _ = running_engines(processes, starts_engine, HostView(), frozenset())
-        of_others, _ = running_engines(processes, starts_engine, HostView(), frozenset({launcher.pid}))
+        (engine,), _ = find_running_engines(processes, starts_engine, HostView(), frozenset())
+        of_others, _ = find_running_engines(processes, starts_engine, HostView(), frozenset({launcher.pid}))
     assert (engine.argv, engine.env["OWN"], engine.settings["nice"]) == ((sys.executable, *argv), "1", 19)
     assert engine.settings.get("cpus", format_cpu_list(os.sched_getaffinity(1))) == str(CPU)
     assert of_others == []

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import MemcacheError
-from kvtierd.memcache.answers import (
+from kvtierd.memcache.rest_replies import (
     ACTIVE,
     Rank,
     Segment,

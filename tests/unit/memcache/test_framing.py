@@ -147,7 +147,7 @@ def test_real_misses_and_our_misses_are_the_same_bytes() -> None:
             answer = bytes.fromhex(e["answer"])
             if e["opcode"] == opcode and len(answer) == miss_bytes:
                 sequence = framing.HEADER.unpack_from(answer)[3]
-                if framing.lookup_hits(opcode, answer, 1) == 0:
+                if framing.count_lookup_hits(opcode, answer, 1) == 0:
                     assert framing.miss_answer(opcode, sequence, 1) == answer
 
 
@@ -162,31 +162,37 @@ def test_hits_in_recorded_answers() -> None:
         if e["opcode"] in framing.LOOKUP_OPCODES:
             request, answer = bytes.fromhex(e["request"]), bytes.fromhex(e["answer"])
             keys = framing.key_count(e["opcode"], request)
-            hits.setdefault(e["opcode"], []).append((keys, framing.lookup_hits(e["opcode"], answer, keys)))
+            hits.setdefault(e["opcode"], []).append(
+                (keys, framing.count_lookup_hits(e["opcode"], answer, keys))
+            )
     assert sorted(hits[Opcode.BATCH_QUERY]) == [(2, 1), (3, 2)]
     assert {h for _, h in hits[Opcode.QUERY]} == {0, 1}
 
 
 def test_writes_in_recorded_answers() -> None:
     request, answer = exchange(Opcode.ALLOC, answer_bytes=80)
-    assert framing.granted_keys(Opcode.ALLOC, answer, framing.key_count(Opcode.ALLOC, request)) == 1
-    assert framing.granted_keys(Opcode.ALLOC, framing.error_answer(Opcode.ALLOC, 1, 1, -3006), 1) == 0
+    assert framing.count_granted_keys(Opcode.ALLOC, answer, framing.key_count(Opcode.ALLOC, request)) == 1
+    assert framing.count_granted_keys(Opcode.ALLOC, framing.error_answer(Opcode.ALLOC, 1, 1, -3006), 1) == 0
     request, answer = exchange(Opcode.BATCH_GET)  # of a key that was there and one that was not
-    assert framing.granted_keys(Opcode.BATCH_GET, answer, framing.key_count(Opcode.BATCH_GET, request)) == 1
+    assert (
+        framing.count_granted_keys(Opcode.BATCH_GET, answer, framing.key_count(Opcode.BATCH_GET, request))
+        == 1
+    )
     request, answer = exchange(Opcode.BATCH_ALLOC)
     assert (
-        framing.granted_keys(Opcode.BATCH_ALLOC, answer, framing.key_count(Opcode.BATCH_ALLOC, request)) == 2
+        framing.count_granted_keys(Opcode.BATCH_ALLOC, answer, framing.key_count(Opcode.BATCH_ALLOC, request))
+        == 2
     )
 
 
 def test_a_lease_is_a_read_of_its_keys() -> None:
     request, answer = exchange(Opcode.BATCH_UPDATE_LEASE)
     assert framing.request_keys(Opcode.BATCH_UPDATE_LEASE, request) == ([b"a", b"b"], [])
-    assert framing.granted_keys(Opcode.BATCH_UPDATE_LEASE, answer, 2) == 2
+    assert framing.count_granted_keys(Opcode.BATCH_UPDATE_LEASE, answer, 2) == 2
 
 
 @given(st.sampled_from(sorted(framing.LOOKUP_OPCODES)), st.binary(max_size=80), st.integers(0, 100))
 def test_damaged_answers_never_raise(opcode: int, body: bytes, keys: int) -> None:
     raw = framing.encode_frame(opcode, 1, body)
-    assert 0 <= framing.lookup_hits(opcode, raw, keys) <= max(keys, 1)
-    assert 0 <= framing.granted_keys(Opcode.BATCH_ALLOC, raw, keys) <= keys
+    assert 0 <= framing.count_lookup_hits(opcode, raw, keys) <= max(keys, 1)
+    assert 0 <= framing.count_granted_keys(Opcode.BATCH_ALLOC, raw, keys) <= keys

@@ -11,9 +11,9 @@ import pytest
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.observe.meta_metrics import read_meta_metrics
+from kvtierd.observe.meta_metrics import parse_meta_metrics
 from kvtierd.pool.failover.direct import pool_ranks
-from kvtierd.pool.machine import TierInputs, TierMachine
+from kvtierd.pool.state_machine import PoolInputs, PoolStateMachine
 from kvtierd.testing.loopback import Answer, LoopbackServer
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
@@ -43,7 +43,7 @@ async def test_health_capacity_providers_and_metrics_are_read(version):
     with RecordedMeta(version) as meta:
         client = MetaClient(meta.url)
         assert (await client.health()).ok
-        pool, metrics = await client.pool_state(), read_meta_metrics(await client.metrics_text())
+        pool, metrics = await client.pool_state(), parse_meta_metrics(await client.metrics_text())
     (segment,) = pool.segments
     assert (segment.name, segment.total_bytes) == ("rank-0-dram", POOL_BYTES[version])
     assert pool.capacity.dram.total_bytes == POOL_BYTES[version]
@@ -60,15 +60,15 @@ async def test_health_capacity_providers_and_metrics_are_read(version):
 async def test_a_killed_metaservice_is_purged_and_then_serves(version):
     with RecordedMeta(version) as meta:
         pool = await MetaClient(meta.url).pool_state()
-    machine = TierMachine(ExpectedPool(POOL_BYTES[version], 1, 2 << 20), purge_on_unclean=True)
+    machine = PoolStateMachine(ExpectedPool(POOL_BYTES[version], 1, 2 << 20), purge_on_unclean=True)
 
     def step(instance, mode, admission):
-        return machine.step(TierInputs(0.0, instance, True, "", pool, mode, admission))
+        return machine.step(PoolInputs(0.0, instance, True, "", pool, mode, admission))
 
     assert step("first", "serve", "all") == ()
     assert machine.view.state == "joinable"
     assert step("second", "recover", "survivors") == ("purge",)
-    machine.purge_ended(ok=True, now_seconds=0.0)
+    machine.record_purge_end(ok=True, now_seconds=0.0)
     assert step("second", "recover", "survivors") == ("serve", "admit-all")
     assert machine.view.state == "joinable"
 

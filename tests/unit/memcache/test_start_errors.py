@@ -8,7 +8,7 @@ import pytest
 from kvtierd.memcache.start_errors import MAX_LINE_CHARS, find_start_error
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import ProcessExit
-from kvtierd.units.diagnosis import diagnose
+from kvtierd.units.crash.diagnosis import diagnose
 from tests.support.mentions import Mentions
 
 RECORDS = Path(__file__).parents[2] / "fixtures" / "memcache" / "failed-starts"

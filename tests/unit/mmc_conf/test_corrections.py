@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from kvtierd.memcache.conf_files import check_conf_file, kind_of
+from kvtierd.memcache.conf_files import check_conf_file, detect_file_kind
 from kvtierd.mmc_conf.files import check_content
 from kvtierd.mmc_conf.parse import parse_conf
 
@@ -126,7 +126,7 @@ def test_no_line_is_shown_that_fails_guesses_or_holds_a_secret(kind, text):
 def test_conversion_commands_work(tmp_path, encoding, newline):
     text, file = conf("meta") + "ock.mmc.kv_events.model_name = 模型\n", tmp_path / "my file.txt"
     file.write_text(text, encoding, newline=newline)
-    for problem in check_conf_file(file, kind_of(file), "1.3.0"):
+    for problem in check_conf_file(file, detect_file_kind(file), "1.3.0"):
         subprocess.run(["/bin/sh", "-c", problem.hint.partition("convert it: ")[2]], check=True)
     assert max(tmp_path.iterdir()).read_bytes() == text.encode()
 

@@ -7,9 +7,9 @@ import pytest
 
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.attributes import META_ATTRIBUTES, STORAGE_ATTRIBUTES
-from kvtierd.mmc_conf.keys import KEYS
+from kvtierd.mmc_conf.keys import CONF_KEYS
 from kvtierd.mmc_conf.keyspec import FileKind, ValueType
-from kvtierd.mmc_conf.lookup import find_key, keys_of, nearest_key
+from kvtierd.mmc_conf.lookup import find_key_spec, nearest_key, supported_key_specs
 from kvtierd.mmc_conf.ubsio import UBSIO_KEYS
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS, MmcVersion, resolve_version
 
@@ -18,7 +18,7 @@ V = {text: resolve_version(text) for text in ("1.0.0", "1.0.4", "1.1.0", "1.1.6"
 
 
 def names(kind: FileKind, version: str) -> set[str]:
-    return {spec.name for spec in keys_of(kind, V[version]) if spec.name.startswith("ock.mmc.")}
+    return {spec.name for spec in supported_key_specs(kind, V[version]) if spec.name.startswith("ock.mmc.")}
 
 
 MEASURED = json.loads((FIXTURES / "measured-keys.json").read_text())
@@ -50,9 +50,9 @@ def test_the_table_knows_the_keys_that_the_real_parsers_know(version: str, kind:
     ],
 )
 def test_since_and_until(kind: FileKind, name: str, first: str, last: str | None) -> None:
-    spec = find_key(kind, name)
+    spec = find_key_spec(kind, name)
     assert spec is not None
-    known = [str(v) for v in KNOWN_VERSIONS if spec.known_in(v)]
+    known = [str(v) for v in KNOWN_VERSIONS if spec.is_known_in(v)]
     assert known[0] == first
     assert known[-1] == (last or str(KNOWN_VERSIONS[-1]))
 
@@ -67,13 +67,13 @@ def test_since_and_until(kind: FileKind, name: str, first: str, last: str | None
     ],
 )
 def test_defaults_by_release(name: str, defaults: dict[str, str]) -> None:
-    spec = find_key("meta", name)
+    spec = find_key_spec("meta", name)
     assert spec is not None
     assert {version: spec.default_in(V[version]) for version in defaults} == defaults
 
 
 def test_protocols_by_release() -> None:
-    spec = find_key("local", "ock.mmc.local_service.protocol")
+    spec = find_key_spec("local", "ock.mmc.local_service.protocol")
     assert spec is not None
     assert "host_shm" not in spec.choices_in(V["1.0.0"])
     assert "host_shm" in spec.choices_in(V["1.0.4"])
@@ -82,19 +82,25 @@ def test_protocols_by_release() -> None:
 
 
 def test_hot_reload_is_by_file() -> None:
-    hot = {spec.name for spec in keys_of("meta", V["1.3.0"]) if spec.hot_in("meta", V["1.3.0"])}
+    hot = {
+        spec.name
+        for spec in supported_key_specs("meta", V["1.3.0"])
+        if spec.is_hot_reloaded_in("meta", V["1.3.0"])
+    }
     assert hot == {
         "ock.mmc.log_level",
         "ock.mmc.evict_threshold_high",
         "ock.mmc.evict_threshold_low",
         "ock.mmc.meta.lease_ttl_ms",
     }
-    assert not any(spec.hot_in("meta", V["1.2.1"]) for spec in keys_of("meta", V["1.2.1"]))
+    assert not any(
+        spec.is_hot_reloaded_in("meta", V["1.2.1"]) for spec in supported_key_specs("meta", V["1.2.1"])
+    )
 
 
 def test_the_table_is_sound() -> None:
     seen = set()
-    for spec in (*KEYS, *UBSIO_KEYS):
+    for spec in (*CONF_KEYS, *UBSIO_KEYS):
         for kind in spec.kinds:
             assert (kind, spec.name) not in seen
             seen.add((kind, spec.name))
@@ -132,7 +138,9 @@ def test_attributes_of_the_installed_wheel() -> None:
         instance = getattr(mmc, class_name)()
         real = {n for n in dir(instance) if not n.startswith("_") and not callable(getattr(instance, n))}
         ours = {
-            n for n, a in table.items() if a.known_in(V["1.3.0"]) and (a.spec is not None or n == "lru_type")
+            n
+            for n, a in table.items()
+            if a.is_known_in(V["1.3.0"]) and (a.spec is not None or n == "lru_type")
         }
         assert ours == real
         for name in ours:

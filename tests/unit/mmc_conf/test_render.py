@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.keyspec import ValueType
-from kvtierd.mmc_conf.lookup import keys_of
+from kvtierd.mmc_conf.lookup import supported_key_specs
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
 from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.mmc_conf.render import render_local, render_meta
@@ -55,7 +55,7 @@ def test_golden_sglang_json() -> None:
 @pytest.mark.parametrize("version", [str(v) for v in KNOWN_VERSIONS])
 def test_only_keys_of_the_release_are_written(version: str) -> None:
     for kind, text in (("meta", render_meta(META, version)), ("local", render_local(LOCAL, version))):
-        known = {spec.name for spec in keys_of(kind, resolve_version(version))}  # type: ignore[arg-type]
+        known = {spec.name for spec in supported_key_specs(kind, resolve_version(version))}  # type: ignore[arg-type]
         written = {line.partition(" = ")[0] for line in text.splitlines() if not line.startswith("#")}
         assert written <= known
 
@@ -311,7 +311,9 @@ def test_every_release_reads_back_but_for_keys_it_does_not_know(conf: MetaConf, 
     assert read_meta(render_meta(plain, version)) == plain
 
 
-text_keys = [s.name for s in keys_of("meta", resolve_version("1.3.0")) if s.type is ValueType.TEXT]
+text_keys = [
+    s.name for s in supported_key_specs("meta", resolve_version("1.3.0")) if s.type is ValueType.TEXT
+]
 
 
 @settings(deadline=None)

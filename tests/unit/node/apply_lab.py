@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvtierd.node import apply as apply_module
-from kvtierd.node.adjusted import adjustments_file, read_adjustments
 from kvtierd.node.state import Node
+from kvtierd.node.stores.adjustments import adjustments_file, read_adjustments
 from kvtierd.plan.adjustments import Adjustments
 from tests.support.node_lab import (
     node_from_file,
@@ -34,7 +34,7 @@ def meta_conf(node: Node) -> str:
 
 
 def on_disk(node: Node) -> Adjustments:
-    return read_adjustments(adjustments_file(node.state))
+    return read_adjustments(adjustments_file(node.state_dir))
 
 
 def lower(before: Adjustments) -> Adjustments:

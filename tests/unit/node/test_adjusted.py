@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvtierd.node.adjusted import adjustments_file, read_adjustments, write_adjustments
+from kvtierd.node.stores.adjustments import adjustments_file, read_adjustments, write_adjustments
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 
 SOME = Adjustments(evict_high=80, evict_low=70, holders=(AddedHolder(index=0, dram_bytes=1 << 26),))

@@ -10,10 +10,10 @@ import pytest
 from kvtierd.base.state_formats import ADJUSTMENTS
 from kvtierd.errors import KvtierError, PlanError, StateError
 from kvtierd.node import apply as apply_module
-from kvtierd.node.adjusted import adjustments_file, write_adjustments
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.carry_out import HugepageState
+from kvtierd.node.host_setup import HugepageState
 from kvtierd.node.state import Node
+from kvtierd.node.stores.adjustments import adjustments_file, write_adjustments
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.plan.model import Refusal
 from tests.support.mentions import InOrder, raises_code
@@ -54,7 +54,7 @@ async def test_it_is_in_the_plan_in_the_files_and_on_disk(node: Node, applier: S
     assert on_disk(node) == more(lower(NO_ADJUSTMENTS)), "one change does not take back another"
     plan = await applier.adjust(lambda _: NO_ADJUSTMENTS)
     assert plan.unit("kvtier-pool-added-0") is None
-    assert not (node.state / ADJUSTMENTS.name).exists()
+    assert not (node.state_dir / ADJUSTMENTS.name).exists()
     assert "= 71" not in meta_conf(node)
 
 
@@ -173,16 +173,16 @@ async def test_a_damaged_file_is_said_once_and_its_change_is_not_lost_by_the_nex
     node: Node, applier: SettingsApplier
 ) -> None:
     await applier.adjust(more)
-    (node.state / ADJUSTMENTS.name).write_text("{")
+    (node.state_dir / ADJUSTMENTS.name).write_text("{")
     await applier.adjust(lower)
     assert on_disk(node) == more(lower(NO_ADJUSTMENTS)), "what is in force is known without the file"
-    (node.state / ADJUSTMENTS.name).write_text("{")
+    (node.state_dir / ADJUSTMENTS.name).write_text("{")
     for _ in range(2):
         await applier.reload(False)
     (said,) = event_messages(node, "policy.adjustments")
     assert said == InOrder("thresholds", "holders", "settings")
     assert node.adjusted == NO_ADJUSTMENTS
-    write_adjustments(adjustments_file(node.state), NO_ADJUSTMENTS)
+    write_adjustments(adjustments_file(node.state_dir), NO_ADJUSTMENTS)
 
 
 async def test_a_preview_changes_nothing_and_says_what_apply_then_does(
@@ -209,12 +209,12 @@ async def test_the_pool_keeps_its_size_only_while_it_runs(node: Node, applier: S
     assert (await applier.reload(False)).pool_pending
     assert (await applier.adjust(lower)).pool.capacity_bytes == 64 << 20
     link = applier._on_plan.__self__
-    keeper = link.keeper
+    keeper = link.controller
     del node.supervisor.digests["kvtier-pool-0"], node.supervisor.shown["kvtier-pool-0"]
     reply = await applier.reload(False)
     assert (reply.pool_pending, reply.pool_after_bytes) == (False, 32 << 20)
     assert reply.changed_down_units == ["kvtier-pool-0"]
-    assert link.keeper is keeper is not None
+    assert link.controller is keeper is not None
 
 
 def set_dram(node, size):

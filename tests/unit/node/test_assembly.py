@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvtierd.node import assembly
-from kvtierd.node.assembly import inventory_of_this_host
+from kvtierd.node.planning import inputs
+from kvtierd.node.planning.inputs import inventory_of_this_host
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import Settings, load_settings
@@ -26,7 +26,7 @@ async def test_the_caller_s_time_limit_holds_for_engines_too(monkeypatch):
         limits.append(options.get("seconds"))
         return ()
 
-    monkeypatch.setattr("kvtierd.host.engine_profiles.ask_engines", asked)
+    monkeypatch.setattr("kvtierd.host.software.engine_profiles.ask_engines", asked)
     for limit in (3.0, None):
         await inventory_of_this_host(load_settings(EXAMPLE), load_plugins(), command_seconds=limit)
     assert limits == [3.0, None]
@@ -69,10 +69,10 @@ def test_only_a_new_gateway_of_the_packages_gets_its_own_user(tmp_path, monkeypa
     for name, uid in owners.items():
         (tmp_path / name).touch()
         os.chown(tmp_path / name, uid, -1)
-    monkeypatch.setattr(assembly, "GATEWAY_USER", user)
-    assert assembly.make_toolchain(settings).gateway_user is None
-    monkeypatch.setattr(assembly, "is_packaged", lambda: True)
-    assert assembly.make_toolchain(settings).gateway_user == (user if own_user else None)
+    monkeypatch.setattr(inputs, "GATEWAY_USER", user)
+    assert inputs.make_toolchain(settings).gateway_user is None
+    monkeypatch.setattr(inputs, "is_packaged", lambda: True)
+    assert inputs.make_toolchain(settings).gateway_user == (user if own_user else None)
 
 
 async def test_a_model_that_does_not_answer_is_named_and_keeps_its_last_answer(tmp_path, monkeypatch):

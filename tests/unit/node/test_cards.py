@@ -30,7 +30,7 @@ class OneCard:
         change_plan(self.node, series="800I-A2")
         self.now, self.calls, self.hangs = 1000.0, 0, False
         self.card = {"health": "OK", "used_mb": 3400, "processes": ""}
-        self.gate = cards.Cards(self.node, HostView(directory, self), lambda: self.now)
+        self.gate = cards.CardPrecondition(self.node, HostView(directory, self), lambda: self.now)
         self.node.supervisor.show(UNIT.id, "planned", run=None, pid=None)
 
     async def run(self, argv, **_):
@@ -40,7 +40,7 @@ class OneCard:
         return CommandResult(tuple(argv), 0, TABLE.format(**self.card))
 
     def ask(self, due=True):
-        return self.gate.why_wait(UNIT, self.node.view(UNIT.id), due=due)
+        return self.gate.check_start(UNIT, self.node.view(UNIT.id), due=due)
 
     async def answer(self, after_seconds=0, due=True):
         """What the gate says once a reading that it has begun is in."""
@@ -52,7 +52,7 @@ class OneCard:
     def end(self, run, *, was_ready, state="planned", **fields):
         self.node.supervisor.show(UNIT.id, run=run)
         if was_ready:
-            self.gate.became_ready(UNIT.id)
+            self.gate.record_ready(UNIT.id)
         self.now += 1
         ended = ProcessExit(1, None, self.now, False)
         self.node.supervisor.change(UNIT.id, state=state, pid=None, last_exit=ended, **fields)
@@ -104,7 +104,7 @@ async def test_a_hung_npu_smi_delays_each_restart_by_its_patience_only(lab):
     for run in ("1", "2"):
         lab.end(run, was_ready=False)
         assert lab.ask() == "waits for npu-smi"
-        lab.now += cards.PATIENCE_SECONDS
+        lab.now += cards.ANSWER_WAIT_SECONDS
         assert lab.ask() is None
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvtierd.cluster.peers.facts import NodeFacts, differences
+from kvtierd.cluster.peers.facts import NodeFacts, describe_mismatches
 from kvtierd.node.ceilings import LocalPool, agreed_ceilings
 from kvtierd.plan.model import Ceilings
 
@@ -35,6 +35,6 @@ def test_what_runs_decides(own, peers, agreed):
 
 def test_other_ceilings_are_a_problem_only_once_both_nodes_use_them():
     mine = NodeFacts("a", world_size=256, max_rank_bytes=1 << 40, members_run=True)
-    assert differences(mine, peer()) == ()
-    assert len(differences(mine, peer(members_run=True))) == 2
-    assert len(differences(mine, RELEASED)) == 1
+    assert describe_mismatches(mine, peer()) == ()
+    assert len(describe_mismatches(mine, peer(members_run=True))) == 2
+    assert len(describe_mismatches(mine, RELEASED)) == 1

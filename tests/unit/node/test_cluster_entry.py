@@ -13,11 +13,11 @@ from kvtierd.cluster.election.epoch_store import EpochStore, SeenEpochStore
 from kvtierd.cluster.election.messages import EpochState
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import RpcHandlers
-from kvtierd.cluster.preflight import stored_voter
+from kvtierd.cluster.preflight import read_stored_voter
 from kvtierd.errors import ClusterError, PlanError
 from kvtierd.node import apply as apply_module
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.cluster_entry import ClusterEntry
+from kvtierd.node.joining.cluster_entry import ClusterEntry
 from kvtierd.plan.units import ENDPOINT_ID
 from kvtierd.pool.link import PoolLink
 from tests.support.cluster_lab import Loopback
@@ -98,7 +98,7 @@ async def host(tmp_path, monkeypatch):
     EpochStore(made.state / "cluster/epoch.json", config).save(
         EpochState(7, promise_seconds=1, incarnation=1)
     )
-    SeenEpochStore(made.state / "cluster/seen-epoch.json", "prod").admit(7, "a")
+    SeenEpochStore(made.state / "cluster/seen-epoch.json", "prod").try_follow(7, "a")
     for name in HISTORY | OF_THE_HOST:
         (made.state / name).write_text("{}")
     (tmp_path / "runtime").mkdir(exist_ok=True)
@@ -109,7 +109,7 @@ async def host(tmp_path, monkeypatch):
 async def test_a_node_keeps_its_own_state_and_restarts_nothing(host):
     assert await host.start(host.units)
     await host.applier.reload(False)
-    assert (host.set_aside(), host.forgotten, host.restarts(), stored_voter(host.state)) == (
+    assert (host.set_aside(), host.forgotten, host.restarts(), read_stored_voter(host.state)) == (
         set(),
         0,
         [],
@@ -281,7 +281,7 @@ async def test_a_new_node_name_waits_for_the_next_daemon(host):
 async def test_relay_processes_need_no_restart_of_the_daemon(host):
     host.edit(cluster={"relay_processes": 3})
     await host.applier.reload(True)
-    assert (host.restarts(), host.node.membership.outdated) == ([ENDPOINT_ID], "")
+    assert (host.restarts(), host.node.membership.pending_change_note) == ([ENDPOINT_ID], "")
 
 
 async def test_what_the_next_daemons_plan_would_refuse_is_refused_now(host):

@@ -1,6 +1,5 @@
 """A change of ``[gateway] model`` in a cluster is refused where the node knows that no engine would be left."""
 
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -8,11 +7,13 @@ import pytest
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.peers.facts import EngineKeys, NodeFacts
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.errors import PlanError
 from kvtierd.node.gateway_model import refuse_gateway_without_engines
 from kvtierd.node.state import PlanState
 from kvtierd.settings import Settings
 from tests.support.mentions import InOrder, raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import join_cluster, make_applier, make_node
 from tests.unit.node.apply_lab import emulated_node
 
@@ -33,7 +34,7 @@ def node_beside(directory, *peer_engines, gateway_model=None, age_seconds=0):
     node = make_node(directory)
     node.settings = settings(gateway_model)
     facts = NodeFacts("b", engine_keys=peer_engines)
-    links = {"b": SimpleNamespace(facts=facts, facts_at_seconds=boottime_seconds() - age_seconds)}
+    links = {"b": mock_of(PeerLink, facts=facts, facts_at_seconds=boottime_seconds() - age_seconds)}
     own = NodeFacts("a", engine_keys=(SAME_ENGINE,))
     join_cluster(node, LeadershipState("master", 1, "a"), links=links, facts=lambda: own)
     return node

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from kvtierd.node import host_plan
+from kvtierd.node.planning import host_plan
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 

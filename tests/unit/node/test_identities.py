@@ -11,8 +11,8 @@ import pytest
 
 from kvtierd.errors import UnitError
 from kvtierd.host import weight_samples
-from kvtierd.node import identities
-from kvtierd.node.identities import Identities, WeightsIdentity
+from kvtierd.node.stores import identities
+from kvtierd.node.stores.identities import IdentityStore, WeightsIdentity
 from kvtierd.plan.model import IDENTITY_MARK, HttpCall, KeyPlan, UnitSpec
 
 TENSORS, TENSOR_BYTES = 40, 50_000
@@ -37,7 +37,7 @@ def flip(file, offset):
 
 
 def fingerprint(file):
-    return weight_samples.read(file, {})[1]
+    return weight_samples.stamp_and_fingerprint(file, {})[1]
 
 
 @pytest.fixture
@@ -47,11 +47,11 @@ def model(tmp_path):
 
 @pytest.fixture
 def store(tmp_path):
-    return Identities(tmp_path, pytest.fail)
+    return IdentityStore(tmp_path, pytest.fail)
 
 
 async def read(store, *paths, user=None, **fields):
-    return await store.read(KeyPlan(weights=tuple(map(str, paths)), **fields), user)
+    return await store.sample(KeyPlan(weights=tuple(map(str, paths)), **fields), user)
 
 
 def unit(keys, *argv, **fields):
@@ -181,26 +181,26 @@ async def test_of_a_file_of_options_only_those_count_that_change_kv(store, model
 
 def test_a_file_is_read_again_exactly_when_it_may_have_changed(model, monkeypatch):
     file = model / SHARD
-    assert weight_samples.read(file, {})[0] == ""  # too young to be remembered
+    assert weight_samples.stamp_and_fingerprint(file, {})[0] == ""  # too young to be remembered
     monkeypatch.setattr(weight_samples, "SETTLED_SECONDS", 0.0)
-    known = {weight_samples.read(file, {})[0]: "remembered"}
-    assert weight_samples.read(file, known)[1] == "remembered"
+    known = {weight_samples.stamp_and_fingerprint(file, {})[0]: "remembered"}
+    assert weight_samples.stamp_and_fingerprint(file, known)[1] == "remembered"
     before = file.stat()
     while file.stat().st_ctime_ns == before.st_ctime_ns:
         flip(file, -1)
         os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))  # as rsync --inplace --times leaves it
-    assert weight_samples.read(file, known)[1] == fingerprint(file)
+    assert weight_samples.stamp_and_fingerprint(file, known)[1] == fingerprint(file)
 
 
 async def test_fingerprints_outlast_the_daemon(store, tmp_path):
     keys = KeyPlan(weights=(os.__file__,))  # an old file
-    first = await store.read(keys, None)
-    store.fill(unit(keys), keys, WeightsIdentity(), "")
-    assert await Identities(tmp_path, pytest.fail).read(keys, None) == first
+    first = await store.sample(keys, None)
+    store.record_start_and_fill(unit(keys), keys, WeightsIdentity(), "")
+    assert await IdentityStore(tmp_path, pytest.fail).sample(keys, None) == first
     stored = json.loads((tmp_path / "identities.json").read_text())
     stored["files"] = dict.fromkeys(stored["files"], "taken from the stored file")
     (tmp_path / "identities.json").write_text(json.dumps(stored))
-    assert await Identities(tmp_path, pytest.fail).read(keys, None) != first
+    assert await IdentityStore(tmp_path, pytest.fail).sample(keys, None) != first
 
 
 async def test_without_files_the_name_or_the_setting_counts(store, model):
@@ -230,10 +230,11 @@ async def test_weights_that_cannot_be_read_share_nothing(store, model, monkeypat
     elif os.geteuid():
         pytest.skip("only root starts engines as other users")
     keys = KeyPlan(weights=(str(model),))
-    found = await store.read(keys, "no-such-user" if fault == "user" else None)
+    found = await store.sample(keys, "no-such-user" if fault == "user" else None)
     assert (found.weights, said[fault] in found.problem) == ("", True), found
     first, second = (
-        store.fill(unit(keys, IDENTITY_MARK), keys, WeightsIdentity(), "").argv for _ in range(2)
+        store.record_start_and_fill(unit(keys, IDENTITY_MARK), keys, WeightsIdentity(), "").argv
+        for _ in range(2)
     )
     assert first != second
 
@@ -263,13 +264,13 @@ def test_a_start_fills_in_the_identity_and_links_the_model(store, model, tmp_pat
         ("b", "ab", ""),
         ("a", "a", "o"),
     ):
-        started = store.fill(
+        started = store.record_start_and_fill(
             spec, keys, WeightsIdentity(weights_v2=own, shared_v2=shared, version=2), options
         )
         (made,) = link.parent.iterdir()
         assert (started.argv[1], made.readlink(), started.env) == (str(made), model, {"TAG": f"x{made.name}"})
         assert started.digest == spec.digest
-        after_restart = Identities(tmp_path, pytest.fail)
+        after_restart = IdentityStore(tmp_path, pytest.fail)
         assert json.loads(after_restart.fill_call(spec, call).body["config"]) == {"tag": made.name}
         seen.add(made.name)
     assert len(seen) == 5

@@ -10,7 +10,7 @@ from kvtierd.base.state_formats import APPLIED_SETTINGS
 from kvtierd.cli.apply_text import cost_lines, dry_run_lines, outcome_lines, setting_lines
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.key_cost import key_change
+from kvtierd.node.preview.key_cost import describe_key_change
 from kvtierd.plan.model import KeyPlan
 from kvtierd.settings import load_settings
 from tests.support.mentions import Mentions
@@ -107,7 +107,7 @@ async def test_a_secret_edited_while_the_daemon_was_down_is_named_but_neither_se
     await lab.restart_daemon()
     assert await lab.changed() == [Mentions("engine.a.env.HF_TOKEN")]
     assert "hunter" not in str(await lab.applier.preview())
-    assert "hunter" not in (lab.node.state / APPLIED_SETTINGS.name).read_text()
+    assert "hunter" not in (lab.node.state_dir / APPLIED_SETTINGS.name).read_text()
 
 
 async def test_a_resize_that_waits_is_still_named(lab):
@@ -137,7 +137,7 @@ async def test_a_failed_engine_is_named_when_nothing_changes(lab):
 
 
 async def test_a_record_that_cannot_be_read_or_written_refuses_no_settings(lab):
-    file = lab.node.state / APPLIED_SETTINGS.name
+    file = lab.node.state_dir / APPLIED_SETTINGS.name
     file.unlink()
     file.mkdir()
     await lab.restart_daemon()
@@ -194,4 +194,4 @@ def engine(env=(), **keys):
     ],
 )
 def test_what_changes_the_keys(new, said):
-    assert key_change(engine(), new, has_other_model=False) == said
+    assert describe_key_change(engine(), new, has_other_model=False) == said

@@ -9,11 +9,13 @@ import pytest
 from kvtierd.base import tasks
 from kvtierd.cli.hugepages import HugepagesAction, hugepages
 from kvtierd.errors import KvtierError
+from kvtierd.host.hugepages.manager import HugepageManager
 from kvtierd.node import apply as applier
-from kvtierd.node import host_plan
-from kvtierd.node.assembly import read_inventory
-from kvtierd.node.carry_out import HugepageState, last_plan
+from kvtierd.node.host_setup import HugepageState, load_stored_plan
+from kvtierd.node.planning import host_plan
+from kvtierd.node.planning.inputs import read_inventory
 from kvtierd.node.replanning import CARD_WAIT_SECONDS, Replanner
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     make_applier,
     node_from_file,
@@ -40,12 +42,12 @@ class Host:
     async def boot(self, inventory, *, cold=True):
         self.inventory, self.asked_at, self.reserved = inventory, [], []
         self.node = node_from_file(self.file)
-        self.node.plan = last_plan(self.node.settings, pytest.fail)
+        self.node.plan = load_stored_plan(self.node.settings, pytest.fail)
         self.applier = make_applier(self.node)
         self.replanner = Replanner(
             self.node, self.applier, mock.AsyncMock(), devices=lambda: self.devices, now=lambda: self.now
         )
-        await self.replanner.first(cold=cold)
+        await self.replanner.make_first_plan(cold=cold)
 
     async def wait(self, seconds):
         for _ in range(int(seconds)):
@@ -65,7 +67,9 @@ class Host:
 def host(tmp_path, monkeypatch):
     made = Host(tmp_path)
     monkeypatch.setattr(host_plan, "inventory_of_this_host", made.take_inventory)
-    monkeypatch.setattr(host_plan, "still_listening", tuple)  # the recorded listeners are not on this machine
+    monkeypatch.setattr(
+        host_plan, "filter_still_listening", tuple
+    )  # the recorded listeners are not on this machine
     monkeypatch.setattr(applier, "reserve_hugepages", made.reserve)
     return made
 
@@ -171,9 +175,9 @@ async def test_it_also_prepares_the_emulation_of_the_stored_one(host, monkeypatc
 def test_the_boot_service_goes_by_the_last_plan_too(host, monkeypatch):
     asyncio.run(host.boot(WHOLE))
     host.inventory = NO_CARDS
-    keeper = mock.Mock()
-    keeper.reserve.return_value.text.return_value = ""
-    monkeypatch.setattr("kvtierd.node.carry_out.hugepage_manager", lambda *_: keeper)
+    keeper = mock_of(HugepageManager)
+    keeper.reserve.return_value.describe.return_value = ""
+    monkeypatch.setattr("kvtierd.node.host_setup.hugepage_manager", lambda *_: keeper)
     hugepages(HugepagesAction.RESERVE, host.file)
     keeper.reserve.assert_called_once_with(host.node.plan.hugepages)
 

@@ -1,8 +1,12 @@
 """Which requests apply says will fail."""
 
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.node.request_cost import failing_requests, other_engines, renamed_engines
-from kvtierd.plan.changes import compare_plans
+from kvtierd.node.preview.request_cost import (
+    describe_absent_replicas,
+    describe_failing_requests,
+    renamed_engines,
+)
+from kvtierd.plan.changes.compare import compare_plans
 from kvtierd.plan.model import GatewayPlan, NodePlan, PortUse, Worker
 from tests.support.mentions import Mentions
 from tests.support.node_lab import unit_spec
@@ -34,7 +38,9 @@ def cost(before, after, *, together=(), elsewhere=(), out=(), down=(), renamed=(
     workers = [
         pb.GatewayWorker(node=n, unit=u, model=m, role="both", state="in") for n, u, m in (*local, *elsewhere)
     ]
-    return failing_requests(before, after, changes, together, [*workers, *down], renamed=dict(renamed))
+    return describe_failing_requests(
+        before, after, changes, together, [*workers, *down], renamed=dict(renamed)
+    )
 
 
 def worker(node, state, model="chat"):
@@ -49,13 +55,13 @@ def test_an_engine_that_is_down_or_starting_elsewhere_takes_nothing_over():
 
 def test_other_engines_of_the_model_are_named_if_they_do_not_serve():
     workers = [worker("n1", "in"), worker("n2", "in"), worker("n3", "out", "code")]
-    assert other_engines("n1", [A], workers) == []
+    assert describe_absent_replicas("n1", [A], workers) == []
     workers.append(worker("n4", "out"))
-    assert other_engines("n1", [A], workers) == [
+    assert describe_absent_replicas("n1", [A], workers) == [
         "1 of the 3 engines of chat does not serve now",
         f"{A} on n4 is out",
     ]
-    assert other_engines("n1", [], workers) == []
+    assert describe_absent_replicas("n1", [], workers) == []
 
 
 def test_requests_for_a_name_that_is_given_up_fail():

@@ -5,9 +5,9 @@ import os
 import pytest
 
 from kvtierd.errors import PlanError
-from kvtierd.node.carry_out import last_plan, save_plan
-from kvtierd.node.host_plan import plan_this_host
-from kvtierd.plan.upgrade import upgrade_notes
+from kvtierd.node.host_setup import load_stored_plan, save_plan
+from kvtierd.node.planning.host_plan import plan_this_host
+from kvtierd.plan.changes.upgrade import upgrade_notes
 from tests.support.node_lab import make_applier, node_from_file
 from tests.unit.node.apply_lab import emulated_node, lower, write_settings
 
@@ -38,7 +38,7 @@ async def test_an_upgrade_alone_restarts_nothing_also_under_the_next_daemon(node
     for _ in range(2):
         reply = await make_applier(node).reload(True)
         assert (list(reply.stale_units), queued(node)) == ([], [])
-        node.plan = last_plan(node.settings, pytest.fail)
+        node.plan = load_stored_plan(node.settings, pytest.fail)
     assert all(unit.id in upgrade_notes(node.plan, node.supervisor.digests)[0] for unit in node.plan.units)
 
 
@@ -61,7 +61,7 @@ def save_before_upgrade(node, made_by, text):
     node.plan = node.plan.model_copy(update={"made_by": made_by})
     node.settings_file.write_text(text)
     node.settings = node_from_file(node.settings_file).settings
-    os.utime(node.state / "plan.json", (1, 1))
+    os.utime(node.state_dir / "plan.json", (1, 1))
 
 
 async def test_a_file_that_was_saved_with_the_same_values_restarts_nothing(node):

@@ -19,19 +19,22 @@ from kvtierd.base.events import EventLog
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.checks import CheckContext
 from kvtierd.doctor.registry import all_checks
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import HostError, KvtierError, MemcacheError
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.host.view import HostView
 from kvtierd.memcache.health import ExpectedPool
-from kvtierd.node.assembly import inventory_of_this_host
-from kvtierd.node.carry_out import make_directories, sync_files
-from kvtierd.node.open_programs import writable_program_warnings
+from kvtierd.memcache.rest import MetaClient
+from kvtierd.node.host_setup import make_directories, sync_files
+from kvtierd.node.planning.inputs import inventory_of_this_host
+from kvtierd.node.planning.writable_programs import writable_program_warnings
 from kvtierd.observe.logs.follow import LogFollower
 from kvtierd.plan.model import SECRET_MARK, FileSpec, MemcacheTls, MetaAddress, NodePlan, UnitSpec
 from kvtierd.plugins import load_plugins
-from kvtierd.pool.keeper import TierKeeper
-from kvtierd.pool.machine import TierMachine
+from kvtierd.pool.controller import PoolController
+from kvtierd.pool.state_machine import PoolStateMachine
 from kvtierd.settings import Settings
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_applier
 from tests.support.waiting import PATIENCE_SECONDS
 from tests.unit.node.apply_lab import emulated_node, write_settings
@@ -327,9 +330,9 @@ async def test_the_system_s_own_interpreter_is_run_as_the_unit_s_user_too(place:
 async def test_the_pool_is_purged_by_the_interpreter_s_owner(place: Path) -> None:
     python = interpreter(place)
     urls = dict.fromkeys(MetaAddress.model_fields, "tcp://127.0.0.1:1")
-    keeper = TierKeeper(
+    keeper = PoolController(
         NodePlan(node="n", series="A3", meta=MetaAddress(**urls)),
-        TierMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True),
+        PoolStateMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True),
         state_file=place / "tier.json", endpoint=None, purge_argv=(str(python), "purge"), purge_env={"PATH": "/bin"},
         events=EventLog(place),
     )  # fmt: skip
@@ -350,8 +353,9 @@ async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: 
         return SimpleNamespace(timed_out=False, ok=True)
 
     node.access.view.runner = SimpleNamespace(run=run)
-    keeper = applier._on_plan.__self__.keeper
-    keeper._endpoint = keeper.removal._client = mock.AsyncMock(**{"metrics_text.return_value": ""})
+    keeper = applier._on_plan.__self__.controller
+    keeper._endpoint = mock_of(EndpointControl)
+    keeper.removal._client = mock_of(MetaClient, metrics_text=mock.AsyncMock(return_value=""))
     await keeper.purge()
     assert seen == [USER]
 

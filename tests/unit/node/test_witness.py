@@ -3,7 +3,7 @@
 import pytest
 
 from kvtierd.errors import ClusterError
-from kvtierd.node.witness import is_witness
+from kvtierd.node.joining.witness import is_witness
 from kvtierd.settings import Settings
 
 PEERS = [{"name": n, "address": f"127.0.0.{i}", "witness": n == "w"} for i, n in enumerate("abw", start=2)]

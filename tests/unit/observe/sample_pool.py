@@ -1,7 +1,7 @@
 """The state of a pool, as its MetaService reports it."""
 
-from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Segment
 from kvtierd.memcache.health import PoolState
+from kvtierd.memcache.rest_replies import Capacity, ClusterStatus, MediumUsage, Segment
 
 
 def pool_state(total=1000, used=400, ranks=(0,)):

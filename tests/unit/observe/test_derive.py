@@ -34,7 +34,7 @@ def run(builder, seconds, make, pool=None, start=0):
         at = float(second)
         made = make(second)
         engines = made if isinstance(made, tuple) else (engine(at, **made),)
-        snapshot = builder.take(node_sample(at, *engines, pool=pool(second) if pool else None))
+        snapshot = builder.record_sample(node_sample(at, *engines, pool=pool(second) if pool else None))
     return snapshot
 
 
@@ -97,7 +97,7 @@ def test_an_old_observation_given_again_is_not_counted_and_ages():
     run(builder, 100, steady)
     stale = engine(99.0, **steady(99))
     for second in range(100, 140):
-        snapshot = builder.take(node_sample(float(second), stale))
+        snapshot = builder.record_sample(node_sample(float(second), stale))
     assert snapshot.engines[0].at_seconds == 99.0
     assert 60 not in snapshot.engines[0].windows
 
@@ -106,7 +106,7 @@ def test_a_new_run_that_was_not_read_yet_has_no_gauges():
     builder = SnapshotBuilder()
     run(builder, 5, lambda s: {"waiting": 3, "running": 1, "l1_used_ratio": 0.5})
     old = engine(4.0, instance="run-2", waiting=3)
-    snapshot = builder.take(node_sample(5.0, old))
+    snapshot = builder.record_sample(node_sample(5.0, old))
     assert snapshot.engines[0].at_seconds is None
     assert snapshot.engines[0].waiting is None
 
@@ -172,7 +172,7 @@ def test_the_first_failed_load_is_seen_although_its_counter_is_born_with_it():
 def test_engines_that_are_gone_are_forgotten_and_their_savings_are_not():
     builder = SnapshotBuilder()
     run(builder, 10, steady)
-    snapshot = builder.take(node_sample(10.0))
+    snapshot = builder.record_sample(node_sample(10.0))
     assert snapshot.engines == ()
     assert snapshot.saved_tokens == 9 * 850
     assert builder._engines == {}

@@ -43,7 +43,7 @@ async def test_the_poll_of_npus_stays_listed_while_it_backs_off(tmp_path, monkey
     monkeypatch.setattr(host, "read_npus", read_npus)
     watch = host.NpuWatch(HostView(tmp_path, RecordedRunner()))
     for _ in range(200):
-        watch.step(clock())
+        watch.poll_if_due(clock())
         await asyncio.sleep(70)
         assert failing() == (listed if read_npus.call_count > 1 else [])
     assert 5 < read_npus.call_count < 15

@@ -82,7 +82,7 @@ async def settle(watch):
 async def test_npus_are_asked_for_seldom(tmp_path):
     commands = runner(info={"code": 0, "stdout": (SMI / "a2-910b3.txt").read_text()})
     watch = NpuWatch(HostView(tmp_path, commands))
-    watch.step(0.0)
+    watch.poll_if_due(0.0)
     await settle(watch)
     asked = len(commands.asked)
     assert watch.at_seconds == 0.0
@@ -90,9 +90,9 @@ async def test_npus_are_asked_for_seldom(tmp_path):
     assert {npu.health for npu in watch.npus} == {"OK"}
     assert watch.npus[0].hbm_total_bytes > 0
     for second in range(1, 60):
-        watch.step(float(second))
+        watch.poll_if_due(float(second))
     assert len(commands.asked) == asked
-    watch.step(60.0)
+    watch.poll_if_due(60.0)
     await settle(watch)
     assert len(commands.asked) > asked
 
@@ -104,7 +104,7 @@ async def test_a_hung_npu_smi_is_said_and_asked_less_and_less(tmp_path):
     )
     watch = NpuWatch(HostView(tmp_path, hung))
     for second in range(0, 7200, 10):
-        watch.step(float(second))
+        watch.poll_if_due(float(second))
         await settle(watch)
     assert "no answer within" in watch.problem
     assert watch.at_seconds is None
@@ -115,11 +115,11 @@ async def test_a_hung_npu_smi_is_said_and_asked_less_and_less(tmp_path):
 async def test_what_was_known_keeps_its_age_when_npu_smi_begins_to_hang(tmp_path):
     view = HostView(tmp_path, runner(info={"code": 0, "stdout": (SMI / "a3-phy-id.txt").read_text()}))
     watch = NpuWatch(view)
-    watch.step(0.0)
+    watch.poll_if_due(0.0)
     await settle(watch)
     known = watch.npus
     view.runner = RecordedRunner([CommandResult(("npu-smi", "info"), timed_out=True)])
-    watch.step(100.0)
+    watch.poll_if_due(100.0)
     await settle(watch)
     assert watch.npus == known
     assert watch.at_seconds == 0.0
@@ -129,11 +129,11 @@ async def test_what_was_known_keeps_its_age_when_npu_smi_begins_to_hang(tmp_path
 async def test_no_npu_smi_is_no_problem_and_is_not_asked_for_again_soon(tmp_path):
     commands = RecordedRunner()
     watch = NpuWatch(HostView(tmp_path, commands))
-    watch.step(0.0)
+    watch.poll_if_due(0.0)
     await settle(watch)
     assert (watch.problem, watch.npus) == ("", ())
     asked = len(commands.asked)
-    watch.step(NPU_MAX_SECONDS - 1)
+    watch.poll_if_due(NPU_MAX_SECONDS - 1)
     assert len(commands.asked) == asked
 
 
@@ -145,7 +145,7 @@ async def test_a_real_hung_program_is_ended_within_its_time(tmp_path, monkeypatc
     monkeypatch.setenv("PATH", f"{tool.parent}:/usr/bin:/bin")
     watch = NpuWatch(HostView(), timeout_seconds=0.3)
     started = time.monotonic()
-    watch.step(0.0)
+    watch.poll_if_due(0.0)
     await settle(watch)
     assert time.monotonic() - started < PATIENCE_SECONDS
     assert "no answer within" in watch.problem

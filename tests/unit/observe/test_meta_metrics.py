@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from kvtierd.errors import MemcacheError
 from kvtierd.observe.counters import Counters
-from kvtierd.observe.meta_metrics import COUNTERS, MAX_CHARS, MAX_MEDIA, read_meta_metrics
+from kvtierd.observe.meta_metrics import COUNTERS, MAX_CHARS, MAX_MEDIA, parse_meta_metrics
 from tests.support.mentions import Mentions
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache"
@@ -16,7 +16,7 @@ EVICTING = (FIXTURES / "metrics-evicting.txt").read_text()
 
 
 def test_a_real_scrape_of_a_fresh_pool():
-    read = read_meta_metrics(FRESH)
+    read = parse_meta_metrics(FRESH)
     assert set(read.counters) == set(COUNTERS), "1.3.0 has all that we read"
     assert set(read.counters.values()) == {0.0}
     assert read.stored_keys == 0
@@ -26,7 +26,7 @@ def test_a_real_scrape_of_a_fresh_pool():
 
 def test_a_real_scrape_after_evictions_and_values_that_did_not_fit():
     """331 keys were put, three of them too large; 8 keys were looked up by exist and none by query."""
-    read = read_meta_metrics(EVICTING)
+    read = parse_meta_metrics(EVICTING)
     assert read.counters["evicted_keys"] == 153
     assert read.counters["allocations"] == 10 + 1 + 320 + 3
     assert read.counters["failed_allocations"] == 3
@@ -49,7 +49,7 @@ def test_a_real_scrape_after_evictions_and_values_that_did_not_fit():
 )
 def test_what_is_not_memcaches_metrics_is_an_error_that_says_so(body, why):
     with pytest.raises(MemcacheError) as caught:
-        read_meta_metrics(body)
+        parse_meta_metrics(body)
     assert caught.value.stable_code == "memcache.metrics"
     assert why in caught.value.why
     assert len(caught.value.why) < 400
@@ -60,7 +60,7 @@ def test_one_bad_line_does_not_cost_the_others():
         "memcache_stored_keys 5\nmemcache_evict_operations_total {oops 7\n"
         "memcache_alloc_requests_total nothing\nmemcache_alloc_failures_total 2\n"
     )
-    read = read_meta_metrics(text)
+    read = parse_meta_metrics(text)
     assert read.stored_keys == 5
     assert read.counters == {"failed_allocations": 2.0}
     assert len(read.problems) == 2
@@ -72,31 +72,31 @@ def test_lies_are_named_and_unknown():
         'memcache_total_capacity_bytes{medium="dram"} +Inf\nmemcache_evict_operations_total NaN\n'
         'memcache_total_capacity_bytes{wrong="x"} 5\n'
     )
-    read = read_meta_metrics(text)
+    read = parse_meta_metrics(text)
     assert read.stored_keys is None
     assert read.media["dram"].allocated_bytes is None
     assert read.media["dram"].capacity_bytes is None
     assert set(read.media) == {"dram"}
     assert len(read.problems) == 4
     counters = Counters((60,))
-    counters.take(0, "a", {"evicted_keys": 3})
-    counters.take(1, "a", read.counters)
+    counters.record_sample(0, "a", {"evicted_keys": 3})
+    counters.record_sample(1, "a", read.counters)
     assert math.isnan(read.counters["evicted_keys"])
     assert counters.flags == (Mentions("evicted_keys", "NaN"),)
 
 
 def test_unknown_families_and_labels_do_no_harm():
     text = EVICTING + 'memcache_new_thing_total{a="b"} 5\nmemcache_evict_operations_total_more 8\n'
-    assert read_meta_metrics(text) == read_meta_metrics(EVICTING)
+    assert parse_meta_metrics(text) == parse_meta_metrics(EVICTING)
     split = (
         'memcache_evict_operations_total{medium="dram"} 5\nmemcache_evict_operations_total{medium="ssd"} 2\n'
     )
-    assert read_meta_metrics(split).counters["evicted_keys"] == 7
+    assert parse_meta_metrics(split).counters["evicted_keys"] == 7
 
 
 def test_media_and_problems_are_bounded():
     text = "".join(f'memcache_total_capacity_bytes{{medium="m{n}"}} 5\n' for n in range(MAX_MEDIA + 50))
-    read = read_meta_metrics(text)
+    read = parse_meta_metrics(text)
     assert len(read.media) == MAX_MEDIA
     assert len(read.problems) <= 8
 
@@ -104,7 +104,7 @@ def test_media_and_problems_are_bounded():
 @given(st.text(max_size=200), st.integers(0, len(EVICTING)))
 def test_whatever_stands_in_between_it_is_read_or_refused(noise, at):
     try:
-        read = read_meta_metrics(EVICTING[:at] + noise + EVICTING[at:])
+        read = parse_meta_metrics(EVICTING[:at] + noise + EVICTING[at:])
     except MemcacheError:
         return
     assert len(read.problems) <= 8

@@ -1,7 +1,7 @@
 """What of the lock goes into the packages."""
 
 import pytest
-from kvpack.closure import OURS, closure, locked
+from kvpack.closure import OWN_DISTRIBUTIONS, dependency_closure, read_lock_entries
 
 LOCK = """\
 alpha==1.0 \\
@@ -24,7 +24,7 @@ def lock(tmp_path):
 
 
 def test_entries_keep_their_hashes_and_fit_this_interpreter(lock):
-    entries = locked(lock, {"Alpha", "gamma", "kvtierd"})
+    entries = read_lock_entries(lock, {"Alpha", "gamma", "kvtierd"})
     assert list(entries) == ["alpha", "gamma"]
     assert entries["alpha"].count("--hash") == 2
     assert entries["gamma"].startswith("gamma==3.1")
@@ -32,20 +32,20 @@ def test_entries_keep_their_hashes_and_fit_this_interpreter(lock):
 
 def test_what_is_not_locked_is_not_built(lock):
     with pytest.raises(ValueError, match="delta"):
-        locked(lock, {"alpha", "delta"})
+        read_lock_entries(lock, {"alpha", "delta"})
     with pytest.raises(ValueError, match="beta"):  # only for another system
-        locked(lock, {"beta"})
+        read_lock_entries(lock, {"beta"})
 
 
 def test_the_bundle_has_what_runs_and_nothing_for_developers():
-    base = closure(["kvtierd"], extras=frozenset({"memcache"}))
+    base = dependency_closure(["kvtierd"], extras=frozenset({"memcache"}))
     assert {"kvtierd", "grpcio", "typer", "pydantic-core", "memcache-hybrid", "memfabric-hybrid"} <= base
     assert not {"pytest", "mypy", "ruff", "numpy", "pip", "setuptools"} & base
-    assert "memcache-hybrid" not in closure(["kvtierd"])
+    assert "memcache-hybrid" not in dependency_closure(["kvtierd"])
 
 
 def test_plugins_bring_only_what_kvtierd_lacks():
-    base = closure(["kvtierd"], extras=frozenset({"memcache"}))
-    assert closure(["kvtierd-vllm"]) - base == {"kvtierd-vllm"}
-    assert closure(["kvtierd-sglang"]) - base == {"kvtierd-sglang"}
-    assert "numpy" in closure(["kvtierd-refengine"]) - base - OURS
+    base = dependency_closure(["kvtierd"], extras=frozenset({"memcache"}))
+    assert dependency_closure(["kvtierd-vllm"]) - base == {"kvtierd-vllm"}
+    assert dependency_closure(["kvtierd-sglang"]) - base == {"kvtierd-sglang"}
+    assert "numpy" in dependency_closure(["kvtierd-refengine"]) - base - OWN_DISTRIBUTIONS

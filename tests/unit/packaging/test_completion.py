@@ -7,8 +7,8 @@ import subprocess
 import pytest
 from kvpack import completion, verbs
 
-bash_script = functools.cache(completion.bash)  # every verb's help is looked through: seconds
-VERBS = verbs.verbs()
+bash_script = functools.cache(completion.render_bash_script)  # every verb's help is looked through: seconds
+VERBS = verbs.list_verbs()
 
 
 def bash_offers(tmp_path, line):
@@ -54,7 +54,7 @@ def test_bash_by_example(tmp_path, line, offers):
 
 @pytest.mark.skipif(not shutil.which("zsh"), reason="zsh is not installed")
 def test_zsh_offers_verbs_and_options(tmp_path):
-    (tmp_path / "_kvtierctl").write_text(completion.zsh())
+    (tmp_path / "_kvtierctl").write_text(completion.render_zsh_script())
     # A terminal of zsh's own, in which the keys are pressed and what is listed can be read.
     program = f"""
         zmodload zsh/zpty

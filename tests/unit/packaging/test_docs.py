@@ -23,7 +23,8 @@ def blocks(file):
 def test_the_install_section_is_what_the_test_does():
     documented = blocks("docs/install.md") | blocks("docs/containers.md")
     assert documented.keys() == set(TESTED_IN)
-    assert blocks("README.md") == {"install": documented["install"]}
+    without_test_engine = documented["install"].replace(" ./kvtierd-plugin-refengine_*_amd64.deb", "")
+    assert blocks("README.md") == {"install": without_test_engine}
     for mark, file in TESTED_IN.items():
         assert f'("{mark}")' in (ROOT / "tests" / file).read_text()
 

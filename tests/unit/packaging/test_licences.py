@@ -86,10 +86,10 @@ def test_a_crate_under_an_unknown_licence_is_refused_with_the_file_to_add(tmp_pa
 @pytest.mark.parametrize("distribution", ADDED)
 def test_the_added_texts_are_for_the_locked_versions(distribution):
     name, version = distribution.split("-")
-    (entry,) = closure.locked(ROOT / "requirements.lock", [name]).values()
+    (entry,) = closure.read_lock_entries(ROOT / "requirements.lock", [name]).values()
     assert f"=={version} " in entry
 
 
-@pytest.mark.parametrize("plugin", sorted(closure.OURS - {"kvtierd"}))
+@pytest.mark.parametrize("plugin", sorted(closure.OWN_DISTRIBUTIONS - {"kvtierd"}))
 def test_each_plugin_has_the_projects_licence(plugin):
     assert (ROOT / "plugins" / plugin / "LICENSE").read_text() == (ROOT / "LICENSE").read_text()

@@ -7,9 +7,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from kvpack import keys, man, reference, roff, verbs
+from kvpack import man, reference, roff, settings_schema, verbs
 
-PAGES = man.pages("1.2.3", "2026-01-31")
+PAGES = man.render_pages("1.2.3", "2026-01-31")
 
 
 def plain(page):
@@ -18,7 +18,7 @@ def plain(page):
     return text.replace("\\-", "-").replace("\\e", "\\").replace("\\(dq", '"')
 
 
-@pytest.mark.parametrize("verb", verbs.verbs(), ids=lambda v: " ".join(v.words))
+@pytest.mark.parametrize("verb", verbs.list_verbs(), ids=lambda v: " ".join(v.words))
 def test_kvtierctl_1_has_every_verb_with_all_it_takes(verb):
     text = plain("kvtierctl.1")
     heading = " ".join(verb.words)
@@ -30,13 +30,15 @@ def test_kvtierctl_1_has_every_verb_with_all_it_takes(verb):
 
 
 def test_the_verbs_are_those_of_the_program():
-    assert {"status", "hugepages", "conf check", "plugin new"} <= {" ".join(v.words) for v in verbs.verbs()}
-    hugepages = next(v for v in verbs.verbs() if v.words == ("hugepages",))
+    assert {"status", "hugepages", "conf check", "plugin new"} <= {
+        " ".join(v.words) for v in verbs.list_verbs()
+    }
+    hugepages = next(v for v in verbs.list_verbs() if v.words == ("hugepages",))
     assert hugepages.arguments[0].choices == ("show", "reserve", "release")
     assert not hugepages.arguments[0].required
 
 
-@pytest.mark.parametrize("table", keys.tables(), ids=lambda t: t.header)
+@pytest.mark.parametrize("table", settings_schema.describe_tables(), ids=lambda t: t.header)
 def test_kvtierd_toml_5_has_every_key(table):
     text = plain("kvtierd.toml.5")
     section = text.split(f'.SH "{table.header}"', 1)[1].split("\n.SH")[0]
@@ -78,8 +80,8 @@ def test_a_page_is_well_formed(page, tmp_path):
 
 
 def test_text_cannot_become_a_macro():
-    page = roff.Page("x", 1, version="1", date="2026-01-01", summary="y")
-    page.text(".SH not a heading", "'quoted at the start", "back\\slash and ~/.config")
+    page = roff.ManPage("x", 1, version="1", date="2026-01-01", summary="y")
+    page.add_paragraphs(".SH not a heading", "'quoted at the start", "back\\slash and ~/.config")
     lines = page.render().splitlines()
     assert "\\&.SH not a heading" in lines
     assert "\\&'quoted at the start" in lines
@@ -90,12 +92,12 @@ def test_text_cannot_become_a_macro():
 def test_the_reference_page_is_current():
     page = Path(__file__).parents[3] / "docs/kvtierctl.md"
     if os.environ.get("UPDATE_GOLDENS") == "1":
-        page.write_text(reference.markdown())
-    assert page.read_text() == reference.markdown(), "run this test with UPDATE_GOLDENS=1"
+        page.write_text(reference.render())
+    assert page.read_text() == reference.render(), "run this test with UPDATE_GOLDENS=1"
 
 
 def test_a_flag_has_the_same_short_form_in_every_verb():
-    pairs = {(p.opts[0], *(o for o in p.opts if len(o) == 2)) for v in verbs.verbs() for p in v.options}
+    pairs = {(p.opts[0], *(o for o in p.opts if len(o) == 2)) for v in verbs.list_verbs() for p in v.options}
     assert len(pairs) == len({pair[0] for pair in pairs})
     short = [pair[1] for pair in pairs if len(pair) > 1]
     assert len(short) == len(set(short))

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-from kvpack.plugin_api_page import fields, meanings, render
+from kvpack.plugin_api_page import list_public_fields, parse_documented_names, render
 
 import kvtierd.testing
 from kvtierd import plugin_api as api
@@ -39,7 +39,9 @@ def test_every_public_name_has_a_section() -> None:
     ],
 )
 def test_every_field_has_a_meaning_and_no_other(kind: type) -> None:
-    assert sorted(name for names in meanings(kind) for name in names.split(", ")) == sorted(fields(kind))
+    assert sorted(name for names in parse_documented_names(kind) for name in names.split(", ")) == sorted(
+        list_public_fields(kind)
+    )
 
 
 @pytest.mark.parametrize(
@@ -49,12 +51,12 @@ def test_every_field_has_a_meaning_and_no_other(kind: type) -> None:
 )  # fmt: skip
 def test_the_docstring_of_a_small_type_names_its_fields(kind: type) -> None:
     named = set(re.findall(r"\w+", inspect.getdoc(kind) or ""))
-    assert fields(kind).keys() - named - {"kind", "method"} == set()
+    assert list_public_fields(kind).keys() - named - {"kind", "method"} == set()
 
 
 def test_the_fields_shown_are_those_of_the_models() -> None:
     models = [kind for kind in CLASSES if hasattr(kind, "model_fields")]
     assert len(models) > 20
     for model in models:
-        required = {name: not default for name, (_, default) in fields(model).items()}
+        required = {name: not default for name, (_, default) in list_public_fields(model).items()}
         assert required == {name: field.is_required() for name, field in model.model_fields.items()}, model

@@ -4,7 +4,7 @@ import re
 import tomllib
 
 import pytest
-from kvpack import conffile, keys
+from kvpack import conffile, settings_schema
 
 from kvtierd.settings import Settings, check_settings
 
@@ -38,9 +38,9 @@ def test_examples_of_an_engine_are_toml():
     assert tomllib.loads("\n".join(lines))["devices"] == [0, 1]
 
 
-@pytest.mark.parametrize("table", keys.tables(), ids=lambda t: t.header)
+@pytest.mark.parametrize("table", settings_schema.describe_tables(), ids=lambda t: t.header)
 def test_every_key_is_in_the_file_with_its_description(table):
-    part = TEXT.split(f"\n{'#' if table.means_something else ''}{table.header}\n", 1)[1]
+    part = TEXT.split(f"\n{'#' if table.has_effect_when_empty else ''}{table.header}\n", 1)[1]
     for key in table.keys:
         assert re.search(
             rf"(?m)^(#?{key.name} = |# for example: {key.name} = |# {key.name}: not set)", part
@@ -49,7 +49,7 @@ def test_every_key_is_in_the_file_with_its_description(table):
 
 
 def test_all_tables_of_the_model_are_there():
-    headers = {re.sub(r"[\[\]]", "", t.header).split(".")[0] for t in keys.tables()}
+    headers = {re.sub(r"[\[\]]", "", t.header).split(".")[0] for t in settings_schema.describe_tables()}
     assert headers == set(Settings.model_fields)
 
 
@@ -65,5 +65,5 @@ def test_all_tables_of_the_model_are_there():
     ],
 )
 def test_values_as_toml(value, as_toml):
-    assert keys.toml_value(value) == as_toml
+    assert settings_schema.toml_value(value) == as_toml
     assert tomllib.loads(f"x = {as_toml}")["x"] == (list(value) if isinstance(value, tuple) else value)

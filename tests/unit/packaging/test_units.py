@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from kvpack.contents import SYSTEM
+from kvpack.contents import SYSTEMD_FILES
 
 ROOT = Path(__file__).parents[3]
 SYSTEMD = ROOT / "systemd"
@@ -174,4 +174,4 @@ def test_systemd_takes_the_users_and_the_directories(tmp_path):
 
 
 def test_every_file_there_is_packaged():
-    assert {p.name for p in SYSTEMD.iterdir()} == {*SYSTEM}
+    assert {p.name for p in SYSTEMD.iterdir()} == {*SYSTEMD_FILES}

@@ -18,10 +18,10 @@ from tests.support.scenes import NOW, play, pool, snapshot
 DROP_IN = Path("examples/drop-ins/zz-plain.toml")
 # The modules that restart a running unit by themselves and outside the budgets, with the manual's words for that.
 NAMED_RESTARTS = {
-    "engines/keys.py": "differ from its partners'",
+    "engines/identity.py": "differ from its partners'",
     "engines/load_check.py": "changed while it loaded",
     "engines/pool_wait.py": "an engine's parts together",
-    "engines/whole.py": "an engine's parts together",
+    "engines/multi_host.py": "an engine's parts together",
     "pool/clients/watch.py": "a pool holder that has lost the pool",
 }
 
@@ -54,7 +54,7 @@ def test_no_rule_acts(name, settings, monkeypatch):
 
     assert acts(PolicySettings())
     assert not acts(settings.policy)
-    assert Decider(settings.policy).limits.over_budget(proposal, NOW)
+    assert Decider(settings.policy).limits.why_over_budget(proposal, NOW)
 
 
 def test_the_manual_names_each_automatic_restart_that_no_budget_holds_back():

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.command_lines.docker import mount_fields, read_docker_line
+from kvtierd.command_lines.docker import parse_mount, read_docker_line
 from kvtierd.command_lines.imported import EngineCommand
 from kvtierd.command_lines.options import flatten_options
 from kvtierd.importing.differences import planned_env
-from kvtierd.importing.pool import conf_values
-from kvtierd.node.assembly import plan_for, read_inventory
+from kvtierd.importing.pool import parse_conf_values
+from kvtierd.node.planning.inputs import plan_for, read_inventory
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from tests.support.nodes import from_toml, merge, to_toml
@@ -356,7 +356,7 @@ def describe_docker_run(argv):
         if name == "env":
             facts.update([value.split("=", 1)])
         elif name in {"volume", "mount"}:
-            source, target, *_ = mount_fields(value) if name == "mount" else value.split(":")
+            source, target, *_ = parse_mount(value) if name == "mount" else value.split(":")
             facts[f"mount {target}"] = source
         elif name == "device":
             facts[f"device {value}"] = value
@@ -382,10 +382,10 @@ def test_the_guide_s_single_host_differs_only_as_listed(lab, version):
     engine = describe_docker_run(["docker", *lab.run("engine-qwen3")[0]])
     assert differing(describe_docker_run(GUIDE_DOCKER), engine) == listed["engine-qwen3.sh"]
     assert (
-        differing(GUIDE_LOCAL_CONF, conf_values(lab.read("conf/mmc-local.conf")))
+        differing(GUIDE_LOCAL_CONF, parse_conf_values(lab.read("conf/mmc-local.conf")))
         == listed["conf/mmc-local.conf"]
     )
-    meta_conf = conf_values(lab.read("conf/mmc-meta.conf"))
+    meta_conf = parse_conf_values(lab.read("conf/mmc-meta.conf"))
     unlisted = {value for key, value in meta_conf.items() if key not in listed["conf/mmc-meta.conf"]}
     assert unlisted == {"tcp://127.0.0.1:5000", "tcp://127.0.0.1:6000"}
     meta = read_docker_line(["docker", *lab.run("meta")[0]])

@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from kvtierd.plan.devices import accept_what_is_in_force
+from kvtierd.plan.changes.upgrade import accept_pre_upgrade_digests
 from kvtierd.plan.model import NodePlan
-from kvtierd.plan.upgrade import accept_earlier_forms
+from kvtierd.plan.validation.cards import tolerate_known_card_refusals
 from tests.support.plan_lab import GIB, FakeDriver, configured, engine, host, plan
 
 DOCKER = {"runner": "docker", "image": "img:1"}
@@ -85,10 +85,10 @@ def test_holders_in_containers_are_ranks_too():
 def test_an_engine_of_the_stored_plan_is_only_noted_and_a_new_one_refused():
     stored = NodePlan.from_stored(planned(ON_2_AND_3).model_dump(mode="json"))
     on_lower_cards = SECOND | {"devices": [0, 1]}  # which changes the ways out
-    accepted = accept_what_is_in_force(planned(ON_2_AND_3, on_lower_cards), stored, HOST.npus)
+    accepted = tolerate_known_card_refusals(planned(ON_2_AND_3, on_lower_cards), stored, HOST.npus)
     assert accepted.refusals == ()
     assert "card.renumbered" in {note.code for note in accepted.notes}
-    (refusal,) = accept_what_is_in_force(planned(ON_2_AND_3, SECOND), stored, HOST.npus).refusals
+    (refusal,) = tolerate_known_card_refusals(planned(ON_2_AND_3, SECOND), stored, HOST.npus).refusals
     assert refusal.message.startswith("kvtier-engine-second")
 
 
@@ -98,5 +98,5 @@ def test_an_engine_that_an_earlier_release_put_on_the_spare_cards_keeps_running(
     running = before.unit("kvtier-engine-e")
     now = planned(settings, env={"ASCEND_RT_VISIBLE_DEVICES": "2,3"})
     assert not now.unit(running.id).accepts(running.digest)
-    upgraded = accept_earlier_forms(now, before, {running.id: running.digest}, same_settings=True)
+    upgraded = accept_pre_upgrade_digests(now, before, {running.id: running.digest}, same_settings=True)
     assert upgraded.unit(running.id).accepts(running.digest)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvtierd.plan.devices import accept_what_is_in_force
 from kvtierd.plan.inventory import NpuOwner, NpuProcess
+from kvtierd.plan.validation.cards import tolerate_known_card_refusals
 from tests.support.plan_lab import GIB, configured, engine, host, plan
 
 ENGINE = "kvtier-engine-e"
@@ -96,6 +96,6 @@ def test_only_a_collision_that_the_node_runs_already_is_accepted():
     inventory = cards("a3-16dies")
     colliding = plan(configured(meta=META, engine=[engine(**DOCKER)]), inventory)
     apart = plan(configured(meta=META, engine=[engine(**DOCKER, devices=[2, 3])]), inventory)
-    accepted = accept_what_is_in_force(colliding, colliding, inventory.npus)
+    accepted = tolerate_known_card_refusals(colliding, colliding, inventory.npus)
     assert (accepted.refusals, len(said(accepted, "card.two-containers"))) == ((), 1)
-    assert accept_what_is_in_force(colliding, apart, inventory.npus).refusals == colliding.refusals != ()
+    assert tolerate_known_card_refusals(colliding, apart, inventory.npus).refusals == colliding.refusals != ()

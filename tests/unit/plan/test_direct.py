@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvtierd.node.stored_plan import restore_plan
-from kvtierd.plan.direct import check_direct, failover_method
+from kvtierd.node.stores.plan import restore_plan
+from kvtierd.plan.network.direct import check_direct, failover_method
 from kvtierd.plan.remarks import Remarks
 from tests.support.plan_lab import GIB, FakeDriver, configured, engine, host, plan
 

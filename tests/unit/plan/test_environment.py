@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvtierd.host.interpreters import probe_interpreter
+from kvtierd.host.software.interpreters import probe_interpreter
 from kvtierd.host.view import HostView
 from kvtierd.plan.engine import EngineLaunch, EngineProfile
 from kvtierd.plan.inventory import AscendInstall, MemcacheInstall, StartEnvironment
-from kvtierd.plan.toolchain import UNIT_PATH
+from kvtierd.plan.runner.toolchain import UNIT_PATH
 from tests.support.plan_lab import GIB, FakeDriver, configured, engine, host, plan
 
 HOME = "/var/lib/kvtierd/homes/kvtier-engine-e"

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.node.assembly import plan_for, read_inventory
-from kvtierd.node.option_files import with_option_files
-from kvtierd.plan.file_options import parse_option_file
+from kvtierd.node.planning.inputs import plan_for, read_inventory
+from kvtierd.node.planning.option_files import with_option_files
+from kvtierd.plan.engines.config_file import parse_option_file
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvtierd.plan.file_options import kv_options_in
+from kvtierd.plan.engines.config_file import kv_options_in
 
 NAMES = ("kv-cache-dtype", "hf-overrides", "additional-config.enable_kv_nz")
 

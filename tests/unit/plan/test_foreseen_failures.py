@@ -6,8 +6,8 @@ import pytest
 
 from kvtierd.host.memory import read_fabric_bytes
 from kvtierd.host.view import HostView
-from kvtierd.plan.known_failures import OLD_DRIVER, UNEQUAL_VERSIONS, despite_known_failures
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.validation.known_failures import OLD_DRIVER, UNEQUAL_VERSIONS, tolerate_known_failures
 from tests.support.mentions import Mentions
 from tests.support.plan_lab import GIB, FakeDriver, configured, engine, host, plan
 
@@ -116,7 +116,7 @@ def test_a_plan_whose_refusal_is_withdrawn_can_still_fail_over():
     settings = configured(cluster=cluster, meta={"endpoint": "direct"}, engine=[engine(**IMAGE)])
     made = plan(settings, machine(in_images="1.2.0"), node="a")
     assert list(refused(made)) == [UNEQUAL_VERSIONS]
-    assert despite_known_failures(made).for_master("b").master == "b"
+    assert tolerate_known_failures(made).for_master("b").master == "b"
 
 
 @pytest.mark.parametrize(

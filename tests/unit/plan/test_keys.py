@@ -3,7 +3,7 @@
 import pytest
 
 from kvtierd.plan.engine import IDENTITY_MARK, EngineLaunch, KvInputs, Remarks
-from kvtierd.plan.keys import plan_keys
+from kvtierd.plan.engines.identity import plan_identity
 from kvtierd.plan.model import UnitSpec
 from kvtierd.settings import EngineSettings
 from kvtierd.testing import engine_context
@@ -14,7 +14,7 @@ def planned(model="/data/m", *, marked=True, clients=1, **settings):
     inputs = KvInputs(weights=(model,)) if marked else None
     launch = EngineLaunch(argv=("e", IDENTITY_MARK if marked else ""), kv_inputs=inputs, clients=clients)
     remarks, engine = Remarks(), EngineSettings(name="e", plugin="p", model=model, **settings)
-    keys = plan_keys(engine, engine_context(model=model).model_link, launch, remarks)
+    keys = plan_identity(engine, engine_context(model=model).model_link, launch, remarks)
     assert not remarks.refusals
     return keys, [note.code for note in remarks.notes]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS
-from kvtierd.plan.changes import compare_plans
+from kvtierd.plan.changes.compare import compare_plans
 from kvtierd.plan.model import Ceilings, HugepagePlan
 from tests.support.plan_lab import GIB, MIB, configured, engine, host, plan
 

@@ -4,7 +4,7 @@ import pytest
 from pydantic import ValidationError
 
 from kvtierd.plan.units import META_ID, engine_id, pool_id
-from kvtierd.settings.difference import differences
+from kvtierd.settings.difference import diff_settings
 from tests.support.plan_lab import configured, engine, host, plan
 
 
@@ -14,7 +14,7 @@ def test_the_time_until_the_kill_changes_without_a_restart(written, seconds):
     meta = plan(configured(meta={"kill_silent_after": written}), host("a3-16dies")).unit(META_ID)
     assert (default.readiness.liveness_seconds, meta.readiness.liveness_seconds) == (10, seconds)
     assert meta.digest == default.digest
-    assert len(differences(configured(), configured(meta={"kill_silent_after": written}))) == 1
+    assert len(diff_settings(configured(), configured(meta={"kill_silent_after": written}))) == 1
 
 
 @pytest.mark.parametrize(

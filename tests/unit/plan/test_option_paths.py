@@ -1,6 +1,6 @@
 """Which paths in an engine's options its container gets."""
 
-from kvtierd.plan.option_paths import option_paths
+from kvtierd.plan.engines.option_paths import option_paths
 
 
 def test_what_is_read_and_not_what_is_written_or_the_images_own():

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kvtierd.plan.engine import EngineLaunch, HttpCall
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, NpuProcess, PortOwner
 from kvtierd.plan.model import FileSpec, NodePlan, Note, Refusal, StopPolicy
-from kvtierd.plan.ports import PortPlan
+from kvtierd.plan.network.ports import PortPlan
 from kvtierd.plan.remarks import Remarks
 from kvtierd.settings import load_settings
 from tests.support.mentions import InOrder

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from kvtierd.cli.plan import print_plan
-from kvtierd.cluster.coordination import facts_of
-from kvtierd.plan.pool_wait import wait_seconds
+from kvtierd.cluster.coordination import make_node_facts
+from kvtierd.plan.engines.pool_wait import pool_wait_seconds
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from tests.support.mentions import Mentions
@@ -41,7 +41,7 @@ def test_a_holder_has_time_for_its_memory(pool, seconds):
 
 def test_engines_wait_for_a_large_holder():
     settings = configured(pool={"dram": "640GiB"}, engine=[engine()])
-    assert wait_seconds(settings, plan(settings, host("a3-16dies"))) == 120 + 640
+    assert pool_wait_seconds(settings, plan(settings, host("a3-16dies"))) == 120 + 640
 
 
 @pytest.mark.parametrize(
@@ -152,4 +152,4 @@ def test_containers_find_the_libraries_of_host_rdma_in_their_image():
 
 
 def settings_digest(settings):
-    return facts_of(None, settings).settings_digest
+    return make_node_facts(None, settings).settings_digest

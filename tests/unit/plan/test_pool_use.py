@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kvtierd.host.view import HostView
-from kvtierd.node.assembly import inventory_of_this_host
-from kvtierd.node.model_files import with_model_facts
+from kvtierd.node.planning.inputs import inventory_of_this_host
+from kvtierd.node.planning.model_files import with_model_facts
 from kvtierd.plugins import load_plugins
 from tests.support.plan_lab import configured, engine, host, plan
 

@@ -3,10 +3,10 @@
 import pytest
 
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS
-from kvtierd.plan.changes import compare_plans
+from kvtierd.plan.changes.compare import compare_plans
 from kvtierd.plan.model import Ceilings, ExtraHolder
-from kvtierd.plan.pool import pool_holders
-from kvtierd.plan.resize import pending_notes
+from kvtierd.plan.pool.memory import pool_holders
+from kvtierd.plan.pool.resize import pending_notes
 from tests.support.plan_lab import GIB, configured, engine, host, plan
 
 HOST = host("a2-8cards")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.node.assembly import plan_for
+from kvtierd.node.planning.inputs import plan_for
 from kvtierd.plan.model import NodePlan, Refusal
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings

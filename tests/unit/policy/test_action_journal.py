@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[3]
 
 
 def open_entries(journal):
-    return [entry for entry in journal.last(10**6) if entry.state in {"under way", "half done"}]
+    return [entry for entry in journal.newest_entries(10**6) if entry.state in {"under way", "half done"}]
 
 
 def proposal(n=1, target="pool"):
@@ -39,7 +39,9 @@ def make(tmp_path, said):
 
     def open_journal(**changes):
         opened.append(
-            ActionJournal(tmp_path / "state", "a", told=said.append, **{"now": lambda: 1000.0, **changes})
+            ActionJournal(
+                tmp_path / "state", "a", on_problem=said.append, **{"now": lambda: 1000.0, **changes}
+            )
         )
         return opened[-1]
 
@@ -73,16 +75,16 @@ def test_an_action_from_beginning_to_end(make, said):
 def test_entries_come_back_in_order_and_by_target(make):
     journal = make()
     for i in range(5):
-        journal.note(proposal(i, target="pool" if i % 2 else "engine"), "dry run", "would have")
-    assert [e.why[-7:-6] for e in journal.last(3)] == ["2", "3", "4"]
-    assert [e.target for e in journal.last(target="engine")] == ["engine"] * 3
-    assert journal.last()[0].ended_unix_seconds == 1000.0
+        journal.record_instant(proposal(i, target="pool" if i % 2 else "engine"), "dry run", "would have")
+    assert [e.why[-7:-6] for e in journal.newest_entries(3)] == ["2", "3", "4"]
+    assert [e.target for e in journal.newest_entries(target="engine")] == ["engine"] * 3
+    assert journal.newest_entries()[0].ended_unix_seconds == 1000.0
     assert journal.get(99) is None
 
 
 def test_what_is_there_is_there_after_a_restart(make):
-    make().note(proposal(), "said")
-    assert [e.state for e in make().last()] == ["said"]
+    make().record_instant(proposal(), "said")
+    assert [e.state for e in make().newest_entries()] == ["said"]
 
 
 def test_an_action_whose_process_ended_is_half_done_at_the_next_start(make):
@@ -101,16 +103,16 @@ def test_it_is_bounded_and_what_is_under_way_stays(make):
     journal = make(kept_rows=100)
     first = journal.begin(proposal())
     for i in range(2000):
-        journal.note(proposal(i), "said")
-    kept = journal.last(10_000)
+        journal.record_instant(proposal(i), "said")
+    kept = journal.newest_entries(10_000)
     assert len(kept) <= 100 + 500 + 1
     assert kept[0].id == first
     assert kept[-1].id == 2001
     size = journal.path.stat().st_size
     for i in range(2000):
-        journal.note(proposal(i), "said")
+        journal.record_instant(proposal(i), "said")
     assert journal.path.stat().st_size <= 1.2 * size
-    assert make(kept_rows=100).last(10_000)[-1].id == 4001
+    assert make(kept_rows=100).newest_entries(10_000)[-1].id == 4001
     assert journal.get(4000) is not None
 
 
@@ -119,14 +121,14 @@ def test_half_done_ones_go_too_in_the_end(make):
     journal.begin(proposal())
     again = make(kept_rows=10)
     for i in range(1100):
-        again.note(proposal(i), "said")
+        again.record_instant(proposal(i), "said")
     assert open_entries(again) == []
 
 
 def test_a_long_text_is_cut(make):
     journal = make()
-    journal.note(Proposal("x", "pool", Advise("a" * 100_000), "b" * 100_000), "said", "c" * 100_000)
-    (entry,) = journal.last()
+    journal.record_instant(Proposal("x", "pool", Advise("a" * 100_000), "b" * 100_000), "said", "c" * 100_000)
+    (entry,) = journal.newest_entries()
     assert {len(entry.what), len(entry.why), len(entry.outcome)} == {4003}
 
 
@@ -143,7 +145,7 @@ def test_a_long_text_is_cut(make):
 def test_a_damaged_file_is_set_aside_and_said_and_not_deleted(make, said, damage):
     journal = make()
     for i in range(50):
-        journal.note(proposal(i), "said")
+        journal.record_instant(proposal(i), "said")
     journal.close()
     damage(journal.path)
     content = journal.path.read_bytes()
@@ -152,8 +154,8 @@ def test_a_damaged_file_is_set_aside_and_said_and_not_deleted(make, said, damage
     assert again.set_aside.read_bytes() == content
     assert len(said) == 1
     assert str(again.set_aside) in said[0]
-    assert again.last() == []
-    assert again.note(proposal(), "said") == 1
+    assert again.newest_entries() == []
+    assert again.record_instant(proposal(), "said") == 1
     assert again.problem == ""
 
 
@@ -171,16 +173,16 @@ def test_a_second_damaged_file_takes_nobodys_place(make):
 def test_a_file_that_gets_damaged_while_it_is_open(make, said):
     journal = make()
     for i in range(200):
-        journal.note(proposal(i), "said")
+        journal.record_instant(proposal(i), "said")
     journal._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     with journal.path.open("r+b") as file:
         file.seek(4096)
         file.write(b"\xff" * (journal.path.stat().st_size - 4096))
     journal._db.execute("PRAGMA shrink_memory")
     for i in range(5):
-        journal.note(proposal(i), "said")
-        journal.last(1000)
-    assert journal.note(proposal(), "said") > 0
+        journal.record_instant(proposal(i), "said")
+        journal.newest_entries(1000)
+    assert journal.record_instant(proposal(), "said") > 0
     assert any("set aside" in text for text in said)
 
 
@@ -189,7 +191,10 @@ def test_a_full_disk_is_said_once_and_stops_nobody(make, said):
     number = journal.begin(proposal())
     pages = journal._db.execute("PRAGMA page_count").fetchone()[0]
     journal._db.execute(f"PRAGMA max_page_count = {pages}")
-    lost = [journal.note(Proposal("x", "pool", Advise("a" * 3000), "b" * 3000), "said") for _ in range(50)]
+    lost = [
+        journal.record_instant(Proposal("x", "pool", Advise("a" * 3000), "b" * 3000), "said")
+        for _ in range(50)
+    ]
     assert 0 in lost
     assert "full" in journal.problem
     assert len([t for t in said if "full" in t]) == 1
@@ -204,9 +209,9 @@ def test_a_full_disk_is_said_once_and_stops_nobody(make, said):
 
 def test_a_directory_that_cannot_be_made_is_said(tmp_path, said):
     (tmp_path / "file").write_text("")
-    journal = ActionJournal(tmp_path / "file" / "state", "a", told=said.append)
+    journal = ActionJournal(tmp_path / "file" / "state", "a", on_problem=said.append)
     assert journal.begin(proposal()) == 0
-    assert journal.last() == []
+    assert journal.newest_entries() == []
     assert journal.problem
     assert journal.unwritten == 1
     assert len(said) == 1
@@ -224,7 +229,7 @@ def test_it_can_be_used_from_several_threads(make):
         thread.start()
     for thread in threads:
         thread.join()
-    assert len(journal.last(1000)) == 400
+    assert len(journal.newest_entries(1000)) == 400
     assert open_entries(journal) == []
     assert journal.problem == ""
 
@@ -258,7 +263,7 @@ def test_kill_9_in_the_middle_loses_nothing_that_was_written_down(make):
         begun = {int(m[2]) for m in told if m and m[1] == "begun"}
         ended = {int(m[2]) for m in told if m and m[1] == "ended"}
         journal = make()
-        states = {e.id: e.state for e in journal.last(100_000)}
+        states = {e.id: e.state for e in journal.newest_entries(100_000)}
         assert journal.problem == ""
         assert journal.set_aside is None
         assert all(states[i] == "done" for i in ended)

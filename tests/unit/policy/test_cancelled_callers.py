@@ -6,23 +6,32 @@ from unittest import mock
 import pytest
 
 from kvtierd.base import tasks
+from kvtierd.cluster.peers.server import HolderChange
+from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import ActionError
+from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.state import Node
 from kvtierd.policy.actions import NodeActions
-from kvtierd.policy.holders import HolderRequests, PoolSizer
+from kvtierd.policy.interface import ActionInterface
+from kvtierd.policy.pool_sizer import HolderRequests, PoolSizer
+from kvtierd.pool.link import PoolLink
+from tests.support.mocks import mock_of
 
 
 def adjust(work):
     unused = mock.Mock()
-    return NodeActions(unused, mock.Mock(adjust=work), unused, unused, unused).adjust(unused)
+    return NodeActions(
+        mock_of(Node), mock_of(SettingsApplier, adjust=work), mock_of(PoolLink), mock_of(L3Control), unused
+    ).adjust(unused)
 
 
 def add_holder(work):
-    return PoolSizer(mock.Mock(adjust=work)).add(1)
+    return PoolSizer(mock_of(ActionInterface, adjust=work)).add_holder(1)
 
 
 def take_request(work):
-    change = mock.Mock(resize_unit="", remove_unit="")
-    return HolderRequests(mock.Mock(add=work)).take(change, mock.Mock())
+    change = mock_of(HolderChange, resize_unit="", remove_unit="")
+    return HolderRequests(mock_of(PoolSizer, add_holder=work)).execute_once(change, mock.Mock())
 
 
 @pytest.mark.usefixtures("virtual_time")

@@ -56,7 +56,7 @@ def test_it_is_explained_all_the_way():
     told = verdict(decider, "pool-small")
     assert (told.state, told.verdict) == ("holds", InOrder("1m40s", "5m00s"))
     assert told.next_seconds == NOW + 300
-    assert decider.next_possible().rule == "pool-small"
+    assert decider.next_to_fire().rule == "pool-small"
     assert decider.last is None
     play(decider, at(NOW + 105, SMALL), 200)
     assert decider.last.outcome == "done"
@@ -190,7 +190,7 @@ def test_two_engines_of_a_group_are_not_restarted_at_once():
     fired = actions(play(decider, scene, 300, succeed=None))
     assert [a for _, a in fired] == [RestartUnit("kvtier-engine-one", drained=True, rolling=True)]
     assert "both are disruptive" in verdict(decider, "engine-unregistered", "kvtier-engine-two").verdict
-    decider.outcome(fired[0][1] and 1, ok=True, text="", now_seconds=NOW + 300)
+    decider.record_outcome(fired[0][1] and 1, ok=True, text="", now_seconds=NOW + 300)
     assert [p.target for p in decider.step(at(NOW + 305, scene))] == ["kvtier-engine-two"]
 
 
@@ -236,7 +236,7 @@ def test_a_restart_that_the_queue_would_hold_back_is_not_proposed_and_costs_no_b
         actions(play(decider, scene, 300, around=DecisionContext(restart_waits=lambda _: "the last one")))
         == []
     )
-    assert (verdict(decider, "engine-unregistered").verdict, decider.limits.done) == ("the last one", [])
+    assert (verdict(decider, "engine-unregistered").verdict, decider.limits.charged) == ("the last one", [])
     alone = snapshot(engines=(engine("one", registered=False),))
     assert len(actions(play(Decider(policy()), alone, 100))) == 1
 
@@ -286,7 +286,7 @@ def test_growing_that_helps_goes_on():
         window = replace(PRESSED, hit_keys=2_000 + 1_000 * done)
         for proposal in decider.step(at(NOW + 5.0 * i, snapshot(pool=pool(window)))):
             fired.append(proposal)
-            decider.outcome(proposal.id, ok=True, text="", now_seconds=NOW + 5.0 * i)
+            decider.record_outcome(proposal.id, ok=True, text="", now_seconds=NOW + 5.0 * i)
     assert len([p for p in fired if not p.is_advice]) == 5
     assert not any("did not raise" in p.action.text for p in fired if p.is_advice)
 
@@ -301,7 +301,7 @@ def test_l3_comes_back_after_a_while_and_later_the_next_time():
             if isinstance(proposal.action, DetachL3 | AttachL3):
                 detached, at_seconds = isinstance(proposal.action, DetachL3), now
                 log.append((type(proposal.action).__name__, now - NOW))
-                decider.outcome(proposal.id, ok=True, text="", now_seconds=now)
+                decider.record_outcome(proposal.id, ok=True, text="", now_seconds=now)
     assert [name for name, _ in log[:4]] == ["DetachL3", "AttachL3", "DetachL3", "AttachL3"]
     assert log[1][1] - log[0][1] == pytest.approx(1800, abs=10)
     assert log[3][1] - log[2][1] == pytest.approx(3600, abs=10)
@@ -332,7 +332,7 @@ def test_a_rule_that_is_off_does_nothing_and_says_so():
 
 def test_a_word_about_an_action_that_is_not_known_changes_nothing():
     decider = Decider(policy())
-    decider.outcome(99, ok=True, text="", now_seconds=NOW)
+    decider.record_outcome(99, ok=True, text="", now_seconds=NOW)
     assert decider.last is None
 
 
@@ -340,7 +340,7 @@ def test_a_word_about_an_action_that_is_not_known_changes_nothing():
 
 
 def restarted(decider, now, boot="b1", a_policy=None):
-    kept = json.loads(json.dumps(decider.save("b1")))
+    kept = json.loads(json.dumps(decider.dump_state("b1")))
     other = Decider(a_policy or decider.policy)
     assert other.restore(kept, boot, now) == ""
     return other
@@ -362,7 +362,7 @@ def test_a_restart_remembers_what_is_under_way_and_what_was_detached():
     (proposal,) = [p for p in decider.step(failing) if not p.is_advice]
     decider = restarted(decider, NOW + 5)
     assert [p for p in decider.step(at(NOW + 10, failing)) if not p.is_advice] == []
-    decider.outcome(proposal.id, ok=True, text="", now_seconds=NOW + 20)
+    decider.record_outcome(proposal.id, ok=True, text="", now_seconds=NOW + 20)
     decider = restarted(decider, NOW + 30)
     gone = snapshot(engines=(engine("one", l3_detached=True), engine("two")))
     assert actions(play(decider, at(NOW + 30, gone), 1900))[0][1] == AttachL3("kvtier-engine-one")
@@ -408,12 +408,12 @@ def test_a_memory_that_cannot_be_read_is_said_and_nothing_is_done_for_a_cool_dow
 def test_a_half_damaged_memory_changes_nothing_else():
     decider = Decider(policy())
     play(decider, SMALL, 400)
-    kept = json.loads(json.dumps(decider.save("b1")))
+    kept = json.loads(json.dumps(decider.dump_state("b1")))
     kept["limits"]["flights"] = [[1.0, {"rule": "x"}]]
     other = Decider(policy())
     assert other.restore(kept, "b1", NOW + 400) != ""
     assert other.last is None
-    assert other.limits.done == []
+    assert other.limits.charged == []
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from kvtierd.observe.snapshot import SegmentSnapshot, TierWindow
 from kvtierd.policy import limits
 from kvtierd.policy.decider import Decider
-from kvtierd.policy.limits import Blocked, DecisionContext, Limits
+from kvtierd.policy.limits import ActionLimits, BlockReason, DecisionContext
 from kvtierd.policy.proposals import EVERYTHING, POOL, DetachL3, SetThresholds
-from kvtierd.policy.recorded import read_line, snapshot_line
+from kvtierd.policy.recording import format_snapshot_line, parse_snapshot_line
 from kvtierd.policy.rules import readings
 from tests.support.scenes import GIB, NOW, PRESSED, engine, host, policy, pool, snapshot
 
@@ -132,13 +132,13 @@ def drive(steps, policy=HASTY, restart_every=0):
     decider, log = Decider(policy), []
     for index, (scene, around, ok) in enumerate(steps):
         if restart_every and index % restart_every == restart_every - 1:
-            kept = json.loads(json.dumps(decider.save("b")))
+            kept = json.loads(json.dumps(decider.dump_state("b")))
             decider = Decider(policy)
             assert decider.restore(kept, "b", scene.now_seconds) == ""
         for proposal in decider.step(scene, around):
             log.append((scene, around, proposal, dict(decider.limits.pending)))
             if ok is not None:
-                decider.outcome(proposal.id, ok=ok, text="", now_seconds=scene.now_seconds)
+                decider.record_outcome(proposal.id, ok=ok, text="", now_seconds=scene.now_seconds)
         assert all(e.verdict for e in decider.explain())
     return log
 
@@ -207,10 +207,10 @@ def test_the_same_snapshots_give_the_same_proposals(steps):
 @given(st.integers(0, 2**32))
 def test_a_snapshot_comes_back_from_json_as_it_was(seed):
     scene = scenes(random.Random(seed), NOW)
-    line = snapshot_line(scene)
-    assert snapshot_line(read_line(line, 1)) == line
+    line = format_snapshot_line(scene)
+    assert format_snapshot_line(parse_snapshot_line(line, 1)) == line
     if "NaN" not in line:
-        assert read_line(line, 1) == scene
+        assert parse_snapshot_line(line, 1) == scene
 
 
 def test_the_runs_are_not_empty():
@@ -224,21 +224,21 @@ def test_the_runs_are_not_empty():
 @pytest.mark.parametrize(
     ("owner", "name", "instead"),
     [
-        (Limits, "over_budget", lambda *_: None),
-        (Limits, "_conflict", lambda *_: None),
-        (Limits, "_too_soon", lambda *_: None),
-        (readings, "age_problem", lambda *_: ""),
-        (limits, "Blocked", lambda why, until=None: None if "paused" in why else Blocked(why, until)),
-        (limits, "Blocked", lambda why, until=None: None if "master" in why else Blocked(why, until)),
-        (Limits, "save", lambda self: Limits(self._policy)._save()),
+        (ActionLimits, "why_over_budget", lambda *_: None),
+        (ActionLimits, "_find_conflict", lambda *_: None),
+        (ActionLimits, "_why_too_soon", lambda *_: None),
+        (readings, "why_stale", lambda *_: ""),
+        (limits, "BlockReason", lambda why, until=None: None if "paused" in why else BlockReason(why, until)),
+        (limits, "BlockReason", lambda why, until=None: None if "master" in why else BlockReason(why, until)),
+        (ActionLimits, "dump_state", lambda self: ActionLimits(self._policy)._save()),
     ],
     ids=["budget", "beside", "too soon", "stale", "paused", "no master", "forgetful"],
 )
 def test_a_decider_without_one_of_its_limits_breaks_a_promise(monkeypatch, owner, name, instead):
-    if name == "save":
-        monkeypatch.setattr(Limits, "_save", Limits.save, raising=False)
-    if name == "Blocked":
-        monkeypatch.setattr(limits.Limits, "why_not", leaky(Limits.why_not, instead))
+    if name == "dump_state":
+        monkeypatch.setattr(ActionLimits, "_save", ActionLimits.dump_state, raising=False)
+    if name == "BlockReason":
+        monkeypatch.setattr(limits.ActionLimits, "why_not_act", leaky(ActionLimits.why_not_act, instead))
     else:
         monkeypatch.setattr(owner, name, instead)
     with pytest.raises(AssertionError):

@@ -3,7 +3,7 @@ import dataclasses
 import pytest
 
 from kvtierd.observe.snapshot import EngineIdentity, TierWindow
-from kvtierd.policy.history import ActionHistory, Detached
+from kvtierd.policy.action_history import ActionHistory, L3Detachment
 from kvtierd.policy.proposals import Advise, AttachL3, DetachL3, Purge, RestartUnit
 from tests.support.scenes import GIB, HITS, NOW, engine, findings, policy, pool, snapshot
 
@@ -181,7 +181,7 @@ def test_with_purge_the_engines_are_not_blamed_one_by_one():
     ],
 )
 def test_l3_attach(why, gone, times, changes, state):
-    history = ActionHistory(detached={ONE: Detached(NOW - gone, times)})
+    history = ActionHistory(detached={ONE: L3Detachment(NOW - gone, times)})
     found = of("l3-attach", with_one(**{"l3_detached": True, **changes}), history=history)
     assert found.state == state, why
     assert (found.proposal and found.proposal.action) == (AttachL3(ONE) if state == "holds" else None)
@@ -189,7 +189,7 @@ def test_l3_attach(why, gone, times, changes, state):
 
 def test_what_an_operator_detached_stays_so():
     assert of("l3-attach", with_one(l3_detached=True)).state == "clear"
-    history = ActionHistory(detached={ONE: Detached(0.0, 1, attached=True)})
+    history = ActionHistory(detached={ONE: L3Detachment(0.0, 1, attached=True)})
     assert of("l3-attach", with_one(l3_detached=True), history=history).state == "clear"
 
 

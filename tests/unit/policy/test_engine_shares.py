@@ -9,9 +9,9 @@ from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.snapshot import HostSnapshot
 from kvtierd.plan.shares import EngineShare
-from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.proposals import Advise, ResizeEngine, action_from_json, action_to_json
-from kvtierd.policy.rules.shares import grow_engines, shrink_engine
+from kvtierd.policy.rules.shares import plan_engine_growth, plan_engine_shrink
 from kvtierd.settings.policy import PolicySettings
 from tests.support.mentions import InOrder
 
@@ -37,7 +37,7 @@ SCAN = curve(lambda _: 0.0)
 
 
 def grow(traffic, *hosts, **history):
-    return grow_engines(hosts, traffic, PolicySettings(), ActionHistory(**history))
+    return plan_engine_growth(hosts, traffic, PolicySettings(), ActionHistory(**history))
 
 
 def test_one_restart_adds_what_pays_and_no_more():
@@ -93,10 +93,10 @@ def test_the_advice_knows_of_an_old_ceiling_and_of_a_full_host():
 
 def test_a_host_that_is_short_gets_back_the_largest_addition():
     short = host(share("x", 40), share("y", 64))
-    assert shrink_engine(short, [short]) == ResizeEngine("a", "y", 64 * GIB, 32 * GIB)
+    assert plan_engine_shrink(short, [short]) == ResizeEngine("a", "y", 64 * GIB, 32 * GIB)
     alone, plain = host(share("x", 40)), host(share("x"), share("y"))
-    assert shrink_engine(alone, [alone]) == Advise(InOrder("policy reset"))
-    assert shrink_engine(plain, [plain]) is None
+    assert plan_engine_shrink(alone, [alone]) == Advise(InOrder("policy reset"))
+    assert plan_engine_shrink(plain, [plain]) is None
 
 
 def test_a_master_of_an_earlier_release_is_offered_no_room_for_a_holder():

@@ -12,9 +12,9 @@ from kvtierd.base.deadline import WaitLimit
 from kvtierd.errors import ClusterError
 from kvtierd.observe.snapshot import SegmentSnapshot
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
-from kvtierd.policy.executor import ActionOutcome, Executor, action_limit
-from kvtierd.policy.holders import PoolSizer
+from kvtierd.policy.executor import ActionOutcome, Executor, action_time_limit
 from kvtierd.policy.interface import PartiallyAppliedError, UnitCondition
+from kvtierd.policy.pool_sizer import PoolSizer
 from kvtierd.policy.proposals import (
     Action,
     AddHolder,
@@ -50,11 +50,11 @@ class World:
     def __init__(self) -> None:
         self.actions, self.record = FakeActions(), FakeRecord()
         self.executor = Executor(
-            self.actions, PoolSizer(self.actions), self.record, action_limit(PolicySettings())
+            self.actions, PoolSizer(self.actions), self.record, action_time_limit(PolicySettings())
         )
 
     async def carry_out(self, action: Action) -> ActionOutcome:
-        outcome = await self.executor.carry_out(proposal(action))
+        outcome = await self.executor.execute(proposal(action))
         number, state, text = self.record.ended[-1]
         assert (number, state, text) == (len(self.record.begun), outcome.state, outcome.text), (
             "as it is written down"
@@ -349,7 +349,7 @@ async def test_a_holder_that_is_out_of_time_is_undone_before_it_is_said(world: W
 
 @pytest.mark.parametrize(("written", "succeeds"), [({}, True), ({"deadline": "900s"}, False)])
 async def test_only_a_written_deadline_ends_the_start_of_a_holder(world, written, succeeds):
-    world.executor.limit = action_limit(PolicySettings(**written))
+    world.executor.limit = action_time_limit(PolicySettings(**written))
     actions = world.actions
     actions.no_snapshot = True
     actions.starts_as = UnitCondition("starting", "1")
@@ -360,7 +360,7 @@ async def test_only_a_written_deadline_ends_the_start_of_a_holder(world, written
 
 async def test_a_daemon_that_ends_writes_down_what_it_leaves(world: World) -> None:
     world.actions.hangs.add("purge")
-    acting = asyncio.ensure_future(world.executor.carry_out(proposal(Purge())))
+    acting = asyncio.ensure_future(world.executor.execute(proposal(Purge())))
     await asyncio.sleep(0.03)
     acting.cancel()
     with pytest.raises(asyncio.CancelledError):

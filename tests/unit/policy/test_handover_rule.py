@@ -15,9 +15,9 @@ def test_a_second_restart_needs_a_success_in_between_also_under_a_new_daemon():
             assert not decider.restore(saved, "boot", now)
         scene = snapshot(engines=(engine("decode", ready=False, handovers=state),))
         for proposal in decider.step(dataclasses.replace(scene, now_seconds=now)):
-            decider.outcome(proposal.id, ok=True, text="", now_seconds=now)
+            decider.record_outcome(proposal.id, ok=True, text="", now_seconds=now)
             actions.append((day, proposal.action))
-        saved = decider.save("boot")
+        saved = decider.dump_state("boot")
 
     restart = RestartUnit("kvtier-engine-decode", drained=False, rolling=True)
     assert actions == [(2, restart), (6, restart)]

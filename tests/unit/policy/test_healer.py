@@ -3,29 +3,36 @@
 import asyncio
 import dataclasses
 import time
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from kvtierd.base.events import Event
-from kvtierd.cluster.peers.facts import EngineKeys, NodeFacts
+from kvtierd.cluster.leadership import ClusterView
+from kvtierd.cluster.membership import Membership
+from kvtierd.cluster.peers.facts import ClockOffset, EngineKeys, NodeFacts
+from kvtierd.cluster.peers.link import PeerLink
+from kvtierd.cluster.peers.network import PeerNetwork
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.endpoint.relay.actions import Mode
-from kvtierd.endpoint.state import EndpointState
+from kvtierd.endpoint.state.machine import EndpointState
 from kvtierd.engines.failed_loads import FailedLoads
+from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.scraper import EngineScraper, TimedObservation
 from kvtierd.node.restart_queue import Restart
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.plan.engine import EngineObservation
-from kvtierd.policy.actions import restart_of
+from kvtierd.policy.actions import build_restart_request
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.healing.healer import Healer
 from kvtierd.policy.healing.replaced_weights import ReplacedWeights
 from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import WRONG_BLOCKS, Purge
+from kvtierd.pool.controller import PoolController
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.state_machine import PoolView
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, make_node, make_pool, set_settings, unit_spec
 from tests.support.scheduler_lab import SchedulerLab
 
@@ -41,33 +48,40 @@ class HealingNode:
         self.node = make_node(directory, *specs, unit_spec(HOLDER), group="g")
         self.node.supervisor.change(HOLDER, group=None)
         self.status = {"quarantined": False}
-        endpoint = mock.AsyncMock()
+        endpoint = mock_of(EndpointControl)
         endpoint.status.side_effect = lambda: self.status
         endpoint.quarantine.side_effect = lambda on: self.status.update(quarantined=on)
         monkeypatch.setattr("kvtierd.policy.healing.quarantine.EndpointControl", lambda _: endpoint)
-        keeper = SimpleNamespace(view=TierView("joinable", (), "serving"), purge_began_seconds=0.0)
+        keeper = mock_of(PoolController, view=PoolView("joinable", (), "serving"), purge_began_seconds=0.0)
         self.pool = make_pool(self.node, keeper, endpoint)
         self.start_daemon()
 
     def start_daemon(self):
         self.loads = FailedLoads(400)
         self.decider = Decider(self.node.settings.policy)
-        keys = SimpleNamespace(own=(EngineKeys(A, "w"), EngineKeys(B, "w")))
+        keys = mock_of(IdentityController, local_keys=(EngineKeys(A, "w"), EngineKeys(B, "w")))
         self.scraper = EngineScraper(mock.AsyncMock())
-        replaced = ReplacedWeights(self.node, self.scraper, mock.create_autospec(L3Control, instance=True))
+        replaced = ReplacedWeights(
+            self.node, self.scraper, mock.create_autospec(L3Control, instance=True, spec_set=True)
+        )
         self.healer = Healer(
-            self.node, self.pool, keys, self.loads, replaced, lambda: self.decider.why_held_back(WRONG_BLOCKS)
+            self.node,
+            self.pool,
+            keys,
+            self.loads,
+            replaced,
+            lambda: self.decider.why_rule_waits(WRONG_BLOCKS),
         )
 
     async def rounds(self):
         for _ in range(2):
-            self.healer.round()
+            self.healer.run_round()
             await self.healer.quarantine.job.wait()
             await self.healer.unconfirmed.job.wait()
 
     async def fail(self, unit=A):
         await self.rounds()
-        self.loads.count(unit, "1", "a line", EngineObservation(failed_loads=1), 0.0)
+        self.loads.record_genuine(unit, "1", "a line", EngineObservation(failed_loads=1), 0.0)
         await self.rounds()
 
     async def replace_weights(self, unit):
@@ -85,7 +99,7 @@ class HealingNode:
 
     async def purge(self):
         await self.rounds()
-        self.pool.keeper.purge_began_seconds = time.monotonic()
+        self.pool.controller.purge_began_seconds = time.monotonic()
         await self.rounds()
 
     def decide(self):
@@ -93,11 +107,13 @@ class HealingNode:
         snapshot = Snapshot(1000.0, "a", "a", True, engines=engines, healing=self.healer.snapshot())
         context = DecisionContext(
             paused=self.node.paused is not None,
-            restart_waits=lambda proposal: SchedulerLab(self.node).scheduler.why_wait(restart_of(proposal)),
+            restart_waits=lambda proposal: SchedulerLab(self.node).scheduler.why_wait(
+                build_restart_request(proposal)
+            ),
         )
         proposals = self.decider.step(snapshot, context)
         for proposal in proposals:
-            self.decider.outcome(proposal.id, ok=True, text="", now_seconds=1000.0)
+            self.decider.record_outcome(proposal.id, ok=True, text="", now_seconds=1000.0)
         return proposals
 
     def restart_both(self):
@@ -114,14 +130,14 @@ async def test_quarantine_then_each_engine_then_the_pool(lab):
     await lab.fail()
     assert lab.status["quarantined"]
     scheduling = SchedulerLab(lab.node, is_suspect=lab.healer.is_suspect)
-    requests = [lab.node.queue_restart(restart_of(proposal)) for proposal in lab.decide()]
+    requests = [lab.node.queue_restart(build_restart_request(proposal)) for proposal in lab.decide()]
     assert [request.unit for request in requests] == [A, B]
     for request in requests:
         await lab.purge()  # too early
         scheduling.step()
         assert [other for other in requests if other.state == "running"] == [request]
         request.flushed = True
-        request.end("done", "it was flushed")
+        request.mark_ended("done", "it was flushed")
     await lab.rounds()
     assert [proposal.action for proposal in lab.decide()] == [Purge()]
     await lab.purge()
@@ -195,22 +211,24 @@ async def test_a_healing_of_the_same_keys_takes_an_unconfirmed_load_over(lab):
 
 
 async def test_a_follower_ends_an_unconfirmed_load_after_the_masters_purge(lab, monkeypatch):
-    monkeypatch.setattr("kvtierd.policy.healing.unconfirmed.MASTER_POLL_SECONDS", 0.0)
+    monkeypatch.setattr("kvtierd.policy.healing.unconfirmed_loads.MASTER_POLL_SECONDS", 0.0)
     clock_offset_seconds = 3600.0
     events = []
-    master = SimpleNamespace(
+    master = mock_of(
+        PeerLink,
         facts=NodeFacts("m", members_run=True, engine_keys=(EngineKeys("engine-c", "w"),)),
-        clock=SimpleNamespace(seconds=clock_offset_seconds),
-        events=mock.AsyncMock(return_value=events),
+        clock=mock_of(ClockOffset, seconds=clock_offset_seconds),
+        fetch_events=mock.AsyncMock(return_value=events),
     )
-    lab.node.membership = SimpleNamespace(
+    lab.node.membership = mock_of(
+        Membership,
         name="a",
         master="m",
-        clustered=True,
+        is_clustered=True,
         is_master=False,
-        view=SimpleNamespace(tier_state="joinable"),
+        view=mock_of(ClusterView, tier_state="joinable"),
         peer_facts=lambda _max_age_seconds: {"m": master.facts},
-        network=SimpleNamespace(links={"m": master}, link={"m": master}.get),
+        network=mock_of(PeerNetwork, links={"m": master}, link={"m": master}.get),
     )
 
     async def purge_on_master():
@@ -289,10 +307,10 @@ async def test_without_a_quarantine_only_stopping_all_engines_heals(lab, policy)
 async def test_no_purge_counts_during_a_recovery_or_while_a_silent_node_has_clients(lab):
     await lab.fail()
     lab.restart_both()
-    serving = lab.pool.keeper.view
-    lab.pool.keeper.view = dataclasses.replace(serving, phase="recovering")
+    serving = lab.pool.controller.view
+    lab.pool.controller.view = dataclasses.replace(serving, phase="recovering")
     await lab.purge()
-    lab.pool.keeper.view = serving
+    lab.pool.controller.view = serving
     lab.pool.status = EndpointStatus(peers=[{"name": "b", "links": 2}])
     await lab.purge()
     assert "start kvtierd on b" in lab.healer.problems()[0]
@@ -304,11 +322,11 @@ async def test_no_purge_counts_during_a_recovery_or_while_a_silent_node_has_clie
 def test_a_restart_that_counted_on_the_stop_of_a_flushed_engine_still_happens(lab):
     queue = lab.node.restarts
     scheduling = SchedulerLab(lab.node)
-    flush = queue.ask(Restart(A, "policy", "", WRONG_BLOCKS, heals=True))
+    flush = queue.enqueue(Restart(A, "policy", "", WRONG_BLOCKS, heals=True))
     assert scheduling.step() == [flush]
-    other = queue.ask(Restart(A, "settings", "", "settings"))
+    other = queue.enqueue(Restart(A, "settings", "", "settings"))
     assert scheduling.step() == []
-    flush.end("done", "it was flushed")
+    flush.mark_ended("done", "it was flushed")
     scheduling.step()  # gives the healing's turn back
     assert scheduling.step() == [other]
 
@@ -317,12 +335,12 @@ def test_a_quarantine_outlasts_a_recovery_and_the_endpoint():
     first = EndpointState(None, purge_on_unclean=True)
     first.set_quarantine(on=True)
     second = EndpointState(None, purge_on_unclean=True)
-    second.restore(first.to_save(), 0.0, 0.0)
+    second.restore(first.as_saved_dict(), 0.0, 0.0)
     second.recover()
     second.serve()
-    assert second.link_mode is Mode.RECOVER
+    assert second.mode is Mode.RECOVER
     second.set_quarantine(on=False)
-    assert second.link_mode is Mode.SERVE
+    assert second.mode is Mode.SERVE
 
 
 async def test_an_engine_with_replaced_weights_is_never_restarted_and_holds_the_quarantine(lab):
@@ -336,7 +354,7 @@ async def test_an_engine_with_replaced_weights_is_never_restarted_and_holds_the_
     assert lab.status["quarantined"]
     assert "without l3_switch" in lab.healer.problems()[0]
 
-    lab.node.detached.mark(A, "1")
+    lab.node.detached.set_detached(A, "1")
     await lab.purge()
     await lab.replace_weights(A)
     assert not lab.status["quarantined"]
@@ -348,6 +366,6 @@ async def test_an_engine_with_replaced_weights_is_never_restarted_and_holds_the_
 
 
 async def test_weights_that_are_replaced_while_l3_is_detached_harm_nobody(lab):
-    lab.node.detached.mark(A, "1")
+    lab.node.detached.set_detached(A, "1")
     await lab.replace_weights(A)
     assert (lab.healer.problems(), event_kinds(lab.node)) == ([], [])

@@ -9,8 +9,8 @@ import pytest
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError, KvtierError
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
-from kvtierd.policy.holders import ADJUST_SECONDS, HolderRequests, PoolSizer
 from kvtierd.policy.interface import PartiallyAppliedError, UndoneError, UnitCondition
+from kvtierd.policy.pool_sizer import ADJUST_SECONDS, HolderRequests, PoolSizer
 from tests.support.act_lab import GIB, FakeActions, fault, use_loop_clock
 from tests.support.mentions import InOrder, raises_code
 
@@ -38,16 +38,16 @@ def with_one(actions: FakeActions) -> FakeActions:
 
 async def test_one_that_is_ready_is_there_with_the_lowest_free_number(actions: FakeActions) -> None:
     holders = PoolSizer(actions)
-    assert await holders.add(4 * GIB) == (UNIT, 4 * GIB)
-    assert await holders.add(2 * GIB) == ("kvtier-pool-added-1", 2 * GIB)
-    await holders.remove(UNIT)
-    assert await holders.add(1 * GIB) == (UNIT, 1 * GIB)
+    assert await holders.add_holder(4 * GIB) == (UNIT, 4 * GIB)
+    assert await holders.add_holder(2 * GIB) == ("kvtier-pool-added-1", 2 * GIB)
+    await holders.remove_holder(UNIT)
+    assert await holders.add_holder(1 * GIB) == (UNIT, 1 * GIB)
 
 
 async def test_no_room_in_the_plan(actions: FakeActions) -> None:
     actions.room = False
     with pytest.raises(ActionError, match="no room") as raised:
-        await PoolSizer(actions).add(GIB)
+        await PoolSizer(actions).add_holder(GIB)
     assert raised.value.stable_code == "act.no-room"
     assert actions.kept == NO_ADJUSTMENTS
 
@@ -55,7 +55,7 @@ async def test_no_room_in_the_plan(actions: FakeActions) -> None:
 async def test_hugepages_that_cannot_be_had(actions: FakeActions) -> None:
     actions.short = "asked for 512 pages, got 3"
     with raises_code(ActionError, "act.hugepages", actions.short):
-        await PoolSizer(actions).add(GIB)
+        await PoolSizer(actions).add_holder(GIB)
     assert actions.kept == NO_ADJUSTMENTS, "the pages that were had are given back with the plan"
     assert ("stop", UNIT) in actions.calls
 
@@ -72,7 +72,7 @@ async def test_one_that_does_not_come_up_is_taken_away(
 ) -> None:
     actions.starts_as = state
     with pytest.raises(ActionError, match=told) as raised:
-        await PoolSizer(actions).add(GIB)
+        await PoolSizer(actions).add_holder(GIB)
     assert (raised.value.stable_code, state.reason in raised.value.why) == (code, True)
     assert (actions.kept, actions.units) == (NO_ADJUSTMENTS, {})
     assert [c[0] for c in actions.calls] == ["adjust", "stop", "adjust"], "stopped before the plan forgets it"
@@ -81,7 +81,7 @@ async def test_one_that_does_not_come_up_is_taken_away(
 async def test_what_never_became_part_of_the_plan_is_not_taken_away(actions: FakeActions) -> None:
     actions.fails["adjust"] = fault("the plan is refused", "plan.refused")
     with pytest.raises(KvtierError, match="the plan is refused"):
-        await PoolSizer(actions).add(GIB)
+        await PoolSizer(actions).add_holder(GIB)
     assert [c[0] for c in actions.calls] == ["adjust"]
 
 
@@ -89,14 +89,14 @@ async def test_an_undo_that_does_not_undo_is_half_done(actions: FakeActions) -> 
     actions.starts_as = UnitCondition("failed", reason="no such device")
     actions.fails["stop"] = fault("it did not stop")
     with raises_code(PartiallyAppliedError, "act.half-done", UNIT, "it did not stop") as raised:
-        await PoolSizer(actions).add(GIB)
+        await PoolSizer(actions).add_holder(GIB)
     assert "no such device" in raised.value.why
     assert actions.kept.holders, "and that is true"
 
 
 async def test_a_caller_that_gives_up_leaves_nothing(actions: FakeActions) -> None:
     actions.starts_as = UnitCondition("starting", "1")
-    adding = asyncio.ensure_future(PoolSizer(actions).add(GIB))
+    adding = asyncio.ensure_future(PoolSizer(actions).add_holder(GIB))
     await asyncio.sleep(0.02)
     assert actions.kept.holders
     adding.cancel()
@@ -115,7 +115,7 @@ async def test_a_caller_that_gives_up_while_the_plan_is_taken_over(actions: Fake
         await adjust(change)
 
     actions.adjust = slow  # type: ignore[method-assign]
-    adding = asyncio.ensure_future(PoolSizer(actions).add(GIB))
+    adding = asyncio.ensure_future(PoolSizer(actions).add_holder(GIB))
     await asyncio.sleep(0.02)
     adding.cancel()
     await asyncio.sleep(0.02)
@@ -128,7 +128,7 @@ async def test_a_caller_that_gives_up_while_the_plan_is_taken_over(actions: Fake
 
 async def test_a_plan_that_is_never_taken_over_is_not_waited_for_without_end(actions: FakeActions) -> None:
     actions.hangs.add("adjust")
-    adding = asyncio.ensure_future(PoolSizer(actions).add(GIB))
+    adding = asyncio.ensure_future(PoolSizer(actions).add_holder(GIB))
     await asyncio.sleep(0.02)
     adding.cancel()
     with pytest.raises(PartiallyAppliedError, match="still being applied"):
@@ -139,7 +139,7 @@ async def test_a_daemon_that_ends_does_not_wait_for_units_that_nobody_stops(acti
     actions.starts_as = UnitCondition("starting", "1")
     actions.hangs.add("stop")
     holders = PoolSizer(actions)
-    adding = asyncio.ensure_future(holders.add(GIB))
+    adding = asyncio.ensure_future(holders.add_holder(GIB))
     await asyncio.sleep(0.02)
     holders.closing = True
     adding.cancel()
@@ -150,15 +150,15 @@ async def test_a_daemon_that_ends_does_not_wait_for_units_that_nobody_stops(acti
 
 async def test_only_what_was_added_is_removed(actions: FakeActions) -> None:
     with raises_code(ActionError, "act.not-added", "kvtier-pool-0"):
-        await PoolSizer(with_one(actions)).remove("kvtier-pool-0")
+        await PoolSizer(with_one(actions)).remove_holder("kvtier-pool-0")
     assert actions.calls == []
-    assert await PoolSizer(actions).remove(UNIT) == (UNIT, 2 * GIB)
+    assert await PoolSizer(actions).remove_holder(UNIT) == (UNIT, 2 * GIB)
     assert (actions.kept, actions.units) == (NO_ADJUSTMENTS, {})
 
 
 async def test_one_that_the_plan_left_out_can_be_removed(actions: FakeActions) -> None:
     actions.kept, actions.room = ONE, False
-    assert await PoolSizer(actions).remove(UNIT) == (UNIT, 2 * GIB)
+    assert await PoolSizer(actions).remove_holder(UNIT) == (UNIT, 2 * GIB)
     assert actions.kept == NO_ADJUSTMENTS
 
 
@@ -166,14 +166,17 @@ async def test_one_that_the_plan_left_out_can_be_removed(actions: FakeActions) -
 async def test_a_removal_that_stops_half_way_is_half_done(actions: FakeActions, call: str) -> None:
     with_one(actions).fails[call] = fault("it did not work")
     with raises_code(PartiallyAppliedError, "act.half-done", UNIT, "it did not work"):
-        await PoolSizer(actions).remove(UNIT)
+        await PoolSizer(actions).remove_holder(UNIT)
     assert actions.kept == ONE
 
 
 async def test_one_change_at_a_time(actions: FakeActions) -> None:
     actions.starts_as = UnitCondition("planned")
     holders = PoolSizer(actions, join_seconds=0.05)
-    first, second = asyncio.ensure_future(holders.add(GIB)), asyncio.ensure_future(holders.add(GIB))
+    first, second = (
+        asyncio.ensure_future(holders.add_holder(GIB)),
+        asyncio.ensure_future(holders.add_holder(GIB)),
+    )
     await asyncio.sleep(0.02)
     assert len(actions.kept.holders) == 1
     await asyncio.gather(first, second, return_exceptions=True)
@@ -192,11 +195,11 @@ async def test_the_64_numbers_run_out_with_words() -> None:
 async def test_a_request_that_is_repeated_gets_the_first_answer(actions: FakeActions) -> None:
     said: list[str] = []
     requests = HolderRequests(PoolSizer(actions))
-    asked = [requests.take(asked_for("t", GIB, ""), said.append) for _ in range(2)]
+    asked = [requests.execute_once(asked_for("t", GIB, ""), said.append) for _ in range(2)]
     assert await asyncio.gather(*asked) == [(UNIT, GIB), (UNIT, GIB)]
-    assert await requests.take(asked_for("t", GIB, ""), said.append) == (UNIT, GIB)
+    assert await requests.execute_once(asked_for("t", GIB, ""), said.append) == (UNIT, GIB)
     assert (len(actions.kept.holders), said) == (1, [f"{UNIT} was added (1 GiB)"])
-    await requests.take(asked_for("u", 0, UNIT), said.append)
+    await requests.execute_once(asked_for("u", 0, UNIT), said.append)
     assert said[1:] == [f"{UNIT} was removed (1 GiB)"]
 
 
@@ -205,7 +208,7 @@ async def test_a_refusal_is_repeated_too_and_said_once(actions: FakeActions) -> 
     requests = HolderRequests(PoolSizer(actions))
     for _ in range(2):
         with pytest.raises(ActionError, match="no room"):
-            await requests.take(asked_for("t", GIB, ""), said.append)
+            await requests.execute_once(asked_for("t", GIB, ""), said.append)
     assert said == [InOrder("changed nothing", "no room")]
 
 
@@ -213,39 +216,39 @@ async def test_half_done_is_not_called_undone(actions: FakeActions) -> None:
     said: list[str] = []
     with_one(actions).fails["stop"] = fault("it did not stop")
     with pytest.raises(PartiallyAppliedError):
-        await HolderRequests(PoolSizer(actions)).take(asked_for("t", 0, UNIT), said.append)
+        await HolderRequests(PoolSizer(actions)).execute_once(asked_for("t", 0, UNIT), said.append)
     assert "is partially applied" in said[0]
 
 
 async def test_a_caller_that_hangs_up_does_not_stop_it(actions: FakeActions) -> None:
     actions.starts_as = UnitCondition("starting", "1")
     requests = HolderRequests(PoolSizer(actions))
-    first = asyncio.ensure_future(requests.take(asked_for("t", GIB, ""), lambda _: None))
+    first = asyncio.ensure_future(requests.execute_once(asked_for("t", GIB, ""), lambda _: None))
     await asyncio.sleep(0.02)
     first.cancel()
     await asyncio.sleep(0.02)
     actions.units[UNIT] = UnitCondition("ready", "1")
-    assert await requests.take(asked_for("t", GIB, ""), lambda _: None) == (UNIT, GIB)
+    assert await requests.execute_once(asked_for("t", GIB, ""), lambda _: None) == (UNIT, GIB)
     assert len(actions.kept.holders) == 1
 
 
 async def test_answers_are_not_kept_without_end(actions: FakeActions) -> None:
     requests = HolderRequests(PoolSizer(actions))
     for number in range(HolderRequests.MAX_KEPT + 5):
-        await requests.take(asked_for(f"add {number}", GIB, ""), lambda _: None)
-        await requests.take(asked_for(f"remove {number}", 0, UNIT), lambda _: None)
-    assert len(requests._answers) <= HolderRequests.MAX_KEPT
+        await requests.execute_once(asked_for(f"add {number}", GIB, ""), lambda _: None)
+        await requests.execute_once(asked_for(f"remove {number}", 0, UNIT), lambda _: None)
+    assert len(requests._tasks_by_token) <= HolderRequests.MAX_KEPT
     actions.hangs.add("adjust")
     hanging = [
-        asyncio.ensure_future(requests.take(asked_for(f"{n}", GIB, ""), lambda _: None))
+        asyncio.ensure_future(requests.execute_once(asked_for(f"{n}", GIB, ""), lambda _: None))
         for n in range(HolderRequests.MAX_KEPT)
     ]
     await asyncio.sleep(0.02)
     with raises_code(ActionError, "act.busy"):
-        await requests.take(asked_for("one more", GIB, ""), lambda _: None)
-    for task in (*hanging, *requests._answers.values()):
+        await requests.execute_once(asked_for("one more", GIB, ""), lambda _: None)
+    for task in (*hanging, *requests._tasks_by_token.values()):
         task.cancel()
-    await asyncio.gather(*hanging, *requests._answers.values(), return_exceptions=True)
+    await asyncio.gather(*hanging, *requests._tasks_by_token.values(), return_exceptions=True)
 
 
 ENGINE = "kvtier-engine-a"

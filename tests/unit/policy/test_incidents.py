@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.cluster.peers.facts import EngineKeys, Incident, NodeFacts
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
-from kvtierd.policy.healing.incidents import EngineRun, Incidents, remaining_on
+from kvtierd.policy.healing.incidents import EngineRun, Incidents, suspects_on_peer
 
 NODES = "abc"
 SEEDS = range(25)
@@ -39,7 +39,7 @@ class Model:
     def fail(self, name):
         if not self.quarantined[name]:
             self.wrong.add(name)
-            self.nodes[name].load_ignored(name, self.runs[name], [self.runs[name]])
+            self.nodes[name].record_ignored_load(name, self.runs[name], [self.runs[name]])
 
     def serve(self, name):
         reaches_pool = not self.quarantined[name] or self.mistake == "no quarantine"
@@ -69,15 +69,17 @@ class Model:
             return
         self.wrong.discard(name)
         if self.random.random() < 0.5:
-            node.emptied(run.unit, run.instance)
+            node.record_flush(run.unit, run.instance)
         else:
             self.runs[name] = run._replace(instance=run.instance + "+")
 
     def purge(self, name):
         for incident in self.nodes[name].open if name == "a" else ():
-            if not incident.suspects and not any(remaining_on(p, incident) for p in self.heard["a"].values()):
+            if not incident.suspects and not any(
+                suspects_on_peer(p, incident) for p in self.heard["a"].values()
+            ):
                 self.wrong.discard("pool")
-                self.nodes["a"].purged(incident)
+                self.nodes["a"].record_purge(incident)
 
     def calls_wrong_blocks_healed(self):
         steps = [self.serve, self.hear, self.quarantine, self.empty, self.purge]
@@ -107,8 +109,8 @@ def test_only_engines_that_may_have_the_same_keys_are_suspects():
     keys = {"same": ("p", "w"), "unknown": ("p", ""), "weights": ("p", "x"), "plugin": ("q", "w")}
     runs = [EngineRun(unit, "1", *of_unit) for unit, of_unit in keys.items()]
     incidents = Incidents()
-    assert incidents.load_ignored("a", runs[0], runs)
-    assert not incidents.load_ignored("a", runs[0], runs)
+    assert incidents.record_ignored_load("a", runs[0], runs)
+    assert not incidents.record_ignored_load("a", runs[0], runs)
     assert set(incidents.open[0].suspects) == {"same", "unknown"}
 
 
@@ -122,5 +124,7 @@ def test_a_node_that_missed_a_healing_begins_another_if_such_an_engine_runs(runs
 
 def test_a_peer_of_an_earlier_release_counts_until_its_engine_is_stopped():
     peer = NodeFacts("b", engine_keys=(EngineKeys("e", "w"), EngineKeys("other", "x")))
-    assert remaining_on(peer, Incident("p", "w")) == ["e"]
-    assert remaining_on(dataclasses.replace(peer, engine_keys=(EngineKeys("e"),)), Incident("p", "w")) == []
+    assert suspects_on_peer(peer, Incident("p", "w")) == ["e"]
+    assert (
+        suspects_on_peer(dataclasses.replace(peer, engine_keys=(EngineKeys("e"),)), Incident("p", "w")) == []
+    )

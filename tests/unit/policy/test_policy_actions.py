@@ -10,15 +10,19 @@ from typing import Any
 import pytest
 
 from kvtierd.cluster.leadership import LeadershipState
+from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import ActionError, ClusterError, UnitError
-from kvtierd.node.carry_out import HugepageState
+from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.host_setup import HugepageState
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments
 from kvtierd.plan.model import PoolPlan
 from kvtierd.policy import actions as actions_module
 from kvtierd.policy.actions import NodeActions
 from kvtierd.policy.interface import UnitCondition
+from kvtierd.pool.link import PoolLink
 from tests.support.act_lab import use_loop_clock
 from tests.support.mentions import raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     change_plan,
     join_cluster,
@@ -47,9 +51,9 @@ class FakeServices:
         self.go_on.set()
         self.actions = NodeActions(
             self.node,
-            SimpleNamespace(adjust=self._adjust),  # type: ignore[arg-type]
-            SimpleNamespace(purge=self._purge),
-            SimpleNamespace(switch=self._l3),
+            mock_of(SettingsApplier, adjust=self._adjust),
+            mock_of(PoolLink, purge=self._purge),
+            mock_of(L3Control, switch=self._l3),
             lambda: None,
         )
 
@@ -84,14 +88,14 @@ async def services(tmp_path: Path) -> FakeServices:
 
 async def test_what_it_says_of_the_node(services: FakeServices) -> None:
     actions = services.actions
-    assert (actions.node, actions.adjustments(), actions.shortage(), actions.snapshot()) == (
+    assert (actions.node, actions.adjustments(), actions.hugepage_shortage(), actions.snapshot()) == (
         "a",
         KEPT,
         "",
         None,
     )
     services.node.hugepages = HugepageState(problem="asked 512, got 3\nnode 0: 1\nnode 1: 2")
-    assert actions.shortage() == "asked 512, got 3"
+    assert actions.hugepage_shortage() == "asked 512, got 3"
     assert actions.planned_bytes(UNIT) == 2 * GIB
     assert actions.planned_bytes("kvtier-pool-added-11") == 8 * GIB, "no rank brings more than the plan says"
     assert actions.planned_bytes("kvtier-pool-0") is None, "it was not added"
@@ -172,7 +176,7 @@ async def test_a_daemon_that_counts_anew_does_not_repeat_an_earlier_one_s_tokens
     services: FakeServices,
 ) -> None:
     tokens = set()
-    for one in (services, FakeServices(services.node.state)):
+    for one in (services, FakeServices(services.node.state_dir)):
         one.join()
         for _ in range(2):
             await one.actions.change_remote_holder("b", "add-1", "why", add_bytes=GIB)

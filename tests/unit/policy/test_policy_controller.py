@@ -18,6 +18,8 @@ from kvtierd.base import tasks
 from kvtierd.base.state_formats import DECIDER
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.leader_cache import LeaderCache
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.server import HolderChange
 from kvtierd.errors import ActionError
 from kvtierd.node.restart_queue import Restart
@@ -29,9 +31,10 @@ from kvtierd.policy.interface import UnitCondition
 from kvtierd.policy.journal import FILE_NAME, ActionJournal
 from kvtierd.policy.limits import PendingAction
 from kvtierd.policy.proposals import DetachL3, Proposal, RestartUnit
-from kvtierd.policy.recorded import read_line
+from kvtierd.policy.recording import parse_snapshot_line
 from tests.support.act_lab import GIB, FakeActions, fault, proposal, use_loop_clock
 from tests.support.mentions import InOrder, raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_messages,
     join_cluster,
@@ -77,7 +80,7 @@ class ControllerDriver:
         self.controller = self.begin()
 
     def follow(self, master: str) -> None:
-        cache = SimpleNamespace(newest=ClusterView(3, master) if master else None)
+        cache = mock_of(LeaderCache, newest=ClusterView(3, master) if master else None)
         join_cluster(
             self.node,
             LeadershipState("follower", 3, master),
@@ -95,13 +98,13 @@ class ControllerDriver:
         self.sight.scene, self.sight.now = scene, self.sight.now + seconds
         await self.controller.step()
         await asyncio.sleep(0)
-        while self.controller.acting and not any(
+        while self.controller.is_acting and not any(
             call[0] in self.actions.hangs for call in self.actions.calls
         ):
             await asyncio.sleep(0.005)
 
     def journal(self) -> list[tuple[str, str]]:
-        return [(e.what, e.state) for e in self.controller.journal.last() if e.state != "said"]
+        return [(e.what, e.state) for e in self.controller.journal.newest_entries() if e.state != "said"]
 
 
 @pytest.fixture
@@ -148,7 +151,7 @@ async def test_a_fault_in_an_action_reaches_it_too(
     async def broken(_: Any) -> None:
         raise ZeroDivisionError("by zero")
 
-    monkeypatch.setattr(driver.controller._executor, "carry_out", broken)
+    monkeypatch.setattr(driver.controller._executor, "execute", broken)
     await driver.see(FAILING)
     assert driver.controller.decider.limits.pending == {}
     assert event_messages(driver.node, "policy.failed")[0] == InOrder(
@@ -193,7 +196,7 @@ async def test_advice_is_said_and_not_done(tmp_path: Path, monkeypatch: pytest.M
     said = event_messages(driver.node, "policy.advice")
     assert len(said) == 2, "that one failed, and that too many did: each once"
     assert all(text.startswith("failed-loads: ") for text in said)
-    assert [e.state for e in driver.controller.journal.last()] == ["said", "said"]
+    assert [e.state for e in driver.controller.journal.newest_entries()] == ["said", "said"]
     await driver.controller.close()
 
 
@@ -228,7 +231,7 @@ async def test_another_policy_does_not_give_the_budget_anew(driver: ControllerDr
     await driver.see(FAILING)
     decider = driver.controller.decider
     assert decider.policy.attach_after == 7200
-    assert [d.rule for d in decider.limits.done] == ["failed-loads"]
+    assert [d.rule for d in decider.limits.charged] == ["failed-loads"]
     assert decider.limits.next_id == DETACH + 1
     assert driver.actions.calls == [DONE]
 
@@ -270,17 +273,17 @@ async def test_a_memory_that_cannot_be_read_is_kept_aside_said_and_waited_out(
 async def test_what_was_cut_off_is_told_once_and_has_failed(driver: ControllerDriver) -> None:
     driver.actions.hangs.add("l3")
     await driver.see(FAILING)
-    entry = driver.controller.journal.last()[-1]
+    entry = driver.controller.journal.newest_entries()[-1]
     assert entry.state == "under way"
     await driver.controller.close()
     driver.begin()
-    last = driver.controller.journal.last()[-1]
+    last = driver.controller.journal.newest_entries()[-1]
     assert (last.state, last.outcome) == ("half done", "kvtierd was stopped meanwhile")
     assert driver.controller.decider.limits.pending == {}
     assert driver.controller.decider.limits.failures == {("failed-loads", ONE): 1}
     await driver.controller.close()
     # Killed, this time.
-    journal = ActionJournal(driver.node.state, "a")
+    journal = ActionJournal(driver.node.state_dir, "a")
     journal.begin(proposal(DetachL3(ONE)))
     journal.close()
     for _ in range(3):
@@ -318,7 +321,7 @@ async def test_closing_does_not_wait_for_what_hangs(driver: ControllerDriver) ->
     driver.actions.hangs |= {"l3", "stop"}
     await driver.see(FAILING)
     await asyncio.wait_for(driver.controller.close(), 2.0)
-    kept = json.loads((driver.node.state / DECIDER.name).read_text())
+    kept = json.loads((driver.node.state_dir / DECIDER.name).read_text())
     assert [p["id"] for _, p in kept["limits"]["flights"]] == [DETACH]
     driver.begin()
 
@@ -336,9 +339,9 @@ async def test_a_fault_is_said_once_and_does_not_end_the_loop(
 
     async def rounds(count: int) -> None:
         for _ in range(count):
-            driver.controller._next_seconds = 0.0
-            driver.controller.round()
-            await driver.controller._stepping.wait()
+            driver.controller._next_step_seconds = 0.0
+            driver.controller.run_round()
+            await driver.controller._step_job.wait()
 
     await rounds(3)
     assert event_messages(driver.node, "policy.internal") == [
@@ -348,31 +351,32 @@ async def test_a_fault_is_said_once_and_does_not_end_the_loop(
     driver.sight.fault, driver.sight.scene = None, FAILING
     await rounds(1)
     assert tasks.repeated_failures() == []
-    assert driver.actions.calls or driver.controller.acting
+    assert driver.actions.calls or driver.controller.is_acting
     driver.sight.fault = ZeroDivisionError("by zero")
     await rounds(2)
     assert len(event_messages(driver.node, "policy.internal")) == 2, "it is news again after it was over"
 
 
 async def test_one_step_at_a_time_at_the_interval(driver: ControllerDriver) -> None:
-    driver.controller.round()
-    first = driver.controller._stepping._task
-    driver.controller.round()
-    assert driver.controller._stepping._task is first
+    driver.controller.run_round()
+    first = driver.controller._step_job._task
+    driver.controller.run_round()
+    assert driver.controller._step_job._task is first
     assert first is not None
     await first
-    driver.controller.round()
-    assert driver.controller._stepping._task is first, "not before the interval is over"
+    driver.controller.run_round()
+    assert driver.controller._step_job._task is first, "not before the interval is over"
     await asyncio.sleep(controller_module.STEP_SECONDS)
-    driver.controller.round()
-    assert driver.controller._stepping._task is not first
+    driver.controller.run_round()
+    assert driver.controller._step_job._task is not first
 
 
 async def test_snapshots_are_kept_one_in_a_while(driver: ControllerDriver) -> None:
     for _ in range(10):
         await driver.see(WELL)
     assert [
-        read_line(zlib.decompress(p).decode(), 1).now_seconds - NOW for p in driver.controller.snapshots
+        parse_snapshot_line(zlib.decompress(p).decode(), 1).now_seconds - NOW
+        for p in driver.controller.snapshots
     ] == [5.0, 20.0, 35.0, 50.0]
     assert driver.controller.snapshots.maxlen == 240
 
@@ -382,13 +386,13 @@ async def test_memory_is_written_from_one_moment(driver: ControllerDriver) -> No
     import threading
 
     threads = []
-    save = driver.controller.decider.save
+    save = driver.controller.decider.dump_state
 
     def watched(boot: str) -> dict[str, Any]:
         threads.append(threading.get_ident())
         return save(boot)
 
-    driver.controller.decider.save = watched  # type: ignore[method-assign]
+    driver.controller.decider.dump_state = watched  # type: ignore[method-assign]
     await driver.see(FAILING)
     assert set(threads) == {threading.get_ident()}
 
@@ -412,16 +416,16 @@ async def test_all_is_taken_back_and_what_was_is_said_even_when_the_rest_fails(
         driver.actions.fails.update(stop=fault("it did not stop")) if call == ("stop", UNIT) else None
     )
     with pytest.raises(ActionError, match="it did not stop"):
-        await driver.controller.undo_all()
+        await driver.controller.revert_adjustments()
     assert event_messages(driver.node, "policy.reset") == [f"by an operator: {UNIT} (1 GiB) was removed"]
     driver.actions.fails.clear()
     driver.actions.react = lambda call: None
-    assert await driver.controller.undo_all() == [
+    assert await driver.controller.revert_adjustments() == [
         InOrder("kvtier-pool-added-1", "1 GiB", "removed"),
         InOrder("80/70", "settings"),
     ]
     assert driver.actions.kept == NO_ADJUSTMENTS
-    assert await driver.controller.undo_all() == []
+    assert await driver.controller.revert_adjustments() == []
 
 
 # -- what a master asks for
@@ -448,9 +452,11 @@ async def test_nodes_hear_what_others_disturb_and_keep_out_of_it(
     assert driver.controller.add_facts(NodeFacts("a")).busy_groups == ("g",)
     links = driver.node.membership.network.links
     now = controller_module.boottime_seconds()
-    links["b"] = SimpleNamespace(facts=NodeFacts("b", busy_groups=("h",)), facts_at_seconds=now - 1)
-    links["c"] = SimpleNamespace(facts=NodeFacts("c", busy_groups=("long ago",)), facts_at_seconds=now - 100)
-    links["d"] = SimpleNamespace(facts=None, facts_at_seconds=None)
+    links["b"] = mock_of(PeerLink, facts=NodeFacts("b", busy_groups=("h",)), facts_at_seconds=now - 1)
+    links["c"] = mock_of(
+        PeerLink, facts=NodeFacts("c", busy_groups=("long ago",)), facts_at_seconds=now - 100
+    )
+    links["d"] = mock_of(PeerLink, facts=None, facts_at_seconds=None)
     assert driver.controller._busy_peer_groups() == {"h"}
 
 
@@ -499,8 +505,10 @@ async def test_restarts_by_recovery_and_rules_have_one_budget(driver: Controller
 
     for number in range(driver.node.settings.policy.disruptive_per_hour):
         assert not over_budget("kvtier-engine-e")
-        driver.controller.restart_began(Restart("kvtier-engine-e", "operator", "x"))
-        driver.controller.restart_began(Restart(f"kvtier-engine-{number}", "recovery", "x", budgeted=True))
+        driver.controller.record_restart_start(Restart("kvtier-engine-e", "operator", "x"))
+        driver.controller.record_restart_start(
+            Restart(f"kvtier-engine-{number}", "recovery", "x", budgeted=True)
+        )
     assert over_budget("kvtier-engine-e")
-    assert driver.controller.decider.limits.over_budget(proposal(RestartUnit("kvtier-engine-e")), NOW)
+    assert driver.controller.decider.limits.why_over_budget(proposal(RestartUnit("kvtier-engine-e")), NOW)
     assert not driver.controller.why_over_budget(Restart("kvtier-endpoint-main", "watchdog", "it is frozen"))

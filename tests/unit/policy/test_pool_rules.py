@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.curve import PoolCurve
-from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.proposals import AddHolder, Advise, Rebalance, RemoveHolder
 from tests.support.mentions import InOrder
 from tests.support.scenes import GIB, NOW, PRESSED, QUIET, engine, findings, host, policy, pool, snapshot
@@ -290,3 +290,11 @@ def test_a_pool_that_only_harms_is_not_grown(verdicts, action):
     engines = tuple(replace(engine(verdict), benefit=Benefit(verdict)) for verdict in verdicts)
     (found,) = findings("pool-small", snapshot(pool=pool(PRESSED), engines=engines))
     assert isinstance(found.proposal.action, action)
+
+
+@pytest.mark.parametrize(("until", "is_suspended"), [(NOW - 1, False), (NOW + 1, True)])
+def test_a_reboot_renews_only_a_suspension_of_growth_that_still_lasts(until, is_suspended):
+    history = ActionHistory(futile_until_seconds=until)
+    history.prune(policy(), NOW)
+    history.clamp_times(policy(), 5.0, rebooted=True)
+    assert (history.futile_until_seconds > 5.0) == is_suspended

@@ -4,7 +4,7 @@ import pytest
 
 from kvtierd.observe.snapshot import SegmentSnapshot
 from kvtierd.plan.units import META_ID
-from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.proposals import Advise, RestartUnit, SetThresholds
 from tests.support.scenes import GIB, MIB, PRESSED, QUIET, findings, policy, pool, snapshot
 

@@ -6,9 +6,9 @@ import pytest
 
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.pool.client_recovery import (
-    DEADLINE_SECONDS,
     DIRECT_HOLDER_DEADLINE_SECONDS,
     HOLDER_DEADLINE_SECONDS,
+    RECONNECT_DEADLINE_SECONDS,
     ClientRecovery,
     MetaServiceState,
     PoolClient,
@@ -49,18 +49,18 @@ def test_what_cannot_be_seen_is_neither_held_against_a_client_nor_called_connect
     step(recovery, 0, replace(HOLDER, linked=None), ENGINE, ranks=None)
     assert not recovery.awaited
     runs = [("pool", "p1"), ("engine", "e1"), ("engine", "e2")]
-    assert [recovery.connected(*run) for run in runs] == [None, True, None]
+    assert [recovery.is_connected(*run) for run in runs] == [None, True, None]
     step(recovery, 1, LOST, open=False)
-    assert recovery.connected("engine", "e1") is None
+    assert recovery.is_connected("engine", "e1") is None
     step(recovery, 2, LOST)
-    assert recovery.connected("engine", "e1") is False
+    assert recovery.is_connected("engine", "e1") is False
 
 
 def test_those_that_come_back_in_time_are_left_alone():
     recovery = ClientRecovery()
     step(recovery, 0, replace(HOLDER, linked=False), LOST)
     assert (recovery.awaited, recovery.settled_epoch) == ({"pool", "engine"}, 0)
-    assert not step(recovery, DEADLINE_SECONDS, HOLDER, ENGINE)
+    assert not step(recovery, RECONNECT_DEADLINE_SECONDS, HOLDER, ENGINE)
     assert (recovery.awaited, recovery.settled_epoch) == (set(), 2)
 
 
@@ -68,8 +68,8 @@ def test_the_deadline_counts_from_when_the_meta_service_answers():
     recovery = ClientRecovery()
     assert not step(recovery, 0, LOST, up=False)
     assert not step(recovery, 100, LOST)
-    assert not step(recovery, 99 + DEADLINE_SECONDS, LOST)
-    assert step(recovery, 100 + DEADLINE_SECONDS, LOST) == {"engine"}
+    assert not step(recovery, 99 + RECONNECT_DEADLINE_SECONDS, LOST)
+    assert step(recovery, 100 + RECONNECT_DEADLINE_SECONDS, LOST) == {"engine"}
     assert not step(recovery, 200, replace(LOST, instance="e2")), "a new run is not expected"
 
 
@@ -105,7 +105,7 @@ def test_what_cannot_come_back_is_not_waited_for():
 def test_a_fenced_engine_becomes_overdue_without_a_change_of_metaservice(expects_fenced):
     recovery = ClientRecovery()
     step(recovery, 0, ENGINE)
-    for now in (1, 1 + DEADLINE_SECONDS):
+    for now in (1, 1 + RECONNECT_DEADLINE_SECONDS):
         assert not recovery.overdue
         recovery.step(
             recovery.meta, {"engine": replace(LOST, fenced=True)}, now, expects_fenced=expects_fenced
@@ -127,7 +127,10 @@ def test_each_change_of_meta_service_makes_engines_expected(change):
     step(recovery, 1, LOST, **change)
     after = change | {"up": True}
     step(recovery, 1, LOST, **after)
-    assert (step(recovery, 1 + DEADLINE_SECONDS, LOST, **after), recovery.generation) == ({"engine"}, 2)
+    assert (step(recovery, 1 + RECONNECT_DEADLINE_SECONDS, LOST, **after), recovery.generation) == (
+        {"engine"},
+        2,
+    )
 
 
 @pytest.mark.parametrize(("settled", "epoch", "awaited"), [(2, 2, set()), (1, 2, {"engine"}), (1, 0, set())])

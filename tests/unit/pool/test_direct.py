@@ -8,21 +8,20 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.errors import HostError
-from kvtierd.memcache.answers import parse_cluster_status
 from kvtierd.memcache.health import PoolState
-from kvtierd.node.carry_out import last_plan
+from kvtierd.memcache.rest_replies import Segment, parse_cluster_status
+from kvtierd.node.host_setup import load_stored_plan
 from kvtierd.node.state import Node
-from kvtierd.node.stored_plan import restore_plan
+from kvtierd.node.stores.plan import restore_plan
 from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.model import DirectClient, DirectPlan, FileSpec, MetaAddress, NodePlan, PoolPlan, UnitSpec
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.pool.client_recovery import ClientRecovery, MetaServiceState
 from kvtierd.pool.clients.find import find_clients
 from kvtierd.pool.failover.direct import DirectClients, pool_ranks
@@ -30,6 +29,7 @@ from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.settings.section import RunnerSettings
 from tests.support.hosts_file import address_of
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     make_node,
     make_pool,
@@ -74,18 +74,18 @@ def direct_node(directory: Path, *, port: int = 5000, argv: tuple[str, ...] = ("
 
 def clients_of(node: Node, recovery=None) -> DirectClients:
     """As a new daemon would find them."""
-    return DirectClients(node, recovery or ClientRecovery(), hosts_file=node.state / "hosts")
+    return DirectClients(node, recovery or ClientRecovery(), hosts_file=node.state_dir / "hosts")
 
 
 async def test_files_and_name_are_led_and_a_new_daemon_knows_it(tmp_path: Path) -> None:
     node = direct_node(tmp_path)
     clients = clients_of(node)
     assert clients.target == ClientsTarget(0, "")
-    await clients.point(4, "c")
+    await clients.point_at_master(4, "c")
     assert (tmp_path / CONF).read_text() == "url = tcp://127.0.21.3:5000\n"
     assert (tmp_path / "hosts").read_bytes().startswith(b"127.0.0.1 localhost\n")
     assert address_of((tmp_path / "hosts").read_bytes(), NAME) == "127.0.21.3"
-    kept = last_plan(node.settings, print)
+    kept = load_stored_plan(node.settings, print)
     assert kept is not None
     assert kept.master == "c"
     assert clients.target == clients_of(node).target == ClientsTarget(4, "c")
@@ -96,10 +96,10 @@ async def test_a_plan_that_points_elsewhere_is_led_anew(tmp_path: Path) -> None:
     node = direct_node(tmp_path)
     clients = clients_of(node)
     before = node.plan
-    await clients.point(4, "c")
+    await clients.point_at_master(4, "c")
     node.plan = before  # as a reload with old knowledge leaves it
     assert clients.target == ClientsTarget(4, "")
-    await clients.point(4, "c")
+    await clients.point_at_master(4, "c")
     assert clients.target == ClientsTarget(4, "c")
 
 
@@ -108,11 +108,11 @@ async def test_somebody_else_s_line_is_an_error_and_nothing_counts_as_led(tmp_pa
     clients = clients_of(node)
     (tmp_path / "hosts").write_text(f"10.9.9.9 {NAME}\n")
     with pytest.raises(HostError) as caught:
-        await clients.point(4, "c")
+        await clients.point_at_master(4, "c")
     assert caught.value.stable_code == "hosts.foreign-line"
     assert clients.target == ClientsTarget(0, "")
     with pytest.raises(HostError):
-        await clients.point(4, "stranger")
+        await clients.point_at_master(4, "stranger")
 
 
 async def test_a_container_s_own_hosts_file_is_changed_too(tmp_path: Path) -> None:
@@ -128,19 +128,19 @@ async def test_a_container_s_own_hosts_file_is_changed_too(tmp_path: Path) -> No
         tmp_path, argv=docker_argv(tools, settings, name="kvtier-engine-e", env={}, command=())
     )
     node.supervisor.show("kvtier-engine-e", pid=4711)
-    await clients_of(node).point(4, "c")
+    await clients_of(node).point_at_master(4, "c")
     assert address_of(file.read_bytes(), NAME) == "127.0.21.3"
     assert file.stat().st_ino == inode, "the container sees this file by its inode"
 
 
 def test_nobody_starts_towards_another_master_or_before_the_survivors(tmp_path: Path) -> None:
     clients = clients_of(direct_node(tmp_path))
-    assert clients.gate(4, up=True, is_open=True) == InOrder("clients", "master")
-    asyncio.run(clients.point(4, "c"))
-    assert clients.gate(5, up=True, is_open=True) == InOrder("clients", "master")
-    assert clients.gate(4, up=False, is_open=False) == InOrder("MetaService", "c")
-    assert "existing clients" in (clients.gate(4, up=True, is_open=False) or "")
-    assert clients.gate(4, up=True, is_open=True) is None
+    assert clients.why_not_start(4, up=True, is_open=True) == InOrder("clients", "master")
+    asyncio.run(clients.point_at_master(4, "c"))
+    assert clients.why_not_start(5, up=True, is_open=True) == InOrder("clients", "master")
+    assert clients.why_not_start(4, up=False, is_open=False) == InOrder("MetaService", "c")
+    assert "existing clients" in (clients.why_not_start(4, up=True, is_open=False) or "")
+    assert clients.why_not_start(4, up=True, is_open=True) is None
 
 
 CLIENT = """
@@ -158,7 +158,7 @@ async def test_links_rank_role_and_memory_of_real_processes_are_looked_at(tmp_pa
             node = direct_node(tmp_path, port=port)
             link = make_pool(node)
             clients = clients_of(node, link.recovery)
-            await clients.point(4, "c")
+            await clients.point_at_master(4, "c")
             ports = {"pool": (port, port + 1), "lost": (port + 1,)}
             processes = {
                 name: subprocess.Popen(
@@ -182,8 +182,8 @@ async def test_links_rank_role_and_memory_of_real_processes_are_looked_at(tmp_pa
                 assert "kvtier-pool-0" in await look({3: PoolRank(3, "unknown", True, 64)})
                 assert "kvtier-pool-0" in await look({})
                 assert await look(right) == {"kvtier-engine-e"}
-                assert clients.missing == 1
-                node.detached.mark("kvtier-engine-e", "1")
+                assert clients.awaited_count == 1
+                node.detached.set_detached("kvtier-engine-e", "1")
                 assert not await look(right), "an operator took its L3 off"
             finally:
                 for process in processes.values():
@@ -201,7 +201,7 @@ def test_the_pool_s_members_for_the_others() -> None:
             ]}}}]}
         ).encode()
     )  # fmt: skip
-    segment: Any = SimpleNamespace(rank=0, total_bytes=64)
+    segment: Any = mock_of(Segment, rank=0, total_bytes=64)
     pool = PoolState(capacity=None, segments=(segment, segment), cluster=cluster)  # type: ignore[arg-type]
     assert pool_ranks(pool) == (PoolRank(0, "provider", True, 128), PoolRank(1, "proxy", False, 0))
     assert pool_ranks(None) == ()

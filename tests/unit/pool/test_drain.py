@@ -5,20 +5,22 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
-from types import SimpleNamespace
 
 import pytest
 
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.peers.facts import PoolDrain
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.errors import ClusterError, EndpointError, UnitError
+from kvtierd.memcache.rest_replies import Segment
 from kvtierd.plan.units import META_ID
 from kvtierd.pool import drain
 from kvtierd.pool.client_recovery import MetaServiceState
 from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.endpoint_events import EndpointEvents
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.state_machine import PoolView
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, join_cluster, make_node, make_pool, unit_spec
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -31,7 +33,7 @@ class Lab:
     path = ""
     is_busy = False
     begin_seconds = 0.0
-    view = TierView("joinable")
+    view = PoolView("joinable")
 
     def __init__(self, directory):
         self.steps = {name: [] for name in "abc"}
@@ -44,7 +46,7 @@ class Lab:
         self.pool = make_pool(self.node, keeper=self, endpoint=self)
 
     def follow_b(self):
-        links = {name: SimpleNamespace(drain_pool=functools.partial(self.at_peer, name)) for name in "bc"}
+        links = {name: mock_of(PeerLink, drain_pool=functools.partial(self.at_peer, name)) for name in "bc"}
         join_cluster(self.node, LeadershipState("follower", 4, "b"), links=links)
 
     async def at_peer(self, name, step, *_):
@@ -81,7 +83,7 @@ class Lab:
         return self
 
     async def stop(self, spec=ENGINE, error=None):
-        async with self.pool.drains.while_leaving(spec, 30.0):
+        async with self.pool.drains.drain_while_leaving(spec, 30.0):
             for steps in self.steps.values():
                 steps.append("STOP")
             if error is not None:
@@ -150,7 +152,7 @@ async def test_a_failed_stop_ends_its_drain_but_one_that_outlives_the_daemon_doe
 
 async def test_a_drain_is_short_and_renewed_for_as_long_as_its_action_lasts(lab):
     loop = asyncio.get_running_loop()
-    async with lab.pool.drains.at_master("a purge"):
+    async with lab.pool.drains.drain_at_master("a purge"):
         for _ in range(100):
             assert drain.DRAIN_SECONDS < lab.expires_at - loop.time() <= drain.EXPIRY_SECONDS
             await asyncio.sleep(1)
@@ -161,7 +163,7 @@ async def test_a_drain_is_short_and_renewed_for_as_long_as_its_action_lasts(lab)
 
 async def test_peers_are_renewed_too_and_a_cancelled_stop_is_covered_but_not_renewed(lab):
     async def stop_slowly():
-        async with lab.pool.drains.while_leaving(ENGINE, 30.0):
+        async with lab.pool.drains.drain_while_leaving(ENGINE, 30.0):
             await asyncio.sleep(1000)
 
     lab.follow_b()
@@ -176,7 +178,7 @@ async def test_peers_are_renewed_too_and_a_cancelled_stop_is_covered_but_not_ren
 
 
 async def test_no_renewal_arrives_after_the_end(lab):
-    async with lab.pool.drains.at_master("a purge"):
+    async with lab.pool.drains.drain_at_master("a purge"):
         lab.begin_seconds = 2.0
         await asyncio.sleep(drain.RENEW_SECONDS + 1)
     await asyncio.sleep(100)
@@ -185,8 +187,8 @@ async def test_no_renewal_arrives_after_the_end(lab):
 
 @pytest.mark.parametrize("forgets", [True, False])
 async def test_lookups_miss_while_the_metaservice_has_the_memory_up_to_a_deadline(lab, forgets):
-    lab.segments = [SimpleNamespace(rank=rank, total_bytes=1) for rank in (1, 3)]
-    await lab.pool.drains.take("end-later", PoolDrain("x", 10.0, (3,)))
+    lab.segments = [mock_of(Segment, rank=rank, total_bytes=1) for rank in (1, 3)]
+    await lab.pool.drains.take_step("end-later", PoolDrain("x", 10.0, (3,)))
     await asyncio.sleep(5)
     assert lab.steps["a"] == []
     if forgets:
@@ -198,7 +200,7 @@ async def test_lookups_miss_while_the_metaservice_has_the_memory_up_to_a_deadlin
 
 async def test_at_a_shutdown_the_master_ends_the_drain(lab):
     lab.follow_b()
-    await lab.pool.drains.before_shutdown()
+    await lab.pool.drains.drain_before_shutdown()
     assert lab.steps == {"a": ["begin", "wait"], "b": ["begin", "wait", "end-later"], "c": []}
 
 
@@ -223,7 +225,7 @@ async def test_a_waiting_load_excuses_a_stalled_engine(lab, waiting_loads):
 async def test_each_passed_deadline_is_reported_once(lab):
     overdue = EndpointEvents(lab.node.events)
     for started, loads, drains in ((1, 5, 5), (1, 6, 5), (1, 6, 5), (2, 0, 1)):
-        overdue.report(
+        overdue.report_changes(
             EndpointStatus(started_unix_seconds=started, overdue_loads=loads, overdue_drains=drains)
         )
     assert event_kinds(lab.node) == ["tier.load-overdue", "tier.drain-overdue"]

@@ -1,16 +1,18 @@
 """What status, events and peers learn of drains, the reuse gate and a pause of saves."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from kvtierd import __version__
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers import wire
+from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.pool import endpoint_events
-from kvtierd.pool.endpoint_health import LONG_DRAIN_SECONDS, SAVES_PAUSED
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.controller import PoolController
+from kvtierd.pool.drain import PoolDrains
+from kvtierd.pool.endpoint_health import LONG_DRAIN_SECONDS, SAVES_PAUSED_NOTE
+from kvtierd.pool.state_machine import PoolView
 from tests.support.mentions import InOrder
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, event_messages, join_cluster, make_node, make_pool
 
 
@@ -22,7 +24,7 @@ class HealthLab:
         monkeypatch.setattr(endpoint_events, "monotonic_seconds", lambda: self.now)
         monkeypatch.setattr(endpoint_events, "unix_seconds", float)
         self.node = make_node(directory)
-        keeper = SimpleNamespace(is_busy=False, view=TierView("joinable"), doubt="")
+        keeper = mock_of(PoolController, is_busy=False, view=PoolView("joinable"), doubt="")
         self.pool = make_pool(self.node, keeper, endpoint=self)
 
     async def status(self):
@@ -46,7 +48,7 @@ async def test_a_drain_is_a_note_until_it_lasts_and_names_its_action(lab):
     assert await lab.sample(drains=1, draining_seconds=19) == ([], [InOrder("miss", "earlier kvtierd")])
     lasting = {"drains": 1, "draining_seconds": LONG_DRAIN_SECONDS}
     assert await lab.sample(**lasting) == ([InOrder("missed", "restart endpoint")], [])
-    lab.pool.drains = SimpleNamespace(actions=["a purge"])
+    lab.pool.drains = mock_of(PoolDrains, actions=["a purge"])
     assert await lab.sample(**lasting) == ([InOrder("missed", "for a purge")], [])
 
 
@@ -60,7 +62,7 @@ async def test_a_gate_that_has_turned_itself_off_is_a_problem_and_makes_a_crash_
 
 
 async def test_peers_hear_of_a_doubt_so_that_the_next_master_purges(lab):
-    lab.pool.keeper.doubt = "a late save"
+    lab.pool.controller.doubt = "a late save"
     assert lab.pool.why_crash_purges() == "a late save"
 
 
@@ -79,16 +81,16 @@ async def test_refusals_are_a_problem_while_they_go_on(lab):
 
 
 async def test_a_pause_of_saves_is_no_problem(lab):
-    assert await lab.sample(saves_paused_seconds=7.5) == ([], [SAVES_PAUSED])
+    assert await lab.sample(saves_paused_seconds=7.5) == ([], [SAVES_PAUSED_NOTE])
     assert lab.pool.saves_paused
 
 
 async def test_a_follower_shows_what_the_master_publishes(lab):
     view = ClusterView(4, "b", tier_state="joinable", endpoint_problems=("it fails",), saves_paused=True)
     received = wire.view_from_wire(wire.view_to_wire("cluster", view, 1, 0.0))
-    cache = SimpleNamespace(newest=received, age_seconds=lambda: 0.5)
+    cache = mock_of(LeaderCache, newest=received, age_seconds=lambda: 0.5)
     join_cluster(lab.node, LeadershipState("follower", 4, "b"), leader_cache=cache)
-    assert await lab.sample() == (["on the master b, it fails"], [SAVES_PAUSED])
+    assert await lab.sample() == (["on the master b, it fails"], [SAVES_PAUSED_NOTE])
 
 
 @pytest.mark.parametrize(

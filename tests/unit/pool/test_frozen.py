@@ -2,13 +2,14 @@
 
 import os
 import time
-from types import SimpleNamespace
 
 import pytest
 
-from kvtierd.pool import frozen
-from kvtierd.pool.client_recovery import PoolClient
+from kvtierd.pool import freeze_watch
+from kvtierd.pool.client_recovery import ClientRecovery, PoolClient
+from kvtierd.pool.link import PoolLink
 from kvtierd.units.procfs import processor_nanoseconds
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node
 
 ENDPOINT = "kvtier-endpoint-main"
@@ -20,14 +21,16 @@ class FreezeLab:
     def __init__(self, directory, monkeypatch):
         self.now = 0.0
         self.used = dict.fromkeys([*PIDS.values(), 1], 1)
-        monkeypatch.setattr(frozen, "monotonic_seconds", lambda: self.now)
-        monkeypatch.setattr(frozen, "processor_nanoseconds", self.used.get)
+        monkeypatch.setattr(freeze_watch, "monotonic_seconds", lambda: self.now)
+        monkeypatch.setattr(freeze_watch, "processor_nanoseconds", self.used.get)
         self.node = make_node(directory)
         self.node.supervisor.show(ENDPOINT, pid=PIDS[ENDPOINT])
         self.node.supervisor.show(HOLDER, pid=1)  # docker's client, which never runs
-        recovery = SimpleNamespace(clients={HOLDER: PoolClient(HOLDER, "1", pids=frozenset({PIDS[HOLDER]}))})
-        self.pool = SimpleNamespace(endpoint=object(), status=object(), recovery=recovery)
-        self.watch = frozen.FreezeWatch(self.node, self.pool)
+        recovery = mock_of(
+            ClientRecovery, clients={HOLDER: PoolClient(HOLDER, "1", pids=frozenset({PIDS[HOLDER]}))}
+        )
+        self.pool = mock_of(PoolLink, endpoint=object(), status=object(), recovery=recovery)
+        self.watch = freeze_watch.FreezeWatch(self.node, self.pool)
 
     def run(self, seconds, *, but=()):
         """Returns the units whose replacement is asked for after that time."""
@@ -35,9 +38,9 @@ class FreezeLab:
             self.now += 1
             for unit in PIDS.keys() - set(but):
                 self.used[PIDS[unit]] += 1
-            self.watch.round()
+            self.watch.run_round()
         return [
-            request.unit for request in self.node.restarts.requests if request.pending and request.budgeted
+            request.unit for request in self.node.restarts.requests if request.is_pending and request.budgeted
         ]
 
 

@@ -2,20 +2,21 @@
 
 import asyncio
 import os
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
 
 from kvtierd.cluster.leadership import LeadershipState, PoolRank
-from kvtierd.memcache.answers import ClusterStatus, Rank
-from kvtierd.memcache.health import MAX_JOIN_SECONDS
+from kvtierd.memcache.health import MAX_JOIN_SECONDS, PoolState
+from kvtierd.memcache.rest_replies import ClusterStatus, Rank
 from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.pool import joining
 from kvtierd.pool.client_recovery import MetaServiceState, PoolClient, why_disconnected
 from kvtierd.pool.clients.watch import ClientWatcher
+from kvtierd.pool.controller import PoolController
 from kvtierd.pool.endpoint_status import EndpointStatus
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, join_cluster, make_node, make_pool
 from tests.support.scheduler_lab import SchedulerLab
 
@@ -29,18 +30,20 @@ class JoinLab:
     def __init__(self, directory):
         self.node = make_node(directory, META_ID, ENDPOINT_ID, HOLDER)
         self.pool = make_pool(
-            self.node, SimpleNamespace(fetch_pool=AsyncMock()), status=EndpointStatus(clients=[JOINER])
+            self.node,
+            mock_of(PoolController, fetch_pool=AsyncMock()),
+            status=EndpointStatus(clients=[JOINER]),
         )
         self.wait = joining.JoinWait(self.node, self.pool)
         self.show({0: "provider"})
 
     def show(self, roles):
         ranks = [Rank(rank=number, role=role, state="RANK_ACTIVE") for number, role in roles.items()]
-        self.pool.keeper.pool = SimpleNamespace(cluster=ClusterStatus(ranks=ranks, alive={0, 1}))
+        self.pool.controller.pool = mock_of(PoolState, cluster=ClusterStatus(ranks=ranks, alive={0, 1}))
 
     def waiting_units(self, requester="operator"):
         units = (META_ID, ENDPOINT_ID, HOLDER)
-        return [unit for unit in units if self.wait.why_not_restart(Restart(unit, requester, "why"))]
+        return [unit for unit in units if self.wait.defer_restart_if_joining(Restart(unit, requester, "why"))]
 
 
 @pytest.fixture
@@ -66,7 +69,7 @@ def test_the_wait_of_a_restart_is_bounded_and_reported_once(lab, monkeypatch):
     reasons = []
     for now in (5, 4 + MAX_JOIN_SECONDS, 5 + MAX_JOIN_SECONDS):
         monkeypatch.setattr(joining, "monotonic_seconds", lambda now=now: now)
-        reasons.append(lab.wait.why_not_restart(restart))
+        reasons.append(lab.wait.defer_restart_if_joining(restart))
     assert ["rank 1" in (reason or "") for reason in reasons] == [True, True, False]
     assert event_kinds(lab.node) == ["tier.waits-for-join"]
 
@@ -77,7 +80,7 @@ async def test_a_switchover_waits_for_the_join_within_its_time(lab, join_seconds
     loop = asyncio.get_running_loop()
     began = loop.time()
     loop.call_later(join_seconds, lab.show, {0: "provider", 1: "provider"})
-    assert await lab.wait.before_switchover(30)
+    assert await lab.wait.wait_before_switchover(30)
     assert loop.time() - began == pytest.approx(waited_seconds, abs=0.5)
 
 

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
 
 from kvtierd.base.events import EventLog
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import EndpointError, MemcacheError
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import MetaAddress, NodePlan
-from kvtierd.pool.keeper import TierKeeper
-from kvtierd.pool.machine import Action, TierMachine, TierView
+from kvtierd.pool.controller import PoolController
+from kvtierd.pool.removal import KeyRemoval
+from kvtierd.pool.state_machine import PoolAction, PoolInputs, PoolStateMachine, PoolView
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, make_pool, set_settings
 
 ADDRESS = MetaAddress(
@@ -26,9 +28,9 @@ ADDRESS = MetaAddress(
 
 
 def keeper(tmp_path, *argv, endpoint=None):
-    return TierKeeper(
+    return PoolController(
         NodePlan(node="n", series="A3", meta=ADDRESS),
-        TierMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True),
+        PoolStateMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True),
         state_file=tmp_path / "tier.json",
         endpoint=endpoint,
         purge_argv=argv,
@@ -52,8 +54,8 @@ def test_a_purge_that_the_meta_service_refuses_blames_no_interpreter(tmp_path):
 
 def purging_keeper(tmp_path, endpoint, phase="serving"):
     made = keeper(tmp_path, endpoint=endpoint)
-    made._machine.view = TierView("joinable", (), phase)
-    made.removal = AsyncMock()
+    made._machine.view = PoolView("joinable", (), phase)
+    made.removal = mock_of(KeyRemoval)
     return made
 
 
@@ -71,7 +73,7 @@ async def test_a_purge_does_without_the_endpoint_unless_the_keys_would_return(
 ):
     monkeypatch.setattr(MetaClient, "metrics_text", AsyncMock(return_value=""))
     down = AsyncMock(side_effect=EndpointError("no answer"))
-    tier = purging_keeper(tmp_path, SimpleNamespace(status=down, quiesce=down), phase)
+    tier = purging_keeper(tmp_path, mock_of(EndpointControl, status=down, quiesce=down), phase)
     node = make_node(tmp_path, plan=NodePlan(node="n", series="A3", memcache_version="1.3.0"))
     set_settings(node, pool={"dram": 1 << 30, **pool_settings})
     with contextlib.nullcontext() if is_purged else pytest.raises(MemcacheError, match="restart endpoint"):
@@ -81,7 +83,7 @@ async def test_a_purge_does_without_the_endpoint_unless_the_keys_would_return(
 
 async def test_unanswered_metrics_do_not_mean_that_nothing_goes_to_ssds(tmp_path, monkeypatch):
     monkeypatch.setattr(MetaClient, "metrics_text", AsyncMock(side_effect=MemcacheError("no answer")))
-    endpoint = AsyncMock()
+    endpoint = mock_of(EndpointControl)
     endpoint.status.side_effect = lambda: {"mode": "quiesce" if endpoint.quiesce.called else "serve"}
     tier = purging_keeper(tmp_path, endpoint)
     with pytest.raises(MemcacheError, match="SSDs"):
@@ -115,8 +117,8 @@ async def test_replication_is_waited_for_in_full_unless_nothing_was_removed(
     tmp_path, monkeypatch, answers, shortened
 ):
     monkeypatch.setattr(MetaClient, "metrics_text", AsyncMock(side_effect=answers))
-    monkeypatch.setattr("kvtierd.pool.keeper.NO_REMOVAL_SECONDS", 0)
-    endpoint = AsyncMock()
+    monkeypatch.setattr("kvtierd.pool.controller.NO_REMOVAL_SECONDS", 0)
+    endpoint = mock_of(EndpointControl)
     tier = keeper(tmp_path, endpoint=endpoint)
     assert await tier.quiesce(await tier.wait_for_no_removals())
     assert ("settled_seconds" in endpoint.quiesce.call_args.kwargs) == shortened
@@ -126,8 +128,8 @@ async def test_a_client_that_joins_makes_no_event_unless_it_takes_long(tmp_path)
     made = keeper(tmp_path)
 
     async def kinds_after(state, now_seconds):
-        made._machine.step = lambda _: setattr(made._machine, "view", TierView(state, (), "serving")) or ()
-        await made.step(SimpleNamespace(now_seconds=now_seconds))
+        made._machine.step = lambda _: setattr(made._machine, "view", PoolView(state, (), "serving")) or ()
+        await made.step(mock_of(PoolInputs, now_seconds=now_seconds))
         return [event.kind for event in made._events.last()]
 
     for state, now_seconds in (
@@ -142,10 +144,10 @@ async def test_a_client_that_joins_makes_no_event_unless_it_takes_long(tmp_path)
 
 @pytest.mark.parametrize("error", [None, EndpointError("no answer")])
 async def test_the_pool_stays_closed_while_orphaned_keys_cannot_be_dropped(tmp_path, error):
-    endpoint = AsyncMock()
+    endpoint = mock_of(EndpointControl)
     endpoint.unmount.side_effect = error
     tier = keeper(tmp_path, endpoint=endpoint)
-    tier._machine.step = lambda _sample: (Action.UNMOUNT, Action.SERVE, Action.ADMIT_ALL)
-    await tier.step(SimpleNamespace(orphaned_ranks=(2,), now_seconds=0.0))
+    tier._machine.step = lambda _sample: (PoolAction.UNMOUNT, PoolAction.SERVE, PoolAction.ADMIT_ALL)
+    await tier.step(mock_of(PoolInputs, orphaned_ranks=(2,), now_seconds=0.0))
     endpoint.unmount.assert_awaited_once_with(2)
     assert endpoint.serve.called == endpoint.admit.called == (error is None)

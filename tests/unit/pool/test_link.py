@@ -1,14 +1,14 @@
 """What the daemon makes of an endpoint that does not reach the MetaService of a ready pool."""
 
-from types import SimpleNamespace
-
 import pytest
 
-from kvtierd.daemon.report import partly_stopped
+from kvtierd.daemon.report import partial_stop_problems
 from kvtierd.plan.units import META_ID
 from kvtierd.pool import link
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.controller import PoolController
+from kvtierd.pool.state_machine import PoolView
 from tests.support.mentions import Mentions
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, make_pool
 
 LOCAL = {"meta": "127.0.0.1:5001"}
@@ -20,7 +20,7 @@ class LinkLab:
         self.now = 0.0
         monkeypatch.setattr(link, "monotonic_seconds", lambda: self.now)
         self.node = make_node(directory, META_ID)
-        keeper = SimpleNamespace(is_busy=False, view=TierView("joinable"))
+        keeper = mock_of(PoolController, is_busy=False, view=PoolView("joinable"))
         self.pool = make_pool(self.node, keeper, endpoint=self)
 
     async def status(self):
@@ -60,11 +60,11 @@ async def test_a_lasting_gap_is_a_problem_and_only_a_local_silence_is_a_hang(
 
 def test_a_meta_service_that_the_operator_has_stopped_is_one_problem(tmp_path):
     node = make_node(tmp_path, META_ID, "kvtier-engine-a")
-    pool = make_pool(node, SimpleNamespace(is_busy=False, view=TierView("down")))
+    pool = make_pool(node, mock_of(PoolController, is_busy=False, view=PoolView("down")))
     assert pool.problems(node.supervisor.views()) == [Mentions("the pool is down")]
     node.supervisor.show(META_ID, "stopped", pid=None)
     views = node.supervisor.views()
-    assert [*partly_stopped(views), *pool.problems(views)] == [Mentions(f"kvtierctl start {META_ID}")]
+    assert [*partial_stop_problems(views), *pool.problems(views)] == [Mentions(f"kvtierctl start {META_ID}")]
 
 
 async def test_a_new_meta_service_does_not_inherit_the_hang(lab):
@@ -75,6 +75,6 @@ async def test_a_new_meta_service_does_not_inherit_the_hang(lab):
 
 
 async def test_a_replay_is_no_hang(lab):
-    lab.pool.keeper.is_busy = True
+    lab.pool.controller.is_busy = True
     await lab.run(40, IGNORED)
     assert lab.pool.ignored_handshakes_seconds == 0

@@ -64,7 +64,7 @@ def test_it_agrees_with_size_trace_however_often_calls_are_repeated(ranks):
     asked = random.Random(2).choices(range(1500), [1 / (n + 20) for n in range(1500)], k=2500)
     trace, ones = BlockTrace(), np.ones(len(asked), np.int64)
     trace.add(np.array(asked, np.uint64), ones, ones, len(asked))
-    expected = trace.curve().hits(np.arange(33) * 25) / len(asked)
+    expected = trace.consume_into_curve().hits(np.arange(33) * 25) / len(asked)
     curve = Site(200, ranks).ask(asked)
     assert curve.hit_rates == pytest.approx(expected, abs=0.003)
     assert curve.measured_hit_rate == pytest.approx(expected[8])

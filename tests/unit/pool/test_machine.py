@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtierd.memcache.answers import Capacity, ClusterStatus, MediumUsage, Rank, Segment
 from kvtierd.memcache.health import ExpectedPool, PoolState, ranks_with_orphaned_keys
-from kvtierd.pool import machine as m
+from kvtierd.memcache.rest_replies import Capacity, ClusterStatus, MediumUsage, Rank, Segment
+from kvtierd.pool import state_machine as m
 from tests.support.mentions import InOrder
 
 GIB = 1024**3
@@ -43,9 +43,9 @@ class Story:
     """Drives a machine through looks; time goes on by half a second a sample."""
 
     def __init__(self, **options):
-        self.machine = m.TierMachine(EXPECTED, **{"purge_on_unclean": True, **options})
+        self.machine = m.PoolStateMachine(EXPECTED, **{"purge_on_unclean": True, **options})
         self.now = 100.0
-        self.seen = m.TierInputs(
+        self.seen = m.PoolInputs(
             now_seconds=self.now, instance="run-1", meta_up=True, meta_problem="", pool=pool(),
             endpoint_mode="serve", endpoint_admission="all",
         )  # fmt: skip
@@ -110,7 +110,7 @@ def test_after_an_unclean_end_the_pool_is_purged_before_anybody_reads():
     assert story.machine.view.purge_due
     assert story.state == "meta_up"
     assert story.sample() == (), "one purge at a time"
-    story.machine.purge_ended(ok=True, now_seconds=story.now)
+    story.machine.record_purge_end(ok=True, now_seconds=story.now)
     assert story.sample() == ("serve", "admit-all")
     assert story.state == "joinable"
 
@@ -134,7 +134,7 @@ def test_survivors_that_never_come_are_given_up():
     story.killed_and_back()
     assert story.sample(after=m.SURVIVORS_SECONDS - 1) == ()
     assert story.sample(after=2) == ("purge",)
-    story.machine.purge_ended(ok=True, now_seconds=story.now)
+    story.machine.record_purge_end(ok=True, now_seconds=story.now)
     story.sample(pool=pool({5: "provider"}))
     assert story.state == "joinable"
     assert story.machine.view.reasons[0] == InOrder("back", "0, 1")
@@ -146,7 +146,7 @@ def test_a_failed_purge_is_tried_again_after_a_pause_and_nothing_is_served_meanw
     story = Story()
     story.killed_and_back()
     story.sample(pool=pool())
-    story.machine.purge_ended(ok=False, now_seconds=story.now)
+    story.machine.record_purge_end(ok=False, now_seconds=story.now)
     assert story.sample() == ()
     assert story.sample(after=m.PURGE_PAUSE_SECONDS) == ("purge",)
     assert story.seen.endpoint_mode == "recover"
@@ -158,7 +158,7 @@ def test_a_purge_of_an_earlier_run_does_not_clear_the_next_one_s():
     assert story.sample(pool=pool()) == ("purge",)
     story.sample(instance=None, pool=None, endpoint_mode="recover", endpoint_admission="survivors")
     story.sample(instance="run-3", pool=pool({}, total=0))
-    story.machine.purge_ended(ok=True, now_seconds=story.now)  # of run-2, too late
+    story.machine.record_purge_end(ok=True, now_seconds=story.now)  # of run-2, too late
     assert story.sample(pool=pool()) == ("purge",)
     assert story.machine.view.purge_due
 
@@ -216,7 +216,7 @@ def test_an_endpoint_that_serves_while_a_purge_is_due_is_told_to_recover():
 def test_without_any_client_alive_there_is_nobody_to_wait_for():
     story = Story()
     story.killed_and_back(clients_alive=False)
-    story.machine.purge_ended(ok=True, now_seconds=story.now)
+    story.machine.record_purge_end(ok=True, now_seconds=story.now)
     assert story.sample() == ("serve", "admit-all")
 
 
@@ -305,7 +305,7 @@ def test_a_restarted_daemon_still_owes_the_purge():
     story = Story()
     story.killed_and_back()
     again = Story()
-    again.machine.restore(story.machine.save())
+    again.machine.restore(story.machine.dump_state())
     assert again.sample(instance="run-2", pool=pool(), endpoint_mode="recover") == ("purge",)
 
 
@@ -313,7 +313,7 @@ def test_a_restarted_daemon_does_not_purge_a_healthy_pool():
     story = Story()
     story.sample()
     again = Story()
-    again.machine.restore(story.machine.save())
+    again.machine.restore(story.machine.dump_state())
     assert again.sample() == ()
     assert again.state == "joinable"
 
@@ -322,7 +322,7 @@ def test_a_daemon_that_missed_the_death_purges():
     story = Story()
     story.sample()
     again = Story()
-    again.machine.restore(story.machine.save())
+    again.machine.restore(story.machine.dump_state())
     assert "purge" in again.sample(instance="run-2")
 
 
@@ -364,7 +364,7 @@ def test_whatever_happens_nothing_is_served_while_a_purge_is_due(looks):
         assert not ({"serve", "admit-all"} & set(actions) and story.machine.view.purge_due)
         assert not (story.state in {"pool_ready", "joinable"} and story.machine.view.purge_due)
         if purge is not None:
-            story.machine.purge_ended(ok=purge, now_seconds=story.now)
+            story.machine.record_purge_end(ok=purge, now_seconds=story.now)
 
 
 def test_founding_a_cluster_purges_nothing_but_a_death_after_it_does():
@@ -389,13 +389,13 @@ def test_with_many_nodes_a_lost_host_s_rank_is_not_waited_for_and_costs_nobody_a
     story.sample(instance="run-2", pool=None, survivors_missing=1, **recovering)
     assert story.sample(pool=left) == (), "those that the endpoints know of are waited for"
     assert story.sample(survivors_missing=0) == ("purge",)
-    story.machine.purge_ended(ok=True, now_seconds=story.now)
+    story.machine.record_purge_end(ok=True, now_seconds=story.now)
     assert story.sample() == ("serve", "admit-all")
 
 
 def test_what_comes_from_another_master_without_an_endpoint_to_tell_of_it_is_purged():
-    machine = m.TierMachine(EXPECTED, purge_on_unclean=True)
-    inherited = m.TierInputs(
+    machine = m.PoolStateMachine(EXPECTED, purge_on_unclean=True)
+    inherited = m.PoolInputs(
         now_seconds=0.0, instance="run-1", meta_up=True, meta_problem="", pool=pool(), endpoint_mode=None,
         endpoint_admission=None, many_nodes=True, inherited=True, survivors_missing=1, survivors_seconds=30.0,
     )  # fmt: skip
@@ -405,14 +405,14 @@ def test_what_comes_from_another_master_without_an_endpoint_to_tell_of_it_is_pur
         "longer than behind an endpoint"
     )
     assert machine.step(dataclasses.replace(inherited, now_seconds=29.0, survivors_missing=0)) == ("purge",)
-    machine.purge_ended(ok=True, now_seconds=30.0)
+    machine.record_purge_end(ok=True, now_seconds=30.0)
     machine.step(dataclasses.replace(inherited, now_seconds=30.0, survivors_missing=0))
     assert machine.view.phase == "serving"
 
 
 def test_a_clean_end_of_long_ago_says_nothing_of_the_masters_since():
-    machine = m.TierMachine(EXPECTED, purge_on_unclean=True)
-    mine = m.TierInputs(
+    machine = m.PoolStateMachine(EXPECTED, purge_on_unclean=True)
+    mine = m.PoolInputs(
         now_seconds=0.0, instance="run-1", meta_up=True, meta_problem="", pool=pool(), endpoint_mode=None,
         endpoint_admission=None,
     )  # fmt: skip
@@ -458,13 +458,13 @@ def test_a_doubt_outlasts_a_failed_purge_a_new_daemon_and_an_endpoint_that_has_f
     story = Story(purge_on_unclean=purge_on_unclean)
     story.sample(why_purge=None)
     assert story.sample(doubt="a late save") == ("recover", "purge")
-    story.machine.purge_ended(ok=False, now_seconds=story.now)
+    story.machine.record_purge_end(ok=False, now_seconds=story.now)
     assert story.sample(after=m.PURGE_PAUSE_SECONDS, doubt="") == ("purge",)
 
     again = Story(purge_on_unclean=purge_on_unclean)
-    again.machine.restore(story.machine.save())
+    again.machine.restore(story.machine.dump_state())
     assert again.sample(why_purge=None) == ("recover", "purge")
-    again.machine.purge_ended(ok=True, now_seconds=again.now)
+    again.machine.record_purge_end(ok=True, now_seconds=again.now)
     assert again.sample() == ("serve",)
 
 
@@ -481,7 +481,7 @@ def test_orphaned_keys_are_dropped_before_the_pool_opens(closed):
     story = Story()
     story.sample()
     first, _opens = story.sample(orphaned_ranks=(2,), **closed)
-    assert first == m.Action.UNMOUNT
+    assert first == m.PoolAction.UNMOUNT
     assert story.sample() == ()
 
 

@@ -36,7 +36,7 @@ def stopped_node(tmp_path, *units, series="A3", **pool):
 
 
 async def may_start(memory, node, unit):
-    await until(lambda: not memory.why_wait(node.plan.unit(unit), node.units()))
+    await until(lambda: not memory.compact_before_start(node.plan.unit(unit), node.units()))
 
 
 async def test_one_compaction_comes_before_each_start_of_the_holders(recovery, tmp_path, kernel):
@@ -60,7 +60,7 @@ async def test_one_compaction_comes_before_each_start_of_the_holders(recovery, t
 )
 async def test_nothing_else_waits_for_one(recovery, tmp_path, kernel, unit, protocol, series):
     node = stopped_node(tmp_path, unit, series=series, protocol=protocol)
-    assert PoolMemory(node, recovery, kernel).why_wait(node.plan.unit(unit), node.units()) is None
+    assert PoolMemory(node, recovery, kernel).compact_before_start(node.plan.unit(unit), node.units()) is None
 
 
 async def test_a_compaction_that_hangs_or_fails_does_not_stop_the_start(
@@ -85,21 +85,21 @@ def test_the_free_pages_must_fall_by_the_pool_s_size(recovery, tmp_path, kernel,
     kernel.write(MIB2, None, 1200)
     kernel.use(600)  # another program's
     memory = PoolMemory(node, recovery, kernel)
-    memory.round(node.plan)
+    memory.run_round(node.plan)
     node.supervisor.show(unit.id, "starting", run="2")
-    memory.round(node.plan)
+    memory.run_round(node.plan)
     assert memory.note == ""
 
     kernel.use(taken_pages)
     node.supervisor.show(unit.id, run="2")
     recovery.clients = {unit.id: PoolClient(unit.id, "2", holder=unit is not ENGINE, linked=True)}
-    memory.round(node.plan)
-    memory.round(node.plan)
+    memory.run_round(node.plan)
+    memory.run_round(node.plan)
     assert event_messages(node, "hugepages.unused") == [InOrder("1 GiB", "only")] * named
     assert any("of hugepages" in note for note in [*filter(None, [memory.note])]) == named
 
     node.supervisor.show(unit.id, "stopped", run="2", pid=None)
-    memory.round(node.plan)
+    memory.run_round(node.plan)
     assert memory.note == ""
 
 
@@ -114,5 +114,5 @@ def test_a_pool_that_ran_before_the_daemon_is_not_blamed(recovery, tmp_path, ker
     kernel.use(512)
     recovery.clients = {HOLDERS[0]: PoolClient(HOLDERS[0], "1", holder=True, linked=True)}
     memory = PoolMemory(node, recovery, kernel)
-    memory.round(node.plan)
+    memory.run_round(node.plan)
     assert event_kinds(node) == []

@@ -6,30 +6,38 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvtierd.memcache.answers import ACTIVE, PROVIDER, PROXY, UNKNOWN_ROLE, ClusterStatus, Rank
+from kvtierd.base.events import EventLog
+from kvtierd.memcache.health import PoolState
+from kvtierd.memcache.rest_replies import ACTIVE, PROVIDER, PROXY, UNKNOWN_ROLE, ClusterStatus, Rank, Segment
+from kvtierd.node.state import Node
+from kvtierd.plan.model import NodePlan
 from kvtierd.pool import rank_release
+from kvtierd.pool.controller import PoolController
+from kvtierd.pool.link import PoolLink
+from tests.support.mocks import mock_of
 
-PLAN = SimpleNamespace(memcache_version="1.3.0", meta=object())
+PLAN = mock_of(NodePlan, memcache_version="1.3.0", meta=object())
 
 
 @pytest.fixture
 def master(monkeypatch):
     events, release = [], AsyncMock(return_value="")
     monkeypatch.setattr(rank_release, "_try_release", release)
-    node = SimpleNamespace(
-        endpoint=None,
-        keeper=SimpleNamespace(purge=AsyncMock(return_value=0.1)),
-        events=SimpleNamespace(add=lambda _severity, kind, _text: events.append(kind)),
+    pool = mock_of(
+        PoolLink, endpoint=None, controller=mock_of(PoolController, purge=AsyncMock(return_value=0.1))
     )
-    watch = rank_release.RankWatch(node, node)
+    node = mock_of(Node, events=mock_of(EventLog, add=lambda _severity, kind, _text: events.append(kind)))
+    watch = rank_release.RankWatch(node, pool)
 
     async def see(roles, unconnected=0, *, recovering=False):
         """``roles`` has a letter for each rank: P for a provider, c for another client, ? unknown, - for none."""
         names = {"P": PROVIDER, "c": PROXY, "?": UNKNOWN_ROLE}
         ranks = [Rank(rank=n, role=names[role], state=ACTIVE) for n, role in enumerate(roles) if role != "-"]
-        segments = [SimpleNamespace(rank=rank.rank, total_bytes=1) for rank in ranks if rank.role == PROVIDER]
+        segments = [
+            mock_of(Segment, rank=rank.rank, total_bytes=1) for rank in ranks if rank.role == PROVIDER
+        ]
         cluster = ClusterStatus(ranks=tuple(ranks), unconnected_links=unconnected)
-        watch.sample(PLAN, SimpleNamespace(cluster=cluster, segments=segments), recovering=recovering)
+        watch.update(PLAN, mock_of(PoolState, cluster=cluster, segments=segments), recovering=recovering)
         await asyncio.sleep(0)
 
     return SimpleNamespace(see=see, events=events, release=release)

@@ -123,15 +123,15 @@ def test_a_follower_s_endpoint_is_opened_for_the_process_that_the_master_has_ope
 
 def test_a_master_says_which_process_is_open_only_when_it_is() -> None:
     endpoint = EndpointSample(epoch=5, target="a", instance_id="9")
-    assert reconcile(seen(endpoint=endpoint, tier_serving=True, tier_state="joinable"))[-1] == Publish(
+    assert reconcile(seen(endpoint=endpoint, pool_serving=True, pool_state="joinable"))[-1] == Publish(
         5, "joinable", "9"
     )
     for closed in (
-        seen(endpoint=endpoint, tier_serving=False),
-        seen(endpoint=dataclasses.replace(endpoint, mode="recover"), tier_serving=True),
-        seen(endpoint=dataclasses.replace(endpoint, admission="survivors"), tier_serving=True),
-        seen(endpoint=dataclasses.replace(endpoint, epoch=4), tier_serving=True),
-        seen(endpoint=None, tier_serving=True),
+        seen(endpoint=endpoint, pool_serving=False),
+        seen(endpoint=dataclasses.replace(endpoint, mode="recover"), pool_serving=True),
+        seen(endpoint=dataclasses.replace(endpoint, admission="survivors"), pool_serving=True),
+        seen(endpoint=dataclasses.replace(endpoint, epoch=4), pool_serving=True),
+        seen(endpoint=None, pool_serving=True),
     ):
         (told,) = of(Publish, reconcile(closed))
         assert told.served_life == ""  # type: ignore[attr-defined]
@@ -145,7 +145,7 @@ def test_the_endpoint_is_not_pointed_before_the_one_before_is_dead() -> None:
 def test_a_meta_service_that_answers_is_up_for_the_others() -> None:
     answering = EndpointSample(epoch=5, target="a", instance_id="9", mode="recover")
     assert reconcile(seen(endpoint=answering))[-1] == Publish(5, "meta_up", "")
-    assert reconcile(seen(endpoint=answering, tier_state="pool_ready"))[-1] == Publish(5, "pool_ready", "")
+    assert reconcile(seen(endpoint=answering, pool_state="pool_ready"))[-1] == Publish(5, "pool_ready", "")
     assert reconcile(seen(endpoint=dataclasses.replace(answering, target="")))[-1] == Publish(5, "down", "")
 
 
@@ -196,7 +196,7 @@ anything = st.builds(
     view=views,
     meta=st.builds(MetaSample, running=st.booleans(), ready=st.booleans()),
     endpoint=endpoints,
-    tier_serving=st.booleans(),
+    pool_serving=st.booleans(),
     armed_until_seconds=st.floats(0, 20),
     handing_over=st.booleans(),
     permit_until_seconds=st.floats(0, 20),
@@ -259,8 +259,8 @@ def test_without_endpoints_the_master_says_by_itself_that_it_is_up_and_open() ->
     assert told().tier_state == "down"
     assert told(meta=UP).tier_state == "meta_up"
     assert told(meta=UP).served_life == ""
-    assert told(meta=UP, tier_state="joinable", tier_serving=True).served_life == "epoch 5"
+    assert told(meta=UP, pool_state="joinable", pool_serving=True).served_life == "epoch 5"
 
 
 def test_a_master_that_is_elected_again_does_not_publish_the_state_of_its_earlier_term() -> None:
-    assert reconcile(seen(now_seconds=100.5, tier_state="joinable"))[-1] == Publish(5, "down", "")
+    assert reconcile(seen(now_seconds=100.5, pool_state="joinable"))[-1] == Publish(5, "down", "")

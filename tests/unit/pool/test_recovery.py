@@ -4,7 +4,6 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +13,8 @@ from kvtierd.pool.client_recovery import MetaServiceState, PoolClient
 from kvtierd.pool.clients.find import find_clients
 from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.endpoint_status import EndpointStatus
+from kvtierd.pool.failover.mastership import Mastership
+from tests.support.mocks import mock_of
 from tests.support.node_lab import (
     event_kinds,
     make_node,
@@ -67,7 +68,7 @@ async def test_a_client_is_its_unit_s_process_with_its_children(tmp_path, family
     }
     link.status = EndpointStatus(clients=[row(parent, joined=False, back=False)])
     assert (await find_clients(node, link, node.plan))["engine-e"].linked is None
-    node.detached.mark("engine-e", "1")
+    node.detached.set_detached("engine-e", "1")
     assert await find_clients(node, link, node.plan) == {}
 
 
@@ -116,7 +117,7 @@ def test_the_meta_service_is_up_when_the_endpoint_reaches_it(tmp_path, changes, 
     backend = {"reachable": True, "life": "x"}
     status = {"epoch": 4, "mode": "serve", "admission": "all", "backend": backend} | changes
     link = make_pool(node, endpoint=object(), status=EndpointStatus.model_validate(status))
-    mastership = SimpleNamespace(meta_service=lambda: MetaServiceState(4, True, True, RANKS))
+    mastership = mock_of(Mastership, meta_service_state=lambda: MetaServiceState(4, True, True, RANKS))
     assert ClientWatcher(node, link, mastership).meta_service_state() == expected
 
 
@@ -129,10 +130,10 @@ async def test_clients_that_cannot_be_found_are_unknown_and_that_is_said_once(
     node, link = node_with(tmp_path, "engine-e", family[0], row(family[1], back=False))
     watcher = ClientWatcher(node, link, None)
     await watcher.sample(node.plan, META, 0)
-    assert link.recovery.connected("engine-e", "1") is False
+    assert link.recovery.is_connected("engine-e", "1") is False
     monkeypatch.setattr("kvtierd.pool.clients.watch.find_clients", find)
     monkeypatch.setattr("kvtierd.pool.clients.watch.FIND_SECONDS", 0)
     for at in (50, 60):
         await watcher.sample(node.plan, META, at)
-    assert link.recovery.connected("engine-e", "1") is None
+    assert link.recovery.is_connected("engine-e", "1") is None
     assert (event_kinds(node), node.restarts.requests) == (["cluster.clients-unseen"], [])

@@ -1,13 +1,18 @@
 """Any node can demand the purge after a crash."""
 
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
 from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
+from kvtierd.node.state import Node
+from kvtierd.pool.failover.direct import DirectClients
 from kvtierd.pool.failover.remote_clients import RemoteClients
+from kvtierd.pool.failover.switchover_state import SwitchoverState
+from kvtierd.pool.link import PoolLink
+from tests.support.mocks import mock_of
 
 
 @pytest.mark.parametrize(
@@ -20,9 +25,14 @@ from kvtierd.pool.failover.remote_clients import RemoteClients
     ],
 )
 def test_blocks_are_kept_only_if_every_other_node_has_agreed(facts, why):
-    node = Mock()
+    node = mock_of(Node)
     node.membership.cluster.nodes = [SimpleNamespace(name=name) for name in "ab"]
     node.membership.network.links = {
-        "b": SimpleNamespace(facts=facts and facts_from_wire(facts_to_wire(facts)))
+        "b": mock_of(PeerLink, facts=facts and facts_from_wire(facts_to_wire(facts)))
     }
-    assert RemoteClients(node, Mock(), Mock(), Mock()).why_crash_purges() == why
+    assert (
+        RemoteClients(
+            node, mock_of(PoolLink), mock_of(DirectClients), mock_of(SwitchoverState)
+        ).why_crash_purges()
+        == why
+    )

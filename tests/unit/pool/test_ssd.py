@@ -1,14 +1,15 @@
 """Disks that are missing, change or crash their holder, with the real planner and a scripted disk."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from kvtierd.errors import PlanError
+from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
 from kvtierd.plan.inventory import Disk
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.link import PoolLink
 from kvtierd.pool.ssd.monitor import SsdMonitor
+from kvtierd.pool.state_machine import PoolView
 from tests.support.mentions import raises_code
+from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, make_applier, node_from_file
 from tests.unit.node.apply_lab import meta_conf, on_disk, write_settings
 
@@ -30,14 +31,14 @@ class Rig:
         self.applier = make_applier(self.node)
         await self.applier.reload(False)
         self.node.supervisor.show(HOLDER, "planned", pid=None)
-        self.pool = SimpleNamespace(tier=TierView())
+        self.pool = mock_of(PoolLink, pool_view=PoolView())
         self.monitor = SsdMonitor(
             self.node, self.applier, self.pool, lambda: self.snapshot, now=lambda: self.now
         )
 
     async def round(self, seconds=0.0):
         self.now += seconds
-        self.monitor.round()
+        self.monitor.run_round()
         await self.monitor.job.wait()
 
     @property
@@ -89,11 +90,11 @@ async def test_every_start_needs_a_fresh_check(rig):
         lambda: rig.node.supervisor.change(HOLDER, instance="2"),
     ):
         outdate()
-        assert rig.monitor.why_not_start(rig.holder)
+        assert rig.monitor.request_check_before_start(rig.holder)
         await rig.round()
-        assert rig.monitor.why_not_start(rig.holder) is None
+        assert rig.monitor.request_check_before_start(rig.holder) is None
     rig.now, rig.disk = 10.0, GOOD.model_copy(update={"identity": "another"})
-    assert rig.monitor.why_not_start(rig.holder)
+    assert rig.monitor.request_check_before_start(rig.holder)
     await rig.round()
     assert rig.holder.disks == ()
 
@@ -111,7 +112,7 @@ async def test_a_holder_stops_writing_to_a_disk_that_was_mounted(rig):
 )
 async def test_a_holder_that_keeps_failing_loses_its_disks(rig, tier, apart_seconds, off):
     await rig.boot()
-    rig.pool.tier = TierView(state=tier)
+    rig.pool.pool_view = PoolView(state=tier)
     for run in "123":
         assert rig.holder.disks
         rig.node.supervisor.show(HOLDER, "backoff", run=run, pid=None)
@@ -123,6 +124,6 @@ async def test_a_holder_that_keeps_failing_loses_its_disks(rig, tier, apart_seco
 async def test_a_master_without_disks_follows_those_of_the_cluster(rig):
     await rig.boot("")
     for totals, high in [({"flushed_bytes": 1}, 70), ({}, 70), ({"flushed_bytes": 0}, 90)]:
-        rig.snapshot = SimpleNamespace(pool=SimpleNamespace(totals=totals))
-        await rig.monitor._follow_cluster()
+        rig.snapshot = mock_of(Snapshot, pool=mock_of(PoolSnapshot, totals=totals))
+        await rig.monitor._adjust_ssd_thresholds()
         assert f"evict_threshold_high = {high}" in meta_conf(rig.node)

@@ -9,24 +9,24 @@ import pytest
 from kvtierd.daemon.export.families import metric_families
 from kvtierd.daemon.report import tier_messages
 from kvtierd.observe.derive import NodeSample, PoolSample, SnapshotBuilder
-from kvtierd.observe.meta_metrics import read_meta_metrics
+from kvtierd.observe.meta_metrics import parse_meta_metrics
 from kvtierd.observe.snapshot import DiskSnapshot, Snapshot
 from kvtierd.plan.model import SsdDisk
-from kvtierd.policy.history import ActionHistory
+from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.proposals import AddHolder
-from kvtierd.policy.recorded import read_line, snapshot_line
-from kvtierd.policy.rules.placement import place_for_holder
-from kvtierd.pool.machine import TierView
+from kvtierd.policy.recording import format_snapshot_line, parse_snapshot_line
+from kvtierd.policy.rules.placement import choose_holder_placement
 from kvtierd.pool.ssd.health import DiskHealth
 from kvtierd.pool.ssd.report import ssd_problems
 from kvtierd.pool.ssd.wear import DiskWatch
+from kvtierd.pool.state_machine import PoolView
 from kvtierd.quantities import GIB, MIB
 from kvtierd.settings.policy import PolicySettings
 from tests.support import full_snapshot as full
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "memcache-ssd"
 WORKING, FAILED = (
-    read_meta_metrics((FIXTURES / f"metrics{n}.txt").read_text()) for n in ("", "-disk-failed")
+    parse_meta_metrics((FIXTURES / f"metrics{n}.txt").read_text()) for n in ("", "-disk-failed")
 )
 
 
@@ -35,7 +35,7 @@ def observed(*scrapes):
     builder = SnapshotBuilder()
     for minute, metrics in enumerate(scrapes):
         pool = PoolSample("one", metrics=metrics, metrics_at_seconds=60.0 * minute)
-        snapshot = builder.take(NodeSample(60.0 * minute, "a", is_master=True, pool=pool))
+        snapshot = builder.record_sample(NodeSample(60.0 * minute, "a", is_master=True, pool=pool))
     return snapshot
 
 
@@ -45,7 +45,7 @@ def later(stored_keys, **more):
 
 
 def l4(snapshot):
-    return tier_messages(snapshot, TierView("joinable"), fresh_seconds=5)[-1]
+    return tier_messages(snapshot, PoolView("joinable"), fresh_seconds=5)[-1]
 
 
 def test_dram_and_ssd_are_kept_apart():
@@ -65,7 +65,7 @@ def test_a_failed_disk_has_no_capacity_and_is_a_problem():
     snapshot = observed(FAILED)
     assert (l4(snapshot).state, l4(snapshot).capacity_bytes, len(ssd_problems(snapshot))) == ("down", 0, 1)
     assert l4(snapshot).read_share == 727 / 825
-    assert read_line(snapshot_line(snapshot), 1) == snapshot
+    assert parse_snapshot_line(format_snapshot_line(snapshot), 1) == snapshot
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_a_node_shows_its_disks_without_the_pool_s_figures(master, off, state):
 
 @pytest.mark.parametrize("ssd", [None, WORKING.ssd])
 def test_no_holder_is_added_to_a_pool_with_an_ssd(ssd):
-    place = place_for_holder(
+    place = choose_holder_placement(
         full.snapshot(pool=full.pool(ssd=ssd)), PolicySettings(), ActionHistory(), GIB, min_bytes=GIB
     )
     assert isinstance(place, AddHolder) == (ssd is None)

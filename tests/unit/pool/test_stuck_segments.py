@@ -1,12 +1,12 @@
 """When the memory of a lost provider costs a restart of the MetaService."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from kvtierd.node.restart_queue import RestartQueue
+from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.stuck_segments import STUCK_SECONDS, StuckSegments
+from tests.support.mocks import mock_of
 
 
 @pytest.fixture
@@ -16,7 +16,7 @@ def queue():
 
 @pytest.fixture
 def segments(queue):
-    return StuckSegments(SimpleNamespace(queue_restart=queue.ask))
+    return StuckSegments(mock_of(Node, queue_restart=queue.enqueue))
 
 
 def test_a_segment_that_stays_is_a_problem_and_costs_one_budgeted_restart(segments, queue):

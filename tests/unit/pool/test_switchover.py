@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import functools
-from unittest.mock import AsyncMock
 
 import pytest
 
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import ClusterError
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.failover.switchover import SwitchoverSteps
-from kvtierd.pool.machine import TierView
+from kvtierd.pool.state_machine import PoolView
 from tests.support.mentions import raises_code
+from tests.support.mocks import mock_of
 from tests.unit.daemon import verbs_lab
 from tests.unit.pool import mastership_lab
 
@@ -23,9 +24,9 @@ class OldMaster(verbs_lab.FakeCluster):
     def __init__(self, directory, failing=""):
         super().__init__(directory)
         self.failing = failing
-        self.link.endpoint = AsyncMock()
+        self.link.endpoint = mock_of(EndpointControl)
         self.link.endpoint.status.return_value = {"backend": {"reachable": True}, "drains": 0}
-        self.link.drains.take = self.drain_step
+        self.link.drains.take_step = self.drain_step
         for name, link in self.node.membership.network.links.items():
             link.switchover_step = functools.partial(self.step, name)
 
@@ -72,7 +73,7 @@ async def test_a_failed_step_leaves_the_rest_to_the_loops(tmp_path, failing, cal
 async def test_a_doubtful_pool_is_neither_served_nor_called_clean(tmp_path, fault):
     cluster = OldMaster(tmp_path)
     cluster.quiet = fault != "not quiet"
-    cluster.view = TierView(purge_due=fault == "purge due")
+    cluster.view = PoolView(purge_due=fault == "purge due")
 
     def meanwhile():
         cluster.link.endpoint.status.return_value = {"backend": {"reachable": fault != "gone"}}
@@ -102,7 +103,7 @@ async def test_a_failed_hand_over_releases_the_calls(tmp_path):
     with raises_code(ClusterError, "cluster.unreachable"):
         await cluster.verbs.switchover("b", 5.0)
     assert cluster.calls[-1] == "release"
-    assert (cluster.handover.clean_epoch, cluster.handover.handing_over) == (0, False)
+    assert (cluster.handover.clean_epoch, cluster.handover.is_handing_over) == (0, False)
 
 
 @pytest.mark.parametrize(
@@ -113,4 +114,6 @@ async def test_only_the_master_leads_and_it_begins_with_the_hold(tmp_path, sende
     cluster = mastership_lab.FakeCluster(tmp_path, LeadershipState("follower", 3, "b"))
     cluster.told.newest = ClusterView(3, "b")
     with raises_code(ClusterError, "cluster.not-master"):
-        await SwitchoverSteps(cluster.node, cluster.pool, cluster.mastership).take(sender, epoch, step, "a")
+        await SwitchoverSteps(cluster.node, cluster.pool, cluster.mastership).take_step(
+            sender, epoch, step, "a"
+        )

@@ -12,8 +12,8 @@ from kvtierd.cli.hugepages import HugepagesAction, hugepages
 from kvtierd.node import apply as apply_module
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.rollout.boot_settings import choose_settings
-from kvtierd.rollout.history import ChangeHistory
-from kvtierd.rollout.settings_keeper import SettingsKeeper
+from kvtierd.rollout.records import RolloutRecord
+from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.settings.runtime_dir import find_node_value
 from tests.support.mentions import InOrder
@@ -38,14 +38,14 @@ class Host:
         start = choose_settings(self.file)
         self.runtime.mkdir(exist_ok=True)
         (self.runtime / LOCK_NAME).touch()
-        start.record()
+        start.record_start()
         with mock.patch("tests.support.node_lab.load_settings", return_value=start.settings):
             self.node = node_from_file(self.file)
         self.node.fallback = start.fallback
         self.watch = SettingsWatch(self.node)
         self.applier = make_applier(self.node)
-        self.changes = ChangeHistory()
-        self.keeper = SettingsKeeper(self.node, self.changes)
+        self.changes = RolloutRecord()
+        self.keeper = SettingsRecorder(self.node, self.changes)
         await self.applier.reload(False, is_first=True)
         await self.round(proves=True)
 
@@ -58,10 +58,10 @@ class Host:
     async def round(self, *, proves):
         self.node.supervisor.run(self.node.plan.units)
         for view in self.node.supervisor.views():
-            self.changes.of(view.id).good_instance = view.instance
+            self.changes.get_or_add(view.id).good_instance = view.instance
         if not proves:
             self.node.supervisor.change(META, state="starting")
-        self.keeper.round()
+        self.keeper.run_round()
         await self.keeper.job.wait()
 
     def edit(self, old, new):
@@ -144,8 +144,8 @@ async def test_a_boot_is_noticed_although_the_runtime_directory_has_outlasted_it
         (lambda host: host.file.unlink(), "removed"),
         (lambda host: host.file.write_text("[no"), "no longer says where"),
         (lambda host: host.edit('/state"', '/staet"'), "none that proved good"),
-        (lambda host: (host.node.state / "good-settings.json").write_text("{"), "cannot be used"),
-        (lambda host: (host.node.state / "good-settings.json").chmod(0o666), "not a private file"),
+        (lambda host: (host.node.state_dir / "good-settings.json").write_text("{"), "cannot be used"),
+        (lambda host: (host.node.state_dir / "good-settings.json").chmod(0o666), "not a private file"),
         (lambda host: host.edit("[node]", '[node]\nname = "other"'), "and this is other"),
         (
             lambda host: setattr(host, "file", host.file.rename(host.file.with_name("t.toml"))),
@@ -209,7 +209,7 @@ async def test_the_boot_service_reserves_the_hugepages_of_the_same_settings(host
         planned.append(settings.pool.evict_high)
         return host.node.plan, None
 
-    monkeypatch.setattr("kvtierd.node.host_plan.plan_this_host", plan)
+    monkeypatch.setattr("kvtierd.node.planning.host_plan.plan_this_host", plan)
     write_settings(host.file, high=70)
     host.misspell()
     with pytest.raises(InvalidSettingsError):

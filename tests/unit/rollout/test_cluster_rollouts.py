@@ -7,13 +7,17 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvtierd.cluster.membership import Membership
 from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
-from kvtierd.node.restart_queue import Restart, RestartQueue, RestartTarget, Wait
+from kvtierd.node.restart_queue import Restart, RestartQueue, RestartTarget, WaitReason
+from kvtierd.plugins import PluginSet
 from kvtierd.rollout import attempts, pending_changes, scheduler
 from kvtierd.rollout.turn import Stage
 from kvtierd.settings import EngineSettings
 from tests.support.mentions import Mentions
+from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, unit_spec
 from tests.support.scheduler_lab import SchedulerLab
 
@@ -32,12 +36,13 @@ class Host:
         self.heard = {}
         self.runs_with = "old"
         directory.mkdir()
-        self.node = make_node(directory, UNIT, plugins=SimpleNamespace(drivers={}))
-        self.node.membership = SimpleNamespace(
-            clustered=True,
+        self.node = make_node(directory, UNIT, plugins=mock_of(PluginSet, drivers={}))
+        self.node.membership = mock_of(
+            Membership,
+            is_clustered=True,
             peer_facts=lambda _: {n: facts for n, facts in self.heard.items() if world.hosts[n].answers},
             send_heartbeats=lambda: True,
-            network=SimpleNamespace(heartbeat=self, links=dict.fromkeys("abc")),
+            network=mock_of(PeerNetwork, heartbeat=self, links=dict.fromkeys("abc")),
         )
         self.reload("old")
         self.start_daemon()
@@ -82,7 +87,7 @@ class Host:
 
     async def start(self):
         self.node.supervisor.change(UNIT, state="starting", serving=False, pid=None)
-        self.runs_with, _ = (await self.starts.choose(self.node.plan.unit(UNIT))).argv
+        self.runs_with, _ = (await self.starts.choose_spec(self.node.plan.unit(UNIT))).argv
         run = str(next(RUNS))
         if self.runs_with.startswith("bad") and not self.world.mended:
             self.node.supervisor.show(UNIT, "failed", run, None, "out of memory; trying again cannot help: x")
@@ -91,8 +96,8 @@ class Host:
 
     async def run(self):
         for _ in range(150):
-            self.attempts.round(self.node.plan)
-            self.lab.changes.round(self.node.plan)
+            self.attempts.run_round(self.node.plan)
+            self.lab.changes.run_round(self.node.plan)
             for _ in self.lab.step():
                 await self.start()
             self.world.now += 0.1
@@ -152,7 +157,7 @@ async def test_force_goes_ahead(make_world):
     world, _, b, _ = await make_world("bad")
     waiting = b.apply("bad")
     assert await world.settle() == ["bad", "old", "old"]
-    assert b.node.restarts.held_up() == [waiting]
+    assert b.node.restarts.blocked_requests() == [waiting]
     assert waiting.detail == Mentions("engine-e on a", "(out of memory)")
     b.restart(urgent=True, ignores_halt=True)
     assert await world.settle() == ["bad", "bad", "old"]
@@ -210,7 +215,7 @@ async def test_the_hold_ends_when_the_first_engine_serves_with_the_change(make_w
     assert await world.settle() == ["bad", "old", "old"]
     a.restart()
     assert await world.settle() == ["bad", "bad", "old"]
-    assert a.attempts.history.own == ()
+    assert a.attempts.record.own_attempts == ()
 
 
 async def test_a_correction_goes_ahead_unless_it_has_failed_too(make_world):
@@ -260,7 +265,7 @@ async def test_the_hold_outlasts_both_daemons(make_world, value):
     waiting = b.apply(value)
     world.now += attempts.SILENT_SECONDS
     await world.settle()
-    assert waiting.waits_for is Wait.HALT
+    assert waiting.waits_for is WaitReason.HALT
     a.answers = True
     a.start_daemon()
     c.apply(value)
@@ -272,7 +277,7 @@ async def test_a_crash_or_an_automatic_restart_leaves_a_held_change_out(make_wor
     world, a, b, c = await make_world(value)
     waiting = [b.apply("good"), c.apply("good")]
     await world.settle()
-    assert b.starts.expected(b.node.plan.unit(UNIT)).argv == ("old", "b")
+    assert b.starts.predict_spec(b.node.plan.unit(UNIT)).argv == ("old", "b")
     await b.start()
     automatic = c.restart("recovery", target=RestartTarget.RUNNING)
     await world.settle()
@@ -313,7 +318,7 @@ async def test_a_further_edit_is_no_correction(make_world):
     for env in ({}, {"LOG_LEVEL": "debug"}):
         waiting = b.apply("bad", **env)
         assert await world.settle() == ["bad", "old", "old"]
-        assert waiting.waits_for is Wait.HALT
+        assert waiting.waits_for is WaitReason.HALT
 
 
 async def test_an_engine_that_loads_is_not_stopped_for_a_failed_change(make_world):
@@ -349,7 +354,7 @@ async def test_a_start_that_another_change_replaces_has_not_failed(make_world):
     for host in (a, b):
         host.apply("good")
     assert await world.settle() == ["good", "good", "old"]
-    assert a.attempts.history.own == ()
+    assert a.attempts.record.own_attempts == ()
 
 
 @pytest.mark.parametrize("is_hung", [False, True])
@@ -365,7 +370,7 @@ async def test_a_restart_now_or_of_a_hung_engine_leaves_a_failed_change_out(make
 
 async def test_a_silent_node_loses_the_turn_of_a_plain_restart(make_world):
     world, a, b, _ = await make_world()
-    a.attempts.history.of(UNIT).record_attempt(a.attempts.new(UNIT, Stage.RESTARTING, None))
+    a.attempts.record.get_or_add(UNIT).record_attempt(a.attempts.make_attempt(UNIT, Stage.RESTARTING, None))
     a.node.supervisor.show(UNIT, "stopping")
     restart = b.restart()
     await world.settle()

@@ -3,7 +3,7 @@
 import pytest
 
 from kvtierd.cluster.peers.facts import Attempt
-from kvtierd.rollout.history import ChangeHistory, UnitHistory, attempt_with
+from kvtierd.rollout.records import RolloutRecord, UnitRolloutRecord, attempt_with
 from kvtierd.rollout.revision import Revision
 from kvtierd.rollout.turn import Stage
 from tests.support.node_lab import unit_spec
@@ -20,8 +20,8 @@ def make_revision(unit, x, y="0", model="m"):
 @pytest.fixture
 def history():
     """A node whose engine has served with X=old, and has failed with X=bad."""
-    history = ChangeHistory()
-    engine = history.of(FAILED)
+    history = RolloutRecord()
+    engine = history.get_or_add(FAILED)
     engine.record_ready(make_revision(FAILED, "old"), "run-1")
     bad = make_revision(FAILED, "bad")
     attempt = attempt_with(Attempt("id", "a", FAILED, Stage.TRYING), Stage.TRYING, engine.change_to(bad))
@@ -31,7 +31,7 @@ def history():
 
 
 def is_corrected(history):
-    (failure,) = history.own
+    (failure,) = history.own_attempts
     return bool(failure.serves_with)
 
 
@@ -49,7 +49,7 @@ def is_corrected(history):
 )
 def test_only_new_values_for_the_failed_keys_correct_a_removed_engine(history, before, after, expected):
     if before:
-        history.of(OTHER).record_ready(make_revision(OTHER, **before), "run-2")
+        history.get_or_add(OTHER).record_ready(make_revision(OTHER, **before), "run-2")
     history.keep_only({OTHER})
 
     history.record_corrections(OTHER, make_revision(OTHER, **after))
@@ -86,7 +86,7 @@ def test_a_renamed_engine_falls_back_on_its_first_start_unless_that_tried_a_chan
         ".engine.env.X": "0",
     }
     new_values = old_values | {".engine.name": "new"} | other_values
-    engine = UnitHistory(
+    engine = UnitRolloutRecord(
         good=Revision(spec=unit_spec(FAILED), values=old_values),
         starting=Revision(spec=unit_spec(OTHER), values=new_values),
     )

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import HostError
-from kvtierd.node.identities import Identities
+from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.plan.model import SECRET_MARK, FileSpec
 from kvtierd.plugins import load_plugins
-from kvtierd.rollout.reader import prepare_old_start, with_contents
 from kvtierd.rollout.revision import change_between, planned_revision
+from kvtierd.rollout.revision_reader import prepare_old_start, with_contents
 from tests.support import plan_lab
 from tests.support.stand_in_docker import StandInDocker
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("weights_read_in_process")
 class Host:
     def __init__(self, directory):
         self.directory = directory
-        self.identities = Identities(directory, print)
+        self.identities = IdentityStore(directory, print)
         self.docker = StandInDocker(directory)
         self.link = directory / "model"
         self.old = directory / "model-1"

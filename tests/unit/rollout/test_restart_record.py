@@ -29,7 +29,7 @@ def interrupted(tmp_path):
     """The directory of a daemon that ended right after an apply and an operator's restart."""
     node, record, _ = daemon(tmp_path)
     node.supervisor.change(A, automatic_restarts=2)
-    record.round(node.plan)
+    record.run_round(node.plan)
     node.queue_restart(Restart(A, "operator", "asked", ignores_halt=True))
     node.queue_restart(Restart(A, "policy", "a rule has asked"))
     node.queue_restart(Restart(B, "settings", "changed"))
@@ -40,8 +40,8 @@ def interrupted(tmp_path):
 def test_the_requests_of_operators_outlive_their_daemon(interrupted):
     daemon(interrupted)  # this one ends before it has a plan
     node, record, _ = daemon(interrupted)
-    record.round(node.plan)
-    record.round(node.plan)
+    record.run_round(node.plan)
+    record.run_round(node.plan)
     assert pending(node) == [(A, "operator"), (B, "settings")]
     assert node.restarts.requests[0].ignores_halt
 
@@ -50,27 +50,27 @@ def test_the_requests_of_operators_outlive_their_daemon(interrupted):
 def test_a_unit_that_was_restarted_or_stopped_meanwhile_is_left_alone(interrupted, state, run):
     node, record, _ = daemon(interrupted)
     node.supervisor.show(A, state, run=run, pid=1 if state == "ready" else None)
-    record.round(node.plan)
+    record.run_round(node.plan)
     assert [restart.unit for restart in SchedulerLab(node).step()] == [B]
 
 
 def test_another_plan_restarts_nothing_by_itself(interrupted):
     node, record, _ = daemon(interrupted, A, unit_spec(B, argv=("edited meanwhile",)))
     node.supervisor.change(B, stale=True)
-    record.round(node.plan)
+    record.run_round(node.plan)
     assert pending(node) == [(A, "operator")]
     assert record.notes()[-1] == Mentions("not in force", B, "kvtierctl apply")
 
 
 def test_finished_requests_are_forgotten(interrupted):
     node, record, _ = daemon(interrupted)
-    record.round(node.plan)
+    record.run_round(node.plan)
     for restart in node.restarts.requests:
-        restart.end("done", "")
-    record.round(node.plan)
+        restart.mark_ended("done", "")
+    record.run_round(node.plan)
     assert record.notes() == []
     node, record, _ = daemon(interrupted)
-    record.round(node.plan)
+    record.run_round(node.plan)
     assert pending(node) == []
 
 
@@ -80,8 +80,8 @@ def test_an_apply_of_an_earlier_release_goes_on(interrupted):
     del stored["requests"]
     file.write_text(json.dumps(stored))
     node, record, applied_again = daemon(interrupted)
-    record.round(node.plan)
-    record.round(node.plan)
+    record.run_round(node.plan)
+    record.run_round(node.plan)
     assert applied_again == [node.plan]
 
 

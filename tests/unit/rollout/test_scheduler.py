@@ -7,7 +7,6 @@ import pytest
 
 from kvtierd.node.restart_queue import DISCONNECTED, RESTART_SECONDS, Restart
 from kvtierd.rollout import decision, scheduler
-from kvtierd.rollout.earlier_releases import busy_groups
 from kvtierd.settings import EngineSettings
 from tests.support.node_lab import make_node, unit_spec
 from tests.support.scheduler_lab import SchedulerLab
@@ -56,7 +55,9 @@ class ScheduledHost:
         self.set(name, "ready", **more)
 
     def ask(self, name, requester="settings", **more):
-        return self.queue.ask(Restart(name, requester, "a reason", **{"cause": CAUSES[requester], **more}))
+        return self.queue.enqueue(
+            Restart(name, requester, "a reason", **{"cause": CAUSES[requester], **more})
+        )
 
     def step(self):
         return [restart.unit for restart in self.lab.step()]
@@ -88,7 +89,7 @@ def test_forced_restarts_stop_a_whole_group_after_their_drains(make_host):
     last = host.ask("b", urgent=True, ignores_halt=True)
     assert host.step() == ["a", "b"]
     host.set("a", "stopping")
-    assert host.scheduler.may_stop(last)
+    assert host.scheduler.confirm_stop(last)
 
 
 @pytest.mark.parametrize("second", CAUSES)
@@ -96,7 +97,7 @@ def test_one_at_a_time_in_a_group(make_host, second):
     host = make_host(a="g", b="g", c="g")
     first = host.ask("a", "operator")
     host.ask("b", second)
-    assert (host.step(), host.step(), busy_groups(host.node)) == (["a"], [], {"g"})
+    assert (host.step(), host.step(), host.node.restarts.busy_groups()) == (["a"], [], {"g"})
     host.come_back("a")
     assert (host.step(), first.state) == (["b"], "done")
 
@@ -150,7 +151,7 @@ def test_after_a_restart_that_did_not_help_neither_recovery_nor_the_rule_touches
         host.ask(name, "recovery")
     host.now += 10 * RESTART_SECONDS
     assert host.step() == []
-    host.queue.forget(DISCONNECTED)
+    host.queue.forget_unproven(DISCONNECTED)
     assert host.step() == ["b"]
 
 
@@ -238,19 +239,19 @@ def test_a_restart_is_held_up_only_if_its_turn_does_not_come_by_itself(make_host
     host = make_host(a="g", b="g")
     host.ask("a")
     second = host.ask("b")
-    assert (host.step(), bool(second.detail), host.queue.held_up()) == (["a"], True, [])
+    assert (host.step(), bool(second.detail), host.queue.blocked_requests()) == (["a"], True, [])
     host.set("a", "failed")
-    assert (host.step(), host.queue.held_up()) == ([], [second])
+    assert (host.step(), host.queue.blocked_requests()) == ([], [second])
 
 
 def test_asking_why_a_restart_would_wait_changes_nothing(make_host):
     host = make_host(a="g", b="g")
     host.ask("a")
     host.step()
-    before = host.lab.attempts.history.snapshot()
+    before = host.lab.attempts.record.snapshot()
     question = Restart("b", "policy", "")
     assert "must serve again first" in host.scheduler.why_wait(question)
-    assert (host.lab.attempts.history.snapshot(), question.detail, len(host.queue.requests)) == (
+    assert (host.lab.attempts.record.snapshot(), question.detail, len(host.queue.requests)) == (
         before,
         "",
         1,
@@ -281,7 +282,7 @@ def play(make_host, seed):
             if requester == "operator" or (name in outdated if requester == "settings" else state == "ready"):
                 host.ask(name, requester, drain=requester != "operator")
         elif chance < 0.55 and draining:
-            if host.scheduler.may_stop(restart := draining.pop(0)):
+            if host.scheduler.confirm_stop(restart := draining.pop(0)):
                 stop(restart)
         elif state == "starting":
             host.set(name, "ready", connected=False)
@@ -290,7 +291,9 @@ def play(make_host, seed):
             outdated.discard(name)
         for restart in host.scheduler.step():
             (draining.append if restart.drain else stop)(restart)
-    assert {r.cause for r in host.queue.requests if r.pending} <= {DISCONNECTED}, "a request was left waiting"
+    assert {r.cause for r in host.queue.requests if r.is_pending} <= {DISCONNECTED}, (
+        "a request was left waiting"
+    )
 
 
 def test_whatever_is_asked_a_group_keeps_an_engine_and_no_cause_restarts_twice(make_host):

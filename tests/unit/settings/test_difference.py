@@ -3,7 +3,7 @@
 import pytest
 
 from kvtierd.settings import Settings
-from kvtierd.settings.difference import difference_lines, differences, setting_values, value_differences
+from kvtierd.settings.difference import diff_setting_values, diff_settings, difference_lines, setting_values
 
 CHAT = {"name": "chat", "plugin": "refengine"}
 
@@ -17,7 +17,7 @@ def with_engine(**keys):
 
 
 def lines(old, new):
-    return difference_lines(differences(old, new))
+    return difference_lines(diff_settings(old, new))
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_a_changed_setting_is_named_with_both_values(old, new, line):
 
 
 def test_another_spelling_or_a_written_default_is_no_difference():
-    assert not differences(with_engine(l2="1GiB"), with_engine(l2="1024MiB", nice=0))
+    assert not diff_settings(with_engine(l2="1GiB"), with_engine(l2="1024MiB", nice=0))
 
 
 def test_a_new_engine_is_listed_without_its_defaults():
@@ -76,4 +76,4 @@ def test_a_changed_secret_is_named_but_not_shown(holding):
 def test_a_setting_that_an_earlier_version_lacked_is_no_difference():
     earlier = setting_values(settings())
     del earlier["engine.chat.nice"]
-    assert not value_differences(earlier, setting_values(settings()))
+    assert not diff_setting_values(earlier, setting_values(settings()))

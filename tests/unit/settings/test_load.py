@@ -243,3 +243,9 @@ def test_who_elects(tmp_path, text, wrong):
     with pytest.raises(InvalidSettingsError) as told:
         load_settings(file, {})
     assert wrong in str(told.value)
+
+
+@pytest.mark.parametrize("name", ["POOL__SSD", "POOL", "PATHS", "ENGINE", "META__ENV", "CLUSTER__PEERS"])
+def test_a_variable_for_a_list_or_table_that_is_no_json_is_a_problem(tmp_path, name):
+    _, (problem,) = check_settings(write(tmp_path, MINIMAL), {f"KVTIERD_{name}": "/dev/x"})
+    assert (problem.file, problem.code) == (f"environment variable KVTIERD_{name}", "invalid-value")

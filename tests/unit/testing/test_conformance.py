@@ -32,6 +32,7 @@ from kvtierd.plugins import load_plugins
 from kvtierd.testing import Subject, conformance_problems, engine_context
 from kvtierd.testing.checks import CHECKS, shape_problems
 from kvtierd.testing.loading import PluginOptions, load_subject
+from kvtierd.testing.reading_checks import _expect_values_in_range
 from tests.support.mentions import Mentions
 
 pytestmark = pytest.mark.slow
@@ -359,3 +360,13 @@ def test_the_context_is_valid_and_changes() -> None:
     assert engine_context(role="decode").role == "decode"
     with pytest.raises(ValueError, match="no_such_field"):
         engine_context(no_such_field=1)
+
+
+def test_the_range_check_skips_texts_and_flags_and_looks_into_tables():
+    correct = EngineObservation(
+        responses={"2xx": 1}, ttft_buckets={float("inf"): 2}, failed_load_id="a", weights_replaced=True
+    )
+    _expect_values_in_range("a scrape", correct)
+    for wrong in ({"responses": {"2xx": -1}}, {"running": True}):
+        with pytest.raises(Exception, match=r"responses is -1|running is True"):
+            _expect_values_in_range("a scrape", correct.model_copy(update=wrong))

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from kvtierd.errors import MemcacheError
-from kvtierd.memcache.answers import parse_capacity, parse_cluster_status, parse_health, parse_segments
 from kvtierd.memcache.rest import MetaClient
+from kvtierd.memcache.rest_replies import parse_capacity, parse_cluster_status, parse_health, parse_segments
 from kvtierd.testing import FakeMetaService, FakeRank
 from tests.support.waiting import PATIENCE_SECONDS
 

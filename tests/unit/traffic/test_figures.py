@@ -6,15 +6,15 @@ import pytest
 
 from kvtierd.cli.console import Console
 from kvtierd.cli.model_table import model_table
-from kvtierd.cluster.peers.wire import checked_traffic
+from kvtierd.cluster.peers.wire import validate_traffic
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.errors import ClusterError
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
-from kvtierd.settings.difference import SettingDifference, may_restore_key
-from kvtierd.traffic.counts import engine_responses, increase, responses_by_model
-from kvtierd.traffic.figures import model_rows, sendable_traffic
+from kvtierd.settings.difference import SettingDifference, could_restore_api_key
+from kvtierd.traffic.counts import counter_increase, engine_responses, responses_by_model
+from kvtierd.traffic.figures import model_rows, truncate_traffic
 
 # As SMG 1.13 counted 4 good requests, 3 too long ones, 11 without an engine, and 14 that named no served model.
 SMG = """smg_http_responses_total{path="/v1/completions",status_code="400",error_code="missing_required_parameter"} 1
@@ -57,8 +57,8 @@ def test_an_engine_without_statuses_is_counted_by_its_first_tokens_or_not_at_all
 
 
 def test_a_restart_counts_from_zero_and_a_torn_read_counts_nothing():
-    assert increase({"served": 100}, {"served": 3}) == {"served": 3}
-    assert increase({"served": 100}, {"served": 99}) == {}
+    assert counter_increase({"served": 100}, {"served": 3}) == {"served": 3}
+    assert counter_increase({"served": 100}, {"served": 99}) == {}
 
 
 def engine(served, bucket):
@@ -111,8 +111,8 @@ def test_without_a_gateway_the_engines_are_summed_and_the_unknown_is_shown():
 )
 def test_what_a_peer_would_refuse_is_cut_before_it_is_sent(traffic):
     with pytest.raises(ClusterError):
-        checked_traffic(traffic)
-    assert checked_traffic(sendable_traffic(traffic)) is traffic
+        validate_traffic(traffic)
+    assert validate_traffic(truncate_traffic(traffic)) is traffic
 
 
 @pytest.mark.parametrize(
@@ -137,4 +137,4 @@ def test_what_a_peer_would_refuse_is_cut_before_it_is_sent(traffic):
     ],
 )
 def test_a_removed_or_replaced_key_is_recognised(differences, status, is_key):
-    assert may_restore_key([SettingDifference(*each) for each in differences], status) == is_key
+    assert could_restore_api_key([SettingDifference(*each) for each in differences], status) == is_key

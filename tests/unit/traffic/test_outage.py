@@ -19,7 +19,9 @@ class Model:
     def run(self, seconds, per_second=None, *, is_ready=True):
         for _ in range(seconds):
             self.now += 1
-            self.watch.add(self.now, Responses(per_second() if callable(per_second) else per_second))
+            self.watch.add_responses(
+                self.now, Responses(per_second() if callable(per_second) else per_second)
+            )
             self.watch.update(self.now, self.now, "chat", self.setup, is_ready=is_ready)
         return self.watch.record.failure if self.watch.has_failing_clients(self.now) else ""
 

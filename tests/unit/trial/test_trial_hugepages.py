@@ -5,8 +5,8 @@ import threading
 import pytest
 
 from kvtierd.errors import HugepageError
-from kvtierd.host.hugepages import Hugepages
-from kvtierd.host.ledger import Ledger
+from kvtierd.host.hugepages.ledger import HugepageLedger
+from kvtierd.host.hugepages.manager import HugepageManager
 from kvtierd.plan.model import HugepagePlan
 from kvtierd.settings.model import PathsSettings
 from kvtierd.trial.hugepages import CacheKeepingFiles, TrialHugepages
@@ -26,7 +26,7 @@ def trial(tmp_path, kernel):
 
 @pytest.fixture
 def node(tmp_path, kernel):
-    return Hugepages(kernel, Ledger(tmp_path / "hugepages.json", kernel.boot_id))
+    return HugepageManager(kernel, HugepageLedger(tmp_path / "hugepages.json", kernel.boot_id))
 
 
 def reserve(trial, pages):

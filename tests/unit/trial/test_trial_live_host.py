@@ -5,9 +5,9 @@ import pytest
 from kvtierd.base.files import DirectoryLock
 from kvtierd.errors import HostError
 from kvtierd.host.view import HostView
-from kvtierd.node.carry_out import save_plan
+from kvtierd.node.host_setup import save_plan
 from kvtierd.trial.live_host import check_no_pool_is_due, find_pool_processes, is_engine_running
-from kvtierd.units.intents import StopIntents
+from kvtierd.units.reconcile.stop_intents import StopIntents
 from tests.support.plan_lab import MIB, configured, host, plan
 
 CONF = "MMC_LOCAL_CONFIG_PATH=/elsewhere/local.conf"

@@ -9,7 +9,7 @@ from kvtierd.plan.docker import container_of
 from kvtierd.plan.inventory import HugepagePool, NpuOwner, NpuProcess
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
-from kvtierd.trial.planning import derive_settings, plan_trial, rename_unit
+from kvtierd.trial.planning import derive_settings, plan_trial, with_trial_name
 from kvtierd.trial.resources import check_cards, check_free_memory
 from tests.support.plan_lab import GIB, MIB, TOOLS, configured, engine, host, plan
 
@@ -44,7 +44,7 @@ def test_an_examples_trial_shares_no_port_file_or_name_with_its_node(example, ro
     assert {use.port for use in trial.ports} <= set(PORTS)
     assert all("/trial/" in file.path for file in trial.files)
     assert not any(peer.address in trial.meta.model_dump_json() for peer in settings.cluster.peers)
-    for unit in map(rename_unit, trial.units):
+    for unit in map(with_trial_name, trial.units):
         assert real.unit(unit.id) is None
         assert container_of(unit.argv) in {None, (unit.id, "docker")}
 

@@ -13,10 +13,10 @@ from kvtierd_vllm.serving import FATAL_PATTERNS
 from kvtierd.base.secrets.redact import Redactor
 from kvtierd.plan.model import RestartPolicy, UnitSpec
 from kvtierd.units.backend import ProcessExit
-from kvtierd.units.diagnosis import advice, diagnose
-from kvtierd.units.first_error import DOUBT_LINES, FirstError
-from kvtierd.units.output_lines import MAX_CAUSE_CHARS
-from kvtierd.units.tracebacks import MAX_STATEMENT_CHARS, TRACEBACK
+from kvtierd.units.crash.diagnosis import diagnose, failure_advice
+from kvtierd.units.crash.first_error import DOUBT_LINES, FirstErrorFinder
+from kvtierd.units.crash.tracebacks import MAX_STATEMENT_CHARS, TRACEBACK
+from kvtierd.units.output.lines import MAX_CAUSE_CHARS
 
 VLLM = VllmAscendDriver()
 SGLANG = SglangDriver()
@@ -57,7 +57,7 @@ def mixed(*outputs):
 
 
 def read(lines, driver=VLLM):
-    first = FirstError()
+    first = FirstErrorFinder()
     for line in lines:
         seen = driver.read_line(line)
         first.read(line, seen and seen.fatal)
@@ -258,8 +258,8 @@ def test_a_later_warning_of_cann_is_not_put_down_to_a_survived_traceback():
 def test_the_advice_follows_neither_a_handled_exception_nor_a_statement():
     missing = traceback("ModuleNotFoundError: No module named 'extra'", "import extra")
     fallback = traceback(statement="assert context_length")
-    assert advice(SPEC, reason(core_fails(*missing))).startswith("install what is missing")
-    assert advice(SPEC, reason(core_fails(*missing, *CHAINED, *fallback))).startswith("fix the cause")
+    assert failure_advice(SPEC, reason(core_fails(*missing))).startswith("install what is missing")
+    assert failure_advice(SPEC, reason(core_fails(*missing, *CHAINED, *fallback))).startswith("fix the cause")
 
 
 def test_a_module_that_the_engine_did_without_does_not_make_a_crash_permanent():
@@ -344,3 +344,8 @@ def test_long_lines_give_a_short_reason(piece):
     long = piece * (60_000 // len(piece))
     lines = [long, *traceback(long, long), f"OSError: {long}:", long, f"what(): {long}"]
     assert len(reason(core_fails(*lines))) < 4 * MAX_CAUSE_CHARS
+
+
+@pytest.mark.parametrize(("number", "name"), [(9, "SIGKILL"), (35, "signal 35"), (200, "signal 200")])
+def test_a_signal_without_a_name_is_described_by_its_number(number, name):
+    assert ProcessExit(None, number, 0.0, requested=False).describe() == f"killed by {name}"

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import UnitError
-from kvtierd.units import choice, procfs
+from kvtierd.units import backend_choice, procfs
 from kvtierd.units.systemd.files import pids_under_systemd
-from kvtierd.units.systemd.properties import Marker
+from kvtierd.units.systemd.properties import ServiceMarker
 from tests.support.mentions import Mentions
 
 
@@ -32,7 +32,7 @@ from tests.support.mentions import Mentions
     ],
 )
 def test_the_backend(wanted, problem, shims, services, expected, noted):
-    kind, note = choice.decide(wanted, problem, shims, services)
+    kind, note = backend_choice.select_backend_kind(wanted, problem, shims, services)
     assert kind == expected
     assert bool(note) is noted
 
@@ -43,16 +43,16 @@ def test_the_backend(wanted, problem, shims, services, expected, noted):
 )
 def test_what_is_refused(wanted, problem, shims, services, code):
     with pytest.raises(UnitError) as caught:
-        choice.decide(wanted, problem, shims, services)
+        backend_choice.select_backend_kind(wanted, problem, shims, services)
     assert caught.value.stable_code == code
 
 
 async def test_without_systemd_it_is_the_shim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(choice, "BOOTED", tmp_path / "none")
-    chosen = await choice.choose_backend("auto", tmp_path / "run", tmp_path / "log")
+    monkeypatch.setattr(backend_choice, "SYSTEMD_BOOTED_PATH", tmp_path / "none")
+    chosen = await backend_choice.choose_backend("auto", tmp_path / "run", tmp_path / "log")
     assert (chosen.backend.name, chosen.note) == ("shim", "")
     with pytest.raises(UnitError) as caught:
-        await choice.choose_backend("systemd", tmp_path / "run", tmp_path / "log")
+        await backend_choice.choose_backend("systemd", tmp_path / "run", tmp_path / "log")
     assert "not systemd" in caught.value.why
 
 
@@ -60,25 +60,25 @@ async def test_a_running_shim_keeps_its_backend(tmp_path: Path, monkeypatch: pyt
     async def usable() -> None:
         return None
 
-    monkeypatch.setattr(choice, "systemd_problem", usable)
+    monkeypatch.setattr(backend_choice, "probe_systemd", usable)
     directory = tmp_path / "run" / "units" / "kvtier-engine-a"
     directory.mkdir(parents=True)
     stat = procfs.read_stat(os.getpid())
     assert stat is not None
     record = {"unit_id": "u", "instance": "i", "pid": stat.pid, "start_ticks": stat.start_ticks, "exit": None}
     (directory / "record.json").write_text(json.dumps(record | {"boot_id": procfs.boot_id()}))
-    chosen = await choice.choose_backend("auto", tmp_path / "run", tmp_path / "log")
+    chosen = await backend_choice.choose_backend("auto", tmp_path / "run", tmp_path / "log")
     assert chosen.backend.name == "shim"
     assert chosen.note == Mentions("1 unit", "shims")
     (directory / "record.json").write_text(json.dumps(record | {"boot_id": "another"}))
-    assert choice.running_under_shims(tmp_path / "run" / "units") == 0
+    assert backend_choice.count_units_under_shims(tmp_path / "run" / "units") == 0
 
 
 def test_pids_are_those_of_this_daemon_s_services(tmp_path: Path) -> None:
     transient, groups = tmp_path / "transient", tmp_path / "groups"
     transient.mkdir()
     for name, owner, pids in (("a", "/run/k%t", "1\n2\n"), ("b", "/run/other", "3\n"), ("c", "/run/k%t", "")):
-        text = Marker(owner, "d", "aa").text().replace("%", "%%")
+        text = ServiceMarker(owner, "d", "aa").text().replace("%", "%%")
         (transient / f"kvtier-engine-{name}.service").write_text(f"[Unit]\nDescription={text}\n")
         group = groups / "kvtierd.slice" / f"kvtier-engine-{name}.service"
         group.mkdir(parents=True)

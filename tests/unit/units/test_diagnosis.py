@@ -10,7 +10,7 @@ import pytest
 from kvtierd.plan.model import RestartPolicy, UnitSpec
 from kvtierd.plan.units import resolve_unit
 from kvtierd.units.backend import ProcessExit
-from kvtierd.units.diagnosis import MAX_CAUSE_CHARS, advice, diagnose
+from kvtierd.units.crash.diagnosis import MAX_CAUSE_CHARS, diagnose, failure_advice
 
 LOGS = Path(__file__).parents[2] / "fixtures" / "engines"
 SPEC = UnitSpec(
@@ -77,7 +77,7 @@ def test_a_long_line_is_cut_around_the_cause():
 
 
 def test_the_advice_names_the_unit_as_kvtierctl_takes_it():
-    assert resolve_unit(advice(SPEC, "exit 1").split()[-1], [SPEC.id]) == SPEC.id
+    assert resolve_unit(failure_advice(SPEC, "exit 1").split()[-1], [SPEC.id]) == SPEC.id
 
 
 @pytest.mark.parametrize("during_start", [True, False])

@@ -6,8 +6,8 @@ import pytest
 from kvtierd_sglang.driver import SglangDriver
 from kvtierd_vllm.ascend import VllmAscendDriver
 
-from kvtierd.units.first_error import FirstError
-from kvtierd.units.output_lines import MAX_CAUSE_CHARS, shortened
+from kvtierd.units.crash.first_error import FirstErrorFinder
+from kvtierd.units.output.lines import MAX_CAUSE_CHARS, shorten_line
 
 WORKER, CORE, API = (
     f"({name} pid={pid}) ERROR 01-02 03:04:05 [a.py:1] "
@@ -23,7 +23,7 @@ REQUEST = [
 
 
 def crash(*lines, driver=None):
-    first = FirstError()
+    first = FirstErrorFinder()
     for line in lines:
         seen = (driver or VllmAscendDriver()).read_line(line)
         first.read(line, seen and seen.fatal)
@@ -92,7 +92,7 @@ def test_a_real_crash():
 
 @pytest.mark.parametrize("words", [100, 1000])
 def test_no_word_is_cut(words):
-    text = shortened("advice " * words)
+    text = shorten_line("advice " * words)
     assert set(text.split()) <= {"advice", "..."}
     assert len(text) == 700 if words == 100 else len(text) <= MAX_CAUSE_CHARS
 

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvtierd.base.state_formats import STOPPED
-from kvtierd.units.intents import StopIntents
+from kvtierd.base.state_formats import STOPPED_BY_OPERATOR
+from kvtierd.units.reconcile.stop_intents import StopIntents
 
 
 def test_a_stop_is_remembered_and_taken_back(tmp_path: Path) -> None:
@@ -15,7 +15,7 @@ def test_a_stop_is_remembered_and_taken_back(tmp_path: Path) -> None:
 
 def test_a_damaged_file_is_said_and_counts_as_empty(tmp_path: Path) -> None:
     for content in ("{", "[]", '{"stopped": 5}', '{"other": []}'):
-        (tmp_path / STOPPED.name).write_text(content)
+        (tmp_path / STOPPED_BY_OPERATOR.name).write_text(content)
         intents = StopIntents(tmp_path)
         assert "stopped by hand" in intents.problem, content
         assert "a" not in intents

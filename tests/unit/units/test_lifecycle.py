@@ -107,9 +107,9 @@ def test_nothing_is_decided_while_an_action_is_carried_out() -> None:
 
 def test_a_closed_gate_keeps_a_unit_planned_and_says_why() -> None:
     story = Story()
-    assert story.step(gate="waiting for kvtier-meta-main") is None
+    assert story.step(start_blocker="waiting for kvtier-meta-main") is None
     assert (story.state, story.status.reason) == (UnitState.PLANNED, "waiting for kvtier-meta-main")
-    story.step(gate="waiting for kvtier-meta-main")
+    story.step(start_blocker="waiting for kvtier-meta-main")
     assert story.kinds == ["waiting"]
     assert story.step() == StartProcess()
 
@@ -536,7 +536,7 @@ def test_a_crash_of_an_unwanted_unit_is_told_but_not_retried() -> None:
 def test_a_stop_waits_for_those_who_need_the_unit_but_not_for_ever() -> None:
     story = Story()
     story.until_ready()
-    gate = {"desired": "stop", "stop_gate": "waiting for an engine"}
+    gate = {"desired": "stop", "stop_blocker": "waiting for an engine"}
     assert story.step(**gate) is None
     assert story.state is UnitState.STOPPING
     assert story.step(5, **gate) is None
@@ -547,7 +547,7 @@ def test_a_restart_for_a_failure_waits_for_nobody() -> None:
     story = Story()
     story.step()
     story.begin()
-    assert isinstance(story.step(31, probe=BAD, stop_gate="waiting for an engine"), StopProcess)
+    assert isinstance(story.step(31, probe=BAD, stop_blocker="waiting for an engine"), StopProcess)
 
 
 def test_a_stop_that_failed_becomes_a_kill() -> None:

@@ -6,7 +6,7 @@ import sys
 import psutil
 
 from kvtierd.units import procfs
-from kvtierd.units.owned import pids_under_shims
+from kvtierd.units.ownership.owned_pids import pids_under_shims
 from tests.support.stand_in_docker import StandInDocker
 from tests.support.waiting import wait_until
 

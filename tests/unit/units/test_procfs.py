@@ -65,10 +65,10 @@ def test_own_process_is_found_by_its_identity_only() -> None:
 def test_a_host_keeps_its_boot_id_and_a_container_gets_another_with_every_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(procfs, "HOST_PROCESSES", os.readlink("/proc/self/ns/pid"))
+    monkeypatch.setattr(procfs, "HOST_PID_NAMESPACE", os.readlink("/proc/self/ns/pid"))
     on_host = procfs.boot_id()
     assert len(on_host) == 36
-    monkeypatch.setattr(procfs, "HOST_PROCESSES", "pid:[1]")
+    monkeypatch.setattr(procfs, "HOST_PID_NAMESPACE", "pid:[1]")
     first, second = (
         monkeypatch.setattr(procfs, "read_stat", lambda _pid, t=ticks: stat(1, ticks=t)) or procfs.boot_id()
         for ticks in (5000, 9000)

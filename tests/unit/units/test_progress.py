@@ -14,11 +14,11 @@ from kvtierd.host import containers
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.backend import UnitBackend, UnitProcess
-from kvtierd.units.container_watch import ContainerWatch
-from kvtierd.units.managed import Managed
-from kvtierd.units.problems import UnitProblems
-from kvtierd.units.progress import GROWN_BYTES, Progress, informative_line
-from kvtierd.units.sampler import Sampler
+from kvtierd.units.output.progress import GROWN_BYTES, StartProgress, informative_line
+from kvtierd.units.reconcile.container_watch import ContainerWatch
+from kvtierd.units.reconcile.managed_unit import ManagedUnit
+from kvtierd.units.reconcile.problems import UnitProblems
+from kvtierd.units.reconcile.sampler import UnitSampler
 from kvtierd.units.unit_state import UnitState, UnitStatus
 
 
@@ -39,22 +39,22 @@ def test_the_newest_line_that_tells_something(lines: list[str], told: str) -> No
 
 
 def test_only_new_words_are_progress_and_a_new_run_begins_anew() -> None:
-    progress = Progress()
-    progress.read("run-1", ["loading"], 10.0)
-    progress.read("run-1", ["loading", "----"], 20.0)
+    progress = StartProgress()
+    progress.record_output("run-1", ["loading"], 10.0)
+    progress.record_output("run-1", ["loading", "----"], 20.0)
     assert (progress.line, progress.at) == ("loading", 10.0)
-    progress.read("run-2", [], 30.0)
+    progress.record_output("run-2", [], 30.0)
     assert progress.line == ""
 
 
 async def test_processor_time_and_memory_are_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     used = iter([(1.0, 0), (1.1, 0), (3.1, 0), (3.1, GROWN_BYTES), (3.1, GROWN_BYTES)])
-    monkeypatch.setattr(procfs, "usage", lambda pid: next(used))
-    progress = Progress()
-    progress.read("run-1", [], 0.0)
+    monkeypatch.setattr(procfs, "read_tree_usage", lambda pid: next(used))
+    progress = StartProgress()
+    progress.record_output("run-1", [], 0.0)
     seen = []
     for now in (4.0, 10.0, 20.0, 30.0, 40.0, 50.0):
-        await progress.sample(1, now)
+        await progress.sample_usage(1, now)
         seen.append(progress.at)
     never = float("-inf")
     assert seen == [never, never, never, 30.0, 40.0, 40.0]
@@ -68,7 +68,7 @@ def test_usage_counts_what_runs_below_a_process() -> None:
     ) as parent:
         assert parent.stdout is not None
         parent.stdout.readline()
-        seconds, memory_bytes = procfs.usage(parent.pid)
+        seconds, memory_bytes = procfs.read_tree_usage(parent.pid)
         alone = procfs.read_stat(parent.pid)
         parent.communicate(b"\n")
     assert alone is not None
@@ -79,11 +79,11 @@ def test_usage_counts_what_runs_below_a_process() -> None:
 async def test_waiting_for_a_processor_is_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     queued_seconds = iter([0.0, 0.0, 9.0])
     monkeypatch.setattr(procfs, "queued_seconds", lambda pid: next(queued_seconds))
-    progress = Progress()
+    progress = StartProgress()
     seen = []
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as starved:
         for now in (10.0, 20.0, 30.0):
-            await progress.sample(starved.pid, now)
+            await progress.sample_usage(starved.pid, now)
             seen.append(progress.at)
     assert seen == [float("-inf"), float("-inf"), 30.0]
 
@@ -95,17 +95,17 @@ async def test_the_work_of_a_silent_container_is_progress(monkeypatch, is_contai
     grows = "import sys; input(); kept = b'x' * (1 << 27); print(flush=True); sys.stdin.read()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
     spec = UnitSpec(id="kvtier-engine-a", kind="engine", name="a", argv=("engine",))
-    managed = Managed(spec, planned=True, status=UnitStatus(state=UnitState.STARTING))
+    managed = ManagedUnit(spec, planned=True, status=UnitStatus(state=UnitState.STARTING))
     managed.container = ContainerWatch(spec, "run-1", on_change=lambda: None)
-    backend = mock.create_autospec(UnitBackend, instance=True)
+    backend = mock.create_autospec(UnitBackend, instance=True, spec_set=True)
     backend.tail.return_value = []
     now_seconds = 0.0
-    sampler = Sampler(
+    sampler = UnitSampler(
         backend=backend,
-        problems=mock.create_autospec(UnitProblems, instance=True),
+        problems=mock.create_autospec(UnitProblems, instance=True, spec_set=True),
         clock=lambda: now_seconds,
         wake=asyncio.Event(),
-        wanted=lambda _: True,
+        should_run=lambda _: True,
         running_units=dict,
         explain_crash=None,
         expected=lambda spec: spec,

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from kvtierd.units.shim.keeper import Keeper
+from kvtierd.units.shim.keeper import Shim
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ def test_the_group_is_killed_only_while_its_id_cannot_be_another_process(tmp_pat
     options = {"parent": parent, "lock": -1, "fifo": -1, "listener": socket.socket(socket.AF_UNIX).detach()}
     options |= {"log": str(tmp_path / "log"), "log_max_bytes": 1024, "log_keep": 1}
     with subprocess.Popen(["sleep", "30"], start_new_session=True) as unit:
-        keeper = Keeper({"pid": unit.pid, "exit": None}, options)
+        keeper = Shim({"pid": unit.pid, "exit": None}, options)
         with keeper.listener, keeper.selector:
             keeper.main_exit = {} if reaped else None
             keeper.begin_killing(0.0, grace=0.0)

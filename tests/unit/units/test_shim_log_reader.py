@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.units.client_text import without_client_text
+from kvtierd.units.output.client_text import without_client_text
 from kvtierd.units.shim.log import MAX_LINE_BYTES, OutputLog
 from kvtierd.units.shim.log_reader import OutputFollower, decode_line, last_lines
 

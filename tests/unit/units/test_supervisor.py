@@ -19,8 +19,8 @@ from kvtierd.errors import UnitError
 from kvtierd.plan.model import KeyPlan, LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess
-from kvtierd.units.managed import Managed
 from kvtierd.units.probes import ProbeResult
+from kvtierd.units.reconcile.managed_unit import ManagedUnit
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitEvent, UnitView
@@ -32,7 +32,7 @@ IDS = itertools.count(1)
 @pytest.fixture(autouse=True)
 def idle(monkeypatch: pytest.MonkeyPatch) -> None:
     """The processes here have made-up ids: what really runs under them is nobody's progress."""
-    monkeypatch.setattr(procfs, "usage", lambda pid: (0.0, 0))
+    monkeypatch.setattr(procfs, "read_tree_usage", lambda pid: (0.0, 0))
 
 
 class FakeBackend:
@@ -100,7 +100,7 @@ class FakeBackend:
         await self._called("tail", unit_id)
         return self.lines.get(unit_id, [])[-lines:]
 
-    async def logged(self, unit_id: str, text: str) -> bool:
+    async def has_logged(self, unit_id: str, text: str) -> bool:
         return any(text in line for line in self.lines.get(unit_id, []))
 
     async def follow(self, unit_id: str, lines: int = 20) -> AsyncIterator[str]:
@@ -285,7 +285,7 @@ async def test_a_need_that_is_not_in_the_plan_is_said(world: World) -> None:
 
 async def test_another_gate_can_be_given(make_world: Callable[..., World]) -> None:
     reasons = {"kvtier-engine-a": "not joinable yet"}
-    world = make_world(gate=lambda unit, views: reasons.get(unit.id))
+    world = make_world(start_precondition=lambda unit, views: reasons.get(unit.id))
     world.plan = [spec("a"), spec("b")]
     await world.steps()
     assert (world.view("a").state, world.view("a").reason) == (UnitState.PLANNED, "not joinable yet")
@@ -519,7 +519,7 @@ async def test_a_resting_unit_is_kept_stopped_says_why_and_comes_back(
 
 def test_a_living_process_is_probed_as_it_was_started() -> None:
     old, new = spec("a"), spec("a", argv=("another",))
-    managed = Managed(old, planned=True, started_spec=old)
+    managed = ManagedUnit(old, planned=True, started_spec=old)
     managed.process = UnitProcess("kvtier-engine-a", "one", 5, 1.0, old.digest)
     assert managed.spec_to_probe() is old
     managed.spec = new
@@ -621,15 +621,15 @@ async def test_a_fatal_sign_counts_for_the_run_that_said_it(world: World) -> Non
     world.plan = [spec()]
     await world.steps()
     first = world.view()
-    world.supervisor.report_output("kvtier-engine-a", first.instance, "the worker died")
-    world.supervisor.report_output("kvtier-engine-gone", "x", "no such unit")
+    world.supervisor.set_fatal_sign("kvtier-engine-a", first.instance, "the worker died")
+    world.supervisor.set_fatal_sign("kvtier-engine-gone", "x", "no such unit")
     await world.steps(1)
     assert (world.view().state, world.view().reason) == (UnitState.DEGRADED, "the worker died")
     world.supervisor.request_restart("kvtier-engine-a", "by hand")
     await world.steps(6)
     assert world.view().instance != first.instance
     assert world.view().state is UnitState.READY, "the new run has said nothing"
-    world.supervisor.report_output("kvtier-engine-a", world.view().instance, None)
+    world.supervisor.set_fatal_sign("kvtier-engine-a", world.view().instance, None)
     await world.steps(1)
     assert world.view().state is UnitState.READY
 
@@ -639,7 +639,7 @@ async def test_a_clients_line_neither_degrades_an_engine_nor_prevents_its_restar
     world = World(logs_client_text=lambda _spec: logs_client_text)
     world.plan = [spec(restart=RestartPolicy(fatal_patterns=("No module named",)))]
     await world.steps()
-    world.supervisor.report_output("kvtier-engine-a", world.view().instance, "the worker died")
+    world.supervisor.set_fatal_sign("kvtier-engine-a", world.view().instance, "the worker died")
     await world.steps(1)
     assert world.view().state is (UnitState.READY if logs_client_text else UnitState.DEGRADED)
     world.backend.lines["kvtier-engine-a"] = [
@@ -656,13 +656,13 @@ async def test_a_clients_line_neither_degrades_an_engine_nor_prevents_its_restar
 @pytest.mark.parametrize("answers", [True, False], ids=["clients", "control"])
 async def test_a_fatal_sign_ends_a_start_only_if_a_later_probe_gets_no_answer(monkeypatch, answers) -> None:
     probe = mock.AsyncMock(return_value=ProbeResult(ok=False, reason="refused"))
-    monkeypatch.setattr("kvtierd.units.prober.run_probes", probe)
+    monkeypatch.setattr("kvtierd.units.reconcile.prober.run_probes", probe)
     world = World(logs_client_text=lambda _spec: True)
     world.plan = [spec(readiness=Readiness(probes=(LogProbe(contains="ready"),), deadline_seconds=30))]
     await world.steps()
     # The port opens, and a client is quicker than the next probe.
     probe.return_value = ProbeResult(ok=False, reason="warming up", answered=answers)
-    world.supervisor.report_output("kvtier-engine-a", world.view().instance, "the worker died")
+    world.supervisor.set_fatal_sign("kvtier-engine-a", world.view().instance, "the worker died")
     await world.steps()
     await world.steps(6, after=5)
     assert world.view().state is (UnitState.STARTING if answers else UnitState.BACKOFF)
@@ -905,13 +905,15 @@ async def test_idle_passes_become_rare_but_none_is_skipped_after_an_exit(
 
 async def test_the_debug_log_explains_a_restart_by_changes_only(make_world, monkeypatch):
     gates = {}
-    world = make_world(gate=lambda *_: gates.get("start"), stop_gate=lambda _: gates.get("stop"))
+    world = make_world(
+        start_precondition=lambda *_: gates.get("start"), stop_precondition=lambda _: gates.get("stop")
+    )
     world.plan = [spec(readiness=Readiness(probes=(LogProbe(contains="up"),), deadline_seconds=300))]
     unit_id = world.plan[0].id
     world.backend.lines[unit_id] = ["up"]
     await world.steps(6)
     log = mock.Mock()
-    monkeypatch.setattr("kvtierd.units.managed._log", log)
+    monkeypatch.setattr("kvtierd.units.reconcile.managed_unit._log", log)
 
     gates.update(stop="draining", start="no pool")
     world.supervisor.request_stop(unit_id, persist=False)

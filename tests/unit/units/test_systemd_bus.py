@@ -12,7 +12,7 @@ from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.systemd.backend import SystemdBackend
 from kvtierd.units.systemd.bus import SystemdBus
-from kvtierd.units.systemd.properties import program_of
+from kvtierd.units.systemd.properties import resolve_program
 from tests.support.waiting import PATIENCE_SECONDS
 
 PATH = "/org/freedesktop/systemd1/unit/x"
@@ -72,10 +72,10 @@ def spec(*argv: str, **changes: object) -> UnitSpec:
 def test_the_program_is_found_as_the_unit_would_find_it(tmp_path: Path):
     (tmp_path / "engine").write_text("#!/bin/sh\n")
     (tmp_path / "engine").chmod(0o755)
-    assert program_of(spec("/usr/bin/x")) == "/usr/bin/x"
-    assert program_of(spec("./bin/../x", cwd="/srv")) == "/srv/x"
-    assert program_of(spec("engine", env={"PATH": str(tmp_path)})) == str(tmp_path / "engine")
+    assert resolve_program(spec("/usr/bin/x")) == "/usr/bin/x"
+    assert resolve_program(spec("./bin/../x", cwd="/srv")) == "/srv/x"
+    assert resolve_program(spec("engine", env={"PATH": str(tmp_path)})) == str(tmp_path / "engine")
     for bad in (spec("engine", env={"PATH": "/none"}), spec(), spec("x\0y"), spec("/x", env={"A": "a\0b"})):
         with pytest.raises(UnitError) as caught:
-            program_of(bad)
+            resolve_program(bad)
         assert caught.value.stable_code == "unit.exec"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.errors import UnitError
-from kvtierd.units.client_text import Continuation
+from kvtierd.units.output.client_text import Continuation
 from kvtierd.units.systemd import journal
 from tests.support.waiting import PATIENCE_SECONDS, until
 
@@ -83,17 +83,17 @@ def test_order_is_by_journald_s_numbers_within_one_series():
 
 
 def test_lines_are_neither_doubled_nor_out_of_order():
-    lines = journal._Lines()
+    lines = journal._RunLines()
     for number in (5, 6, 7):
         lines.add(entry(number))
-    lines.put_before([entry(n) for n in (3, 4, 5, 6)])
+    lines.prepend([entry(n) for n in (3, 4, 5, 6)])
     for number in (4, 7, 8):  # what the follower delivers late
         lines.add(entry(number))
-    assert [journal._place(e.cursor)[1] for e in lines.entries] == [3, 4, 5, 6, 7, 8]
+    assert [journal._parse_cursor(e.cursor)[1] for e in lines.entries] == [3, 4, 5, 6, 7, 8]
 
 
 def test_memory_is_bounded():
-    lines = journal._Lines()
+    lines = journal._RunLines()
     for number in range(1, 1000):
         lines.add(entry(number, "z" * 60_000))
     assert sum(len(e.text) for e in lines.entries) <= journal.KEPT_CHARS
@@ -136,7 +136,7 @@ async def test_following_ends_with_its_child(journalctl, tmp_path: Path):
         f"echo $$ >{tmp_path}/pid\n"
         f'case "$*" in *--follow*) cat {tmp_path}/new; exec sleep 300;; *) cat {tmp_path}/old;; esac'
     )
-    follower = journal.follow(journal.of_service("kvtier-engine-a.service"), 7)
+    follower = journal.follow(journal.service_matches("kvtier-engine-a.service"), 7)
     assert [await anext(follower) for _ in range(3)] == ["a", "b", "c"]
     pid = int((tmp_path / "pid").read_text())
     await follower.aclose()  # type: ignore[attr-defined]
@@ -152,7 +152,7 @@ async def test_following_ends_with_its_child(journalctl, tmp_path: Path):
 async def test_a_journalctl_that_ends_is_an_error_for_a_follower(journalctl):
     journalctl("exit 1")
     with pytest.raises(UnitError):
-        async for _ in journal.follow(journal.of_service("x.service"), 1):
+        async for _ in journal.follow(journal.service_matches("x.service"), 1):
             pass
 
 
@@ -160,10 +160,10 @@ async def test_a_search_reads_no_line_twice(journalctl, tmp_path: Path):
     (tmp_path / "out").write_bytes(line(1, "one") + line(2, "two"))
     calls = journalctl(f"cat {tmp_path}/out")
     search = journal.TextSearch()
-    assert not await search.has("run", "three")
+    assert not await search.search("run", "three")
     (tmp_path / "out").write_bytes(line(3, "now three here"))
-    assert await search.has("run", "three")
-    assert await search.has("run", "three")
+    assert await search.search("run", "three")
+    assert await search.search("run", "three")
     first, second = calls.read_text().splitlines()
     assert "--after-cursor" not in first
     assert "--after-cursor=s=s1;i=2;b=b;m=m;t=t;x=x" in second
@@ -176,7 +176,7 @@ async def test_searches_that_never_succeed_are_forgotten_too(journalctl, tmp_pat
     calls = journalctl(f"cat {tmp_path}/out")
     search = journal.TextSearch()
     for run in "abcca":
-        assert not await search.has(run, "ready")
+        assert not await search.search(run, "ready")
     resumed = ["--after-cursor" in call for call in calls.read_text().splitlines()]
     assert resumed == [False, False, False, True, False]
 
@@ -188,7 +188,7 @@ async def test_last_lines_come_from_memory_once_they_are_known(journalctl, tmp_p
         f'case "$*" in *--follow*) until [ -e {tmp_path}/go ]; do sleep 0.01; done; '
         f"cat {tmp_path}/new; exec sleep 300;; *) cat {tmp_path}/old;; esac"
     )
-    lines = journal.LastLines("kvtierd.slice")
+    lines = journal.LastLinesCache("kvtierd.slice")
     try:
         assert await lines.tail("run", 20) == ["one", "two"]
 

@@ -17,10 +17,10 @@ def broken(monkeypatch):
 
 
 async def test_the_journal_is_followed_again(broken, monkeypatch):
-    monkeypatch.setattr(journal, "_running", broken)
+    monkeypatch.setattr(journal, "_run_journalctl", broken)
     monkeypatch.setattr(journal, "BACKOFF_SECONDS", 0)
     with pytest.raises(asyncio.CancelledError):
-        await journal.LastLines("kvtier.slice")._follow()
+        await journal.LastLinesCache("kvtier.slice")._follow()
     assert [failure.name for failure in tasks.repeated_failures()] == ["following the journal"]
 
 

@@ -9,7 +9,7 @@ from kvtierd.plan.model import Resources, StopPolicy, UnitSpec
 from kvtierd.units.systemd import properties as sp
 from tests.support.mentions import Mentions
 
-MARKER = sp.Marker("/run/kvtierd", "0123456789abcdef", "aa00")
+MARKER = sp.ServiceMarker("/run/kvtierd", "0123456789abcdef", "aa00")
 
 
 def spec(**changes: object) -> UnitSpec:
@@ -63,21 +63,21 @@ def test_at_shutdown_the_daemon_ends_before_its_units():
 
 @pytest.mark.parametrize("owner", ["/run/kvtierd", "/tmp/a b/(spec x, start 1)/run"])
 def test_a_marker_is_read_back(owner):
-    marker = sp.Marker(owner, "0123456789abcdef", "aa00")
-    assert sp.read_marker(marker.text()) == marker
+    marker = sp.ServiceMarker(owner, "0123456789abcdef", "aa00")
+    assert sp.parse_marker(marker.text()) == marker
     loaded = {"LoadState": "loaded", "Slice": "kvtierd.slice", "Description": marker.text()}
-    assert sp.marker_of(loaded, owner) == marker
-    assert sp.marker_of(loaded, "/run/other") is None
-    assert sp.marker_of(loaded | {"Slice": "system.slice"}, owner) is None
-    assert sp.marker_of(loaded | {"LoadState": "bad-setting"}, owner) == marker
-    assert sp.marker_of(loaded | {"LoadState": "not-found"}, owner) is None
+    assert sp.find_own_marker(loaded, owner) == marker
+    assert sp.find_own_marker(loaded, "/run/other") is None
+    assert sp.find_own_marker(loaded | {"Slice": "system.slice"}, owner) is None
+    assert sp.find_own_marker(loaded | {"LoadState": "bad-setting"}, owner) == marker
+    assert sp.find_own_marker(loaded | {"LoadState": "not-found"}, owner) is None
 
 
 @pytest.mark.parametrize(
     "description", ["", "nginx", "kvtierd unit of x", "kvtierd unit of /r (spec a, start g)"]
 )
 def test_what_is_not_ours_has_no_marker(description):
-    assert sp.read_marker(description) is None
+    assert sp.parse_marker(description) is None
 
 
 def test_names_and_paths():
@@ -142,5 +142,5 @@ def test_a_memory_limit_without_a_controller_is_said(used: int, note: str):
 )
 def test_only_an_optional_property_is_dropped_for_an_older_systemd(name, dropped):
     given = [("LogRateLimitBurst", 1), ("User", "u")]
-    fewer = sp.without_unknown(given, f"Cannot set property {name}, or unknown property.")
+    fewer = sp.without_refused_property(given, f"Cannot set property {name}, or unknown property.")
     assert fewer == ([("User", "u")] if dropped else None)

@@ -6,20 +6,20 @@ import sys
 import pytest
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.brief_compare import KEPT_REPORTS, new_report_directory
-from kvtierd.workload.demo_errors import errors_reworded
+from kvtierd.workload.demo_compare import KEPT_REPORTS, create_report_directory
+from kvtierd.workload.demo_errors import reword_errors
 
 GAVE_UP = "pool-0 failed: No module named x; gave up after 5 failures in a row: install it, then kvtierctl start pool-0"
 ORPHANS = """
 import os, subprocess
-from kvtierd.workload.orphans import Orphans
+from kvtierd.workload.orphans import OrphanReaper
 
 with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as inherited:
-    orphans = Orphans()
+    orphans = OrphanReaper()
     pids = subprocess.check_output(["sh", "-c", "sleep 300 >&- & echo $!; sleep 300 >&- & echo $!"]).split()
     os.kill(int(pids[0]), 9)
     assert all(os.path.exists(b"/proc/" + pid) for pid in pids)
-    orphans.end_all()
+    orphans.kill_all()
     assert not any(os.path.exists(b"/proc/" + pid) for pid in pids)
     assert inherited.poll() is None
 """
@@ -36,16 +36,16 @@ with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as inherited:
     ],
 )  # fmt: skip
 def test_an_error_keeps_its_cause_and_the_advice_that_needs_no_node(error, shown):
-    with pytest.raises(KvtierError) as raised, errors_reworded():
+    with pytest.raises(KvtierError) as raised, reword_errors():
         raise error
     assert str(raised.value) == shown
 
 
 def test_a_demo_leaves_the_report_of_another_alone(tmp_path):
     (tmp_path / "demo-report").mkdir()
-    first = new_report_directory(tmp_path)
+    first = create_report_directory(tmp_path)
     (first / "report.html").touch()
-    second = new_report_directory(tmp_path)
+    second = create_report_directory(tmp_path)
     assert (first / "report.html").exists()
     assert (tmp_path / "demo-report").resolve() == second != first
 
@@ -53,7 +53,7 @@ def test_a_demo_leaves_the_report_of_another_alone(tmp_path):
 def test_old_reports_go(tmp_path):
     for year in range(2000, 2020):
         (tmp_path / "demo-reports" / str(year)).mkdir(parents=True)
-    kept = sorted(new_report_directory(tmp_path).parent.iterdir())
+    kept = sorted(create_report_directory(tmp_path).parent.iterdir())
     assert len(kept) == KEPT_REPORTS
     assert kept[-2].name == "2019"
 

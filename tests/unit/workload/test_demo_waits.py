@@ -10,7 +10,7 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import KvtierError
 from kvtierd.units import procfs
 from kvtierd.workload import demo, demo_figures
-from kvtierd.workload.patience import Patience
+from kvtierd.workload.progress_deadline import ProgressDeadline
 from tests.support import waiting
 
 DAEMON_PID = 1
@@ -32,15 +32,15 @@ def clock(monkeypatch):
     clock = Clock()
     for module in (demo, demo_figures, waiting):
         monkeypatch.setattr(module, "time", clock)
-    monkeypatch.setattr(demo, "Patience", functools.partial(Patience, clock=clock.monotonic))
-    monkeypatch.setattr(procfs, "usage", lambda pid: (0.0, 0))
+    monkeypatch.setattr(demo, "ProgressDeadline", functools.partial(ProgressDeadline, clock=clock.monotonic))
+    monkeypatch.setattr(procfs, "read_tree_usage", lambda pid: (0.0, 0))
     return clock
 
 
 @pytest.fixture
 def busy(clock, monkeypatch):
     """Every process but the daemon works all the time."""
-    monkeypatch.setattr(procfs, "usage", lambda pid: (0.0 if pid == DAEMON_PID else clock.now, 0))
+    monkeypatch.setattr(procfs, "read_tree_usage", lambda pid: (0.0 if pid == DAEMON_PID else clock.now, 0))
 
 
 @pytest.fixture
@@ -89,7 +89,9 @@ def test_crashing_again_and_again_is_no_progress(node, clock, monkeypatch):
     def running_pid():
         return ENGINE_PID + clock.now // 20
 
-    monkeypatch.setattr(procfs, "usage", lambda pid: (clock.now if pid == running_pid() else 0.0, 0))
+    monkeypatch.setattr(
+        procfs, "read_tree_usage", lambda pid: (clock.now if pid == running_pid() else 0.0, 0)
+    )
     node.status = lambda: engine("starting" if clock.now % 20 else "backoff", running_pid())
     with pytest.raises(KvtierError, match="no progress"):
         node.wait_ready()
@@ -110,7 +112,7 @@ def test_blocks_that_are_stored_late_and_counted_seldom_are_awaited(node, clock)
 def test_a_test_waits_longer_while_it_works_unless_it_sets_a_limit(clock, monkeypatch):
     with pytest.raises(AssertionError, match="no progress for 30 s"):
         waiting.wait_until(lambda: clock.now > 120)
-    monkeypatch.setattr(procfs, "usage", lambda pid: (clock.now, 0))
+    monkeypatch.setattr(procfs, "read_tree_usage", lambda pid: (clock.now, 0))
     with pytest.raises(AssertionError, match="not within 30 s"):
         waiting.wait_until(lambda: clock.now > 120, limit_seconds=30)
     waiting.wait_until(lambda: clock.now > 120)

@@ -30,14 +30,14 @@ class ApiError(Exception):
         self.code = code
 
     def body(self) -> dict[str, Any]:
-        """``{"error": {"message", "type", "param", "code"}}``."""
+        """Returns the response body ``{"error": {"message", "type", "param", "code"}}``."""
         return error_body(self.status, self.message, param=self.param, code=self.code)
 
 
 def error_body(
     status: int, message: str, *, param: str | None = None, code: str | None = None
 ) -> dict[str, Any]:
-    """An error in OpenAI's format for any HTTP status."""
+    """Returns an error body in OpenAI's format for any HTTP status."""
     kinds = {404: "not_found_error", 429: "rate_limit_error", 503: "service_unavailable_error"}
     kind = kinds.get(status, "invalid_request_error" if status < 500 else "server_error")
     return {"error": {"message": message, "type": kind, "param": param, "code": code}}
@@ -96,7 +96,7 @@ class CompletionRequest(_Request):
         return encode(self.prompt) if isinstance(self.prompt, str) else self.prompt
 
     def wanted_tokens(self, room: int) -> int:
-        """How many tokens to generate at most."""
+        """Returns how many tokens to generate at most: ``max_tokens``, or else 16. Ignores ``room``."""
         del room
         return self.max_tokens or _DEFAULT_COMPLETION_TOKENS
 
@@ -131,14 +131,14 @@ class ChatRequest(_Request):
         return encode(chat_prompt([(message.role, message.text) for message in self.messages]))
 
     def wanted_tokens(self, room: int) -> int:
-        """How many tokens to generate at most; by default the remaining context, up to a cap."""
+        """Returns how many tokens to generate at most; by default ``room``, the remaining context, up to a cap."""
         return self.max_completion_tokens or self.max_tokens or max(1, min(room, _DEFAULT_CHAT_TOKENS))
 
 
 def parse_request(
     kind: type[CompletionRequest] | type[ChatRequest], body: bytes
 ) -> CompletionRequest | ChatRequest:
-    """A checked request. Raises ``ApiError`` 400 that names the first wrong field."""
+    """Parses and validates a JSON body. Raises ``ApiError`` 400 that names the first wrong or unsupported field."""
     try:
         request = kind.model_validate_json(body)
     except ValidationError as error:
@@ -151,7 +151,7 @@ def parse_request(
 
 
 def usage_body(usage: Usage) -> dict[str, Any]:
-    """OpenAI's usage, with the tiers the prompt's tokens came from in a field of our own."""
+    """Returns OpenAI's ``usage``, with the prompt's tokens by tier in the extra field ``kvtier``."""
     return {
         "prompt_tokens": usage.prompt_tokens,
         "completion_tokens": usage.completion_tokens,
@@ -178,25 +178,26 @@ class ResponseBuilder:
         }
 
     def whole(self, text: str, finish_reason: str, usage: Usage) -> dict[str, Any]:
+        """Returns the body of a response that is not streamed."""
         choice: dict[str, Any] = {"index": 0, "finish_reason": finish_reason, "logprobs": None}
         choice |= {"message": {"role": "assistant", "content": text}} if self._chat else {"text": text}
         kind = "chat.completion" if self._chat else "text_completion"
         return {**self._head, "object": kind, "choices": [choice], "usage": usage_body(usage)}
 
     def chunk(self, text: str, *, finish_reason: str | None = None, first: bool = False) -> dict[str, Any]:
-        """One chunk of a stream."""
+        """Returns one chunk of a stream. In a chat, ``first`` adds the assistant's role."""
         choice: dict[str, Any] = {"index": 0, "finish_reason": finish_reason, "logprobs": None}
         if self._chat:
             delta: dict[str, Any] = {"role": "assistant"} if first else {}
             choice["delta"] = delta | ({"content": text} if text or first else {})
         else:
             choice["text"] = text
-        return {**self._head, "object": self._stream_kind, "choices": [choice]}
+        return {**self._head, "object": self._chunk_object_type, "choices": [choice]}
 
     def usage_chunk(self, usage: Usage) -> dict[str, Any]:
-        """The last chunk of a stream with ``include_usage``: no choices."""
-        return {**self._head, "object": self._stream_kind, "choices": [], "usage": usage_body(usage)}
+        """Returns the last chunk of a stream with ``include_usage``, which has no choices."""
+        return {**self._head, "object": self._chunk_object_type, "choices": [], "usage": usage_body(usage)}
 
     @property
-    def _stream_kind(self) -> str:
+    def _chunk_object_type(self) -> str:
         return "chat.completion.chunk" if self._chat else "text_completion"

@@ -65,21 +65,21 @@ class EngineServer:
         self._core: EngineCore | None = None
         self._tier: L3Tier | None = None
         self._stats: EngineStats | None = None
-        self._active = 0
+        self._active_requests = 0
         self._idle = asyncio.Event()
         self._idle.set()
         self._reporter: asyncio.Task[None] | None = None
         self.app = web.Application(
-            client_max_size=options.max_body, middlewares=[self._count_responses, _openai_errors]
+            client_max_size=options.max_body, middlewares=[self._count_responses, _render_openai_errors]
         )
         self.app.add_routes(
             [
-                web.get("/health", self._health),
-                web.get("/version", self._version),
-                web.get("/metrics", self._metrics),
-                web.get("/v1/models", self._models),
-                web.post("/v1/completions", self._completions),
-                web.post("/v1/chat/completions", self._chat_completions),
+                web.get("/health", self._handle_health),
+                web.get("/version", self._handle_version),
+                web.get("/metrics", self._handle_metrics),
+                web.get("/v1/models", self._handle_models),
+                web.post("/v1/completions", self._handle_completions),
+                web.post("/v1/chat/completions", self._handle_chat_completions),
                 web.post("/reset_prefix_cache", self._reset_prefix_cache),
                 web.put("/l3", self._attach_l3),
                 web.delete("/l3", self._detach_l3),
@@ -89,16 +89,19 @@ class EngineServer:
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Builds the model and joins the pool; returns when requests are served. Raises ValueError or MemoryError."""
+        """Builds the model, starts the core and begins to serve. Raises ValueError or MemoryError.
+
+        With L3, waits for the first attempt to join the pool, and serves even if that fails or passes its deadline.
+        """
         core = await asyncio.to_thread(self._build_core)
         stats = EngineStats(self._options.served_model_name, load=core.load)
         stats.describe_cache(block_size=self._options.block_size, blocks=core.pool.total)
-        tier = self._start_tier(core, stats)
+        tier = self._start_l3(core, stats)
         core.start(stats, tier)
         self._core = core
         self._stats = stats
         self._tier = tier
-        self._reporter = asyncio.create_task(self._report(stats))
+        self._reporter = asyncio.create_task(self._log_stats_periodically(stats))
         # A restarted engine that is ready should find its warm tier at once; a missing one must not stop it.
         while tier is not None and not tier.settled and self._status == Status.STARTING:  # noqa: ASYNC110 - set by threads
             await asyncio.sleep(_SETTLE_POLL_SECONDS)
@@ -156,6 +159,7 @@ class EngineServer:
 
     @web.middleware
     async def _count_responses(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Runs the handler, and counts completions by status and any POST with a 4xx status as a failed request."""
         response = await handler(request)
         if self._stats and request.method == "POST" and 400 <= response.status < 500:
             self._stats.failed_requests.inc()
@@ -163,7 +167,8 @@ class EngineServer:
             self._stats.responses.labels(str(response.status)).inc()
         return response
 
-    def _start_tier(self, core: EngineCore, stats: EngineStats) -> L3Tier | None:
+    def _start_l3(self, core: EngineCore, stats: EngineStats) -> L3Tier | None:
+        """Creates L3, publishes its state as metrics and begins to join the pool. Returns ``None`` if L3 is off."""
         if self._store is None:
             return None
         options = self._options
@@ -185,7 +190,7 @@ class EngineServer:
         tier.start()
         return tier
 
-    async def _report(self, stats: EngineStats) -> None:
+    async def _log_stats_periodically(self, stats: EngineStats) -> None:
         while True:
             await asyncio.sleep(self._options.stats_interval)
             try:
@@ -196,7 +201,8 @@ class EngineServer:
 
     # --- routes ------------------------------------------------------------------------------------------------------
 
-    async def _health(self, _request: web.Request) -> web.Response:
+    async def _handle_health(self, _request: web.Request) -> web.Response:
+        """Responds with the state of the engine and of L3: 200 while the engine serves, else 503."""
         tier = self._tier
         l3_state = "off"
         if tier:
@@ -216,8 +222,11 @@ class EngineServer:
         return web.json_response(body, status=200 if self._status == Status.OK else 503)
 
     async def _attach_l3(self, _request: web.Request) -> web.Response:
-        """Attaches L3 and responds once that has succeeded or failed."""
-        tier = self._switchable_tier()
+        """Attaches L3 and responds once it has joined.
+
+        Raises ``ApiError``: 409 while the old client is closing, and 503 if the first attempt fails or hangs.
+        """
+        tier = self._require_switchable_l3()
         try:
             await asyncio.to_thread(tier.attach)
         except TierBusyError as error:
@@ -230,16 +239,17 @@ class EngineServer:
         return web.json_response({"l3": tier.state})
 
     async def _detach_l3(self, _request: web.Request) -> web.Response:
-        """Detaches L3 by closing the MemCache client."""
-        tier = self._switchable_tier()
+        """Detaches L3 by closing the MemCache client. Raises ``ApiError`` 409 if a MemCache call has not returned."""
+        tier = self._require_switchable_l3()
         try:
             await asyncio.to_thread(tier.detach)
         except TierBusyError as error:
             raise ApiError(409, f"L3 cannot be detached now: {error}.", code="l3_busy") from None
         return web.json_response({"l3": tier.state})
 
-    def _switchable_tier(self) -> L3Tier:
-        self._accepting_core()
+    def _require_switchable_l3(self) -> L3Tier:
+        """Returns L3. Raises ``ApiError`` unless the engine serves, has L3 and may switch it."""
+        self._require_serving_core()
         if not self._options.l3_switch:
             raise ApiError(
                 403, "L3 is fixed: the engine was started without --l3-switch on.", code="l3_fixed"
@@ -248,17 +258,18 @@ class EngineServer:
             raise ApiError(400, "The engine has no L3 (--l3 off).", code="no_l3")
         return self._tier
 
-    async def _version(self, _request: web.Request) -> web.Response:
+    async def _handle_version(self, _request: web.Request) -> web.Response:
         return web.json_response({"version": __version__, "engine": "refengine", "notice": NOTICE})
 
-    async def _metrics(self, _request: web.Request) -> web.Response:
+    async def _handle_metrics(self, _request: web.Request) -> web.Response:
+        """Responds with the Prometheus metrics. Raises ``ApiError`` 503 until the model is built."""
         if self._stats is None:
             raise ApiError(503, "The engine is starting.", code="starting")
         return web.Response(
             body=generate_latest(self._stats.registry), headers={"Content-Type": _METRICS_TYPE}
         )
 
-    async def _models(self, _request: web.Request) -> web.Response:
+    async def _handle_models(self, _request: web.Request) -> web.Response:
         model = {
             "id": self._options.served_model_name,
             "object": "model",
@@ -269,6 +280,10 @@ class EngineServer:
         return web.json_response({"object": "list", "data": [model]})
 
     async def _reset_prefix_cache(self, request: web.Request) -> web.Response:
+        """Empties L1 and responds with the number of forgotten blocks.
+
+        Raises ``ApiError`` and empties nothing: 503 without a core, and 501 for ``reset_external`` if there is an L3.
+        """
         core = self.core
         if request.query.get("reset_external", "").lower() in {"1", "true"} and self._tier is not None:
             raise ApiError(
@@ -281,19 +296,23 @@ class EngineServer:
         _log.info("Successfully reset prefix cache (%d blocks)", forgotten)
         return web.json_response({"forgotten_blocks": forgotten})
 
-    async def _completions(self, request: web.Request) -> web.StreamResponse:
-        return await self._answer(request, CompletionRequest)
+    async def _handle_completions(self, request: web.Request) -> web.StreamResponse:
+        return await self._serve_completion(request, CompletionRequest)
 
-    async def _chat_completions(self, request: web.Request) -> web.StreamResponse:
-        return await self._answer(request, ChatRequest)
+    async def _handle_chat_completions(self, request: web.Request) -> web.StreamResponse:
+        return await self._serve_completion(request, ChatRequest)
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
-    async def _answer(
+    async def _serve_completion(
         self, http: web.Request, kind: type[CompletionRequest] | type[ChatRequest]
     ) -> web.StreamResponse:
-        core = self._accepting_core()
-        with self._counted():
+        """Validates a request, submits it to the core and responds whole or as a stream.
+
+        Raises ``ApiError`` to refuse it.
+        """
+        core = self._require_serving_core()
+        with self._track_active_request():
             try:
                 async with asyncio.timeout(_READ_SECONDS):
                     body = await http.read()
@@ -308,13 +327,14 @@ class EngineServer:
             if refusal := core.refusal(len(prompt), max_tokens):
                 raise ApiError(400, refusal, param="messages" if kind is ChatRequest else "prompt")
             answer = ResponseBuilder(self._options.served_model_name, chat=kind is ChatRequest)
-            async with _submitted(core, prompt, max_tokens, ignore_eos=request.ignore_eos) as events:
+            async with _submit_request(core, prompt, max_tokens, ignore_eos=request.ignore_eos) as events:
                 if request.stream:
                     wants_usage = request.stream_options is not None and request.stream_options.include_usage
-                    return await _stream(http, answer, events, wants_usage=wants_usage)
-                return await _whole(answer, events)
+                    return await _stream_response(http, answer, events, wants_usage=wants_usage)
+                return await _collect_response(answer, events)
 
-    def _accepting_core(self) -> EngineCore:
+    def _require_serving_core(self) -> EngineCore:
+        """Returns the core. Raises ``ApiError`` 503 while the engine starts or stops."""
         if self._status == Status.STOPPING:
             raise ApiError(503, "The engine is stopping.", code="stopping")
         if self._status == Status.STARTING:
@@ -322,27 +342,32 @@ class EngineServer:
         return self.core
 
     @contextlib.contextmanager
-    def _counted(self) -> Any:
-        self._active += 1
+    def _track_active_request(self) -> Any:
+        """Counts a request as active during the block, so that :meth:`drain` waits for it."""
+        self._active_requests += 1
         self._idle.clear()
         try:
             yield
         finally:
-            self._active -= 1
-            if not self._active:
+            self._active_requests -= 1
+            if not self._active_requests:
                 self._idle.set()
 
 
 @contextlib.asynccontextmanager
-async def _submitted(
+async def _submit_request(
     core: EngineCore, prompt: list[int], max_tokens: int, *, ignore_eos: bool
 ) -> AsyncIterator[asyncio.Queue[Event]]:
-    """Submits a request and yields its event queue. Cancels it on exit, including a client disconnect."""
+    """Submits a request and yields its event queue. Cancels it on exit, including a client disconnect.
+
+    Raises ``ApiError``: 429 if the queue is full, and 503 if the engine is stopping.
+    """
     loop = asyncio.get_running_loop()
     # Not bounded by itself, but by max_tokens: the engine never waits for a slow reader.
     events: asyncio.Queue[Event] = asyncio.Queue()
 
     def sink(event: Event) -> None:
+        """Passes an event from the compute thread to the request's queue in the event loop."""
         loop.call_soon_threadsafe(events.put_nowait, event)
 
     try:
@@ -357,7 +382,8 @@ async def _submitted(
         cancel()
 
 
-async def _whole(answer: ResponseBuilder, events: asyncio.Queue[Event]) -> web.Response:
+async def _collect_response(answer: ResponseBuilder, events: asyncio.Queue[Event]) -> web.Response:
+    """Waits for all tokens and returns one JSON response. Raises ``ApiError`` if the request fails or is aborted."""
     tokens: list[int] = []
     while not isinstance(event := await events.get(), Finished):
         tokens.append(event.token)
@@ -368,14 +394,18 @@ async def _whole(answer: ResponseBuilder, events: asyncio.Queue[Event]) -> web.R
     return web.json_response(answer.whole(decode(tokens), event.reason, event.usage))
 
 
-async def _stream(
+async def _stream_response(
     http: web.Request, answer: ResponseBuilder, events: asyncio.Queue[Event], *, wants_usage: bool
 ) -> web.StreamResponse:
+    """Sends the tokens as server-sent events until the request ends, or the client disconnects or stops reading.
+
+    A failed request ends with an error event, and raises nothing.
+    """
     response = web.StreamResponse(
         headers={"Content-Type": "text/event-stream; charset=utf-8", "Cache-Control": "no-cache"}
     )
 
-    async def send(data: str) -> None:
+    async def send_event(data: str) -> None:
         # A client that stops reading counts as disconnected.
         async with asyncio.timeout(_WRITE_SECONDS):
             await response.write(f"data: {data}\n\n".encode())
@@ -384,15 +414,17 @@ async def _stream(
         await response.prepare(http)
         first = True
         while not isinstance(event := await events.get(), Finished):
-            await send(json.dumps(answer.chunk(decode([event.token]), first=first)))
+            await send_event(json.dumps(answer.chunk(decode([event.token]), first=first)))
             first = False
         if event.reason == FinishReason.ERROR:
-            await send(json.dumps(error_body(500, "The engine failed on this request; its log says why.")))
+            await send_event(
+                json.dumps(error_body(500, "The engine failed on this request; its log says why."))
+            )
         else:
-            await send(json.dumps(answer.chunk("", finish_reason=event.reason, first=first)))
+            await send_event(json.dumps(answer.chunk("", finish_reason=event.reason, first=first)))
             if wants_usage:
-                await send(json.dumps(answer.usage_chunk(event.usage)))
-        await send("[DONE]")
+                await send_event(json.dumps(answer.usage_chunk(event.usage)))
+        await send_event("[DONE]")
         await response.write_eof()
     except (ConnectionError, TimeoutError) as error:
         _log.info("a client went away during its stream: %s", type(error).__name__)
@@ -400,8 +432,8 @@ async def _stream(
 
 
 @web.middleware
-async def _openai_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Every error as JSON in OpenAI's form, with its status."""
+async def _render_openai_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Runs the handler, and turns any exception into a JSON response in OpenAI's form with its status."""
     headers: dict[str, str] = {}
     try:
         return await handler(request)

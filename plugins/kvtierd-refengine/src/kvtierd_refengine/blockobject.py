@@ -41,7 +41,7 @@ class WrongBytesError(ValueError):
 
 
 def object_key(namespace: str, model_identity: bytes, block_hash: bytes) -> str:
-    """``<namespace>@<model identity, 32 hex digits>@<block hash, 64 hex digits>``: 162 characters at most."""
+    """Returns ``<namespace>@<model identity, 32 hex digits>@<block hash, 64 hex digits>``, at most 162 characters."""
     return f"{namespace}@{model_identity.hex()[:32]}@{block_hash.hex()}"
 
 
@@ -55,7 +55,10 @@ def seal(target: ByteArray, model_identity: bytes, block_hash: bytes, block: Flo
 
 
 def unseal(source: ByteArray, model_identity: bytes, block_hash: bytes, block: FloatArray) -> None:
-    """Copies the payload into ``block``, once everything agrees. Raises ``WrongBytesError`` otherwise."""
+    """Copies the payload into ``block``. Raises ``WrongBytesError`` unless header, identity and checksum agree.
+
+    The payload's checksum is tested on the copy, so ``block`` may have been overwritten when this raises.
+    """
     payload = source[HEADER_BYTES:]
     head = source[: _HEADER.size].tobytes()
     (head_checksum,) = _CHECKSUM.unpack_from(source[_HEADER.size :].tobytes()[: _CHECKSUM.size])

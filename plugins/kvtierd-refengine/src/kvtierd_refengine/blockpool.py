@@ -21,7 +21,7 @@ _ALIGNMENT_BYTES: Final = 64
 
 
 def block_hashes(model_identity: bytes, tokens: Sequence[int], block_size: int) -> list[bytes]:
-    """One 32-byte hash per full block. Each covers the model and everything before it, not only its own tokens."""
+    """Returns one 32-byte hash per full block. Each covers the model and all tokens up to the block's end."""
     hashes: list[bytes] = []
     parent = model_identity
     for start in range(0, len(tokens) - block_size + 1, block_size):
@@ -38,6 +38,7 @@ class BlockPool:
     """
 
     def __init__(self, total: int, shape: tuple[int, ...]) -> None:
+        """Reserves ``total`` float32 blocks of this shape. Raises ``ValueError`` if ``total`` is below 1."""
         if total < 1:
             raise ValueError("a block pool needs at least one block")
         self.total = total
@@ -55,11 +56,11 @@ class BlockPool:
         self.evictions = 0
 
     def block(self, slot: int) -> FloatArray:
-        """A block's memory; writable only while it is owned and has no hash."""
+        """Returns a view of a block's memory, to be written only while the block is owned and has no hash."""
         return np.asarray(self._slab[slot])
 
     def match(self, hashes: Iterable[bytes]) -> list[int]:
-        """The slots of the longest known prefix, each with a new reference."""
+        """Returns the slots of the longest known prefix, and takes a reference to each."""
         slots: list[int] = []
         with self._lock:
             for block_hash in hashes:
@@ -72,7 +73,10 @@ class BlockPool:
         return slots
 
     def allocate(self, count: int) -> list[int] | None:
-        """Slots with one reference each and no hash, evicting the oldest cached ones. All or nothing."""
+        """Takes ``count`` slots with one reference each and no hash, evicting the oldest cached blocks.
+
+        Returns ``None``, and takes nothing, if too few are free.
+        """
         with self._lock:
             if count > len(self._blank) + len(self._cached):
                 return None
@@ -82,14 +86,17 @@ class BlockPool:
                     slot = self._blank.pop()
                 else:
                     slot, _ = self._cached.popitem(last=False)
-                    self._forget(slot)
+                    self._forget_hash(slot)
                     self.evictions += 1
                 self._references[slot] = 1
                 slots.append(slot)
             return slots
 
     def publish(self, slot: int, block_hash: bytes) -> None:
-        """Makes an owned, finished block findable. When another slot already has this hash, that one stays."""
+        """Makes an owned, finished block findable. When another slot already has this hash, that one stays.
+
+        Raises ``ValueError`` for a block that is not owned.
+        """
         with self._lock:
             if self._references[slot] < 1:
                 raise ValueError(f"block {slot} is not owned")
@@ -98,7 +105,7 @@ class BlockPool:
                 self._slot_of[block_hash] = slot
 
     def retain(self, slots: Iterable[int]) -> None:
-        """One more reference to each, for a second holder of owned blocks."""
+        """Adds a reference to each slot, for a second owner. Raises ``ValueError`` for a block that is not owned."""
         with self._lock:
             for slot in slots:
                 if self._references[slot] < 1:
@@ -106,7 +113,10 @@ class BlockPool:
                 self._references[slot] += 1
 
     def release(self, slots: Iterable[int]) -> None:
-        """Drops one reference each. Pass a sequence's blocks in reverse, so that tails are evicted before heads."""
+        """Drops one reference each. Pass a sequence's blocks in reverse, so that tails are evicted before heads.
+
+        After its last reference, a block with a hash stays cached. Raises ``ValueError`` for a block that is not owned.
+        """
         with self._lock:
             for slot in slots:
                 if self._references[slot] < 1:
@@ -136,11 +146,11 @@ class BlockPool:
 
     @property
     def findable(self) -> int:
-        """Blocks with a hash, owned or not."""
+        """The number of blocks with a hash, owned or not."""
         with self._lock:
             return len(self._slot_of)
 
-    def _forget(self, slot: int) -> None:
+    def _forget_hash(self, slot: int) -> None:
         block_hash = self._hash_of[slot]
         self._hash_of[slot] = None
         if block_hash is not None:

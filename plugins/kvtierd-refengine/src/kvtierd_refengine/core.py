@@ -123,7 +123,7 @@ class EngineCore:
         self._running: deque[_Sequence] = deque()
         self._stepping: _Sequence | None = None  # in no queue meanwhile
         self._stopping = False
-        self._thread = threading.Thread(target=self._run, name="compute", daemon=True)
+        self._thread = threading.Thread(target=self._run_scheduler, name="compute", daemon=True)
 
     def start(self, stats: EngineStats, tier: L3Tier | None) -> None:
         """Begins to compute, with L3 when a tier is given."""
@@ -140,14 +140,14 @@ class EngineCore:
         return not self._thread.is_alive()
 
     def load(self) -> Load:
-        """The load now. Requests that wait for L3 count as running."""
+        """Returns the running and waiting requests and L1's share in use. Requests that wait for L3 count as running."""
         with self._changed:
             running = self._count_running()
             waiting = len(self._waiting)
         return Load(running, waiting, self.pool.owned / self.pool.total)
 
     def refusal(self, prompt_tokens: int, max_tokens: int) -> str | None:
-        """Why a request of this size can never be computed, or None."""
+        """Returns why a request of this size can never be computed, or None."""
         if not prompt_tokens:
             return "The prompt is empty."
         total = prompt_tokens + max_tokens
@@ -194,7 +194,8 @@ class EngineCore:
 
     # --- the compute thread ------------------------------------------------------------------------------------------
 
-    def _run(self) -> None:
+    def _run_scheduler(self) -> None:
+        """Admits sequences and steps them round-robin until the core stops, and then aborts the rest."""
         while True:
             with self._changed:
                 if self._stopping:
@@ -207,7 +208,7 @@ class EngineCore:
                 if sequence is None and not started:
                     self._changed.wait(_NO_ROOM_SECONDS if self._waiting else _IDLE_SECONDS)
             for admitted in started:
-                self._begin(admitted)
+                self._start_l3_load(admitted)
             # Round-robin: a long prefill slows the others' tokens down, but does not stop them.
             goes_on = sequence is not None and self._step(sequence)
             with self._changed:
@@ -224,20 +225,25 @@ class EngineCore:
             self._finish(unfinished, FinishReason.ABORT, keep_blocks=True)
 
     def _drop_cancelled(self) -> None:
-        """A loading sequence is left until the tier is done with its blocks."""
+        """Aborts the cancelled sequences that wait or run. A loading sequence stays until L3 is done with its blocks."""
         for queue in (self._waiting, self._running):
             for sequence in [s for s in queue if s.cancelled]:
                 queue.remove(sequence)
                 self._finish(sequence, FinishReason.ABORT)
 
     def _take_loaded(self) -> None:
+        """Moves the sequences whose loads have ended to *running*."""
         while self._loaded:
             sequence, blocks = self._loaded.popleft()
             self._loading.remove(sequence)
-            self._enter(sequence, blocks)
+            self._start_running(sequence, blocks)
 
     def _admit(self) -> list[_Sequence]:
-        """Gives blocks to waiting sequences, first come first served. They count as loading until they run."""
+        """Gives blocks, with their L1 hits, to waiting sequences in their order, and returns those admitted.
+
+        Stops at ``max_sequences``, or at the first sequence that does not fit. The admitted count as loading until they
+        run.
+        """
         admitted: list[_Sequence] = []
         while self._waiting and self._count_running() < self._max_sequences:
             sequence = self._waiting[0]
@@ -257,8 +263,11 @@ class EngineCore:
             admitted.append(sequence)
         return admitted
 
-    def _begin(self, sequence: _Sequence) -> None:
-        """Asks L3 for what L1 does not have. Runs without the lock: the tier calls back with it."""
+    def _start_l3_load(self, sequence: _Sequence) -> None:
+        """Asks L3 for what L1 does not have. Runs without the lock: the tier calls back with it.
+
+        If there is no L3 or it takes no job, the load ends at once with no blocks.
+        """
         usable = (len(sequence.prompt) - 1) // self.model.block_size
         job = LoadJob(
             sequence.hashes[sequence.l1_blocks : usable],
@@ -269,38 +278,43 @@ class EngineCore:
             self._on_loaded(sequence, 0)
 
     def _on_loaded(self, sequence: _Sequence, blocks: int) -> None:
+        """Queues the result of a load for the compute thread, and wakes that thread."""
         with self._changed:
             self._loaded.append((sequence, blocks))
             self._changed.notify_all()
 
-    def _enter(self, sequence: _Sequence, loaded: int) -> None:
-        """Records the cache hits and moves the sequence to *running*."""
+    def _start_running(self, sequence: _Sequence, loaded_blocks: int) -> None:
+        """Makes the loaded blocks findable in L1, records the cache hits and moves the sequence to *running*."""
         assert self._stats is not None
         size = self.model.block_size
-        sequence.l3_blocks = loaded
-        for index in range(sequence.l1_blocks, sequence.l1_blocks + loaded):
+        sequence.l3_blocks = loaded_blocks
+        for index in range(sequence.l1_blocks, sequence.l1_blocks + loaded_blocks):
             self.pool.publish(sequence.slots[index], sequence.hashes[index])
-        sequence.position = (sequence.l1_blocks + loaded) * size
+        sequence.position = (sequence.l1_blocks + loaded_blocks) * size
         l1_tokens = sequence.l1_blocks * size
         total = len(sequence.prompt)
         has_tier = self._tier is not None and self._tier.state != AttachState.CLOSED
         queried = total - l1_tokens if has_tier else None
-        self._stats.prompt_started(PromptTokens(total, l1_tokens, loaded * size, queried))
+        self._stats.prompt_started(PromptTokens(total, l1_tokens, loaded_blocks * size, queried))
         self._running.append(sequence)
 
     def _step(self, sequence: _Sequence) -> bool:
-        """One chunk or one token; False when the sequence has ended."""
+        """Computes one prefill chunk or one token. Returns False if the sequence has ended, also by an error."""
         try:
             if sequence.position < len(sequence.prompt):
                 return self._prefill_chunk(sequence)
             logits = self._forward(sequence, sequence.output[-1:])
-            return self._emit(sequence, logits)
+            return self._emit_token(sequence, logits)
         except Exception:  # noqa: BLE001 - one request's fault must not end the engine
             _log.exception("a request failed; the others go on")
             self._finish(sequence, FinishReason.ERROR)
             return False
 
     def _prefill_chunk(self, sequence: _Sequence) -> bool:
+        """Computes the prompt's next block, and publishes it in L1 if full. Returns False if the sequence has ended.
+
+        After the last block, offers the prompt to L3 and emits the first token.
+        """
         size = self.model.block_size
         start = sequence.position
         chunk = sequence.prompt[start : start + size]
@@ -318,16 +332,20 @@ class EngineCore:
             l1_tokens=sequence.l1_blocks * size,
             l3_tokens=sequence.l3_blocks * size,
         )
-        return self._emit(sequence, logits)
+        return self._emit_token(sequence, logits)
 
     def _forward(self, sequence: _Sequence, tokens: Sequence[int]) -> FloatArray:
+        """Runs the tokens through the model, advances the sequence's position and returns the last token's logits."""
         last = sequence.position // self.model.block_size
         logits = self.model.forward(tokens, sequence.position, sequence.blocks[: last + 1])
         sequence.position += len(tokens)
         return logits
 
-    def _emit(self, sequence: _Sequence, logits: FloatArray) -> bool:
-        """Chooses a token from the logits, hands it out, and ends the sequence when it is the last."""
+    def _emit_token(self, sequence: _Sequence, logits: FloatArray) -> bool:
+        """Sends the best token that is not among the latest ones. After the last, ends the sequence and returns False.
+
+        The end-of-text token is counted, but not sent.
+        """
         assert self._stats is not None
         sequence.digest.update(logits.tobytes())
         scores = logits[_OUTPUT_TOKENS]
@@ -346,7 +364,10 @@ class EngineCore:
         return True
 
     def _save(self, sequence: _Sequence) -> None:
-        """Offers the prompt's full blocks to L3, also those found in L1: the pool may have lost them since."""
+        """Offers the prompt's full blocks to L3, also those found in L1: the pool may have lost them since.
+
+        Blocks that were just loaded from L3 are left out. Does nothing without L3.
+        """
         if self._tier is None:
             return
         came_from_l3 = range(sequence.l1_blocks, sequence.l1_blocks + sequence.l3_blocks)
@@ -365,6 +386,7 @@ class EngineCore:
         )
 
     def _finish(self, sequence: _Sequence, reason: FinishReason, *, keep_blocks: bool = False) -> None:
+        """Ends a sequence: releases its blocks unless ``keep_blocks``, counts it, and sends ``Finished``."""
         assert self._stats is not None
         if not keep_blocks:
             self.pool.release(reversed(sequence.slots))
@@ -384,12 +406,14 @@ class EngineCore:
         self._send(sequence, Finished(reason, usage))
 
     def _send(self, sequence: _Sequence, event: Event) -> None:
+        """Passes the event to the sequence's sink, and only logs the sink's failure."""
         try:
             sequence.sink(event)
         except Exception as error:  # noqa: BLE001 - the receiver's fault must not end the engine
             _log.warning("a request's receiver failed: %s", error)
 
     def _count_running(self) -> int:
+        """Returns the number of admitted sequences, including those that still load from L3."""
         return len(self._running) + len(self._loading) + (self._stepping is not None)
 
     def _blocks_for(self, tokens: int) -> int:
@@ -397,18 +421,18 @@ class EngineCore:
 
 
 def build(
-    config_model: Model, *, l1_bytes: int, max_sequences: int, max_queue: int, prefix_cache: bool = True
+    model: Model, *, l1_bytes: int, max_sequences: int, max_queue: int, prefix_cache: bool = True
 ) -> EngineCore:
-    """An engine core whose L1 cache takes at most ``l1_bytes``. Raises ValueError when not one block fits."""
-    config = config_model.config
-    size = config_model.block_size
+    """Returns an engine core whose L1 cache takes at most ``l1_bytes``. Raises ValueError if not one block fits."""
+    config = model.config
+    size = model.block_size
     shape = (config.layers, 2, config.kv_heads, size, config.head_size)
     block_bytes = config.kv_bytes_per_token * size
     blocks = l1_bytes // block_bytes
     if blocks < 1:
         raise ValueError(f"an L1 cache of {l1_bytes} bytes does not hold one block of {block_bytes} bytes")
     return EngineCore(
-        config_model,
+        model,
         BlockPool(blocks, shape),
         max_sequences=max_sequences,
         max_queue=max_queue,

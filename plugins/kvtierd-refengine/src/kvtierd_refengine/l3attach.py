@@ -56,23 +56,23 @@ class Attachment:
         self._closing = threading.Event()
         self._settled = threading.Event()
         self._state = AttachState.ATTACHING
-        self._since = clock()
+        self._attempt_started_at = clock()
         self._threads: list[threading.Thread] = []
         self.problem = ""
 
     @property
     def state(self) -> AttachState:
-        """``hung`` is an attempt that has passed the deadline; it may still become ``attached``."""
+        """The client's current state. ``hung`` is an attempt past its deadline, and may still become ``attached``."""
         with self._lock:
-            late = self._clock() - self._since > self._deadline_seconds
+            late = self._clock() - self._attempt_started_at > self._deadline_seconds
             return AttachState.HUNG if self._state == AttachState.ATTACHING and late else self._state
 
     def start(self) -> None:
         """Begins to join in the background."""
-        self._in_thread(self._run, "l3-attach")
-        threading.Thread(target=self._watch, name="l3-attach-watch", daemon=True).start()
+        self._start_tracked_thread(self._attach_with_retries, "l3-attach")
+        threading.Thread(target=self._watch_attach_deadline, name="l3-attach-watch", daemon=True).start()
 
-    def _in_thread(self, work: Callable[[], None], name: str) -> threading.Thread:
+    def _start_tracked_thread(self, work: Callable[[], None], name: str) -> threading.Thread:
         thread = threading.Thread(target=work, name=name, daemon=True)
         self._threads.append(thread)
         thread.start()
@@ -89,33 +89,35 @@ class Attachment:
         return self._settled.is_set() or self.state == AttachState.HUNG
 
     def close(self, timeout_seconds: float) -> bool:
-        """Leaves the pool. True if the client closed within the timeout or never joined."""
+        """Stops joining and leaves the pool. True if the client closed within the timeout or never joined."""
         self._closing.set()
         with self._lock:
             previous_state = self._state
             self._state = AttachState.CLOSED
         if previous_state != AttachState.ATTACHED:
             return True
-        thread = self._in_thread(self._close_store, "l3-close")
+        thread = self._start_tracked_thread(self._close_store, "l3-close")
         thread.join(timeout_seconds)
         return not thread.is_alive()
 
     def _close_store(self) -> None:
+        """Closes the store, and swallows any error."""
         try:
             self._store.close()
         except Exception as error:  # noqa: BLE001 - leaving is best effort
             _log.warning("MemCache close failed: %s", error)
 
-    def _run(self) -> None:
+    def _attach_with_retries(self) -> None:
+        """Tries to join with backoff, reporting each outcome, until it succeeds, fails for good or is closed."""
         delay_seconds = self._first_retry_seconds
         while not self._closing.is_set():
             with self._lock:
                 # close() may have run since the loop's test; its CLOSED must not be overwritten.
                 if self._closing.is_set():
                     return
-                self._since = self._clock()
+                self._attempt_started_at = self._clock()
                 self._state = AttachState.ATTACHING
-            problem, may_retry = self._attempt()
+            problem, may_retry = self._try_attach()
             with self._lock:
                 closed_meanwhile = self._closing.is_set()
                 if closed_meanwhile:
@@ -125,7 +127,7 @@ class Attachment:
                 else:
                     self._state = AttachState.ATTACHED
                 self.problem = problem
-                took_seconds = self._clock() - self._since
+                took_seconds = self._clock() - self._attempt_started_at
             if closed_meanwhile:
                 # close() ran during the attempt, saw no attached client and closed nothing, so that is done here.
                 if not problem:
@@ -143,8 +145,11 @@ class Attachment:
                 return
             delay_seconds = min(2 * delay_seconds, _MAX_RETRY_SECONDS)
 
-    def _attempt(self) -> tuple[str, bool]:
-        """Tries to join once. Returns the error ("" on success) and whether a retry can help."""
+    def _try_attach(self) -> tuple[str, bool]:
+        """Opens the store once and registers the spans. Returns the error ("" on success) and whether to retry.
+
+        A missing library or a failed registration is not retried.
+        """
         try:
             code = self._store.open()
         except ImportError as error:
@@ -160,7 +165,8 @@ class Attachment:
                 return f"MemCache register_buffer of {span.size_bytes} bytes answered {code}", False
         return "", False
 
-    def _watch(self) -> None:
+    def _watch_attach_deadline(self) -> None:
+        """Warns and reports ``hung`` if the first attempt to join passes its deadline."""
         if self._settled.wait(self._deadline_seconds) or self._closing.is_set():
             return
         _log.warning(

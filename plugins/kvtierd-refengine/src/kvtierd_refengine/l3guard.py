@@ -16,7 +16,7 @@ _Result = TypeVar("_Result")
 
 
 class CallFailure(enum.StrEnum):
-    """Why a call to the tier gave no usable answer."""
+    """Why a call to the pool gave no usable answer."""
 
     SKIPPED = "skipped"  # the call was not made
     TIMEOUT = "timeout"
@@ -24,7 +24,7 @@ class CallFailure(enum.StrEnum):
 
 
 class TierUnavailableError(Exception):
-    """The tier gave no usable answer."""
+    """The pool gave no usable answer."""
 
     def __init__(self, reason: CallFailure, message: str) -> None:
         super().__init__(message)
@@ -42,9 +42,9 @@ class _CallResult(Generic[_Result]):
 
 
 class CallGuard:
-    """Runs calls with a limit and opens for ``cooldown_seconds`` after a failure. Thread-safe.
+    """Runs calls under a timeout, and refuses calls for ``cooldown_seconds`` after a failure. Thread-safe.
 
-    At most ``MAX_STUCK`` abandoned calls may be outstanding; beyond that the tier is skipped until one returns.
+    At most ``MAX_STUCK`` abandoned calls may be outstanding; beyond that the pool is skipped until one returns.
     """
 
     MAX_STUCK: Final = 3
@@ -69,13 +69,13 @@ class CallGuard:
 
     @property
     def stuck(self) -> int:
-        """Calls whose limit has passed and that have not returned."""
+        """The number of calls that have timed out and not returned yet."""
         with self._lock:
             return self._stuck
 
     @property
     def in_flight(self) -> int:
-        """Calls that have not returned, late or not."""
+        """The number of calls that have not returned, including stuck ones."""
         with self._lock:
             return self._in_flight
 
@@ -86,7 +86,7 @@ class CallGuard:
             return self._is_skipping()
 
     def trip(self, reason: str) -> None:
-        """Skips the tier from now on for the cool-down."""
+        """Opens the breaker for the cool-down, and passes the reason to ``on_trip``."""
         with self._lock:
             self._open_until = self._clock() + self.cooldown_seconds
         self._on_trip(reason)
@@ -105,7 +105,9 @@ class CallGuard:
     def call(
         self, what: str, function: Callable[[], _Result], on_late: Callable[[], None] = lambda: None
     ) -> _Result:
-        """The function's result, or ``TierUnavailableError`` once the limit has passed or it raised.
+        """Runs the function in a thread and returns its result.
+
+        Raises ``TierUnavailableError`` while calls are refused, and at a timeout or exception, which opens the breaker.
 
         After a ``timeout`` the function still runs and owns its buffers; ``on_late`` is called when it returns. It is
         not called for any other outcome.
@@ -141,6 +143,9 @@ class CallGuard:
     def _run(
         self, function: Callable[[], _Result], outcome: _CallResult[_Result], on_late: Callable[[], None]
     ) -> None:
+        """Runs the function, stores its result or error in ``outcome``, and calls ``on_late`` if the call was
+        abandoned.
+        """
         try:
             outcome.result = function()
         except Exception as error:  # noqa: BLE001 - whatever the native client raises is a failed call

@@ -39,19 +39,19 @@ class BlockStore(Protocol):
         ...
 
     def exists(self, keys: Sequence[str]) -> list[int]:
-        """Per key 1 (there), 0 (not there) or a negative code."""
+        """Returns for each key 1 (present), 0 (absent) or a negative error code."""
         ...
 
     def put(self, keys: Sequence[str], spans: Sequence[Span]) -> list[int]:
-        """Per key 0 or a code. A key that exists keeps its old value, and the code is 0."""
+        """Stores the spans, and returns 0 or an error code per key. An existing key keeps its value and gives 0."""
         ...
 
     def get(self, keys: Sequence[str], spans: Sequence[Span]) -> list[int]:
-        """Fills the spans; per key 0 or a code. The size must be the stored one."""
+        """Fills the spans, and returns 0 or an error code per key. A span's size must be the stored size."""
         ...
 
     def remove(self, keys: Sequence[str]) -> list[int]:
-        """Per key 0 or a code."""
+        """Removes the objects, and returns 0 or an error code per key."""
         ...
 
     def close(self) -> int:
@@ -98,7 +98,10 @@ class MemcacheStore:
         return list(self._store.remove_batch(list(keys)))
 
     def close(self) -> int:
-        """Calls the C function behind the library's ``close``, which itself keeps the interpreter lock."""
+        """Leaves the pool and returns 0.
+
+        Calls the C function behind the library's ``close``, which itself keeps the interpreter lock.
+        """
         if self._store is None:
             return 0
         try:

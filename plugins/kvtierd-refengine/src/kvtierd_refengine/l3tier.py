@@ -41,28 +41,28 @@ class FailedLoad(enum.StrEnum):
 
 
 class TierBusyError(Exception):
-    """The tier cannot be attached or detached right now. Nothing has changed; a retry may succeed."""
+    """The pool cannot be attached or detached right now. Nothing has changed; a retry may succeed."""
 
 
 class TierEvents(Protocol):
     """Callbacks for the tier's statistics, called from its threads."""
 
     def failed_load(self, reason: FailedLoad, blocks: int) -> None:
-        """Blocks that the pool said it had and that could not be used; they are computed instead."""
+        """Counts blocks that the pool listed but that could not be used. They are computed instead."""
 
     def failed_lookup(self) -> None:
-        """A lookup that timed out or answered an error; nothing was loaded for that request."""
+        """Counts a lookup that timed out or answered an error. Nothing was loaded for that request."""
 
     def saved(self, blocks: int) -> None:
-        """Blocks that the pool took."""
+        """Counts blocks that the pool has stored."""
 
     def not_saved(self, blocks: int) -> None:
-        """Blocks that did not get there: queue full, tier skipped, or refused by the pool."""
+        """Counts blocks that were not stored: the queue was full, or the pool was skipped or refused them."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LoadJob:
-    """Fill ``blocks`` (exclusively owned) with the blocks of ``hashes``, from the first on."""
+    """A request to fill ``blocks`` (exclusively owned) with the blocks of ``hashes``, from the first on."""
 
     hashes: Sequence[bytes]
     blocks: Sequence[FloatArray]
@@ -71,7 +71,7 @@ class LoadJob:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SaveJob:
-    """Put these blocks; ``release`` is called once for each index as soon as its memory is no longer needed."""
+    """Blocks to save. ``release`` is called once for each index, as soon as that block's memory is no longer needed."""
 
     hashes: Sequence[bytes]
     blocks: Sequence[FloatArray]
@@ -90,7 +90,7 @@ class TierOptions:
 
 
 class L3Tier:
-    """The pool as a tier. All methods return at once, except ``close``."""
+    """The pool as the engine's L3. All public methods return at once, except ``close``, ``detach`` and ``attach``."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class L3Tier:
         self._guard = CallGuard(
             limit_seconds=options.call_limit_seconds,
             cooldown_seconds=options.cooldown_seconds,
-            on_trip=self._tripped,
+            on_trip=self._log_breaker_trip,
         )
         self._span = span
         self._attachment = self._new_attachment()
@@ -130,12 +130,12 @@ class L3Tier:
 
     @property
     def state(self) -> AttachState:
-        """Whether the pool has been joined."""
+        """The state of the engine's MemCache client."""
         return self._attachment.state
 
     @property
     def problem(self) -> str:
-        """Why the last attempt to join failed, if it did."""
+        """Why the last attempt to join failed; "" if it did not."""
         return self._attachment.problem
 
     @property
@@ -145,7 +145,7 @@ class L3Tier:
 
     @property
     def usable(self) -> bool:
-        """Attached and not being skipped."""
+        """Whether the pool is attached and not being skipped."""
         return self.state == AttachState.ATTACHED and not self.skipping and not self._closed
 
     def start(self) -> None:
@@ -166,14 +166,18 @@ class L3Tier:
         """
         self._closed = True
         self._guard.shut()
-        if not self._calls_end(timeout_seconds):
+        if not self._wait_for_calls(timeout_seconds):
             _log.warning(
                 "L3 left without closing: %d MemCache calls have not returned", self._guard.in_flight
             )
             return False
         return self._attachment.close(timeout_seconds)
 
-    def _calls_end(self, timeout_seconds: float) -> bool:
+    def _wait_for_calls(self, timeout_seconds: float) -> bool:
+        """Waits for the calls in flight, no longer than the timeout or one call's limit.
+
+        Returns whether all have ended.
+        """
         deadline = time.monotonic() + min(timeout_seconds, self._options.call_limit_seconds)
         while self._guard.in_flight:
             if time.monotonic() >= deadline:
@@ -193,7 +197,7 @@ class L3Tier:
             if self.state in {AttachState.ATTACHING, AttachState.HUNG}:
                 raise TierBusyError("MemCache's init has not returned")
             self._guard.shut()
-            if not self._calls_end(timeout_seconds):
+            if not self._wait_for_calls(timeout_seconds):
                 self._guard.reopen()
                 raise TierBusyError(f"{self._guard.in_flight} MemCache calls have not returned")
             if not self._attachment.close(timeout_seconds):
@@ -201,7 +205,7 @@ class L3Tier:
             _log.info("L3 detached: requests are computed without the pool")
 
     def attach(self) -> None:
-        """Begins to join the pool again; ``state`` shows the outcome. Idempotent.
+        """Begins to join the pool again if detached; ``state`` shows the outcome. Does nothing after ``close``.
 
         Raises:
             TierBusyError: MemCache has not finished closing the client that was detached.
@@ -216,7 +220,7 @@ class L3Tier:
             self._attachment.start()
 
     def submit_load(self, job: LoadJob) -> bool:
-        """Queues a load. False, and ``done`` is never called, when the tier cannot be used now."""
+        """Queues a load. Returns False, and never calls ``done``, if the job is empty or the pool cannot take it now."""
         if not job.hashes or not self.usable:
             return False
         try:
@@ -226,7 +230,10 @@ class L3Tier:
         return True
 
     def submit_save(self, job: SaveJob) -> None:
-        """Queues a save. What does not fit, or is under way already, is released at once."""
+        """Queues a save. What does not fit, or is under way already, is released at once.
+
+        Nothing fits while the pool is not usable. Blocks that do not fit are counted as not saved.
+        """
         room = self._options.max_pending_saves if self.usable else 0
         taken: list[int] = []
         dropped: list[int] = []
@@ -254,13 +261,14 @@ class L3Tier:
             )
 
     def drained(self) -> bool:
-        """Whether every accepted save has ended one way or the other."""
+        """Returns whether every accepted save has ended, successfully or not."""
         with self._pending_lock:
             return not self._pending_saves
 
     # --- loads -----------------------------------------------------------------------------------------------------
 
     def _serve_loads(self) -> None:
+        """Runs queued loads for ever, and calls each job's ``done`` with the number of usable blocks."""
         while True:
             job = self._loads.get()
             usable = 0
@@ -273,9 +281,13 @@ class L3Tier:
             job.done(usable)
 
     def _load(self, job: LoadJob) -> int:
+        """Looks the job's blocks up, loads the prefix that the pool has, and returns the number of loaded blocks.
+
+        Stops at the first bad block, or after twice the call limit. A failed call raises ``TierUnavailableError``.
+        """
         keys = [object_key(self._options.namespace, self._identity, h) for h in job.hashes]
         try:
-            present = self._exists(keys)
+            present = self._look_up_keys(keys)
         except TierUnavailableError as error:
             if error.reason != CallFailure.SKIPPED:
                 self._events.failed_lookup()
@@ -292,7 +304,11 @@ class L3Tier:
                 break
         return loaded
 
-    def _exists(self, keys: Sequence[str]) -> list[bool]:
+    def _look_up_keys(self, keys: Sequence[str]) -> list[bool]:
+        """Returns for each key whether the pool has it.
+
+        A failure opens the breaker and raises ``TierUnavailableError``.
+        """
         codes = self._guard.call("exist", lambda: self._store.exists(keys))
         failed = [code for code in codes if code < 0]
         if failed or len(codes) != len(keys):
@@ -302,9 +318,13 @@ class L3Tier:
         return [code == 1 for code in codes]
 
     def _load_batch(self, keys: Sequence[str], hashes: Sequence[bytes], blocks: Sequence[FloatArray]) -> int:
-        """Loads up to one lane of blocks; returns how many from the first on are good."""
+        """Loads up to one lane of blocks; returns how many from the first on are good.
+
+        Counts a failed load, removes a wrong object from the pool, and opens the breaker at an unexpected code. Raises
+        ``TierUnavailableError`` if no lane is free or the call fails.
+        """
         lane = self._take_lane()
-        spans = self._spans(lane, len(keys))
+        spans = self._lane_object_spans(lane, len(keys))
         try:
             codes = self._call_with_lane("get", lane, lambda: self._store.get(keys, spans))
         except TierUnavailableError as error:
@@ -317,21 +337,22 @@ class L3Tier:
             for index, (key, block_hash, block) in enumerate(zip(keys, hashes, blocks, strict=True)):
                 code = codes[index] if index < len(codes) else -1
                 if code != 0:
-                    self._report_bad_code(code, key)
+                    self._handle_get_error(code, key)
                     break
                 try:
                     unseal(self._lane_memory[lane, index], self._identity, block_hash, block)
                 except WrongBytesError as error:
-                    self._reject(key, str(error))
+                    self._remove_wrong_object(key, str(error))
                     break
                 good += 1
         finally:
             self._free_lanes.put(lane)
         return good
 
-    def _report_bad_code(self, code: int, key: str) -> None:
+    def _handle_get_error(self, code: int, key: str) -> None:
+        """Counts a failed load. Removes an object of the wrong size, and opens the breaker at an unexpected code."""
         if code == SIZE_DIFFERS:
-            self._reject(key, "the stored size differs")
+            self._remove_wrong_object(key, "the stored size differs")
         elif code == KEY_GONE:
             # Evicted between the lookup and the get: normal for a cache, no reason to skip the tier.
             self._events.failed_load(FailedLoad.GONE, 1)
@@ -339,7 +360,7 @@ class L3Tier:
             self._events.failed_load(FailedLoad.ERROR, 1)
             self._guard.trip(f"get answered {code}")
 
-    def _reject(self, key: str, why: str) -> None:
+    def _remove_wrong_object(self, key: str, why: str) -> None:
         """Counts a wrong object and removes it: a put would leave the old value in place."""
         self._events.failed_load(FailedLoad.WRONG_BYTES, 1)
         _log.error(
@@ -353,6 +374,7 @@ class L3Tier:
     # --- saves -----------------------------------------------------------------------------------------------------
 
     def _serve_saves(self) -> None:
+        """Runs queued saves for ever, one lane at a time, and counts the blocks that were not saved."""
         while True:
             job = self._saves.get()
             for first in range(0, len(job.hashes), _LANE_BLOCKS):
@@ -370,12 +392,16 @@ class L3Tier:
                     self._events.not_saved(len(indexes) - saved)
 
     def _save_batch(self, job: SaveJob, indexes: range) -> int | None:
-        """Saves one lane of blocks: how many the pool has now, or None when it had them all before."""
+        """Saves those of one lane's blocks that the pool lacks, and releases all of them in any case.
+
+        Returns how many the pool has now, or None if it had them all before. Opens the breaker if the pool takes none.
+        Raises ``TierUnavailableError`` if no lane is free or a call fails.
+        """
         unreleased = set(indexes)
         lane: int | None = None
         try:
             keys = {i: object_key(self._options.namespace, self._identity, job.hashes[i]) for i in indexes}
-            present = self._exists(list(keys.values()))
+            present = self._look_up_keys(list(keys.values()))
             missing = [i for i, there in zip(indexes, present, strict=True) if not there]
             if not missing:
                 return None
@@ -386,7 +412,7 @@ class L3Tier:
             for index in indexes:
                 unreleased.discard(index)
                 job.release(index)
-            spans = self._spans(lane, len(missing))
+            spans = self._lane_object_spans(lane, len(missing))
             missing_keys = [keys[i] for i in missing]
             put_lane = lane
             lane = None  # a put that hangs still reads the lane, so the finally block must not free it
@@ -406,6 +432,7 @@ class L3Tier:
     # --- shared ----------------------------------------------------------------------------------------------------
 
     def _take_lane(self) -> int:
+        """Takes a free lane and returns its index. Raises ``TierUnavailableError`` at once if none is free."""
         try:
             return self._free_lanes.get_nowait()
         except queue.Empty:
@@ -414,7 +441,10 @@ class L3Tier:
             ) from None
 
     def _call_with_lane(self, what: str, lane: int, function: Callable[[], list[int]]) -> list[int]:
-        """Returns the call's codes, and the caller keeps the lane. If it raises, the lane is released here."""
+        """Runs a call under the guard and returns its codes; the caller keeps the lane.
+
+        If the guard raises ``TierUnavailableError``, the lane is freed as soon as no call uses it.
+        """
         try:
             return self._guard.call(what, function, on_late=lambda: self._free_lanes.put(lane))
         except TierUnavailableError as error:
@@ -423,9 +453,9 @@ class L3Tier:
                 self._free_lanes.put(lane)
             raise
 
-    def _spans(self, lane: int, count: int) -> list[Span]:
+    def _lane_object_spans(self, lane: int, count: int) -> list[Span]:
         base = self._lane_memory[lane].ctypes.data
         return [Span(base + i * self._object_bytes, self._object_bytes) for i in range(count)]
 
-    def _tripped(self, reason: str) -> None:
+    def _log_breaker_trip(self, reason: str) -> None:
         _log.warning("L3 is skipped for %.0f s: %s", self._options.cooldown_seconds, reason)

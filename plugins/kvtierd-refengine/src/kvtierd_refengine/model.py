@@ -42,6 +42,7 @@ class ModelConfig:
     seed: int = 0
 
     def __post_init__(self) -> None:
+        """Raises ``ValueError`` for a dimension below 1, an odd head size, or ``kv_heads`` not dividing ``heads``."""
         if min(self.layers, self.heads, self.kv_heads, self.head_size, self.mlp_width) < 1:
             raise ValueError("every dimension of a model must be at least 1")
         if self.heads % self.kv_heads or self.head_size % 2:
@@ -54,15 +55,18 @@ class ModelConfig:
 
     @property
     def kv_bytes_per_token(self) -> int:
-        """Keys and values of all layers, float32."""
+        """The size of one token's KV over all layers, in float32."""
         return self.layers * 2 * self.kv_heads * self.head_size * 4
 
     def with_seed(self, seed: int) -> ModelConfig:
-        """The same shape with other weights."""
+        """Returns the same shape with another seed, and so with other weights."""
         return dataclasses.replace(self, seed=seed)
 
     def identity(self, block_size: int) -> bytes:
-        """32 bytes that differ whenever KV blocks of one model must not be used by another."""
+        """Returns a 32-byte hash of shape, seed, block size and numerics, which keeps models' KV blocks apart.
+
+        The hash does not cover weights that are loaded from a file.
+        """
         parts = dataclasses.asdict(self) | {
             "vocabulary": VOCABULARY_SIZE,
             "dtype": "float32",
@@ -99,7 +103,7 @@ class Model:
         self.max_tokens = max_tokens
         random = np.random.default_rng(config.seed)
 
-        def matrix(rows: int, columns: int, gain: float = 1.0) -> FloatArray:
+        def random_matrix(rows: int, columns: int, gain: float = 1.0) -> FloatArray:
             weights = random.standard_normal((rows, columns), dtype=np.float32)
             weights *= np.float32(gain / rows**0.5)
             return weights
@@ -110,14 +114,14 @@ class Model:
         # The gain sharpens attention, so that a wrong block changes the output.
         self._layers = [
             _Layer(
-                qkv=matrix(width, width + 2 * kv_width, gain=1.5),
-                out=matrix(width, width, gain=2.0),
-                gate_up=matrix(width, 2 * config.mlp_width),
-                down=matrix(config.mlp_width, width),
+                qkv=random_matrix(width, width + 2 * kv_width, gain=1.5),
+                out=random_matrix(width, width, gain=2.0),
+                gate_up=random_matrix(width, 2 * config.mlp_width),
+                down=random_matrix(config.mlp_width, width),
             )
             for _ in range(config.layers)
         ]
-        self._head = matrix(width, VOCABULARY_SIZE)
+        self._head = random_matrix(width, VOCABULARY_SIZE)
         half = config.head_size // 2
         angles = np.outer(np.arange(max_tokens), _ROPE_BASE ** (-np.arange(half) / half))
         self._cos = np.cos(angles).astype(np.float32)[:, None, :]
@@ -127,7 +131,7 @@ class Model:
         self._scores = np.empty(config.kv_heads * group_rows * blocks * block_size, dtype=np.float32)
 
     def tensors(self) -> dict[str, FloatArray]:
-        """The weights by name."""
+        """Returns the model's weight arrays by name. They are no copies: writing to them changes the model."""
         layers = {
             f"layers.{index}.{field.name}": getattr(layer, field.name)
             for index, layer in enumerate(self._layers)
@@ -136,12 +140,14 @@ class Model:
         return {"embedding": self._embedding, **layers, "head": self._head}
 
     def load(self, tensors: Mapping[str, FloatArray]) -> None:
-        """Replaces the weights that have these names; others stay as the seed made them."""
+        """Overwrites the weights that have these names, and leaves the others. Unknown names are ignored."""
         for name, weights in self.tensors().items():
             weights[...] = tensors.get(name, weights)
 
     def forward(self, tokens: Sequence[int], start: int, blocks: Sequence[FloatArray]) -> FloatArray:
         """Runs tokens at positions ``start ...`` and returns the logits of the last one.
+
+        Raises ``ValueError`` if there are no tokens, or they do not lie within the last block and ``max_tokens``.
 
         Args:
             tokens: At most one block's worth; they may not cross a block boundary.
@@ -162,8 +168,8 @@ class Model:
         x = self._embedding[np.asarray(tokens, dtype=np.intp)]
         for index, layer in enumerate(self._layers):
             qkv = _rms_norm(x) @ layer.qkv
-            queries = _rotate(qkv[:, : config.width].reshape(count, config.heads, -1), cos, sin)
-            keys = _rotate(qkv[:, config.width : -kv_width].reshape(count, config.kv_heads, -1), cos, sin)
+            queries = _apply_rope(qkv[:, : config.width].reshape(count, config.heads, -1), cos, sin)
+            keys = _apply_rope(qkv[:, config.width : -kv_width].reshape(count, config.kv_heads, -1), cos, sin)
             values = qkv[:, -kv_width:].reshape(count, config.kv_heads, -1)
             layer_kv = blocks[last][index]
             layer_kv[0, :, offset : offset + count] = keys.transpose(1, 0, 2)
@@ -183,7 +189,10 @@ class Model:
     def _attend(
         self, queries: FloatArray, layer: int, blocks: Sequence[FloatArray], offset: int
     ) -> FloatArray:
-        """Causal attention of (count, heads, head_size) queries over the blocks; returns (count, width)."""
+        """Causal attention of (count, heads, head_size) queries over the blocks; returns (count, width).
+
+        ``offset`` is the first query's position within the last block.
+        """
         config = self.config
         size = self.block_size
         count = queries.shape[0]
@@ -223,8 +232,8 @@ def _rms_norm(x: FloatArray) -> FloatArray:
     return np.asarray(x / np.sqrt(mean_square + _EPSILON), dtype=np.float32)
 
 
-def _rotate(x: FloatArray, cos: FloatArray, sin: FloatArray) -> FloatArray:
-    """Rotary position embedding of (count, heads, head_size), halves layout."""
+def _apply_rope(x: FloatArray, cos: FloatArray, sin: FloatArray) -> FloatArray:
+    """Applies the rotary position embedding to (count, heads, head_size), in the halves layout."""
     half = x.shape[-1] // 2
     low = x[..., :half]
     high = x[..., half:]

@@ -23,7 +23,9 @@ FATAL_PREFIX: Final = "refengine: fatal:"
 """The prefix of a fatal error message; a restart will not help."""
 
 
-def _integer(lowest: int, highest: int) -> Parser:
+def _make_integer_parser(lowest: int, highest: int) -> Parser:
+    """Returns a parser for an integer or its text within these inclusive bounds; all else raises ``ValueError``."""
+
     def parse(value: object) -> int:
         if isinstance(value, str):
             try:
@@ -39,7 +41,9 @@ def _integer(lowest: int, highest: int) -> Parser:
     return parse
 
 
-def _size(lowest: int, highest: int) -> Parser:
+def _make_size_parser(lowest: int, highest: int) -> Parser:
+    """Returns a parser that gives a size in bytes, and raises ``ValueError`` outside these inclusive bounds."""
+
     def parse(value: object) -> int:
         size_bytes = parse_size(value)
         if not lowest <= size_bytes <= highest:
@@ -49,7 +53,9 @@ def _size(lowest: int, highest: int) -> Parser:
     return parse
 
 
-def _duration(lowest: float, highest: float) -> Parser:
+def _make_duration_parser(lowest: float, highest: float) -> Parser:
+    """Returns a parser that gives a duration in seconds, and raises ``ValueError`` outside these inclusive bounds."""
+
     def parse(value: object) -> float:
         seconds = parse_duration(value)
         if not lowest <= seconds <= highest:
@@ -59,7 +65,9 @@ def _duration(lowest: float, highest: float) -> Parser:
     return parse
 
 
-def _choice(*choices: str) -> Parser:
+def _make_choice_parser(*choices: str) -> Parser:
+    """Returns a parser that raises ``ValueError`` for anything but these choices."""
+
     def parse(value: object) -> str:
         if value not in choices:
             raise ValueError(f"expected one of {', '.join(choices)}, got {value!r}")
@@ -68,7 +76,8 @@ def _choice(*choices: str) -> Parser:
     return parse
 
 
-def _switch(value: object) -> bool:
+def _parse_on_off(value: object) -> bool:
+    """Converts "on", "off" or a boolean to a boolean. Raises ``ValueError`` for anything else."""
     if isinstance(value, bool):
         return value
     if isinstance(value, str) and value in {"on", "off"}:
@@ -76,14 +85,18 @@ def _switch(value: object) -> bool:
     raise ValueError(f'expected "on" or "off", got {value!r}')
 
 
-def _text(value: object) -> str:
+def _parse_text(value: object) -> str:
+    """Returns the value if it is printable text and not blank. Raises ``ValueError`` otherwise."""
     if not isinstance(value, str) or not value.strip() or not value.isprintable():
         raise ValueError(f"expected a non-empty text, got {value!r}")
     return value
 
 
-def _namespace(value: object) -> str:
-    """Part of every key, so it may not hold the keys' separator."""
+def _parse_namespace(value: object) -> str:
+    """Returns the value if it is a valid namespace. Raises ``ValueError`` otherwise.
+
+    The namespace is part of every key, so it may not contain the keys' separator.
+    """
     if not isinstance(value, str) or not _NAMESPACE.fullmatch(value):
         raise ValueError(f"expected up to 64 letters, digits, dots, dashes, underscores, got {value!r}")
     return value
@@ -101,34 +114,67 @@ class Option:
 
     @property
     def field(self) -> str:
+        """The option's name with underscores, as in ``EngineOptions``."""
         return self.name.replace("-", "_")
 
 
 OPTIONS: Final[tuple[Option, ...]] = (
-    Option("host", _text, "127.0.0.1", "address to listen on", managed=True),
-    Option("port", _integer(1, 65535), "8100", "port to listen on", managed=True),
-    Option("served-model-name", _text, "refengine", "name in /v1/models and in requests", managed=True),
-    Option("model", _text, "none", "directory whose model.safetensors replaces seeded weights", managed=True),
-    Option("weights-id", _text, "none", "stands for those weights in the pool's keys", managed=True),
-    Option("preset", _choice("base", "tiny"), "base", "size of the model: base, or tiny for tests"),
-    Option("seed", _integer(0, 2**32 - 1), "0", "seed of the weights: another seed is another model"),
-    Option("block-size", _integer(8, 512), "64", "tokens in a KV block"),
-    Option("max-model-len", _integer(16, 65536), "4096", "most tokens of prompt and answer together"),
-    Option("max-num-seqs", _integer(1, 64), "4", "requests computed in turns; further ones wait"),
-    Option("max-queue", _integer(1, 10_000), "64", "requests that may wait; further ones get 429"),
-    Option("max-body", _size(1024, 64 * MIB), "1MiB", "largest request body; larger ones get 413"),
-    Option("l1", _size(64 * 1024, 2**40), "64MiB", "size of the L1 block cache"),
-    Option("prefix-cache", _switch, "on", "off: no prompt is looked up in L1; for comparisons"),
-    Option("threads", _integer(1, 256), "1", "threads for matrix products (OpenBLAS, OpenMP)"),
-    Option("l3", _switch, "off", "on: use the MemCache pool of MMC_LOCAL_CONFIG_PATH as L3"),
-    Option("l3-switch", _switch, "off", "on: PUT and DELETE /l3 take L3 on and off", managed=True),
-    Option("l3-namespace", _namespace, "refengine", "first part of every key in the pool"),
-    Option("l3-call-limit", _duration(0.01, 60), "1s", "how long a MemCache call may hold up a request"),
-    Option("l3-cooldown", _duration(0.01, 600), "5s", "how long L3 is skipped after a failed call"),
-    Option("l3-init-deadline", _duration(0.1, 600), "10s", "serve without L3 when joining takes longer"),
-    Option("l3-save-queue", _integer(1, 100_000), "128", "blocks that may wait to be saved to L3"),
-    Option("stats-interval", _duration(0.1, 3600), "10s", "how often the hit-rate line is logged"),
-    Option("drain", _duration(0, 600), "10s", "how long SIGTERM waits for running requests"),
+    Option("host", _parse_text, "127.0.0.1", "address to listen on", managed=True),
+    Option("port", _make_integer_parser(1, 65535), "8100", "port to listen on", managed=True),
+    Option("served-model-name", _parse_text, "refengine", "name in /v1/models and in requests", managed=True),
+    Option(
+        "model",
+        _parse_text,
+        "none",
+        "directory whose model.safetensors replaces seeded weights",
+        managed=True,
+    ),
+    Option("weights-id", _parse_text, "none", "stands for those weights in the pool's keys", managed=True),
+    Option(
+        "preset", _make_choice_parser("base", "tiny"), "base", "size of the model: base, or tiny for tests"
+    ),
+    Option(
+        "seed", _make_integer_parser(0, 2**32 - 1), "0", "seed of the weights: another seed is another model"
+    ),
+    Option("block-size", _make_integer_parser(8, 512), "64", "tokens in a KV block"),
+    Option(
+        "max-model-len", _make_integer_parser(16, 65536), "4096", "most tokens of prompt and answer together"
+    ),
+    Option("max-num-seqs", _make_integer_parser(1, 64), "4", "requests computed in turns; further ones wait"),
+    Option(
+        "max-queue", _make_integer_parser(1, 10_000), "64", "requests that may wait; further ones get 429"
+    ),
+    Option(
+        "max-body", _make_size_parser(1024, 64 * MIB), "1MiB", "largest request body; larger ones get 413"
+    ),
+    Option("l1", _make_size_parser(64 * 1024, 2**40), "64MiB", "size of the L1 block cache"),
+    Option("prefix-cache", _parse_on_off, "on", "off: no prompt is looked up in L1; for comparisons"),
+    Option("threads", _make_integer_parser(1, 256), "1", "threads for matrix products (OpenBLAS, OpenMP)"),
+    Option("l3", _parse_on_off, "off", "on: use the MemCache pool of MMC_LOCAL_CONFIG_PATH as L3"),
+    Option("l3-switch", _parse_on_off, "off", "on: PUT and DELETE /l3 take L3 on and off", managed=True),
+    Option("l3-namespace", _parse_namespace, "refengine", "first part of every key in the pool"),
+    Option(
+        "l3-call-limit",
+        _make_duration_parser(0.01, 60),
+        "1s",
+        "how long a MemCache call may hold up a request",
+    ),
+    Option(
+        "l3-cooldown", _make_duration_parser(0.01, 600), "5s", "how long L3 is skipped after a failed call"
+    ),
+    Option(
+        "l3-init-deadline",
+        _make_duration_parser(0.1, 600),
+        "10s",
+        "serve without L3 when joining takes longer",
+    ),
+    Option(
+        "l3-save-queue", _make_integer_parser(1, 100_000), "128", "blocks that may wait to be saved to L3"
+    ),
+    Option(
+        "stats-interval", _make_duration_parser(0.1, 3600), "10s", "how often the hit-rate line is logged"
+    ),
+    Option("drain", _make_duration_parser(0, 600), "10s", "how long SIGTERM waits for running requests"),
 )
 _BY_FIELD: Final = {option.field: option for option in OPTIONS}
 
@@ -164,7 +210,10 @@ class EngineOptions:
 
 
 def options(**changes: Any) -> EngineOptions:
-    """The defaults with some fields replaced by parsed values; for tests and embedding."""
+    """Returns the default options with some fields replaced; for tests and embedding.
+
+    The new values are neither parsed nor checked: give sizes in bytes and durations in seconds.
+    """
     values = {option.field: option.parse(option.default) for option in OPTIONS}
     return EngineOptions(**(values | changes))
 
@@ -179,7 +228,11 @@ class ArgProblem:
 
 
 def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]]:
-    """Command-line arguments from ``[[engine]] args``, and what is wrong with them. Dashes and underscores are alike."""
+    """Returns the command-line words for ``[[engine]] args``, and the problems of the entries left out.
+
+    Unknown, repeated, managed and invalid entries are left out. A boolean becomes "on" or "off". Dashes and underscores
+    are alike.
+    """
     argv: list[str] = []
     problems: list[ArgProblem] = []
     spellings: dict[str, str] = {}
@@ -187,7 +240,7 @@ def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]
         field = written.replace("-", "_")
         option = _BY_FIELD.get(field)
         if option is None:
-            problems.append(_unknown(written))
+            problems.append(_unknown_arg_problem(written))
         elif field in spellings:
             problems.append(
                 ArgProblem(
@@ -219,7 +272,7 @@ def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]
     return argv, problems
 
 
-def _unknown(written: str) -> ArgProblem:
+def _unknown_arg_problem(written: str) -> ArgProblem:
     names = [option.name for option in OPTIONS if not option.managed]
     nearest = difflib.get_close_matches(written.replace("_", "-"), names, n=1, cutoff=0.5)
     hint = f"did you mean {nearest[0]!r}?" if nearest else f"known: {', '.join(names)}"
@@ -227,7 +280,7 @@ def _unknown(written: str) -> ArgProblem:
 
 
 def parse_command_line(argv: Sequence[str]) -> EngineOptions:
-    """The options on a command line. Exits 2 with a message when they are wrong."""
+    """Returns the options on a command line. Exits with status 2 and a message if they are wrong."""
     parser = argparse.ArgumentParser(
         prog="python -m kvtierd_refengine.server",
         description=NOTICE,
@@ -239,7 +292,7 @@ def parse_command_line(argv: Sequence[str]) -> EngineOptions:
         parser.add_argument(
             f"--{option.name}",
             dest=option.field,
-            type=_for_argparse(option.parse),
+            type=_wrap_for_argparse(option.parse),
             default=option.default,
             metavar=option.name.rpartition("-")[2].upper(),
             help=f"{option.help} (default: {option.default})",
@@ -247,7 +300,9 @@ def parse_command_line(argv: Sequence[str]) -> EngineOptions:
     return EngineOptions(**vars(parser.parse_args(argv)))
 
 
-def _for_argparse(parse: Parser) -> Parser:
+def _wrap_for_argparse(parse: Parser) -> Parser:
+    """Returns a parser that raises ``ArgumentTypeError`` in place of ``ValueError``."""
+
     def convert(value: object) -> Any:
         try:
             return parse(value)

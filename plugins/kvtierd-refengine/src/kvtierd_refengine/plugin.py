@@ -65,12 +65,12 @@ class RefengineDriver:
     pool_options = ("--l3", "--l3-switch")
 
     def profile(self, version: str | None) -> ProfileSource:
-        """Its program reads its arguments with argparse: kvtierd can ask it for them."""
+        """Returns how to start the engine's program, which kvtierd can ask for its options since it uses argparse."""
         return ProfileSource(start=("-m", "kvtierd_refengine.server"))
 
     def launch(self, context: EngineContext) -> EngineLaunch:
-        """See :class:`kvtierd.plan.engine.EngineDriver`. Unknown and wrong ``args`` are refusals."""
-        args = _with_l3(context)
+        """Returns the engine's command, environment and policies. Unknown and wrong ``args`` become refusals."""
+        args = _args_with_default_l3(context)
         argv, problems = arguments_from(args)
         uses_l3 = _uses_l3(argv)
         env = dict(ENGINE_BASE_ENV)
@@ -117,39 +117,39 @@ class RefengineDriver:
         )
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        """See :class:`kvtierd.plan.engine.EngineDriver`."""
+        """Returns the URL of the engine's /metrics."""
         return f"{context.url}/metrics"
 
     def observe(self, metrics_text: str) -> EngineObservation:
-        """Reads vLLM's names, summed over labels. What is missing stays None.
+        """Parses a scrape with vLLM's metric names, summed over labels. What is missing stays None.
 
         Raises:
             ValueError: The text is not in Prometheus' format, or has no vLLM metric at all.
         """
-        sums, capacity_tokens, block_tokens = _read(metrics_text)
+        sums, capacity_tokens, block_tokens = _parse_metrics(metrics_text)
         if not any(name.startswith("vllm:") for name in sums):
             raise ValueError("no vllm: metrics in the answer: is this the engine's /metrics?")
-        saved = _count(sums, _SAVED)
-        l3_queried = _count(sums, "vllm:external_prefix_cache_queries_total")
+        saved = _get_count(sums, _SAVED)
+        l3_queried = _get_count(sums, "vllm:external_prefix_cache_queries_total")
         by_source = read_samples(metrics_text, (_SOURCES,)).get(_SOURCES, ())
         sources = {sample.labels.get("source"): int(sample.value) for sample in by_source}
         by_status = read_samples(metrics_text, (_RESPONSES,)).get(_RESPONSES, ())
         return EngineObservation(
-            l1_query_tokens=_count(sums, "vllm:prefix_cache_queries_total"),
-            l1_hit_tokens=_count(sums, "vllm:prefix_cache_hits_total"),
+            l1_query_tokens=_get_count(sums, "vllm:prefix_cache_queries_total"),
+            l1_hit_tokens=_get_count(sums, "vllm:prefix_cache_hits_total"),
             l3_query_tokens=l3_queried,
-            l3_hit_tokens=_count(sums, "vllm:external_prefix_cache_hits_total"),
+            l3_hit_tokens=_get_count(sums, "vllm:external_prefix_cache_hits_total"),
             l3_written_tokens=saved * block_tokens if saved is not None and block_tokens else None,
             l1_capacity_tokens=capacity_tokens,
             l1_used_ratio=sums.get("vllm:kv_cache_usage_perc"),
-            running=_count(sums, "vllm:num_requests_running"),
-            waiting=_count(sums, "vllm:num_requests_waiting"),
-            failed_loads=_count(sums, _FAILED_LOADS),
+            running=_get_count(sums, "vllm:num_requests_running"),
+            waiting=_get_count(sums, "vllm:num_requests_waiting"),
+            failed_loads=_get_count(sums, _FAILED_LOADS),
             ttft_buckets=read_buckets(read_samples(metrics_text, (_TTFT,)), _TTFT),
-            failed_requests=_count(sums, _FAILED_REQUESTS),
+            failed_requests=_get_count(sums, _FAILED_REQUESTS),
             responses={s.labels.get("status", ""): int(s.value) for s in by_status} or None,
-            progress=_count(sums, _GENERATED),
-            ttft_count=_count(sums, _TTFT_COUNT),
+            progress=_get_count(sums, _GENERATED),
+            ttft_count=_get_count(sums, _TTFT_COUNT),
             ttft_sum_seconds=sums.get(_TTFT_SUM),
             prefill_computed_tokens=sources.get("local_compute"),
             prefill_local_tokens=sources.get("local_cache_hit"),
@@ -167,21 +167,21 @@ class RefengineDriver:
             return None
         rates = dict(_RATES.findall(line))
         return EngineObservation(
-            l1_window_rate=_share(rates.get("Prefix cache hit rate")),
-            l3_window_rate=_share(rates.get("External prefix cache hit rate")),
+            l1_window_rate=_percent_to_ratio(rates.get("Prefix cache hit rate")),
+            l3_window_rate=_percent_to_ratio(rates.get("External prefix cache hit rate")),
         )
 
     def served_names(self, model: str, _args: object) -> tuple[str, ...]:
-        """The one name of its model."""
+        """Returns the model's only name in requests: ``model``, or else the driver's name."""
         return (model or self.name,)
 
     def generation(self, context: EngineContext) -> HttpCall:
-        """One token of a short prompt."""
+        """Returns a request that generates one token after a short prompt."""
         body = {"model": context.model or "refengine", "prompt": "kvtierd", "max_tokens": 1, "temperature": 0}
         return HttpCall(path="/v1/completions", body=body)
 
     def generated(self, body: bytes) -> str:
-        """The completion's text."""
+        """Returns the completion's text. Raises ``ValueError`` if the body has none."""
         try:
             text = json.loads(body)["choices"][0]["text"]
         except (ValueError, LookupError, TypeError) as error:
@@ -191,7 +191,10 @@ class RefengineDriver:
         return text
 
     def tokens(self, body: bytes) -> TierTokens:
-        """From the engine's own field in ``usage``."""
+        """Returns how many prompt tokens each tier served, from ``usage.kvtier``.
+
+        Raises ``ValueError`` for a bad body.
+        """
         answer = json.loads(body)
         problem = f"not a completion with its usage: {body[:80]!r}"
         if not isinstance(answer, dict):
@@ -210,7 +213,10 @@ class RefengineDriver:
         )
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """L1 only: MemCache cannot list one model's keys, and there is no L2."""
+        """Returns the request that empties L1. Raises ``ValueError`` for another tier.
+
+        MemCache cannot list one model's keys, and there is no L2.
+        """
         others = sorted(tiers - {"L1"})
         if others:
             raise ValueError(
@@ -219,8 +225,11 @@ class RefengineDriver:
         return (HttpCall(path="/reset_prefix_cache"),) if tiers else ()
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        """The request that attaches or detaches L3. Works under load: running requests recompute their prompts."""
-        if not _uses_l3(arguments_from(_with_l3(context))[0]):
+        """Returns the request that attaches or detaches L3. Raises ``ValueError`` without L3 or ``l3_switch``.
+
+        The request works under load: running requests recompute their prompts.
+        """
+        if not _uses_l3(arguments_from(_args_with_default_l3(context))[0]):
             raise ValueError("it has no L3")
         if not context.l3_switch:
             raise ValueError("it was not asked for: l3_switch = true in [[engine]], at the next start")
@@ -229,12 +238,12 @@ class RefengineDriver:
 
 @hookimpl
 def kvtierd_engine_drivers() -> Sequence[EngineDriver]:
-    """The driver ``refengine``."""
+    """Returns the driver ``refengine``."""
     return [RefengineDriver()]
 
 
-def _with_l3(context: EngineContext) -> dict[str, Any]:
-    """``args`` with L3 on where there is a pool and the operator has not chosen."""
+def _args_with_default_l3(context: EngineContext) -> dict[str, Any]:
+    """Returns ``args`` with L3 on where there is a pool and the operator has not chosen."""
     args = dict(context.args)
     if "l3" not in args and context.local_conf_path:
         args["l3"] = "on"
@@ -253,11 +262,11 @@ def _uses_l3(argv: Sequence[str]) -> bool:
 _RATES = re.compile(r"(External prefix cache hit rate|Prefix cache hit rate): (\d+(?:\.\d+)?)%")
 
 
-def _share(percent: str | None) -> float | None:
+def _percent_to_ratio(percent: str | None) -> float | None:
     return None if percent is None else float(percent) / 100
 
 
-_READ = frozenset(
+_SUMMED_METRICS = frozenset(
     {
         _FAILED_LOADS,
         _FAILED_REQUESTS,
@@ -277,22 +286,28 @@ _READ = frozenset(
 )
 
 
-def _read(text: str) -> tuple[dict[str, float], int | None, int | None]:
-    """Sample name -> sum over its labels; the cache's size and a block's in tokens, from vLLM's info metric."""
-    samples = read_samples(text, _READ)
-    for name in _READ:  # read_samples leaves out NaN and infinities, which this engine never exports
+def _parse_metrics(text: str) -> tuple[dict[str, float], int | None, int | None]:
+    """Returns the sum over labels of each of ``_SUMMED_METRICS``, and the cache's and a block's size in tokens.
+
+    The sizes are from vLLM's info metric. Raises ``ValueError`` for a metric that is not finite.
+    """
+    samples = read_samples(text, _SUMMED_METRICS)
+    for (
+        name
+    ) in _SUMMED_METRICS:  # read_samples leaves out NaN and infinities, which this engine never exports
         if name not in samples and (f"\n{name} " in f"\n{text}" or f"\n{name}{{" in f"\n{text}"):
             raise ValueError(f"{name} is not a finite number")
     sums = {name: sum(sample.value for sample in series) for name, series in samples.items()}
     info = samples.get("vllm:cache_config_info", ())
-    capacities = _whole_numbers(sample.labels.get("kv_cache_size_tokens", "") for sample in info)
-    blocks = _whole_numbers(sample.labels.get("block_size", "") for sample in info)
+    capacities = _parse_whole_numbers(sample.labels.get("kv_cache_size_tokens", "") for sample in info)
+    blocks = _parse_whole_numbers(sample.labels.get("block_size", "") for sample in info)
     return sums, sum(capacities) if capacities else None, min(blocks, default=None)
 
 
-def _whole_numbers(texts: Iterable[str]) -> list[int]:
+def _parse_whole_numbers(texts: Iterable[str]) -> list[int]:
+    """Returns the texts that are whole numbers as integers, and skips the others."""
     return [int(text) for text in texts if text.isascii() and text.isdigit()]
 
 
-def _count(sums: dict[str, float], name: str) -> int | None:
+def _get_count(sums: dict[str, float], name: str) -> int | None:
     return int(sums[name]) if name in sums else None

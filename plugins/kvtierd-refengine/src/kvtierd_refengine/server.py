@@ -29,7 +29,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Runs the server until it is told to stop. Returns the exit status."""
     options = parse_command_line(sys.argv[1:] if argv is None else argv)
     if options.l3 and not os.environ.get(_CONF_VARIABLE):
-        return _fatal(
+        return _report_fatal(
             f"--l3 on needs {_CONF_VARIABLE} in the environment: the path of mmc-local.conf", status=2
         )
     # Before any thread exists: all of them inherit the mask.
@@ -48,12 +48,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 async def _serve(options: EngineOptions) -> int:
+    """Listens, loads the engine and serves until a stop signal, then drains and returns 0.
+
+    Returns 1 if it cannot listen or build the engine. A stop that takes too long ends the process with status 0.
+    """
     from aiohttp import web
 
     from kvtierd_refengine.app import EngineServer
     from kvtierd_refengine.l3store import MemcacheStore
 
-    stop = _stop_event()
+    stop = _watch_stop_signals()
     server = EngineServer(options, MemcacheStore() if options.l3 else None)
     runner = web.AppRunner(
         server.app, handler_cancellation=True, access_log=None, shutdown_timeout=1.0, keepalive_timeout=30.0
@@ -68,7 +72,7 @@ async def _serve(options: EngineOptions) -> int:
     stopping = asyncio.create_task(stop.wait())
     await asyncio.wait({loading, stopping}, return_when=asyncio.FIRST_COMPLETED)
     if loading.done() and (problem := loading.exception()):
-        return _fatal(f"cannot build the engine: {problem}", status=1)
+        return _report_fatal(f"cannot build the engine: {problem}", status=1)
     await stopping
     _log.info("stopping: finishing running requests for up to %g s", options.drain)
     _exit_after(options.drain + _EXIT_SECONDS)
@@ -82,8 +86,8 @@ async def _serve(options: EngineOptions) -> int:
     return 0
 
 
-def _stop_event() -> asyncio.Event:
-    """Set by the first stop signal. A second one ends the process at once.
+def _watch_stop_signals() -> asyncio.Event:
+    """Starts a thread for stop signals, and returns an event that the first one sets. A second ends the process.
 
     MemCache's init replaces the handlers of these signals in native code, and ignores the signals while it hangs.
     They are therefore blocked permanently and received by a thread with ``sigwait``.
@@ -91,7 +95,8 @@ def _stop_event() -> asyncio.Event:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    def take() -> None:
+    def wait_for_signals() -> None:
+        """Sets the event at the first stop signal, and ends the process at the second."""
         number = signal.sigwait(_STOP_SIGNALS)
         _log.info("told to stop by %s", signal.Signals(number).name)
         loop.call_soon_threadsafe(stop.set)
@@ -99,18 +104,18 @@ def _stop_event() -> asyncio.Event:
         _log.warning("second stop signal: exiting immediately")
         exit_now(0)
 
-    threading.Thread(target=take, name="signals", daemon=True).start()
+    threading.Thread(target=wait_for_signals, name="signals", daemon=True).start()
     return stop
 
 
 def _exit_after(seconds: float) -> None:
-    """A thread that ends the process whatever else hangs, such as a MemCache init that never returns."""
+    """Starts a timer that ends the process whatever else hangs, such as a MemCache init that never returns."""
 
-    def give_up() -> None:
+    def log_and_exit() -> None:
         _log.error("stopping took longer than %g s: leaving", seconds)
         exit_now(0)
 
-    timer = threading.Timer(seconds, give_up)
+    timer = threading.Timer(seconds, log_and_exit)
     timer.daemon = True
     timer.start()
 
@@ -122,7 +127,8 @@ def exit_now(status: int) -> None:
     os._exit(status)
 
 
-def _fatal(message: str, *, status: int) -> int:
+def _report_fatal(message: str, *, status: int) -> int:
+    """Prints the message to stderr as a fatal error, and returns ``status``."""
     print(f"{FATAL_PREFIX} {message}", file=sys.stderr, flush=True)
     return status
 

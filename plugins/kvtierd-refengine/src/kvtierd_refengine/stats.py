@@ -64,7 +64,7 @@ class HitRate:
 
     @property
     def percent(self) -> float:
-        """0 when nothing was asked."""
+        """The share of hits in percent; 0 without queries."""
         queried = sum(q for q, _ in self._recent)
         return 100.0 * sum(h for _, h in self._recent) / queried if queried else 0.0
 
@@ -80,42 +80,50 @@ class EngineStats:
         ProcessCollector(registry=self.registry)
         self._load = load
         self._lock = threading.Lock()
-        self._local = HitRate()
-        self._external = HitRate()
+        self._l1_hit_rate = HitRate()
+        self._l3_hit_rate = HitRate()
         self._prompt_tokens = self._generation_tokens = 0  # since the last log line
         self._was_active = False
         labels = {"engine": "0", "model_name": model_name}
         self._labels = labels
 
-        def counter(name: str, text: str) -> Counter:
+        def register_counter(name: str, text: str) -> Counter:
             return Counter(name, text, list(labels), registry=self.registry).labels(**labels)
 
-        def counters(name: str, text: str, label: str, values: tuple[str, ...]) -> dict[str, Counter]:
+        def register_counter_per_value(
+            name: str, text: str, label: str, values: tuple[str, ...]
+        ) -> dict[str, Counter]:
             family = Counter(name, text, [*labels, label], registry=self.registry)
             return {value: family.labels(**labels, **{label: value}) for value in values}
 
-        def gauge(name: str, text: str, read: Callable[[], float]) -> None:
+        def register_gauge(name: str, text: str, read: Callable[[], float]) -> None:
             Gauge(name, text, list(labels), registry=self.registry).labels(**labels).set_function(read)
 
-        gauge("vllm:num_requests_running", "Requests being computed.", lambda: load().running)
-        gauge("vllm:num_requests_waiting", "Requests waiting to be computed.", lambda: load().waiting)
-        gauge("vllm:kv_cache_usage_perc", "KV cache in use; 1 is 100 percent.", lambda: load().used_ratio)
-        self._l1_queries = counter("vllm:prefix_cache_queries", "Prompt tokens looked up in L1.")
-        self._l1_hits = counter("vllm:prefix_cache_hits", "Prompt tokens found in L1.")
-        self._l3_queries = counter("vllm:external_prefix_cache_queries", "Prompt tokens looked up in L3.")
-        self._l3_hits = counter("vllm:external_prefix_cache_hits", "Prompt tokens loaded from L3.")
-        self._prompts = counter("vllm:prompt_tokens", "Prompt tokens processed.")
-        self._generated = counter("vllm:generation_tokens", "Tokens generated.")
-        self._sources = counters(
+        register_gauge("vllm:num_requests_running", "Requests being computed.", lambda: load().running)
+        register_gauge(
+            "vllm:num_requests_waiting", "Requests waiting to be computed.", lambda: load().waiting
+        )
+        register_gauge(
+            "vllm:kv_cache_usage_perc", "KV cache in use; 1 is 100 percent.", lambda: load().used_ratio
+        )
+        self._l1_queries = register_counter("vllm:prefix_cache_queries", "Prompt tokens looked up in L1.")
+        self._l1_hits = register_counter("vllm:prefix_cache_hits", "Prompt tokens found in L1.")
+        self._l3_queries = register_counter(
+            "vllm:external_prefix_cache_queries", "Prompt tokens looked up in L3."
+        )
+        self._l3_hits = register_counter("vllm:external_prefix_cache_hits", "Prompt tokens loaded from L3.")
+        self._prompts = register_counter("vllm:prompt_tokens", "Prompt tokens processed.")
+        self._generated = register_counter("vllm:generation_tokens", "Tokens generated.")
+        self._sources = register_counter_per_value(
             "vllm:prompt_tokens_by_source",
             "Prompt tokens by where their keys and values came from.",
             "source",
             ("local_compute", "local_cache_hit", "external_kv_transfer"),
         )
-        self._finished = counters(
+        self._finished = register_counter_per_value(
             "vllm:request_success", "Requests ended.", "finished_reason", tuple(FinishReason)
         )
-        self.failed_requests = counter("refengine:failed_requests", "Requests refused or failed.")
+        self.failed_requests = register_counter("refengine:failed_requests", "Requests refused or failed.")
         self.responses = Counter(
             "refengine:responses", "Answers to requests for the model.", ["status"], registry=self.registry
         )
@@ -127,15 +135,17 @@ class EngineStats:
             buckets=_TTFT_BUCKETS,
             registry=self.registry,
         ).labels(**labels)
-        self._failed_loads = counters(
+        self._failed_loads = register_counter_per_value(
             "refengine:l3_failed_loads",
             "Blocks that L3 announced and could not deliver intact. They were computed instead.",
             "reason",
             tuple(FailedLoad),
         )
-        self._failed_lookups = counter("refengine:l3_failed_lookups", "L3 lookups without an answer.")
-        self._saved = counter("refengine:l3_saved_blocks", "Blocks that L3 took.")
-        self._not_saved = counter("refengine:l3_unsaved_blocks", "Blocks that did not get to L3.")
+        self._failed_lookups = register_counter(
+            "refengine:l3_failed_lookups", "L3 lookups without an answer."
+        )
+        self._saved = register_counter("refengine:l3_saved_blocks", "Blocks that L3 took.")
+        self._not_saved = register_counter("refengine:l3_unsaved_blocks", "Blocks that did not get to L3.")
 
     def describe_cache(self, *, block_size: int, blocks: int) -> None:
         """Publishes the cache's shape as vLLM's info metric."""
@@ -168,9 +178,9 @@ class EngineStats:
             self._l3_queries.inc(tokens.external_queried)
             self._l3_hits.inc(tokens.l3)
         with self._lock:
-            self._local.add(tokens.total, tokens.l1)
+            self._l1_hit_rate.add(tokens.total, tokens.l1)
             if tokens.external_queried is not None:
-                self._external.add(tokens.external_queried, tokens.l3)
+                self._l3_hit_rate.add(tokens.external_queried, tokens.l3)
 
     def first_token(
         self, prompt_tokens: int, seconds: float, *, l1_tokens: int = 0, l3_tokens: int = 0
@@ -185,13 +195,13 @@ class EngineStats:
             self._prompt_tokens += prompt_tokens
 
     def token(self) -> None:
-        """One token has been generated."""
+        """Counts one generated token."""
         self._generated.inc()
         with self._lock:
             self._generation_tokens += 1
 
     def finished(self, reason: FinishReason) -> None:
-        """A request has ended: stop, length, abort or error."""
+        """Counts an ended request by its reason, and an error also as a failed request."""
         self._finished[reason].inc()
         if reason == FinishReason.ERROR:
             self.failed_requests.inc()
@@ -209,7 +219,10 @@ class EngineStats:
         self._not_saved.inc(blocks)
 
     def log_line(self, interval_seconds: float) -> str | None:
-        """vLLM's line for the time since the last call, or None after an idle interval that follows an idle one."""
+        """Returns vLLM's statistics line for the time since the last call, and resets that interval's token counts.
+
+        Returns None for an idle interval, unless the interval before was active.
+        """
         now = self._load()
         with self._lock:
             prompt = self._prompt_tokens
@@ -227,10 +240,10 @@ class EngineStats:
                 f"Running: {now.running} reqs",
                 f"Waiting: {now.waiting} reqs",
                 f"CPU KV cache usage: {now.used_ratio * 100:.1f}%",
-                f"Prefix cache hit rate: {self._local.percent:.1f}%",
+                f"Prefix cache hit rate: {self._l1_hit_rate.percent:.1f}%",
             ]
-            if self._external:
-                parts.append(f"External prefix cache hit rate: {self._external.percent:.1f}%")
+            if self._l3_hit_rate:
+                parts.append(f"External prefix cache hit rate: {self._l3_hit_rate.percent:.1f}%")
         return "Engine 000: " + ", ".join(parts)
 
 

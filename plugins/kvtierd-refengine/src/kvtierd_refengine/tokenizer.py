@@ -14,16 +14,16 @@ OUTPUT_TOKENS: Final[tuple[int, ...]] = (0x0A, *range(0x20, 0x7F), END_OF_TEXT)
 
 
 def encode(text: str) -> list[int]:
-    """The tokens of a text. Lone surrogates (possible in JSON) become ``?`` instead of an error."""
+    """Returns the text's UTF-8 bytes as tokens. Lone surrogates (possible in JSON) become ``?``, not an error."""
     return list(text.encode("utf-8", errors="replace"))
 
 
 def decode(tokens: Iterable[int]) -> str:
-    """The text of tokens; the end token has none, bytes that are not UTF-8 are replaced."""
+    """Returns the tokens as text. The end token is dropped, and bytes that are not UTF-8 are replaced."""
     return bytes(t for t in tokens if t < END_OF_TEXT).decode("utf-8", errors="replace")
 
 
 def chat_prompt(messages: Sequence[tuple[str, str]]) -> str:
-    """The prompt for (role, content) pairs. Each turn only appends, so a longer chat shares its prefix."""
+    """Returns the prompt for (role, content) pairs. Each turn only appends, so a longer chat shares its prefix."""
     turns = "".join(f"<|{role}|>\n{content}\n" for role, content in messages)
     return f"{turns}<|assistant|>\n"

@@ -14,7 +14,7 @@ FILE = "model.safetensors"
 
 
 def read_tensors(directory: Path) -> dict[str, FloatArray]:
-    """The file's float32 tensors by name; none if there is no such file, since a model may be just a name."""
+    """Returns the file's float32 tensors by name; none if the file is missing, since a model may be just a name."""
     if not (directory / FILE).exists():
         return {}
     data = (directory / FILE).read_bytes()
@@ -30,6 +30,7 @@ def read_tensors(directory: Path) -> dict[str, FloatArray]:
 
 
 def write_tensors(directory: Path, tensors: Mapping[str, FloatArray]) -> None:
+    """Writes the float32 tensors to ``model.safetensors``, replacing that file and creating its directory if needed."""
     header = {}
     data = b""
     for name, tensor in tensors.items():

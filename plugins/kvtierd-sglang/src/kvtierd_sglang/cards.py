@@ -1,18 +1,18 @@
-"""Which of the cards that SGLang sees its ranks take."""
+"""Works out which of the visible cards SGLang's ranks take."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from kvtierd.plugin_api import Remarks
-from kvtierd_sglang.flags import PIPELINE_FLAGS, TENSOR_FLAGS, Options
+from kvtierd_sglang.flags import PIPELINE_FLAGS, TENSOR_FLAGS, SglangOptions
 
 CARD_FLAGS: Final = ("base-gpu-id", "gpu-id-step")
 _MAX_RANKS: Final = 64  # more than any host has
 
 
-def card_indexes(options: Options, ranks_here: int) -> tuple[int, ...]:
-    """For each rank of this host, the place of its card among the visible ones, by SGLang's own formula."""
+def card_indexes(options: SglangOptions, ranks_here: int) -> tuple[int, ...]:
+    """Returns for each rank of this host, up to 64, its card's index among the visible ones, by SGLang's formula."""
     base = options.number("base-gpu-id", default=0)
     step = options.number("gpu-id-step")
     stage_size = options.number(*TENSOR_FLAGS)
@@ -26,7 +26,7 @@ def card_indexes(options: Options, ranks_here: int) -> tuple[int, ...]:
     return tuple(indexes)
 
 
-def check_card_flags(options: Options, ranks_here: int, devices: int, remarks: Remarks) -> None:
+def check_card_flags(options: SglangOptions, ranks_here: int, devices: int, remarks: Remarks) -> None:
     """Notes flags by which the engine would ask for a card that it does not see."""
     given = " and ".join(name for name in CARD_FLAGS if name in options.flags)
     if given and devices and max(card_indexes(options, ranks_here)) >= devices:

@@ -31,8 +31,11 @@ _EXTRA: Final = "hicache-storage-backend-extra-config"
 _L2: Final = "enable-hierarchical-cache"
 
 
-async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """The radix cache is on."""
+async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that the radix cache is on.
+
+    Yields a failure for each line that turns it off (a note if the line is planned), and nothing for the others.
+    """
     for line in lines:
         if "disable-radix-cache" not in line.flags:
             continue
@@ -42,8 +45,11 @@ async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[O
             yield fail(f"{line.who}: --disable-radix-cache turns L1 off, and L2 and L3 depend on it")
 
 
-async def report(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """``--enable-metrics`` and ``--enable-cache-report`` are set."""
+async def check_reporting(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that ``--enable-metrics`` and ``--enable-cache-report`` are set.
+
+    Yields for each line ok, or a note that names the missing flags.
+    """
     for line in lines:
         missing = [
             f"--{flag}" for flag in ("enable-metrics", "enable-cache-report") if flag not in line.flags
@@ -55,8 +61,12 @@ async def report(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[
         )
 
 
-async def storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
-    """The storage back end has L2 enabled and valid JSON options."""
+async def check_storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that the storage back end has L2 enabled and valid JSON options.
+
+    Yields ok for each line with a back end, then a failure without L2, and a warning for MemCache's old name or missing
+    options. Only MemCache's inline JSON is checked, and yields its failures and warnings.
+    """
     for line in (line for line in lines if _BACKEND in line.flags):
         backend = line.flags[_BACKEND]
         text = line.flags.get(_EXTRA)
@@ -72,11 +82,12 @@ async def storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIt
             yield warn(f"{line.who}: no --{_EXTRA}: MemCache defaults to 127.0.0.1:5000 with 1 GB")
         elif not text.startswith("@"):  # the name of a file
             a3 = detect_series((await context.inventory()).npus).series == "A3"
-            for outcome in _json_problems(line, text, a3=a3):
+            for outcome in _check_storage_json(line, text, a3=a3):
                 yield outcome
 
 
-def _json_problems(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
+def _check_storage_json(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
+    """Returns a failure for each error in MemCache's JSON options and a warning for each warning; empty if fine."""
     newest = KNOWN_VERSIONS[-1]
     try:
         problems = check_sglang_storage(
@@ -87,8 +98,12 @@ def _json_problems(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
     return [(fail if p.severity == "error" else warn)(f"{line.who}: {p.message}", p.hint) for p in problems]
 
 
-async def policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """SGLang writes through to L3 and waits for prefetches."""
+async def check_storage_policies(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that SGLang writes through to L3 and waits for prefetches.
+
+    Yields ok for each line with a back end, then a warning for ``write_back``, and a note for
+    ``write_through_selective`` or ``best_effort``.
+    """
     for line in (line for line in lines if _BACKEND in line.flags):
         yield ok("writes through and waits for prefetches")
         write = line.flags.get("hicache-write-policy")
@@ -100,8 +115,12 @@ async def policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[
             yield note(f"{line.who}: prefetch policy best_effort: a slow lookup counts as a miss")
 
 
-async def l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
-    """L2 of all ranks, the pool and SGLang's reserve fit in host memory."""
+async def check_l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that L2 of all ranks, the pool and SGLang's reserve fit in host memory.
+
+    Yields for each line with L2 a note without ``--hicache-size``, a failure above the total memory, a warning above
+    the available memory (only for a given line), or ok.
+    """
     for line in (line for line in lines if _L2 in line.flags):
         size_gb = line.number("hicache-size", 0)
         if not size_gb:
@@ -112,7 +131,7 @@ async def l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIt
         inventory = await context.inventory()
         plan = await context.plan() if context.settings else None
         pool_bytes = plan.pool.capacity_bytes if plan else 0
-        ranks = _ranks_here(line)
+        ranks = _count_local_ranks(line)
         copies = l2_copies(line.versions.get("sglang"), hybrid=line.hybrid)
         l2_bytes = size_gb * GB * ranks * copies
         text = f"{line.who}: {size_gb} GB x {ranks} ranks{' x 2 pools' if copies == 2 else ''} = {format_size(l2_bytes)}"
@@ -127,7 +146,7 @@ async def l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIt
             yield ok(text)
 
 
-def _ranks_here(line: EngineLine) -> int:
+def _count_local_ranks(line: EngineLine) -> int:
     ranks = line.number("tensor-parallel-size", 1) * line.number("pipeline-parallel-size", 1)
     if "enable-dp-attention" not in line.flags:
         ranks *= line.number("data-parallel-size", 1)
@@ -135,9 +154,9 @@ def _ranks_here(line: EngineLine) -> int:
 
 
 RULES: Final[Mapping[str, CommandRule]] = {
-    "reuse": reuse,
-    "sglang-report": report,
-    "sglang-storage": storage,
-    "sglang-policy": policy,
-    "hicache-size": l2_size,
+    "reuse": check_reuse,
+    "sglang-report": check_reporting,
+    "sglang-storage": check_storage,
+    "sglang-policy": check_storage_policies,
+    "hicache-size": check_l2_size,
 }

@@ -6,10 +6,10 @@ import json
 from collections.abc import Mapping
 
 from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, FileSpec, Remarks
-from kvtierd_sglang.driver import SglangDriver, Tiers, hosts_spanned
-from kvtierd_sglang.flags import Options
-from kvtierd_sglang.sizing import ranks_of
-from kvtierd_sglang.storage import Rendered
+from kvtierd_sglang.driver import EnabledTiers, SglangDriver, count_hosts
+from kvtierd_sglang.flags import SglangOptions
+from kvtierd_sglang.sizing import count_ranks
+from kvtierd_sglang.storage import RenderedStorage
 
 
 class SglangCpuDriver(SglangDriver):
@@ -35,29 +35,37 @@ class SglangCpuDriver(SglangDriver):
     uses_memcache = False
     one_rank_a_device = False
 
-    def _l3_by_default(self, context: EngineContext) -> bool:
+    def _has_l3_by_default(self, context: EngineContext) -> bool:
+        """Returns False: on a CPU, L3 must be asked for."""
         return False
 
-    def _ranks_here(self, context: EngineContext, options: Options, remarks: Remarks) -> int:
-        return max(1, ranks_of(options) // hosts_spanned(options))
+    def _count_local_ranks(self, context: EngineContext, options: SglangOptions, remarks: Remarks) -> int:
+        """Returns the number of ranks on this host, at least 1. Ignores the devices and adds no remarks."""
+        return max(1, count_ranks(options) // count_hosts(options))
 
-    def _l3(
-        self, context: EngineContext, options: Options, remarks: Remarks, files: list[FileSpec]
+    def _plan_l3(
+        self, context: EngineContext, options: SglangOptions, remarks: Remarks, files: list[FileSpec]
     ) -> list[str]:
-        return self._storage_arguments(self._storage(context, options))
+        """Returns the arguments for the file back end. Adds no files or remarks."""
+        return self._storage_arguments(self._render_storage_json(context, options))
 
-    def _storage(self, context: EngineContext, options: Options) -> Rendered:
-        return Rendered(json.dumps(dict(options.storage)) if options.storage else None)
+    def _render_storage_json(self, context: EngineContext, options: SglangOptions) -> RenderedStorage:
+        """Returns the operator's storage options as JSON; without any, the text is ``None``."""
+        return RenderedStorage(json.dumps(dict(options.storage)) if options.storage else None)
 
-    def _env(self, context: EngineContext, tiers: Tiers, remarks: Remarks) -> dict[str, str]:
+    def _build_env(self, context: EngineContext, tiers: EnabledTiers, remarks: Remarks) -> dict[str, str]:
+        """Returns the environment for a CPU, without MemCache and devices, and with the directory of L3's files."""
         cpu_env = {"CUDA_VISIBLE_DEVICES": "", "SGLANG_USE_CPU_ENGINE": "1"}
         if tiers.l3:
             cpu_env["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = f"{context.work_dir}/hicache/{IDENTITY_MARK}"
         plain = context.model_copy(update={"memcache_env": {}, "devices": ()})
-        return cpu_env | super()._env(plain, Tiers(l2=tiers.l2, l3=False), remarks)
+        return cpu_env | super()._build_env(plain, EnabledTiers(l2=tiers.l2, l3=False), remarks)
 
-    def _add_notes(self, context: EngineContext, options: Options, tiers: Tiers, remarks: Remarks) -> None:
-        super()._add_notes(context, options, Tiers(l2=tiers.l2, l3=False), remarks)
+    def _add_notes(
+        self, context: EngineContext, options: SglangOptions, tiers: EnabledTiers, remarks: Remarks
+    ) -> None:
+        """Adds the general notes, and a note that this engine is for development and tests."""
+        super()._add_notes(context, options, EnabledTiers(l2=tiers.l2, l3=False), remarks)
         l3 = f", L3 is files in {context.work_dir}/hicache" if tiers.l3 else ""
         remarks.note(
             "engine.cpu", f"for development and tests: SGLang computes on the CPU{l3}, MemCache is not used"

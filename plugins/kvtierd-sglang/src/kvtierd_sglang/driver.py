@@ -41,18 +41,18 @@ from kvtierd.plugin_api import (
 from kvtierd_sglang import http_api, lines, metrics, start_lines
 from kvtierd_sglang.cards import check_card_flags
 from kvtierd_sglang.command_rules import RULES
-from kvtierd_sglang.flags import BACKEND_FLAG, Options, arguments_of, read_options
+from kvtierd_sglang.flags import BACKEND_FLAG, SglangOptions, read_options, render_flag
 from kvtierd_sglang.importing import import_command
 from kvtierd_sglang.kv_inputs import kv_inputs
 from kvtierd_sglang.model_support import SINGLE_CACHE_FLAG, judge_model
 from kvtierd_sglang.pool_use import why_not_pool
-from kvtierd_sglang.sizing import ranks_of, size_l2
+from kvtierd_sglang.sizing import count_ranks, size_l2
 from kvtierd_sglang.storage import (
     BACKEND,
-    Rendered,
+    RenderedStorage,
+    admin_key_file,
     attach_call,
     detach_call,
-    key_file,
     metaservice_file,
     storage_json,
 )
@@ -64,14 +64,14 @@ _RENDEZVOUS_PORT: Final = 20000
 _HEALTH_SECONDS: Final = 5.0  # /health always takes 1 s: it generates a token and polls once a second
 _ARGUMENTS_EXIT: Final = 2
 _LIBRARY_PATH: Final = "LD_LIBRARY_PATH"
-_QUIET: Final = "uvicorn-access-log-exclude-prefixes"
+_QUIET_LOG_FLAG: Final = "uvicorn-access-log-exclude-prefixes"
 _HASH_SEED: Final = "PYTHONHASHSEED"
 _EXTRA_CONFIG_VARIABLE: Final = "SGLANG_HICACHE_MEMCACHE_CONFIG_PATH"
 _VERBOSE_LEVELS: Final = frozenset({"info", "debug"})
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Tiers:
+class EnabledTiers:
     """Which tiers the engine has. L1 is always there."""
 
     l2: bool
@@ -105,14 +105,18 @@ class SglangDriver:
         return ProfileSource(start=("-m", "sglang.launch_server"), recorded=recorded)
 
     def import_command(self, command: EngineCommand) -> ImportedEngine | None:
-        """See :func:`kvtierd_sglang.importing.import_command`. A command is never taken for a CPU's."""
+        """Converts an SGLang command to settings; see :func:`kvtierd_sglang.importing.import_command`.
+
+        The driver for CPUs always returns ``None``.
+        """
         return import_command(command, self.profile(None).recorded) if self.uses_memcache else None
 
     def pool_support(self, model: ModelCache, version: str | None, **_sizes: int | None) -> PoolSupport:
-        """Says what the pool can do for the model with SGLang's default options."""
+        """Returns the model's obstacle to using the pool, if any, with SGLang's default options. Ignores the sizes."""
         return self._judge_model(model, version, has_single_cache=False)
 
     def _judge_model(self, model: ModelCache, version: str | None, *, has_single_cache: bool) -> PoolSupport:
+        """Returns the model's obstacle to using the pool, if any. A driver without MemCache finds none."""
         if not self.uses_memcache:
             return PoolSupport()  # the known obstacles are those of SGLang's back end for MemCache
         return judge_model(model, version, has_single_cache=has_single_cache)
@@ -120,13 +124,13 @@ class SglangDriver:
     # -- the launch
 
     def launch(self, context: EngineContext) -> EngineLaunch:
-        options = self._options(context)
+        options = self._read_options(context)
         remarks = Remarks(notes=[*options.notes], refusals=[*options.refusals])
-        tiers = self._tiers(context, options, remarks)
+        tiers = self._decide_tiers(context, options, remarks)
         # The methods below return arguments, and also add to `files`, `ports` and `remarks` in place.
         files: list[FileSpec] = []
         ports: dict[str, int] = {}
-        ranks_here = self._ranks_here(context, _with_file(context, options), remarks)
+        ranks_here = self._count_local_ranks(context, _with_config_file_flags(context, options), remarks)
         serves_http = _node_rank(context, options) == 0
         argv = [
             *(context.python, "-m", "sglang.launch_server"),
@@ -134,32 +138,34 @@ class SglangDriver:
             *("--host", context.host, "--port", str(context.port)),
             *("--enable-metrics", "--enable-cache-report"),
         ]
-        if context.profile.has(_QUIET) and _QUIET not in options.flags:  # kvtierd's own polling
-            argv += [f"--{_QUIET}", "/health", "/metrics"]
+        if (
+            context.profile.has(_QUIET_LOG_FLAG) and _QUIET_LOG_FLAG not in options.flags
+        ):  # kvtierd's own polling
+            argv += [f"--{_QUIET_LOG_FLAG}", "/health", "/metrics"]
         if not context.model:
             remarks.refuse("engine.no-model", "the engine has no model", 'write model = "/path/to/weights"')
-        argv += self._hosts(context, options, ports, remarks)
-        hosts_env = interface_env(context, remarks) if hosts_spanned(options) > 1 else {}
-        argv += self._role(context, options, ports)
+        argv += self._plan_multi_host(context, options, ports, remarks)
+        hosts_env = interface_env(context, remarks) if count_hosts(options) > 1 else {}
+        argv += self._plan_role(context, options, ports)
         store_env = transfer_env(context, options, ports, remarks)
-        argv += _unless_given(self.defaults, options)
+        argv += _default_arguments(self.defaults, options)
         if tiers.l2:
-            argv += self._l2(context, options, ranks_here, remarks)
+            argv += self._plan_l2(context, options, ranks_here, remarks)
         if tiers.l3:
-            argv += self._l3(context, options, remarks, files)
+            argv += self._plan_l3(context, options, remarks, files)
             if context.l3_switch and serves_http:
-                argv += self._key(context, options, remarks, files)
-        if hosts_spanned(options) == 1:  # this flag would tell kvtierd that the engine spans hosts
+                argv += self._plan_admin_key(context, options, remarks, files)
+        if count_hosts(options) == 1:  # this flag would tell kvtierd that the engine spans hosts
             options = dataclasses.replace(
                 options, flags={k: v for k, v in options.flags.items() if k != "node-rank"}
             )
         argv += options.arguments()
-        probes = self._probes(context, options, remarks, serves_http=serves_http)
+        probes = self._plan_probes(context, options, remarks, serves_http=serves_http)
         self._add_notes(context, options, tiers, remarks)
-        has_single_cache = _with_file(context, options).on(SINGLE_CACHE_FLAG)
+        has_single_cache = _with_config_file_flags(context, options).is_on(SINGLE_CACHE_FLAG)
         return EngineLaunch(
             argv=tuple(argv),
-            env=hosts_env | store_env | self._env(context, tiers, remarks),
+            env=hosts_env | store_env | self._build_env(context, tiers, remarks),
             files=tuple(files),
             extra_ports=ports,
             bootstrap_port=ports.get(_BOOTSTRAP_PURPOSE),
@@ -194,24 +200,27 @@ class SglangDriver:
             refusals=tuple(remarks.refusals),
         )
 
-    def _options(self, context: EngineContext) -> Options:
+    def _read_options(self, context: EngineContext) -> SglangOptions:
+        """Parses the engine's args for its version. Without flags for ranks, derives ``tp-size`` from the devices."""
         options = read_options(
             context.args,
             ready_deadline_seconds=self.ready_deadline_seconds,
             drain_seconds=self.drain_seconds,
         ).translated_for(context.profile)
-        if self.one_rank_a_device and context.devices and not options.sets_ranks():
+        if self.one_rank_a_device and context.devices and not options.has_rank_flags():
             ranks = len(context.devices) * options.number("nnodes")
             derived = dataclasses.replace(options, flags={"tp-size": ranks, **options.flags})
             # With replicas or pipeline stages in its file, that would be more ranks than devices.
-            if ranks_of(_with_file(context, derived)) == ranks:
+            if count_ranks(_with_config_file_flags(context, derived)) == ranks:
                 return derived
         return options
 
-    def _probes(
-        self, context: EngineContext, options: Options, remarks: Remarks, *, serves_http: bool
+    def _plan_probes(
+        self, context: EngineContext, options: SglangOptions, remarks: Remarks, *, serves_http: bool
     ) -> tuple[Probe, ...]:
-        """The readiness probes: the server listens, has warmed up and answers /health.
+        """Returns the readiness probes: the server listens, has warmed up and answers /health.
+
+        A log that is too quiet leaves only /health, and adds a note.
 
         If another SGLang holds the port, it answers both /health and the warm-up; only the HTTP server's log line
         shows the difference. Follower hosts have only a /health, which does not reflect the engine's state.
@@ -221,7 +230,7 @@ class SglangDriver:
             return (health,)
         level = options.flags.get("log-level", "info")
         http_level = options.flags.get("log-level-http", level)
-        quiet = not {level, http_level} <= _VERBOSE_LEVELS or options.on("enable-http2")
+        quiet = not {str(level), str(http_level)} <= _VERBOSE_LEVELS or options.is_on("enable-http2")
         if quiet:
             remarks.note(
                 "engine.quiet-log",
@@ -231,8 +240,15 @@ class SglangDriver:
             return (health,)
         return (LogProbe(contains=lines.LISTENS), LogProbe(contains=lines.READY), health)
 
-    def _tiers(self, context: EngineContext, options: Options, remarks: Remarks | None = None) -> Tiers:
-        """The engine's tiers. A decode engine receives its KV from prefill, so it has L1 only."""
+    def _decide_tiers(
+        self, context: EngineContext, options: SglangOptions, remarks: Remarks | None = None
+    ) -> EnabledTiers:
+        """Returns whether the engine has L2 and L3. Adds notes and refusals to ``remarks`` if that is given.
+
+        By default, L3 follows ``_has_l3_by_default`` unless the engine cannot use the pool, and L2 is on with L3, a
+        size or a store of its own. There is no L3 without L2. A decode engine receives its KV from prefill, so it has
+        L1 only.
+        """
         if context.role == "decode":
             if remarks is not None:
                 if options.l2 or options.l3 or context.l2_bytes is not None:
@@ -244,13 +260,17 @@ class SglangDriver:
                 remarks.note(
                     "engine.decode-tiers", "role decode: L1 only, the L2 and L3 flags are on prefill engines"
                 )
-            return Tiers(l2=False, l3=False)
-        l3 = self._l3_by_default(context) if options.l3 is None else options.l3
-        if l3 and options.l3 is None and (why := why_not_pool(context, _with_file(context, options))):
+            return EnabledTiers(l2=False, l3=False)
+        l3 = self._has_l3_by_default(context) if options.l3 is None else options.l3
+        if (
+            l3
+            and options.l3 is None
+            and (why := why_not_pool(context, _with_config_file_flags(context, options)))
+        ):
             l3 = False
             if remarks is not None:
                 remarks.note("engine.no-pool", f"it runs without the pool: {why}")
-        has_sized_l2 = context.l2_bytes is not None and not options.l1_off
+        has_sized_l2 = context.l2_bytes is not None and not options.is_l1_off
         l2_by_default = l3 or has_sized_l2 or BACKEND_FLAG in options.flags
         l2 = l2_by_default if options.l2 is None else options.l2
         if remarks is not None and l3 and not l2:
@@ -262,14 +282,16 @@ class SglangDriver:
         if remarks is not None and not l2 and context.l2_bytes is not None:
             # Not refused: a drop-in, such as that of bench compare, can turn L2 off but cannot remove the size.
             remarks.note("engine.l2-off", "its args turn L2 off, so the size in l2 is not used")
-        return Tiers(l2=l2, l3=l3 and l2)
+        return EnabledTiers(l2=l2, l3=l3 and l2)
 
-    def _l3_by_default(self, context: EngineContext) -> bool:
+    def _has_l3_by_default(self, context: EngineContext) -> bool:
+        """Returns whether the node has a pool."""
         return bool(context.local_conf_path)
 
-    def _ranks_here(self, context: EngineContext, options: Options, remarks: Remarks) -> int:
-        ranks = ranks_of(options)
-        hosts = hosts_spanned(options)
+    def _count_local_ranks(self, context: EngineContext, options: SglangOptions, remarks: Remarks) -> int:
+        """Returns the number of ranks on this host. Notes idle devices, and refuses too few."""
+        ranks = count_ranks(options)
+        hosts = count_hosts(options)
         here = max(1, ranks // hosts)
         if context.devices and here < len(context.devices):
             idle = len(context.devices) - here
@@ -286,10 +308,15 @@ class SglangDriver:
         check_card_flags(options, here, len(context.devices), remarks)
         return here
 
-    def _hosts(
-        self, context: EngineContext, options: Options, ports: dict[str, int], remarks: Remarks
+    def _plan_multi_host(
+        self, context: EngineContext, options: SglangOptions, ports: dict[str, int], remarks: Remarks
     ) -> list[str]:
-        hosts = hosts_spanned(options)
+        """Returns the rank and rendezvous arguments that a multi-host engine lacks; empty on one host.
+
+        Unless the operator names the head's address, adds the rendezvous port to ``ports`` on the head, and refuses an
+        ``nnodes`` that does not fit the engine's nodes.
+        """
+        hosts = count_hosts(options)
         if hosts == 1:
             return []
         rank = [] if "node-rank" in options.flags else ["--node-rank", str(context.node_index)]
@@ -313,7 +340,8 @@ class SglangDriver:
             *("--dist-init-addr", f"{shown}:{_RENDEZVOUS_PORT + context.index}"),
         ]
 
-    def _role(self, context: EngineContext, options: Options, ports: dict[str, int]) -> list[str]:
+    def _plan_role(self, context: EngineContext, options: SglangOptions, ports: dict[str, int]) -> list[str]:
+        """Returns the arguments of a prefill or decode engine. Adds a prefill engine's bootstrap port to ``ports``."""
         if context.role == "both":
             return []
         argv = ["--disaggregation-mode", context.role]
@@ -328,19 +356,23 @@ class SglangDriver:
                 argv += ["--disaggregation-bootstrap-port", str(port)]
         return argv
 
-    def _l2(self, context: EngineContext, options: Options, ranks_here: int, remarks: Remarks) -> list[str]:
+    def _plan_l2(
+        self, context: EngineContext, options: SglangOptions, ranks_here: int, remarks: Remarks
+    ) -> list[str]:
+        """Returns the arguments that turn L2 on and size it, and adds the sizing's notes and refusals."""
         size = size_l2(context, options, ranks_here)
         remarks.notes += size.notes
         remarks.refusals += size.refusals
-        argv = ["--enable-hierarchical-cache", *_unless_given(self.l2_defaults, options)]
+        argv = ["--enable-hierarchical-cache", *_default_arguments(self.l2_defaults, options)]
         if size.per_rank_gb is not None:
             argv += ["--hicache-size", str(size.per_rank_gb)]
         return argv
 
-    def _l3(
-        self, context: EngineContext, options: Options, remarks: Remarks, files: list[FileSpec]
+    def _plan_l3(
+        self, context: EngineContext, options: SglangOptions, remarks: Remarks, files: list[FileSpec]
     ) -> list[str]:
-        storage = self._storage(context, options)
+        """Returns the storage back end's arguments. Adds SGLang's MetaService file to ``files``, and remarks."""
+        storage = self._render_storage_json(context, options)
         remarks.notes += storage.notes
         remarks.refusals += storage.refusals
         file, refusals = metaservice_file(context)
@@ -353,32 +385,37 @@ class SglangDriver:
             )
         return self._storage_arguments(storage)
 
-    def _storage(self, context: EngineContext, options: Options) -> Rendered:
-        """The JSON for the storage backend."""
+    def _render_storage_json(self, context: EngineContext, options: SglangOptions) -> RenderedStorage:
         return storage_json(context, options.storage)
 
-    def _storage_arguments(self, storage: Rendered) -> list[str]:
+    def _storage_arguments(self, storage: RenderedStorage) -> list[str]:
         argv = ["--hicache-storage-backend", self.backend]
         if storage.text is not None:
             argv += ["--hicache-storage-backend-extra-config", storage.text]
         return argv
 
-    def _key(
-        self, context: EngineContext, options: Options, remarks: Remarks, files: list[FileSpec]
+    def _plan_admin_key(
+        self, context: EngineContext, options: SglangOptions, remarks: Remarks, files: list[FileSpec]
     ) -> list[str]:
-        """The arguments for the admin key, which SGLang requires to attach or detach L3.
+        """Adds the admin key's file to ``files``, and returns the ``--config`` arguments that name it.
+
+        SGLang requires that key to attach or detach L3. Settings that would expose it, or that name another ``config``,
+        are refused.
 
         The key goes in a file. SGLang 1.0 also reads it from the environment, but local users can read a service's
         environment.
         """
-        if _shows_key(context) and not ipaddress.ip_address(context.host).is_loopback:
+        if _may_expose_admin_key(context) and not ipaddress.ip_address(context.host).is_loopback:
             remarks.refuse(
                 "engine.key-exposed",
                 "l3_switch gives SGLang an admin key, which SGLang before 1.0 shows at /server_info to everybody who"
                 f" reaches {context.host}:{context.port}; whoever has it can make the engine load code",
                 'write host = "127.0.0.1", use SGLang 1.0, or remove l3_switch from this engine',
             )
-        elif _shows_key(context) and not ipaddress.ip_address(context.gateway_host or "::1").is_loopback:
+        elif (
+            _may_expose_admin_key(context)
+            and not ipaddress.ip_address(context.gateway_host or "::1").is_loopback
+        ):
             remarks.refuse(
                 "engine.key-exposed",
                 "l3_switch gives SGLang an admin key, which SGLang before 1.0 shows at /server_info, and the gateway"
@@ -391,17 +428,20 @@ class SglangDriver:
                 "l3_switch gives SGLang a --config file with its admin key, and SGLang reads one such file only",
                 f"write the flags of {options.flags['config']} into args, or remove l3_switch from this engine",
             )
-        if _shows_key(context):
+        if _may_expose_admin_key(context):
             remarks.note(
                 "engine.key-readable",
                 "every user of this host can read the admin key that l3_switch gives SGLang: before 1.0 SGLang shows it at"
                 f" {context.url}/server_info. With it they can have the engine load code, as the user that runs it",
             )
-        file = key_file(context)
+        file = admin_key_file(context)
         files.append(file)
         return ["--config", file.path]
 
-    def _add_notes(self, context: EngineContext, options: Options, tiers: Tiers, remarks: Remarks) -> None:
+    def _add_notes(
+        self, context: EngineContext, options: SglangOptions, tiers: EnabledTiers, remarks: Remarks
+    ) -> None:
+        """Adds notes on an unknown version, a fixed L3, unprotected admin routes and an admin key in ``config``."""
         version = version_of(context.version)
         if version is None:
             taken = f"; its options are taken to be those of {context.profile.version}"
@@ -421,7 +461,7 @@ class SglangDriver:
                 "L3 is attached at the start and stays. l3_switch = true in [[engine]] lets kvtierctl take it off and on"
                 + (
                     ", at a price: it needs SGLang's admin key, which SGLang before 1.0 shows at /server_info"
-                    if _shows_key(context)
+                    if _may_expose_admin_key(context)
                     else ""
                 ),
             )
@@ -440,7 +480,11 @@ class SglangDriver:
 
     # -- the environment
 
-    def _env(self, context: EngineContext, tiers: Tiers, remarks: Remarks) -> dict[str, str]:
+    def _build_env(self, context: EngineContext, tiers: EnabledTiers, remarks: Remarks) -> dict[str, str]:
+        """Returns the engine's environment. The operator's variables win, but MemCache's library path stays first.
+
+        Adds a refusal for a bad hash seed and, with L3, for the variable that names a MemCache file.
+        """
         env = {**ENGINE_BASE_ENV, **context.memcache_env, _HASH_SEED: "0"}
         if context.devices:
             env["ASCEND_RT_VISIBLE_DEVICES"] = ",".join(str(d) for d in context.devices)
@@ -467,8 +511,8 @@ class SglangDriver:
     # -- metrics, logs and requests
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        """See :class:`kvtierd.plan.engine.EngineDriver`. Only the first host of an engine has metrics."""
-        return None if _node_rank(context, self._options(context)) else f"{context.url}/metrics"
+        """Returns the URL of /metrics on the engine's first host; ``None`` on the others, which have no metrics."""
+        return None if _node_rank(context, self._read_options(context)) else f"{context.url}/metrics"
 
     def observe(self, metrics_text: str) -> EngineObservation:
         return metrics.observe(metrics_text)
@@ -484,47 +528,56 @@ class SglangDriver:
         return lines.read_line(line)
 
     def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
-        """SGLang has one name for its model."""
+        """Returns the model's only name in requests: ``served-model-name``, or else ``model``."""
         for key, name in args.items():
             if key.strip("-").replace("_", "-") == "served-model-name":
                 return (str(name or model),)
         return (model,)
 
     def generation(self, context: EngineContext) -> HttpCall:
-        return http_api.generation(context)
+        return http_api.generation_call(context)
 
     def embedding_api(self, _model: str) -> EmbeddingApi:
         return http_api.EMBEDDING_API
 
     def generated(self, body: bytes) -> str:
-        return http_api.generated(body)
+        return http_api.parse_generated_text(body)
 
     def tokens(self, body: bytes) -> TierTokens:
-        return http_api.tokens(body)
+        return http_api.parse_tier_tokens(body)
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """See :func:`kvtierd_sglang.http_api.flush`. With an admin key, SGLang wants it for these too."""
-        has = self._tiers(context, self._options(context))
-        key = key_file(context).path if context.l3_switch and has.l3 else None
-        return http_api.flush(tiers, has_l2=has.l2, has_l3=has.l3, bearer_file=key)
+        """Returns the requests that empty these tiers; see :func:`kvtierd_sglang.http_api.flush_calls`.
+
+        If SGLang has an admin key, it wants that for these requests too.
+        """
+        has = self._decide_tiers(context, self._read_options(context))
+        key = admin_key_file(context).path if context.l3_switch and has.l3 else None
+        return http_api.flush_calls(tiers, has_l2=has.l2, has_l3=has.l3, bearer_file=key)
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
-        """The request that attaches or detaches L3. It needs an idle engine and the admin key."""
-        options = self._options(context)
-        if not self._tiers(context, options).l3:
+        """Returns the request that attaches or detaches L3, which needs an idle engine and the admin key.
+
+        Raises ``ValueError`` if the engine has no L3 or no ``l3_switch``.
+        """
+        options = self._read_options(context)
+        if not self._decide_tiers(context, options).l3:
             raise ValueError("it has no L3")
         if not context.l3_switch:
             raise ValueError(
                 "SGLang needs an admin key for it, which l3_switch = true in [[engine]] sets at the next start"
             )
-        key = key_file(context).path
+        key = admin_key_file(context).path
         if on:
-            return (attach_call(key, self.backend, self._storage(context, options).text),)
+            return (attach_call(key, self.backend, self._render_storage_json(context, options).text),)
         return (detach_call(key),)
 
 
-def _with_file(context: EngineContext, options: Options) -> Options:
-    """The flags that the engine runs with: those of its file, unless the command line has them under any name."""
+def _with_config_file_flags(context: EngineContext, options: SglangOptions) -> SglangOptions:
+    """Returns the options plus the flags of the ``config`` file that the command line lacks under every name.
+
+    A flag that is false in the options is dropped, so the file's value applies.
+    """
     on_command_line = {name: value for name, value in options.flags.items() if value is not False}
     in_file = dict(context.file_args)
     for written in on_command_line:
@@ -533,27 +586,28 @@ def _with_file(context: EngineContext, options: Options) -> Options:
     return dataclasses.replace(options, flags=in_file | on_command_line)
 
 
-def _unless_given(defaults: Mapping[str, str | bool], options: Options) -> list[str]:
-    """Arguments for those of the driver's own flags that the operator did not write."""
+def _default_arguments(defaults: Mapping[str, str | bool], options: SglangOptions) -> list[str]:
+    """Returns the command-line words of the default flags that the operator has not written."""
     return [
         text
         for name, value in defaults.items()
         if name not in options.flags
-        for text in arguments_of(name, value)
+        for text in render_flag(name, value)
     ]
 
 
-def _shows_key(context: EngineContext) -> bool:
-    """Whether this SGLang answers /server_info with its admin key; an unknown version may."""
+def _may_expose_admin_key(context: EngineContext) -> bool:
+    """Returns whether this SGLang answers /server_info with its admin key. An unknown version may."""
     return (version_of(context.version) or (0,)) < (1,)
 
 
-def _node_rank(context: EngineContext, options: Options) -> int:
-    if hosts_spanned(options) == 1:
+def _node_rank(context: EngineContext, options: SglangOptions) -> int:
+    """Returns this host's rank: always 0 on a single host, else ``node-rank`` or the node's index in the engine."""
+    if count_hosts(options) == 1:
         return 0
     return options.number("node-rank", default=0) if "node-rank" in options.flags else context.node_index
 
 
-def hosts_spanned(options: Options) -> int:
-    """Hosts that the engine spans."""
+def count_hosts(options: SglangOptions) -> int:
+    """Returns the number of hosts that the engine spans."""
     return options.number("nnodes")

@@ -18,30 +18,30 @@ from kvtierd.quantities import parse_duration
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 
-_BY_SETTING: Final = "kvtierd sets it from the engine's own settings: {}"
-_ALWAYS: Final = "leave it out: kvtierd always sets it, since it reads what it gives"
-_ADMIN: Final = (
+_BY_SETTING_HINT: Final = "kvtierd sets it from the engine's own settings: {}"
+_ALWAYS_SET_HINT: Final = "leave it out: kvtierd always sets it, since it reads what it gives"
+_ADMIN_KEY_HINT: Final = (
     "a key in a command line is readable by every user of the host; l3_switch = true in [[engine]] gives SGLang an"
     " admin key by a file of mode 0600"
 )
-_READABLE: Final = (
+_API_KEY_HINT: Final = (
     "a key in a command line is readable by every user of the host; write it into a YAML file of mode 0600 and"
     ' name that: config = "/etc/kvtierd/sglang.yaml"'
 )
 MANAGED_FLAGS: Final[Mapping[str, str]] = {
-    "model-path": _BY_SETTING.format("model"),
-    "model": _BY_SETTING.format("model"),
-    "host": _BY_SETTING.format("host"),
-    "port": _BY_SETTING.format("port"),
-    "enable-metrics": _ALWAYS,
-    "enable-cache-report": _ALWAYS,
+    "model-path": _BY_SETTING_HINT.format("model"),
+    "model": _BY_SETTING_HINT.format("model"),
+    "host": _BY_SETTING_HINT.format("host"),
+    "port": _BY_SETTING_HINT.format("port"),
+    "enable-metrics": _ALWAYS_SET_HINT,
+    "enable-cache-report": _ALWAYS_SET_HINT,
     "enable-hierarchical-cache": 'write l2 = "on" or l2 = "off"',
     "enable-hicache": 'write l2 = "on" or l2 = "off"',
     "hicache-size": 'it is per rank; write the host\'s budget instead: l2 = "64GiB" in [[engine]]',
     "hicache-storage-backend": 'leave it out to use the pool; another store needs l3 = "off" beside it',
     "disaggregation-mode": 'write role = "prefill" or role = "decode" in [[engine]]',
-    "api-key": _READABLE,
-    "admin-api-key": _ADMIN,
+    "api-key": _API_KEY_HINT,
+    "admin-api-key": _ADMIN_KEY_HINT,
 }
 """Flags that ``args`` may not hold, and what to write instead."""
 
@@ -53,7 +53,7 @@ PIPELINE_FLAGS: Final = ("pp-size", "pipeline-parallel-size", "pp")
 DATA_FLAGS: Final = ("dp-size", "data-parallel-size", "dp")
 RANK_FLAGS: Final = (*TENSOR_FLAGS, *PIPELINE_FLAGS, *DATA_FLAGS)
 _DP_ATTENTION: Final = "enable-dp-attention"
-_SAME_MEANING: Final[Mapping[str, tuple[str, ...]]] = {
+_REPLACED_SWITCHES: Final[Mapping[str, tuple[str, ...]]] = {
     "disable-cuda-graph": ("disable-decode-cuda-graph", "disable-prefill-cuda-graph"),
     "disable-outlines-disk-cache": (),
     "show-time-cost": (),
@@ -65,7 +65,7 @@ OWN_OPTIONS: Final = ("l2", "l3", "ready-deadline", "drain")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Options:
+class SglangOptions:
     """The checked ``args``.
 
     ``flags`` keeps the settings' order, by normal name. ``l2`` and ``l3`` are ``None`` where the operator left the
@@ -82,7 +82,7 @@ class Options:
     notes: tuple[Note, ...] = ()
 
     def number(self, *names: str, default: int = 1) -> int:
-        """The first of these flags that is a positive whole number."""
+        """Returns the first of these flags' values that is a positive integer, also as text, or else the default."""
         for name in names:
             value = self.flags.get(name)
             if isinstance(value, str) and value.isascii() and value.isdigit():
@@ -91,48 +91,55 @@ class Options:
                 return value
         return default
 
-    def sets_ranks(self) -> bool:
-        """Whether the operator wrote any of the flags that decide how many ranks there are."""
+    def has_rank_flags(self) -> bool:
+        """Returns whether the operator wrote any of the flags that decide how many ranks there are."""
         return any(name in self.flags for name in RANK_FLAGS)
 
-    def on(self, name: str) -> bool:
-        """Whether a switch is given."""
+    def is_on(self, name: str) -> bool:
+        """Returns whether the named switch is set to true."""
         return self.flags.get(name) is True
 
     @property
-    def l1_off(self) -> bool:
+    def is_l1_off(self) -> bool:
         """Whether the radix cache is turned off."""
-        return _l1_switch(self.flags) is not None
+        return _find_l1_off_flag(self.flags) is not None
 
-    def translated_for(self, profile: EngineProfile) -> Options:
-        """These options, with switches that this SGLang has removed translated to their replacements."""
+    def translated_for(self, profile: EngineProfile) -> SglangOptions:
+        """Returns the options with replacements for the switches that this SGLang has removed, and a note for each.
+
+        A switch that is off or has no replacement is dropped. ``enable-dp-attention`` turns the data-parallel size into
+        ``attn-dp-size``, unless that is above 1 already.
+        """
         flags = dict(self.flags)
         notes = list[Note]()
-        for name in (_DP_ATTENTION, *_SAME_MEANING):
+        for name in (_DP_ATTENTION, *_REPLACED_SWITCHES):
             # has() is None if the profile cannot tell; only a switch that is known to be gone is translated.
             if not isinstance(flags.get(name), bool) or profile.has(name) is not False:
                 continue
             instead: dict[str, Any] = {}
             # The old switch is removed whether it is on or off; only one that is on gets a replacement.
             if flags.pop(name):
-                instead = dict.fromkeys(_SAME_MEANING.get(name, ()), True)
+                instead = dict.fromkeys(_REPLACED_SWITCHES.get(name, ()), True)
                 if name == _DP_ATTENTION and self.number("attn-dp-size") == 1:
                     # Replicas and groups of the attention were one number; the switch said which.
                     instead = {"attn-dp-size": self.number(*DATA_FLAGS)}
                     flags = {key: value for key, value in flags.items() if key not in DATA_FLAGS}
             flags |= instead
-            written = " ".join(text for key, value in instead.items() for text in arguments_of(key, value))
+            written = " ".join(text for key, value in instead.items() for text in render_flag(key, value))
             text = f"args: this SGLang has no {name}: {written or 'nothing'} stands in its place"
             notes.append(Note(code="engine.arg-renamed", message=text))
         return dataclasses.replace(self, flags=flags, notes=tuple(notes))
 
     def arguments(self) -> list[str]:
-        """The operator's flags as they go onto the command line."""
-        return [text for name, value in self.flags.items() for text in arguments_of(name, value)]
+        """Returns the operator's flags as command-line words."""
+        return [text for name, value in self.flags.items() for text in render_flag(name, value)]
 
 
-def arguments_of(name: str, value: Any) -> list[str]:
-    """One flag: none, one or several arguments."""
+def render_flag(name: str, value: Any) -> list[str]:
+    """Returns the command-line words of one flag: none for False, and the bare flag for True.
+
+    A table becomes JSON, and a list one word for each item.
+    """
     if value is False:
         return []
     if value is True:
@@ -140,15 +147,16 @@ def arguments_of(name: str, value: Any) -> list[str]:
     if isinstance(value, Mapping):
         return [f"--{name}", json.dumps(value)]
     if isinstance(value, (list, tuple)):
-        return [f"--{name}", *(_text(item) for item in value)]
-    return [f"--{name}", _text(value)]
+        return [f"--{name}", *(_format_value(item) for item in value)]
+    return [f"--{name}", _format_value(value)]
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
+    """Returns a table or boolean as JSON, and any other value as plain text."""
     return json.dumps(value) if isinstance(value, (Mapping, bool)) else str(value)
 
 
-class _Reader:
+class _ArgsReader:
     def __init__(self, ready_deadline_seconds: float, drain_seconds: float) -> None:
         self.refusals: list[Refusal] = []
         self.flags: dict[str, Any] = {}
@@ -160,6 +168,7 @@ class _Reader:
         self.refusals.append(Refusal(code=code, message=message, hint=hint))
 
     def read(self, args: Mapping[str, Any]) -> None:
+        """Sorts the args into flags, storage options, switches and durations, and records a refusal for each wrong one."""
         own_store_flags = (BACKEND_FLAG, EXTRA_CONFIG) if _has_own_store(args) else ()
         spellings: dict[str, str] = {}
         for written, value in args.items():
@@ -177,24 +186,25 @@ class _Reader:
                     f"write SGLang's flag without dashes in front: {name.lstrip('-').lower() or 'tp-size'}",
                 )
             elif name in OWN_OPTIONS:
-                self._own(name, value)
+                self._read_driver_option(name, value)
             elif name in own_store_flags:
-                self._flag(name, value)
+                self._read_flag(name, value)
             elif name == EXTRA_CONFIG:
-                self._storage(value)
-            elif not self._is_managed(name):
-                self._flag(name, value)
-        if (switch := _l1_switch(self.flags)) and any(self.switches.values()):
+                self._read_storage_options(value)
+            elif not self._refuse_if_managed(name):
+                self._read_flag(name, value)
+        if (switch := _find_l1_off_flag(self.flags)) and any(self.switches.values()):
             self.refuse(
                 "engine.l1-off",
                 f"args: {switch} turns off the radix cache, which is L1: L2 and L3 depend on it",
                 'leave it out, or write l2 = "off" and l3 = "off" for an engine without any cache',
             )
 
-    def _is_managed(self, name: str) -> bool:
-        # Whenever this method returns True, it has also recorded the refusal.
-        full = _managed_flag(name)
-        if full is None and _abbreviates(name, EXTRA_CONFIG):
+    def _refuse_if_managed(self, name: str) -> bool:
+        """Records a refusal and returns True if the name is, or abbreviates, a flag that kvtierd sets."""
+        # An abbreviation of EXTRA_CONFIG is refused too, although its full name is allowed.
+        full = _find_managed_flag(name)
+        if full is None and _is_abbreviation(name, EXTRA_CONFIG):
             self.refuse("engine.arg-ours", f"args: {name} is short for {EXTRA_CONFIG}", "write it in full")
             return True
         if full is None:
@@ -203,7 +213,8 @@ class _Reader:
         self.refuse("engine.arg-ours", f"args: {name}{short} is set by kvtierd", MANAGED_FLAGS[full])
         return True
 
-    def _own(self, name: str, value: Any) -> None:
+    def _read_driver_option(self, name: str, value: Any) -> None:
+        """Stores one of the driver's own durations or switches, or records a refusal."""
         if name in self.durations:
             try:
                 seconds = parse_duration(value)
@@ -220,7 +231,8 @@ class _Reader:
                 "engine.arg-value", f"args: {name} is {value!r}", f'write {name} = "on" or {name} = "off"'
             )
 
-    def _storage(self, value: Any) -> None:
+    def _read_storage_options(self, value: Any) -> None:
+        """Stores the storage back end's options, or records a refusal if they are no table."""
         if isinstance(value, Mapping):
             self.storage = dict(value)
             return
@@ -230,39 +242,41 @@ class _Reader:
             f"write only what you add to kvtierd's keys: {EXTRA_CONFIG} = {{ prefetch_threshold = 256 }}",
         )
 
-    def _flag(self, name: str, value: Any) -> None:
+    def _read_flag(self, name: str, value: Any) -> None:
+        """Stores a flag, or records a refusal if its value is missing or has a NUL character."""
         if value is None or (isinstance(value, float) and value != value):  # noqa: PLR0124 - NaN
             self.refuse("engine.arg-value", f"args: {name} has no value", "give it one, or leave it out")
-        elif any("\0" in text for text in arguments_of(name, value)):
+        elif any("\0" in text for text in render_flag(name, value)):
             self.refuse("engine.arg-value", f"args: {name} holds a NUL character", "remove it")
         else:
             self.flags[name] = value
 
 
 def _has_own_store(args: Mapping[str, Any]) -> bool:
-    """Whether the pool is turned off and another storage back end is named, such as Mooncake."""
+    """Returns whether the pool is turned off and another storage back end is named, such as Mooncake."""
     values = {name.strip().replace("_", "-"): value for name, value in args.items()}
     is_other = BACKEND_FLAG in values and "memcache" not in str(values[BACKEND_FLAG])
     return is_other and values.get("l3") in ("off", False)
 
 
-def _l1_switch(flags: Mapping[str, Any]) -> str | None:
-    """The flag that turns the radix cache off, as it is written."""
+def _find_l1_off_flag(flags: Mapping[str, Any]) -> str | None:
+    """Returns the flag that turns the radix cache off, as it is written, or ``None``."""
     switches = (name for name, value in flags.items() if value is not False)
-    return next((name for name in switches if name == L1_OFF or _abbreviates(name, L1_OFF)), None)
+    return next((name for name in switches if name == L1_OFF or _is_abbreviation(name, L1_OFF)), None)
 
 
-def _managed_flag(name: str) -> str | None:
-    """The flag of ``MANAGED_FLAGS`` that this name is, or abbreviates."""
+def _find_managed_flag(name: str) -> str | None:
+    """Returns the flag of ``MANAGED_FLAGS`` that this name is or abbreviates, or ``None``."""
     if name in MANAGED_FLAGS:
         return name
     for flag in MANAGED_FLAGS:
-        if _abbreviates(name, flag):
+        if _is_abbreviation(name, flag):
             return flag
     return None
 
 
-def _abbreviates(name: str, flag: str) -> bool:
+def _is_abbreviation(name: str, flag: str) -> bool:
+    """Returns whether the name is a proper prefix of the flag, of 3 or more characters and not in ``_WHOLE_FLAGS``."""
     return len(name) >= 3 and name != flag and flag.startswith(name) and name not in _WHOLE_FLAGS
 
 
@@ -270,11 +284,16 @@ def _abbreviates(name: str, flag: str) -> bool:
 _WHOLE_FLAGS: Final = frozenset({"model", "hicache-storage-backend"})
 
 
-def read_options(args: Mapping[str, Any], *, ready_deadline_seconds: float, drain_seconds: float) -> Options:
-    """Checks ``args``; what is wrong is in ``refusals``, and the rest is usable for showing a plan."""
-    reader = _Reader(ready_deadline_seconds, drain_seconds)
+def read_options(
+    args: Mapping[str, Any], *, ready_deadline_seconds: float, drain_seconds: float
+) -> SglangOptions:
+    """Parses ``args``. What is wrong is in the result's ``refusals``, and the rest is usable for showing a plan.
+
+    The two durations are defaults, which ``ready-deadline`` and ``drain`` in ``args`` override.
+    """
+    reader = _ArgsReader(ready_deadline_seconds, drain_seconds)
     reader.read(args)
-    return Options(
+    return SglangOptions(
         flags=reader.flags,
         storage=reader.storage,
         l2=reader.switches.get("l2"),

@@ -20,8 +20,11 @@ EMBEDDING_API: Final = EmbeddingApi(
 )
 
 
-def generation(context: EngineContext) -> HttpCall:
-    """One token over the native API, which needs no model name."""
+def generation_call(context: EngineContext) -> HttpCall:
+    """Returns a request that generates one token over the native API, which needs no model name.
+
+    For a prefill or decode engine, the request names a dummy partner, so the other half need not run.
+    """
     body: dict[str, Any] = {
         "text": "kvtierd",
         "sampling_params": {"max_new_tokens": 1, "temperature": 0, "ignore_eos": True},
@@ -31,23 +34,23 @@ def generation(context: EngineContext) -> HttpCall:
     return HttpCall(path="/generate", body=body)
 
 
-def generated(body: bytes) -> str:
-    """The text of an answer of /generate or of the OpenAI API.
+def parse_generated_text(body: bytes) -> str:
+    """Returns the text in an answer of /generate or of the OpenAI API.
 
     A token need not be a whole character: SGLang then gives an empty text, returned here as U+FFFD.
 
     Raises:
         ValueError: There is no generated token in it.
     """
-    answer = _object(body)
+    answer = _parse_json_object(body)
     if "text" in answer:
         text = answer["text"]
-        count = _mapping(answer.get("meta_info")).get("completion_tokens")
+        count = _dict_or_empty(answer.get("meta_info")).get("completion_tokens")
     else:
         choices = answer.get("choices")
-        choice = _mapping(choices[0]) if isinstance(choices, list) and choices else {}
-        text = choice.get("text", _mapping(choice.get("message")).get("content"))
-        count = _mapping(answer.get("usage")).get("completion_tokens")
+        choice = _dict_or_empty(choices[0]) if isinstance(choices, list) and choices else {}
+        text = choice.get("text", _dict_or_empty(choice.get("message")).get("content"))
+        count = _dict_or_empty(answer.get("usage")).get("completion_tokens")
     if isinstance(text, str) and text:
         return text
     if isinstance(count, int) and count > 0:
@@ -55,8 +58,8 @@ def generated(body: bytes) -> str:
     raise ValueError(f"no generated token in the answer: {body[:120]!r}")
 
 
-def tokens(body: bytes) -> TierTokens:
-    """Which tier served the prompt.
+def parse_tier_tokens(body: bytes) -> TierTokens:
+    """Returns how many of the prompt's tokens each tier served, from an answer's body.
 
     /generate always says it; the OpenAI API when the request has ``return_cached_tokens_details``. Without L3 the
     details have no ``storage``; when nothing was cached there are no details, and every tier served nothing.
@@ -64,19 +67,19 @@ def tokens(body: bytes) -> TierTokens:
     Raises:
         ValueError: The answer is not a JSON object.
     """
-    answer = _object(body)
+    answer = _parse_json_object(body)
     if "meta_info" in answer:
-        about = _mapping(answer["meta_info"])
-        prompt = _count(about.get("prompt_tokens"))
-        cached = _count(about.get("cached_tokens"))
+        about = _dict_or_empty(answer["meta_info"])
+        prompt = _count_or_none(about.get("prompt_tokens"))
+        cached = _count_or_none(about.get("cached_tokens"))
         details = about.get("cached_tokens_details")
     else:
-        usage = _mapping(answer.get("usage"))
-        prompt = _count(usage.get("prompt_tokens"))
-        cached = _count(_mapping(usage.get("prompt_tokens_details")).get("cached_tokens"))
-        details = _mapping(answer.get("sglext")).get("cached_tokens_details")
+        usage = _dict_or_empty(answer.get("usage"))
+        prompt = _count_or_none(usage.get("prompt_tokens"))
+        cached = _count_or_none(_dict_or_empty(usage.get("prompt_tokens_details")).get("cached_tokens"))
+        details = _dict_or_empty(answer.get("sglext")).get("cached_tokens_details")
     if isinstance(details, Mapping):
-        l1, l2, l3 = (_count(details.get(name)) for name in ("device", "host", "storage"))
+        l1, l2, l3 = (_count_or_none(details.get(name)) for name in ("device", "host", "storage"))
         if cached is None and l1 is not None:
             cached = l1 + (l2 or 0) + (l3 or 0)
     else:
@@ -85,16 +88,16 @@ def tokens(body: bytes) -> TierTokens:
     return TierTokens(prompt=prompt, l1=l1, l2=l2, l3=l3, computed=computed)
 
 
-def flush(
+def flush_calls(
     tiers: frozenset[Tier], *, has_l2: bool, has_l3: bool, bearer_file: str | None = None
 ) -> tuple[HttpCall, ...]:
-    """The requests that empty these tiers. An L2 that is not there is empty. ``bearer_file`` is the admin key's.
+    """Returns the requests that empty these tiers. A missing L2 counts as empty. ``bearer_file`` has the admin key.
 
     SGLang answers 400 when it cannot: requests run or wait (``timeout`` waits for them), or there is no storage.
     Emptying L3 is MemCache's ``remove_all``: it empties the whole pool, for all engines that share it.
 
     Raises:
-        ValueError: L1 and L2 are emptied by one call; or there is no L3 to empty.
+        ValueError: The engine has L2 and only one of L1 and L2 is named; or there is no L3 to empty.
     """
     local_tiers = tiers & {"L1", "L2"}
     if has_l2 and len(local_tiers) == 1:
@@ -113,7 +116,8 @@ def flush(
     return tuple(calls)
 
 
-def _object(body: bytes) -> Mapping[str, Any]:
+def _parse_json_object(body: bytes) -> Mapping[str, Any]:
+    """Parses the body. Raises ``ValueError`` unless it is a JSON object."""
     try:
         answer = json.loads(body)
     except ValueError as error:
@@ -123,9 +127,10 @@ def _object(body: bytes) -> Mapping[str, Any]:
     return answer
 
 
-def _mapping(value: Any) -> Mapping[str, Any]:
+def _dict_or_empty(value: Any) -> Mapping[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _count(value: Any) -> int | None:
+def _count_or_none(value: Any) -> int | None:
+    """Returns the value if it is a non-negative integer, else ``None``."""
     return value if isinstance(value, int) and not isinstance(value, bool) and value >= 0 else None

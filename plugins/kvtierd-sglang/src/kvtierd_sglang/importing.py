@@ -15,7 +15,7 @@ from kvtierd.plugin_api import (
 )
 from kvtierd_sglang.cards import CARD_FLAGS, card_indexes
 from kvtierd_sglang.flags import BACKEND_FLAG, EXTRA_CONFIG, read_options
-from kvtierd_sglang.sizing import ranks_of
+from kvtierd_sglang.sizing import count_ranks
 
 _SECRETS: Final = ("api-key", "admin-api-key")
 _POOL_FILE_VARIABLE: Final = "SGLANG_HICACHE_MEMCACHE_CONFIG_PATH"
@@ -51,7 +51,12 @@ REASONS: Final = {
 
 
 def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEngine | None:
-    """``None`` if the command starts no SGLang. Raises ``ValueError`` for one that cannot be understood."""
+    """Converts an SGLang command to engine settings. Returns ``None`` if the command starts no SGLang.
+
+    Flags that kvtierd sets are dropped, and so is another store unless ``keep_store``. Secrets move into a ``config``
+    file among ``secret_files``, and ``hicache-size`` becomes ``l2`` for all ranks of the host. Raises ``ValueError``
+    for a command that cannot be understood.
+    """
     line = read_engine_line(command.argv, "", "given")
     if line is None or line.kind != "sglang":
         return None
@@ -83,9 +88,9 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     other_store = "" if line.uses_memcache else str(backend)
     storage = _read_pool_file(command, remarks) if line.uses_memcache else {}
     # As in SGLang, the option's keys win over the file's.
-    storage |= {} if other_store else _storage(storage_option, command, remarks)
+    storage |= {} if other_store else _parse_storage_options(storage_option, command, remarks)
     if other_store and command.keep_store:
-        args |= _kept_store(other_store, storage_option, command)
+        args |= _kept_store_args(other_store, storage_option, command)
     elif other_store:
         remarks.append(f"its L3 is {other_store}; it gets MemCache instead")
     elif line.uses_memcache and "is-embedding" in args:
@@ -95,7 +100,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     # The pool's keys are moved out of `storage`; what remains goes back into the engine's args below.
     memcache = {name: str(storage.pop(key)) for key, name in _POOL_KEYS.items() if key in storage}
     checked = read_options(args, ready_deadline_seconds=1, drain_seconds=1)
-    workers = max(1, ranks_of(checked) // checked.number("nnodes"))
+    workers = max(1, count_ranks(checked) // checked.number("nnodes"))
     device_indexes = card_indexes(checked, workers) if args.keys() & CARD_FLAGS else ()
     for name in CARD_FLAGS:
         if not re.fullmatch(r"[0-9]{1,2}", str(value := args.pop(name, 0))):
@@ -109,7 +114,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         settings["l2"] = f"{int(size_gb) * workers}GB"
         args.pop("hicache-ratio", None)  # SGLang ignores it beside a size
     # Writes out SGLang's default; kvtierd would otherwise give it one rank for each device.
-    if not checked.sets_ranks():
+    if not checked.has_rank_flags():
         args["tp-size"] = 1
     if "disable-radix-cache" in args and role != "decode":
         args |= {"l2": "off", "l3": "off"}
@@ -143,29 +148,41 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     )
 
 
-def _kept_store(backend: str, storage_option: Any, command: EngineCommand) -> dict[str, Any]:
-    """The ``args`` that give the engine its storage back end as it was, and no pool."""
+def _kept_store_args(backend: str, storage_option: Any, command: EngineCommand) -> dict[str, Any]:
+    """Returns the ``args`` that give the engine its storage back end as it was, and no pool.
+
+    A relative ``@FILE`` is replaced by its options, and raises ``ValueError`` if it cannot be read.
+    """
     is_relative_file = isinstance(storage_option, str) and re.match(r"@[^/]", storage_option)
     if is_relative_file:  # the engine will run in another directory
         if storage_option not in command.files:
             raise ValueError(f"{storage_option[1:]} cannot be read here; write its absolute path")
-        storage_option = _storage(storage_option, command, [])
+        storage_option = _parse_storage_options(storage_option, command, [])
     args = {"l3": "off", BACKEND_FLAG: backend}
     return args | {EXTRA_CONFIG: storage_option} if storage_option else args
 
 
 def _read_pool_file(command: EngineCommand, remarks: list[str]) -> dict[str, Any]:
-    """Returns the storage backend's options from the file that SGLang's variable names."""
+    """Returns the storage backend's options from the file that SGLang's variable names; none without the variable.
+
+    A file that ``command.files`` lacks adds a remark and gives none. Raises ``ValueError`` unless it is a JSON object.
+    """
     path = command.env.get(_POOL_FILE_VARIABLE)
     if not path:
         return {}
-    return _storage(f"@{path}", command, remarks, source=f"{path}, which {_POOL_FILE_VARIABLE} names,")
+    return _parse_storage_options(
+        f"@{path}", command, remarks, source=f"{path}, which {_POOL_FILE_VARIABLE} names,"
+    )
 
 
-def _storage(
+def _parse_storage_options(
     value: Any, command: EngineCommand, remarks: list[str], *, source: str = f"--{EXTRA_CONFIG}"
 ) -> dict[str, Any]:
-    """The storage backend's options, given as JSON or as ``@FILE``."""
+    """Returns the storage back end's options, given as a table, as JSON or as ``@FILE``, without nulls.
+
+    A file that ``command.files`` lacks adds a remark and gives no options. Anything but a JSON object raises
+    ``ValueError``, whose message calls the value ``source``.
+    """
     if isinstance(value, str) and value.startswith("@") and value not in command.files:
         remarks.append(f"{value[1:]} cannot be read here, so the pool's settings in it are not taken over")
         return {}

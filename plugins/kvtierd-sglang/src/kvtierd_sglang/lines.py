@@ -87,93 +87,101 @@ class HostPool(NamedTuple):
     size_bytes: int
 
 
-def plain(line: str) -> str:
-    """Without colour codes and the line's end, at most 64 KiB of it."""
+def clean_line(line: str) -> str:
+    """Returns the line without colour codes and line ending, cut to 64 Ki characters."""
     text = line[:MAX_LINE_CHARS]
     return (_ANSI.sub("", text) if "\x1b" in text else text).rstrip("\r\n")
 
 
-def kv_pools(line: str) -> tuple[KvPool, ...]:
-    """The L1 pools that this line says were allocated (GB is 2^30 bytes here)."""
+def parse_kv_pools(line: str) -> tuple[KvPool, ...]:
+    """Returns the L1 pools whose allocation the line reports (GB is 2^30 bytes here)."""
     return tuple(
         KvPool(
-            (m["name"] or "").strip(), int(m["tokens"]), _gib(m["kv"]) if m["kv"] else _gib(m["k"], m["v"])
+            (m["name"] or "").strip(),
+            int(m["tokens"]),
+            _sum_gib_as_bytes(m["kv"]) if m["kv"] else _sum_gib_as_bytes(m["k"], m["v"]),
         )
-        for m in _KV_POOL.finditer(plain(line))
+        for m in _KV_POOL.finditer(clean_line(line))
     )
 
 
-def host_pools(line: str) -> tuple[HostPool, ...]:
-    """The L2 pools that this line says are being allocated (GB is 10^9 bytes here)."""
+def parse_host_pools(line: str) -> tuple[HostPool, ...]:
+    """Returns the L2 pools whose allocation the line reports (GB is 10^9 bytes here)."""
     return tuple(
         HostPool(m["name"].strip(), int(m["tokens"]), round(float(m["size"]) * 1e9))
-        for m in _HOST_POOL.finditer(plain(line))
+        for m in _HOST_POOL.finditer(clean_line(line))
     )
 
 
-def _gib(*sizes: str) -> int:
+def _sum_gib_as_bytes(*sizes: str) -> int:
     return round(sum(float(size) for size in sizes) * GIB)
 
 
 def is_ready(line: str) -> bool:
-    """Whether it says that the server takes requests."""
+    """Returns whether the line says that the server takes requests."""
     return READY in line
 
 
 def read_line(line: str) -> EngineObservation | None:
-    """Parses one log line; ``None`` if it has no known information.
+    """Parses one log line up to any text of a client; ``None`` if that part has no known information.
 
     ``max_total_num_tokens`` is the authority on L1's capacity; the pools' own token figures are not the engine's.
     """
-    observation = _read_text(line)
+    observation = _parse_unfiltered_line(line)
     if observation is None:  # most lines, which are spared the search for a client's text
         return None
     may_quote_client = "obj=" in line or "rid" in line or '"event"' in line
     label = _CLIENT_TEXT.search(line) if may_quote_client else None
-    return _read_text(line[: label.start()]) if label else observation
+    return _parse_unfiltered_line(line[: label.start()]) if label else observation
 
 
-def _read_text(line: str) -> EngineObservation | None:
+def _parse_unfiltered_line(line: str) -> EngineObservation | None:
+    """Parses a log line without removing a client's text first; ``None`` if it has no known information."""
     if "max_total_num_tokens=" in line:
-        return _capacity(plain(line))
+        return _parse_l1_capacity(clean_line(line))
     if " batch" in line and "#running-req" in line:
-        return _batch(plain(line))
+        return _parse_batch_record(clean_line(line))
     if "llocated. " in line:
-        pools = kv_pools(line)
+        pools = parse_kv_pools(line)
         if len(pools) != 1:
             return None
         return EngineObservation(kv_memory_bytes=pools[0].size_bytes, kv_pool_tokens=pools[0].tokens)
     if " failed to retrieve page" in line or " failed for request " in line:
-        return _failed_load(plain(line))
+        return _parse_failed_load(clean_line(line))
     # Each fatal message must contain one of these. They are written out for speed: this runs on every log line.
     names_error = "rror" in line or "Errno 98" in line or "hit an exception" in line
     names_loss = "sigquit" in line or "SIGQUIT" in line or "atchdog timeout" in line or " is dead" in line
     if names_error or names_loss or "nough host mem" in line or "MemCache " in line:
-        return _fatal(plain(line))
+        return _parse_fatal_error(clean_line(line))
     return None
 
 
-def _capacity(text: str) -> EngineObservation | None:
+def _parse_l1_capacity(text: str) -> EngineObservation | None:
+    """Returns the smallest ``max_total_num_tokens`` in the line as L1's capacity, or ``None``."""
     tokens = [int(digits) for digits in _MAX_TOKENS.findall(text)]
     return EngineObservation(kv_tokens=min(tokens), l1_capacity_tokens=min(tokens)) if tokens else None
 
 
-def _batch(text: str) -> EngineObservation | None:
-    """The newest batch record of the line. Its ``#cached-token`` counts all tiers, so it is no rate of L1's."""
+def _parse_batch_record(text: str) -> EngineObservation | None:
+    """Returns the running and waiting requests and L1's usage from the line's last batch record, or ``None``.
+
+    The record's ``#cached-token`` counts all tiers, so it is no rate of L1's.
+    """
     at = max(text.rfind("Prefill batch"), text.rfind("Decode batch"))
     if at < 0:
         return None
     record = text[at:]
-    running = _number(record, "#running-req: ")
+    running = _parse_labelled_int(record, "#running-req: ")
     # A decode record ends with its queue, a prefill record does not.
-    waiting = _number(record, "#queue-req: ", may_end=record.startswith("Decode"))
-    usage = _usage(record)
+    waiting = _parse_labelled_int(record, "#queue-req: ", may_end=record.startswith("Decode"))
+    usage = _parse_token_usage(record)
     if running is None and waiting is None and usage is None:
         return None
     return EngineObservation(running=running, waiting=waiting, l1_used_ratio=usage)
 
 
-def _number(record: str, label: str, *, may_end: bool = False) -> int | None:
+def _parse_labelled_int(record: str, label: str, *, may_end: bool = False) -> int | None:
+    """Returns the integer after the label, or ``None``. A comma must follow, unless the number ``may_end`` the record."""
     at = record.find(label)
     if at < 0:
         return None
@@ -185,8 +193,8 @@ def _number(record: str, label: str, *, may_end: bool = False) -> int | None:
     return int(digits) if digits.isascii() and digits.isdigit() and len(digits) < 10 else None
 
 
-def _usage(record: str) -> float | None:
-    """``token usage`` or ``full token usage``; hybrid models have others beside it (swa, mamba)."""
+def _parse_token_usage(record: str) -> float | None:
+    """Returns ``token usage`` or ``full token usage``, or ``None``. Skips those of hybrid models (swa, mamba)."""
     label = "token usage: "
     at = -1
     while (at := record.find(label, at + 1)) >= 0:
@@ -198,8 +206,11 @@ def _usage(record: str) -> float | None:
     return None
 
 
-def _failed_load(text: str) -> EngineObservation | None:
-    """Reads a report at the beginning of the line's first record. In another log format, it may stand anywhere."""
+def _parse_failed_load(text: str) -> EngineObservation | None:
+    """Returns the failed load that the beginning of the line's first record reports, or ``None``.
+
+    In another log format, the report may stand anywhere.
+    """
     header = _HEADER.search(text)
     match = _FAILED_LOAD.match(text, header.end()) if header else _FAILED_LOAD.search(text)
     if match is None:
@@ -207,7 +218,8 @@ def _failed_load(text: str) -> EngineObservation | None:
     return EngineObservation(failed_loads=1, failed_load_id=match[1] or match[2])
 
 
-def _fatal(text: str) -> EngineObservation | None:
+def _parse_fatal_error(text: str) -> EngineObservation | None:
+    """Returns an observation with the line from its first fatal message on, or ``None``."""
     positions = [text.index(sign) for sign in FATAL if sign in text]
     if lost := _LOST_PROCESS.search(text):
         positions.append(lost.start())

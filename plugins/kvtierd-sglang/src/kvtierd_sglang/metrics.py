@@ -92,33 +92,33 @@ def observe(text: str) -> EngineObservation:
             "no sglang: metrics in the answer: is this the engine's /metrics, with --enable-metrics?"
         )
     has_l2 = _HOST_CAPACITY in samples  # exported only with --enable-hierarchical-cache
-    hits = _hits(samples)
+    hits = _hit_tokens_by_source(samples)
     has_l3 = any(samples.get(name) for name in _STORAGE) or hits.get("storage", 0) > 0
-    prompt = _total(samples, _PROMPT)
+    prompt = _sum_samples(samples, _PROMPT)
     l1, l2, l3 = (None if prompt is None else hits.get(source) for source in ("device", "host", "storage"))
     if not has_l2 and not l2:
         l2 = None
     if not has_l3:
         l3 = None
-    capacity = _smallest(samples, _CAPACITY)
+    capacity = _min_positive_sample(samples, _CAPACITY)
     memory_gib = min((s.value for s in samples.get(_KV_MEMORY, ())), default=None)
     progress = [sample.value for name in _PROGRESS for sample in samples.get(name, ())]
-    device = _scheduled(samples, "device_hit")
+    device = _count_prefill_tokens(samples, "device_hit")
     return EngineObservation(
         l1_query_tokens=prompt,
         l1_hit_tokens=l1,
-        l2_query_tokens=_missed(prompt, l1) if l2 is not None else None,
+        l2_query_tokens=_count_missed_tokens(prompt, l1) if l2 is not None else None,
         l2_hit_tokens=l2,
-        l3_query_tokens=_missed(prompt, l1, l2 or 0) if l3 is not None else None,
+        l3_query_tokens=_count_missed_tokens(prompt, l1, l2 or 0) if l3 is not None else None,
         l3_hit_tokens=l3,
-        l3_written_tokens=_over_replicas(samples.get(_WRITTEN, ())),
+        l3_written_tokens=_sum_over_replicas(samples.get(_WRITTEN, ())),
         l3_failed_tokens=_failed_transfer_tokens(samples),
         l1_capacity_tokens=capacity,
-        l2_capacity_tokens=_smallest(samples, _HOST_CAPACITY),
+        l2_capacity_tokens=_min_positive_sample(samples, _HOST_CAPACITY),
         l1_used_ratio=max((s.value for s in samples.get(_USED, ())), default=None),
-        running=_over_replicas(samples.get(_RUNNING, ())),
-        waiting=_over_replicas(samples.get(_WAITING, ())),
-        unfinished=_unfinished(samples),
+        running=_sum_over_replicas(samples.get(_RUNNING, ())),
+        waiting=_sum_over_replicas(samples.get(_WAITING, ())),
+        unfinished=_count_unfinished_requests(samples),
         # Over all tiers: L1's own only where there is no other.
         l1_window_rate=None
         if has_l2 or has_l3
@@ -127,39 +127,46 @@ def observe(text: str) -> EngineObservation:
         ttft_buckets=read_buckets(samples, _TTFT),
         kv_memory_bytes=None if memory_gib is None else round(memory_gib * 1024**3),
         progress=int(sum(progress)) if progress else None,
-        failed_requests=_failed_requests(samples[_RESPONSES]) if _RESPONSES in samples else None,
-        responses=_responses(samples[_RESPONSES]) if _RESPONSES in samples else None,
-        ttft_count=_total(samples, _TTFT_COUNT),
+        failed_requests=_count_failed_requests(samples[_RESPONSES]) if _RESPONSES in samples else None,
+        responses=_count_responses(samples[_RESPONSES]) if _RESPONSES in samples else None,
+        ttft_count=_sum_samples(samples, _TTFT_COUNT),
         ttft_sum_seconds=sum(s.value for s in samples[_TTFT_SUM]) if _TTFT_SUM in samples else None,
-        prefill_computed_tokens=_scheduled(samples, "input"),
-        prefill_local_tokens=None if device is None else device + (_scheduled(samples, "host_hit") or 0),
-        prefill_l3_tokens=_scheduled(samples, "storage_hit"),
-        failed_handovers=_over_replicas(samples.get(_FAILED_HANDOVERS, ())),
-        aborted_requests=_total(samples, _ABORTED),
+        prefill_computed_tokens=_count_prefill_tokens(samples, "input"),
+        prefill_local_tokens=None
+        if device is None
+        else device + (_count_prefill_tokens(samples, "host_hit") or 0),
+        prefill_l3_tokens=_count_prefill_tokens(samples, "storage_hit"),
+        failed_handovers=_sum_over_replicas(samples.get(_FAILED_HANDOVERS, ())),
+        aborted_requests=_sum_samples(samples, _ABORTED),
         weights_replaced=True if samples.get(_WEIGHT_UPDATE) else None,
     )
 
 
 def _failed_transfer_tokens(samples: Mapping[str, list[Sample]]) -> int | None:
+    """Returns the tokens whose prefetch from L3 failed in transfer, over all replicas; ``None`` without samples."""
     unfulfilled = samples.get(_UNFULFILLED, ())
-    return _over_replicas([s for s in unfulfilled if s.labels.get("reason") == "storage_transfer"])
+    return _sum_over_replicas([s for s in unfulfilled if s.labels.get("reason") == "storage_transfer"])
 
 
-def _unfinished(samples: Mapping[str, list[Sample]]) -> int | None:
-    """The running gauge misses a request until it decodes, but its HTTP call is open all the time."""
-    queued = sum(_over_replicas(samples.get(name, ())) or 0 for name in (_RUNNING, _WAITING, *_QUEUES))
+def _count_unfinished_requests(samples: Mapping[str, list[Sample]]) -> int | None:
+    """Returns the larger of the scheduler's requests and the open POST calls; ``None`` without these metrics.
+
+    The running gauge misses a request until it decodes, but its HTTP call is open all the time.
+    """
+    queued = sum(_sum_over_replicas(samples.get(name, ())) or 0 for name in (_RUNNING, _WAITING, *_QUEUES))
     calls = sum(
         sample.value for sample in samples.get(_OPEN_CALLS, ()) if sample.labels.get("method") == "POST"
     )
     return max(queued, int(calls)) if _RUNNING in samples or _OPEN_CALLS in samples else None
 
 
-def _failed_requests(responses: Iterable[Sample]) -> int:
+def _count_failed_requests(responses: Iterable[Sample]) -> int:
+    """Returns the number of POST requests that got a 4xx or 5xx status."""
     posts = (s for s in responses if s.labels.get("method") == "POST")
     return int(sum(s.value for s in posts if s.labels.get("status_code", "").startswith(("4", "5"))))
 
 
-def _responses(samples: Iterable[Sample]) -> dict[str, int]:
+def _count_responses(samples: Iterable[Sample]) -> dict[str, int]:
     """Counts the answers to requests for the model, by status."""
     responses = Counter[str]()
     for sample in samples:
@@ -169,8 +176,8 @@ def _responses(samples: Iterable[Sample]) -> dict[str, int]:
     return responses
 
 
-def _hits(samples: Mapping[str, list[Sample]]) -> dict[str, int]:
-    """Tokens found, by ``device``, ``host`` and ``storage``; empty when it is unknown."""
+def _hit_tokens_by_source(samples: Mapping[str, list[Sample]]) -> dict[str, int]:
+    """Returns the hit tokens of ``device``, ``host`` and ``storage``; empty if they are unknown."""
     hits = {"device": 0, "host": 0, "storage": 0}
     if _CACHED in samples:
         for sample in samples[_CACHED]:
@@ -179,25 +186,29 @@ def _hits(samples: Mapping[str, list[Sample]]) -> dict[str, int]:
                 return {}
             hits[source] += int(sample.value)
         return hits
-    hit_tokens = {source: _scheduled(samples, f"{source}_hit") for source in hits}
+    hit_tokens = {source: _count_prefill_tokens(samples, f"{source}_hit") for source in hits}
     return {source: count for source, count in hit_tokens.items() if count is not None}
 
 
-def _scheduled(samples: Mapping[str, list[Sample]], mode: str) -> int | None:
-    return _over_replicas(s for s in samples.get(_SCHEDULED, ()) if s.labels.get("mode") == mode)
+def _count_prefill_tokens(samples: Mapping[str, list[Sample]], mode: str) -> int | None:
+    """Returns the scheduler's count of prefill tokens in this mode over all replicas; ``None`` without samples."""
+    return _sum_over_replicas(s for s in samples.get(_SCHEDULED, ()) if s.labels.get("mode") == mode)
 
 
-def _total(samples: Mapping[str, list[Sample]], name: str) -> int | None:
+def _sum_samples(samples: Mapping[str, list[Sample]], name: str) -> int | None:
     return int(sum(s.value for s in samples[name])) if name in samples else None
 
 
-def _smallest(samples: Mapping[str, list[Sample]], name: str) -> int | None:
+def _min_positive_sample(samples: Mapping[str, list[Sample]], name: str) -> int | None:
     values = [int(s.value) for s in samples.get(name, ()) if s.value > 0]
     return min(values) if values else None
 
 
-def _over_replicas(samples: Iterable[Sample]) -> int | None:
-    """Ranks of one replica share its requests; replicas (dp_rank) have their own."""
+def _sum_over_replicas(samples: Iterable[Sample]) -> int | None:
+    """Returns the sum of each replica's largest sample; ``None`` without samples.
+
+    Ranks of one replica share its requests; replicas (dp_rank) have their own.
+    """
     largest: dict[str, float] = {}
     for sample in samples:
         replica = sample.labels.get("dp_rank", "")
@@ -205,6 +216,9 @@ def _over_replicas(samples: Iterable[Sample]) -> int | None:
     return int(sum(largest.values())) if largest else None
 
 
-def _missed(prompt: int | None, *hit_tokens: int | None) -> int | None:
-    """The tokens that the upper tiers missed. Clamped at 0, since a prompt may be counted after its hits."""
+def _count_missed_tokens(prompt: int | None, *hit_tokens: int | None) -> int | None:
+    """Returns the prompt tokens minus the upper tiers' hits; ``None`` if ``prompt`` is unknown.
+
+    Clamped at 0, since a prompt may be counted after its hits.
+    """
     return None if prompt is None else max(0, prompt - sum(f or 0 for f in hit_tokens))

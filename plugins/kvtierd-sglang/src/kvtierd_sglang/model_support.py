@@ -22,7 +22,12 @@ _EARLY_SPLIT_FAMILIES: Final = frozenset(
 
 
 def judge_model(model: ModelCache, version: str | None, *, has_single_cache: bool = False) -> PoolSupport:
-    """Says what the pool can do for the model. ``has_single_cache``: the engine has ``SINGLE_CACHE_FLAG``."""
+    """Returns an obstacle to the pool for compressed KV, or for sliding-window layers in a cache of their own.
+
+    From SGLang 1.1 on, no obstacle is known. An unknown version counts as 1.0.
+
+    ``has_single_cache``: the engine has ``SINGLE_CACHE_FLAG``.
+    """
     release = version_of(version) or _SPLITS_ALL_SINCE
     if release >= _FIRST_UNREAD_VERSION:
         return PoolSupport()
@@ -31,7 +36,7 @@ def judge_model(model: ModelCache, version: str | None, *, has_single_cache: boo
             obstacle="SGLang cannot store the sliding-window and compressed layers of DeepSeek-V4 in MemCache",
             remedy='write l3 = "off" in args, or serve this model with vllm-ascend',
         )
-    if model.kind == "window" and not has_single_cache and _splits_cache(model.family, release):
+    if model.kind == "window" and not has_single_cache and _has_separate_window_cache(model.family, release):
         return PoolSupport(
             obstacle="SGLang cannot store this model's sliding-window layers in MemCache",
             remedy=f"write {SINGLE_CACHE_FLAG} = true in args; these layers then keep every token, so L1 holds fewer",
@@ -39,7 +44,7 @@ def judge_model(model: ModelCache, version: str | None, *, has_single_cache: boo
     return PoolSupport()
 
 
-def _splits_cache(family: str, release: tuple[int, ...]) -> bool:
+def _has_separate_window_cache(family: str, release: tuple[int, ...]) -> bool:
     if release < _SPLITS_ALL_SINCE:
         return family in _EARLY_SPLIT_FAMILIES
     return family not in _SINGLE_CACHE_FAMILIES

@@ -13,5 +13,5 @@ __all__ = ["SglangCpuDriver", "SglangDriver", "kvtierd_engine_drivers"]
 
 @hookimpl
 def kvtierd_engine_drivers() -> Sequence[EngineDriver]:
-    """The drivers ``sglang`` and ``sglang-cpu``."""
+    """Returns the drivers ``sglang`` and ``sglang-cpu``."""
     return [SglangDriver(), SglangCpuDriver()]

@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, version_of
-from kvtierd_sglang.flags import BACKEND_FLAG, L1_OFF, Options
+from kvtierd_sglang.flags import BACKEND_FLAG, L1_OFF, SglangOptions
 from kvtierd_sglang.storage import BACKEND
 
 _FIRST_WITH_BACKEND: Final = (0, 5, 23)
 
 
-def why_not_pool(context: EngineContext, options: Options) -> str | None:
-    """The reason, or ``None`` if the engine can use the pool."""
-    if options.l1_off:
+def why_not_pool(context: EngineContext, options: SglangOptions) -> str | None:
+    """Returns why the engine cannot use the pool: L1 is off, it embeds, or it lacks the back end; else ``None``."""
+    if options.is_l1_off:
         return f"{L1_OFF} turns off the prefix cache, which L2 and L3 depend on"
-    if options.on("is-embedding"):
+    if options.is_on("is-embedding"):
         return "it embeds or reranks, as --is-embedding shows"
     is_overridden = "architectures" in str(options.flags.get("json-model-override-args"))
     # SGLang does not look at modules.json: without --is-embedding, such a model generates.
@@ -28,7 +28,10 @@ def why_not_pool(context: EngineContext, options: Options) -> str | None:
 
 
 def _lacks_backend(context: EngineContext) -> bool:
-    """By the installed engine's own answer, else by its version. That of a build from source tells nothing."""
+    """Returns whether this SGLang is known to lack the MemCache back end.
+
+    The installed engine's own answer decides, else its version. The version of a build from source tells nothing.
+    """
     option = context.profile.option(BACKEND_FLAG)
     if option and option.choices and not context.profile.recorded:
         return BACKEND not in option.choices

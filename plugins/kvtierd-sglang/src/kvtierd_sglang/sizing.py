@@ -13,7 +13,7 @@ from typing import Final
 
 from kvtierd.plugin_api import EngineContext, Note, Refusal, version_of
 from kvtierd.quantities import GIB, format_size
-from kvtierd_sglang.flags import DATA_FLAGS, PIPELINE_FLAGS, TENSOR_FLAGS, Options
+from kvtierd_sglang.flags import DATA_FLAGS, PIPELINE_FLAGS, TENSOR_FLAGS, SglangOptions
 
 GB: Final = 1000**3
 RESERVE_BYTES: Final = 10 * GIB  # HICACHE_HOST_MEMORY_RESERVE_BYTES
@@ -28,27 +28,30 @@ _HYBRID: Final = re.compile(
 
 
 def is_deepseek_v4(model: str) -> bool:
-    """By the model's name or path."""
+    """Returns whether the model's name or path says DeepSeek-V4."""
     return _DEEPSEEK_V4.search(model) is not None
 
 
 def is_hybrid(model: str) -> bool:
-    """Whether the name is that of a model with more than one kind of KV pool."""
+    """Returns whether the name is that of a model with more than one kind of KV pool."""
     return _HYBRID.search(model) is not None
 
 
 def l2_copies(version: str | None, *, hybrid: bool) -> int:
-    """How often a rank takes ``--hicache-size``: before 0.5.23, each of a hybrid model's two pools takes it."""
+    """Returns how often a rank allocates ``--hicache-size``: 2 for a hybrid model's two pools before 0.5.23, else 1.
+
+    An unknown version counts as an old one.
+    """
     return 2 if hybrid and (version_of(version) or (0,)) < (0, 5, 23) else 1
 
 
-def ranks_of(options: Options) -> int:
-    """Processes that hold KV, over all hosts of the engine.
+def count_ranks(options: SglangOptions) -> int:
+    """Returns the number of processes with a KV cache, over all hosts of the engine.
 
     Data parallelism of the attention lies inside the tensor-parallel ranks; plain data parallelism multiplies them.
     """
     ranks = options.number(*TENSOR_FLAGS) * options.number(*PIPELINE_FLAGS)
-    return ranks if options.on("enable-dp-attention") else ranks * options.number(*DATA_FLAGS)
+    return ranks if options.is_on("enable-dp-attention") else ranks * options.number(*DATA_FLAGS)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -60,12 +63,16 @@ class L2Size:
     refusals: tuple[Refusal, ...] = ()
 
 
-def size_l2(context: EngineContext, options: Options, ranks_here: int) -> L2Size:
-    """Divides the engine's L2 budget among its ranks on this host."""
+def size_l2(context: EngineContext, options: SglangOptions, ranks_here: int) -> L2Size:
+    """Divides the engine's L2 budget among its ranks on this host, rounded down to whole GB.
+
+    Without a budget, the result has no size. It has a refusal for a budget beside ``hicache-ratio``, for DeepSeek-V4,
+    below 1 GB a rank, or if L2, the pool and the reserve exceed the host's memory.
+    """
     budget_bytes = context.l2_bytes
     has_ratio = "hicache-ratio" in options.flags
     if budget_bytes is None:
-        return L2Size(None, notes=() if has_ratio else (_unbounded(context),))
+        return L2Size(None, notes=() if has_ratio else (_unbounded_l2_note(context),))
     if has_ratio:
         return L2Size(
             None,
@@ -134,7 +141,7 @@ def size_l2(context: EngineContext, options: Options, ranks_here: int) -> L2Size
     return L2Size(per_rank_gb, notes=tuple(notes), refusals=tuple(refusals))
 
 
-def _unbounded(context: EngineContext) -> Note:
+def _unbounded_l2_note(context: EngineContext) -> Note:
     return Note(
         code="engine.l2-unbounded",
         message="no l2 budget: SGLang sizes L2 by itself, as twice L1 but at most 80 % of the host's free memory;"

@@ -13,9 +13,11 @@ _DP_ATTENTION: Final = re.compile(r"\benable_dp_attention(?:=|': )True")
 
 
 def read_start(text: str) -> StartFacts | None:
-    """What a line without colour codes says about the engine's configuration."""
+    """Returns what a line without colour codes says about the engine's configuration, or ``None``."""
     if "server_args=ServerArgs(" in text or "server_args={" in text:
-        tensor, stages, replicas = (_setting(text, name) for name in ("tp_size", "pp_size", "dp_size"))
+        tensor, stages, replicas = (
+            _parse_int_setting(text, name) for name in ("tp_size", "pp_size", "dp_size")
+        )
         if tensor and replicas and _DP_ATTENTION.search(text):  # the replicas divide tp_size among them
             tensor = max(1, tensor // replicas)
         return StartFacts(
@@ -23,7 +25,7 @@ def read_start(text: str) -> StartFacts | None:
             cards=tensor * (stages or 1) if tensor else None,
             stages=stages,
             replicas=replicas,
-            block_tokens=_setting(text, "page_size"),
+            block_tokens=_parse_int_setting(text, "page_size"),
         )
     if "Mamba Cache is allocated. " in text:
         return StartFacts(
@@ -33,6 +35,7 @@ def read_start(text: str) -> StartFacts | None:
     return None
 
 
-def _setting(text: str, name: str) -> int | None:
+def _parse_int_setting(text: str, name: str) -> int | None:
+    """Returns the named number in the logged arguments; ``None`` unless it is from 1 to 999999 and not cut off."""
     match = re.search(rf"\b{name}(?:=|': )([1-9]\d{{0,5}})[,)}}]", text)
     return int(match[1]) if match else None

@@ -34,7 +34,7 @@ PREFETCH_THRESHOLD_TOKENS: Final = 1
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Rendered:
+class RenderedStorage:
     """Rendered configuration, or the refusals that prevented it."""
 
     text: str | None
@@ -43,7 +43,7 @@ class Rendered:
 
 
 def memcache_version(context: EngineContext) -> tuple[MmcVersion, tuple[Note, ...]]:
-    """The MemCache release in the engine's interpreter; the newest known one, and a note, when that is unknown."""
+    """Returns the MemCache release in the engine's interpreter; if that is unknown, the newest known one and a note."""
     install = context.inventory.install_in(context.python)
     installed = install.memcache_version if install else None
     newest = KNOWN_VERSIONS[-1]
@@ -58,8 +58,10 @@ def memcache_version(context: EngineContext) -> tuple[MmcVersion, tuple[Note, ..
         return newest, (Note(code="engine.memcache-version", message=text),)
 
 
-def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> Rendered:
-    """The value of ``--hicache-storage-backend-extra-config``.
+def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> RenderedStorage:
+    """Renders the value of ``--hicache-storage-backend-extra-config``, or returns the refusals that prevent that.
+
+    MemCache's own TLS and invalid options are refused. The identity's mark is appended to ``extra_backend_tag``.
 
     Every rank of the engine is one MemCache rank. With a pool holder of its own (placement standalone) it brings no
     memory; ``max_dram_size`` must be the largest of all ranks on every rank all the same.
@@ -74,7 +76,7 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> Rendered:
     # Every key begins with the tag, and has no model besides. The operator's own tag still keeps engines apart.
     extra_keys["extra_backend_tag"] = f"{extra_keys.get('extra_backend_tag', '')}{IDENTITY_MARK}"
     if context.local_conf.extra.get("ock.mmc.tls.enable") == "true":
-        return Rendered(
+        return RenderedStorage(
             None,
             notes,
             (
@@ -91,23 +93,27 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> Rendered:
         if not uses_hcom(context.local_conf.protocol):
             fields["hcom_url"] = None
         conf = SglangStorageConf(**(fields | {"prefetch_threshold": threshold, "extra": extra_keys}))
-        return Rendered(render_sglang_storage(conf, version, a3=context.series == "A3"), notes)
+        return RenderedStorage(render_sglang_storage(conf, version, a3=context.series == "A3"), notes)
     except ConfError as error:
-        return Rendered(None, notes, (_refusal(error.stable_code, error.message, error.hint),))
+        return RenderedStorage(
+            None, notes, (_extra_config_refusal(error.stable_code, error.message, error.hint),)
+        )
     except ValueError as error:  # pydantic: a value of the wrong type
         error_lines = str(error).splitlines()
         hint = "numbers without quotes, sizes as text"
-        return Rendered(
-            None, notes, (_refusal("conf.wrong-type", "; ".join(error_lines[1:3]).strip(), hint),)
+        return RenderedStorage(
+            None,
+            notes,
+            (_extra_config_refusal("conf.wrong-type", "; ".join(error_lines[1:3]).strip(), hint),),
         )
 
 
-def _refusal(code: str, message: str, hint: str) -> Refusal:
+def _extra_config_refusal(code: str, message: str, hint: str) -> Refusal:
     return Refusal(code=code, message=f"args: hicache-storage-backend-extra-config: {message}", hint=hint)
 
 
 def metaservice_file(context: EngineContext) -> tuple[FileSpec | None, tuple[Refusal, ...]]:
-    """SGLang's own file for a MetaService: what kvtierd's says, with the addresses that engines use.
+    """Returns SGLang's form of the MetaService's conf, with the addresses that engines use, or ``None`` and a refusal.
 
     kvtierd runs the MetaService itself; the file is for the operator's tools and agrees with it.
     """
@@ -128,15 +134,18 @@ def metaservice_file(context: EngineContext) -> tuple[FileSpec | None, tuple[Ref
     return FileSpec(path=f"{context.work_dir}/{META_FILE}", content=text), ()
 
 
-def key_file(context: EngineContext) -> FileSpec:
-    """The file that gives SGLang its admin key, by ``--config``: a flag would show it to every user of the host."""
+def admin_key_file(context: EngineContext) -> FileSpec:
+    """Returns the file that gives SGLang its admin key by ``--config``, with a placeholder for the key.
+
+    A flag would show the key to every local user.
+    """
     return FileSpec(
         path=f"{context.work_dir}/{KEY_FILE}", mode="0600", content=f"admin-api-key: {SECRET_MARK}\n"
     )
 
 
 def attach_call(key_path: str, backend: str, extra_config: str | None) -> HttpCall:
-    """Attaches L3 to a running engine. Idempotent.
+    """Returns the idempotent request that attaches L3 to a running engine.
 
     Args:
         key_path: where the admin key is.
@@ -150,5 +159,5 @@ def attach_call(key_path: str, backend: str, extra_config: str | None) -> HttpCa
 
 
 def detach_call(key_path: str) -> HttpCall:
-    """Detaches L3 from a running engine. Idempotent."""
+    """Returns the idempotent request that detaches L3 from a running engine."""
     return HttpCall(method="DELETE", path=BACKEND_PATH, bearer_file=key_path, needs_idle=True)

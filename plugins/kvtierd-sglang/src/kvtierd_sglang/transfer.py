@@ -5,16 +5,20 @@ from __future__ import annotations
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, PrefillEngine, Remarks
-from kvtierd_sglang.flags import Options
+from kvtierd_sglang.flags import SglangOptions
 
 STORE_URL: Final = "ASCEND_MF_STORE_URL"
 STORE_PORT: Final = 24667
 
 
 def transfer_env(
-    context: EngineContext, options: Options, ports: dict[str, int], remarks: Remarks
+    context: EngineContext, options: SglangOptions, ports: dict[str, int], remarks: Remarks
 ) -> dict[str, str]:
-    """The backend's variables, before the operator's own. Adds the store's port to ``ports`` where it listens.
+    """Returns the transfer backend's variables, which the operator's own override.
+
+    Does nothing for role "both", or a backend other than ``ascend``.
+
+    Adds the store's port to ``ports`` where it listens. Refuses a decode engine that knows no store.
 
     SGLang wants the address of one store of MemFabric, which the first prefill engine runs. Restarts need no order for
     it: from MemFabric 1.1.3 on nobody connects to that store, and older ranks go on without it until it is back.

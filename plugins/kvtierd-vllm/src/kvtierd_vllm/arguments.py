@@ -13,10 +13,10 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import EngineContext, Remarks
 
-_KEY: Final = re.compile(r"[A-Za-z](?:[A-Za-z0-9]|[-_.](?=[A-Za-z0-9]))+")
+_OPTION_NAME: Final = re.compile(r"[A-Za-z](?:[A-Za-z0-9]|[-_.](?=[A-Za-z0-9]))+")
 
 # Options that kvtierd sets, each with a hint on what to write instead.
-OWNED: Final[Mapping[str, str]] = {
+MANAGED_OPTIONS: Final[Mapping[str, str]] = {
     "model": "write model = ... in [[engine]]",
     "model-tag": "write model = ... in [[engine]]",
     "host": "write host = ... in [[engine]]",
@@ -26,26 +26,32 @@ OWNED: Final[Mapping[str, str]] = {
 }
 
 
-def canonical(key: str) -> str:
-    """``max_num-seqs`` -> ``max-num-seqs``; what follows a dot (a key inside a table) stays as it is."""
+def canonical_name(key: str) -> str:
+    """Returns the option's name in lower case with dashes: ``max_num-seqs`` -> ``max-num-seqs``.
+
+    What follows a dot (an entry of a table) stays as it is.
+    """
     name, dot, rest = key.partition(".")
     return name.replace("_", "-").lower() + dot + rest
 
 
-def by_name(args: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments keyed by canonical name."""
-    return {canonical(key): value for key, value in args.items()}
+def with_canonical_names(args: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a copy of the arguments, keyed by canonical name."""
+    return {canonical_name(key): value for key, value in args.items()}
 
 
 def options_in_effect(context: EngineContext) -> dict[str, Any]:
     """Returns the options of the engine's ``config`` file and of its args, which win, by canonical name."""
-    return context.file_args | by_name(context.args)
+    return context.file_args | with_canonical_names(context.args)
 
 
-def count_of(
+def read_count(
     args_by_name: Mapping[str, Any], name: str, remarks: Remarks, default: int = 1, *, minimum: int = 1
 ) -> int:
-    """A whole number from the arguments; a wrong one is refused and counts as the default."""
+    """Returns the named argument, an integer or a string of digits, as an integer; the default if absent.
+
+    Any other value, or one below ``minimum``, adds a refusal and gives the default.
+    """
     value = args_by_name.get(name, default)
     if isinstance(value, str) and value.isascii() and value.isdigit():
         value = int(value)
@@ -57,20 +63,22 @@ def count_of(
     return value
 
 
-def command_line(
+def render_args(
     args: Mapping[str, Any], remarks: Remarks, *, handled: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """vLLM's options for these arguments, in their order.
+    """Returns the arguments as words of vLLM's command line, in order; false becomes ``--no-KEY``.
+
+    An invalid, empty, repeated or managed argument adds a refusal and is left out.
 
     Args:
         args: the operator's ``[engine.args]``.
         remarks: where refusals go.
-        handled: options (with dashes) that the driver has dealt with itself.
+        handled: options (with dashes) that the driver has dealt with itself; they are left out.
     """
     argv: list[str] = []
     spellings: dict[str, str] = {}
     for key, value in args.items():
-        name = canonical(key)
+        name = canonical_name(key)
         if name in spellings:
             remarks.refuse(
                 "engine.argument-twice", f"args.{key} and args.{spellings[name]} are the same option"
@@ -79,21 +87,25 @@ def command_line(
         spellings[name] = key
         if name in handled:
             continue
-        if name in OWNED:
-            remarks.refuse("engine.owned-argument", f"kvtierd sets --{name} itself", OWNED[name])
-        elif not _KEY.fullmatch(key):
+        if name in MANAGED_OPTIONS:
+            remarks.refuse("engine.owned-argument", f"kvtierd sets --{name} itself", MANAGED_OPTIONS[name])
+        elif not _OPTION_NAME.fullmatch(key):
             remarks.refuse("engine.bad-argument", f"args.{key} is not the name of an option of vLLM")
         else:
-            argv += _option(key, value, remarks)
+            argv += _render_option(key, value, remarks)
     return tuple(argv)
 
 
 def compact_json(value: object) -> str:
-    """JSON without blanks, non-ASCII text as it is."""
+    """Returns the value as JSON without blanks, with non-ASCII text unescaped."""
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
 
 
-def _option(key: str, value: Any, remarks: Remarks) -> list[str]:
+def _render_option(key: str, value: Any, remarks: Remarks) -> list[str]:
+    """Returns the command-line words of one option. An empty or unusable value adds a refusal and gives no words.
+
+    A boolean becomes ``--KEY`` or ``--no-KEY``, a list of scalars one word each, and a table or other list JSON.
+    """
     if isinstance(value, bool):
         return [f"--{key}" if value else f"--no-{key}"]
     if isinstance(value, list | tuple) and value and all(_is_scalar(v) for v in value):
@@ -116,4 +128,5 @@ def _option(key: str, value: Any, remarks: Remarks) -> list[str]:
 
 
 def _is_scalar(value: object) -> bool:
+    """Returns whether the value is a string or a number, and no boolean."""
     return isinstance(value, str | int | float) and not isinstance(value, bool)

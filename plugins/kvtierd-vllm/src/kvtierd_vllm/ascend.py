@@ -19,49 +19,55 @@ from kvtierd.plugin_api import (
     merge_env,
     recorded_profile,
 )
-from kvtierd_vllm.api_servers import needs_serve
-from kvtierd_vllm.arguments import by_name, command_line, count_of, options_in_effect
+from kvtierd_vllm.api_servers import decide_vllm_serve
+from kvtierd_vllm.arguments import options_in_effect, read_count, render_args, with_canonical_names
 from kvtierd_vllm.ascend_env import (
     DEFAULT_HASH_SEED,
     allocator_env,
-    card_links,
     check_env,
     complete_env,
+    interconnect_env,
 )
 from kvtierd_vllm.command_rules import RULES
 from kvtierd_vllm.forms import (
-    NEWEST,
+    NEWEST_FORM,
     STRICT_KEYS_SINCE,
     VERSIONS,
-    Form,
-    form_of,
-    parsed_version,
+    AscendForm,
+    choose_form,
+    parse_major_minor,
     predates_connector,
 )
-from kvtierd_vllm.guard_plan import GUARD_KEY, guard_directory, guard_files, guarded_transfer, uses_guard
-from kvtierd_vllm.hosts import Placement, count_workers, follower_readiness, place
+from kvtierd_vllm.guard_plan import (
+    GUARD_KEY,
+    decide_load_guard,
+    guard_directory,
+    guard_files,
+    guarded_transfer,
+)
+from kvtierd_vllm.hosts import PartPlacement, count_workers, follower_readiness, place_part
 from kvtierd_vllm.importing import import_command
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, note_runtime_adapters, with_identity
 from kvtierd_vllm.kv_port import KV_PORT_PURPOSE, count_ports_of_lower_ranks
 from kvtierd_vllm.load_guard.known_code import KNOWN_CODE
-from kvtierd_vllm.model_path import KEEP_PATH_KEY, args_beside_link, note_kept_path, why_not_linked
+from kvtierd_vllm.model_path import KEEP_PATH_KEY, args_for_linked_model, find_link_obstacle, note_kept_path
 from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF, judge_engine, judge_model, needs_hybrid_manager
 from kvtierd_vllm.patch_plan import patch_directory, patch_files, plan_patch
 from kvtierd_vllm.pool_faults import (
     failed_load_outcome,
+    layerwise_conf_file,
     note_faults,
     note_skipped_saves,
-    own_conf,
     with_safe_loads,
 )
-from kvtierd_vllm.pool_use import find_option_obstacle, gets_pool
+from kvtierd_vllm.pool_use import decide_pool_use, find_option_obstacle
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
     flush_calls,
-    graceful_stop,
+    plan_graceful_stop,
     program_beside,
-    quiet_access_log,
+    quiet_access_log_argv,
     ready_timeout_env,
     restart_policy,
 )
@@ -71,10 +77,10 @@ from kvtierd_vllm.transfer import (
     OPTIONS_KEY,
     STORE_OPTIONS,
     TransferOptions,
-    ascend_transfer,
+    build_ascend_transfer,
+    can_open_pool,
     handover,
     kv_port,
-    pool_in_decode,
     read_options,
     without_store,
 )
@@ -94,7 +100,7 @@ _LAYERWISE: Final = re.compile(r'"use_layerwise":\s*true')
 
 
 class VllmAscendDriver(VllmServer):
-    """One engine on a host's NPUs, or a host's part of one that spans hosts."""
+    """Drives one engine on a host's NPUs, or a host's part of an engine that spans hosts."""
 
     name = "vllm-ascend"
     package: str | None = "vllm-ascend"
@@ -111,21 +117,26 @@ class VllmAscendDriver(VllmServer):
         )
 
     def import_command(self, command: EngineCommand) -> ImportedEngine | None:
-        """See :func:`kvtierd_vllm.importing.import_command`."""
+        """Converts a vLLM command to settings; see :func:`kvtierd_vllm.importing.import_command`."""
         return import_command(command, self.profile(None).recorded)
 
     @staticmethod
     def miss_memory_seconds(argv: Sequence[str]) -> float:
-        """The layer-wise scheduler of 0.30 does not ask again for a block that the pool lacked within so long.
+        """Returns how long the engine remembers a miss in the pool: 30 s if it may load layer-wise, else 0.
 
-        Neither the block's save nor a flush makes it forget. An unknown command line may have the option.
+        The layer-wise scheduler of 0.30 does not ask for the block again within that time. Neither the block's save nor
+        a flush makes it forget. An unknown command line may have the option.
         """
         return 30.0 if not argv or any(_LAYERWISE.search(word) for word in argv) else 0.0
 
     def launch(self, context: EngineContext) -> EngineLaunch:
+        """Returns the engine's command, environment and files, with notes and refusals. Starts nothing.
+
+        An engine that uses the pool may also get the load guard, the logprobs patch and a link in place of its model.
+        """
         remarks = Remarks()
-        args_by_name = by_name(context.args)
-        form = form_of(context.version, remarks)
+        args_by_name = with_canonical_names(context.args)
+        form = choose_form(context.version, remarks)
         options = with_identity(read_options(args_by_name.get(OPTIONS_KEY), context, remarks))
         options = with_safe_loads(context, args_by_name, options, remarks)
         has_connector = not predates_connector(context.version)
@@ -134,21 +145,27 @@ class VllmAscendDriver(VllmServer):
         # An engine with such an option may start and serve. If engines hold the pool's memory, it stays in the pool's
         # plan, since the planner refuses a pool that nobody holds.
         deciding = model_support if context.pool_placement == "engine" else support
-        uses_pool = gets_pool(context, args_by_name, remarks, has_connector=has_connector, support=deciding)
-        transfer = ascend_transfer(context, form, options, remarks, with_pool=uses_pool)
-        placement = place(context, args_by_name, remarks)
+        uses_pool = decide_pool_use(
+            context, args_by_name, remarks, has_connector=has_connector, support=deciding
+        )
+        transfer = build_ascend_transfer(context, form, options, remarks, with_pool=uses_pool)
+        placement = place_part(context, args_by_name, remarks)
         # Differs from uses_pool only for a decode engine whose NPU driver is too old to open the pool.
-        uses_pool_itself = uses_pool and pool_in_decode(context, form)
+        uses_pool_itself = uses_pool and can_open_pool(context, form)
         workers = _check_devices(context, placement, remarks)
         if uses_pool_itself:
             _check_pool(context, args_by_name, form, remarks)
             note_runtime_adapters(context, remarks)
             note_skipped_saves(context, options, remarks)
-        conf = own_conf(context, options) if uses_pool_itself else None
+        conf = layerwise_conf_file(context, options) if uses_pool_itself else None
         files = [conf] if conf else []
-        env = _env(context, form, placement, conf.path if conf else context.local_conf_path)
+        env = _build_env(context, form, placement, conf.path if conf else context.local_conf_path)
         on_failed_load = failed_load_outcome(context, args_by_name, options)
-        if transfer is not None and uses_pool_itself and uses_guard(context, args_by_name, options, remarks):
+        if (
+            transfer is not None
+            and uses_pool_itself
+            and decide_load_guard(context, args_by_name, options, remarks)
+        ):
             transfer = guarded_transfer(transfer)
             files += guard_files(context)
             env = merge_env(env, {"PYTHONPATH": guard_directory(context)})
@@ -164,25 +181,27 @@ class VllmAscendDriver(VllmServer):
         args = _drop_removed_switches(context, remarks)
         if uses_pool_itself and needs_hybrid_manager(context, options):
             args[HYBRID_MANAGER_OFF] = False
-        stop_argv, stop = graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
+        stop_argv, stop = plan_graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
         has_path_in_keys = uses_pool_itself and context.model.startswith("/")
-        why_path_is_kept = why_not_linked(context, args_by_name, remarks)
+        why_path_is_kept = find_link_obstacle(context, args_by_name, remarks)
         linked = has_path_in_keys and why_path_is_kept is None
         if linked:
-            args = args_beside_link(context, args)
+            args = args_for_linked_model(context, args)
         argv = (
-            *_program(context, context.model_link if linked else context.model, form, placement, remarks),
+            *_build_argv_prefix(
+                context, context.model_link if linked else context.model, form, placement, remarks
+            ),
             "--host",
             context.host,
             "--port",
             str(context.port),
             *placement.argv,
-            *quiet_access_log(context),
+            *quiet_access_log_argv(context),
             *stop_argv,
-            *command_line(
+            *render_args(
                 args, remarks, handled={OPTIONS_KEY, L3_KEY, GUARD_KEY, KEEP_PATH_KEY, *placement.handled}
             ),
-            *(("--kv-transfer-config", transfer.rendered()) if transfer else ()),
+            *(("--kv-transfer-config", transfer.to_json()) if transfer else ()),
         )
         separates_keys = IDENTITY_MARK in " ".join(argv) or not uses_pool_itself
         if has_path_in_keys and why_path_is_kept and not separates_keys:
@@ -214,74 +233,88 @@ class VllmAscendDriver(VllmServer):
         )
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """L1, when the engine's developer endpoints are on. vllm-ascend's connector cannot empty the pool."""
+        """Returns the request that empties L1. vllm-ascend's connector cannot empty the pool.
+
+        Raises ``ValueError`` for another tier, or if the engine's developer endpoints are off.
+        """
         if tiers and context.env.get(DEV_MODE) != "1":
             raise ValueError(f'flushing needs {DEV_MODE} = "1" under [engine.env]')
         return flush_calls(tiers, can_reset_pool=False)
 
 
-def _program(
-    context: EngineContext, model: str, form: Form, placement: Placement, remarks: Remarks
+def _build_argv_prefix(
+    context: EngineContext, model: str, form: AscendForm, placement: PartPlacement, remarks: Remarks
 ) -> tuple[str, ...]:
-    """The start of the command line. Only ``vllm serve`` has --headless and several API servers.
+    """Returns the command line up to the model. Only ``vllm serve`` has --headless and several API servers.
 
     Older versions on a single host keep using the API server module: changing the argv would restart running engines.
     """
-    if placement.spans_hosts or form.new:
+    if placement.spans_hosts or form.is_since_0_31:
         return (program_beside(context.python, "vllm"), "serve", model)
-    if needs_serve(by_name(context.args), context.env, remarks):
+    if decide_vllm_serve(with_canonical_names(context.args), context.env, remarks):
         # As a module, since such an engine has never needed the program to be beside its interpreter.
         return (context.python, "-m", "vllm.entrypoints.cli.main", "serve", model)
     return (context.python, "-m", "vllm.entrypoints.openai.api_server", f"--model={model}")
 
 
 def _drop_removed_switches(context: EngineContext, remarks: Remarks) -> dict[str, Any]:
-    """Returns the args without disabled switches that would stop this version. The planner checks the enabled ones."""
+    """Returns the args without the disabled additional-config switches that this version would reject.
+
+    Adds a note for each. The planner checks the enabled switches.
+    """
     profile = context.profile
     supported_args = dict(context.args)
-    if not _stops_at_unknown_keys(context):
+    if not _is_additional_config_strict(context):
         # The profile may lack a key that the engine reads, and dropping "false" would turn that switch on.
         return supported_args
     for key, value in context.args.items():
-        if by_name({key: None}).keys() != {_ADDITIONAL_CONFIG} or not isinstance(value, Mapping):
+        if with_canonical_names({key: None}).keys() != {_ADDITIONAL_CONFIG} or not isinstance(value, Mapping):
             continue
-        gone = [k for k, v in value.items() if _is_off(v) and profile.has_key(_ADDITIONAL_CONFIG, k) is False]
-        for name in gone:
+        removed = [
+            k
+            for k, v in value.items()
+            if _is_switch_off(v) and profile.has_key(_ADDITIONAL_CONFIG, k) is False
+        ]
+        for name in removed:
             remarks.note(
                 "engine.option-dropped",
                 f"{_ADDITIONAL_CONFIG}.{name} is left out: vllm-ascend has no such option any more, and it was off",
             )
-        supported_args[key] = {k: v for k, v in value.items() if k not in gone}
-        if gone and not supported_args[key]:
+        supported_args[key] = {k: v for k, v in value.items() if k not in removed}
+        if removed and not supported_args[key]:
             del supported_args[key]
     return supported_args
 
 
-def _stops_at_unknown_keys(context: EngineContext) -> bool:
-    """Whether an unknown key of additional-config ends the start: by the engine's own answer, else by its version."""
-    version = parsed_version(context.version or "")
+def _is_additional_config_strict(context: EngineContext) -> bool:
+    """Returns whether an unknown entry of additional-config ends the start.
+
+    The installed engine's own answer decides, else its version.
+    """
+    version = parse_major_minor(context.version or "")
     if context.profile.recorded and version is not None:
         return version >= STRICT_KEYS_SINCE
     table = context.profile.tables.get(_ADDITIONAL_CONFIG)
     return table is not None and table.strict
 
 
-def _is_off(value: object) -> bool:
+def _is_switch_off(value: object) -> bool:
+    """Returns whether the value is ``False``, or a table with ``enabled = false``."""
     return value is False or (isinstance(value, Mapping) and value.get("enabled") is False)
 
 
 def _check_pool(
-    context: EngineContext, args_by_name: Mapping[str, Any], form: Form, remarks: Remarks
+    context: EngineContext, args_by_name: Mapping[str, Any], form: AscendForm, remarks: Remarks
 ) -> None:
-    """Refuses settings that this version cannot combine with the pool."""
-    pipeline = count_of(args_by_name, _PIPELINE, Remarks())
-    if pipeline > 1 and not form.new:
+    """Adds a refusal for pipeline parallelism before 0.31, and from 0.31 on for pool memory in an engine on A3."""
+    pipeline = read_count(args_by_name, _PIPELINE, Remarks())
+    if pipeline > 1 and not form.is_since_0_31:
         remarks.refuse(
             "engine.pipeline-parallel",
             f"{_PIPELINE} is {pipeline}: the memcache back end of vllm-ascend {form.name} does not work with it",
-            f"use {_TENSOR} or data parallelism, or vllm-ascend {NEWEST.name}",
+            f"use {_TENSOR} or data parallelism, or vllm-ascend {NEWEST_FORM.name}",
         )
-    if form.new and context.series == "A3" and context.pool_placement == "engine":
+    if form.is_since_0_31 and context.series == "A3" and context.pool_placement == "engine":
         remarks.refuse(
             "engine.pool-placement",
             f"vllm-ascend {context.version or form.name} on A3 does not take the pool into the engine",
@@ -289,8 +322,13 @@ def _check_pool(
         )
 
 
-def _check_devices(context: EngineContext, placement: Placement, remarks: Remarks) -> int:
-    """Worker processes on this node, each with a device and a MemCache rank of its own."""
+def _check_devices(context: EngineContext, placement: PartPlacement, remarks: Remarks) -> int:
+    """Returns this node's worker count, and adds a refusal if the engine has no or too few devices.
+
+    Idle devices, and ``device-ids`` beyond the engine's devices, each add a note.
+
+    Each worker process has a device and a MemCache rank of its own.
+    """
     workers_by_args = len(context.devices) if placement.workers is None else placement.workers
     options = options_in_effect(context)
     workers = count_workers(options, Remarks()) or workers_by_args
@@ -319,7 +357,7 @@ def _check_devices(context: EngineContext, placement: Placement, remarks: Remark
 
 
 def _check_graphs(args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks) -> None:
-    """Requires piecewise graphs for layer-wise transfer, which runs between layers."""
+    """Adds a refusal for layer-wise transfer without piecewise graphs or eager mode, since it runs between layers."""
     if not options.use_layerwise or args_by_name.get("enforce-eager") is True:
         return
     compilation = args_by_name.get("compilation-config")
@@ -333,7 +371,9 @@ def _check_graphs(args_by_name: Mapping[str, Any], options: TransferOptions, rem
         )
 
 
-def _env(context: EngineContext, form: Form, placement: Placement, conf_path: str) -> dict[str, str]:
+def _build_env(
+    context: EngineContext, form: AscendForm, placement: PartPlacement, conf_path: str
+) -> dict[str, str]:
     driver_env = {
         "MMC_LOCAL_CONFIG_PATH": conf_path,
         "ASCEND_RT_VISIBLE_DEVICES": ",".join(map(str, context.devices)),
@@ -342,8 +382,8 @@ def _env(context: EngineContext, form: Form, placement: Placement, conf_path: st
         "PYTHONHASHSEED": DEFAULT_HASH_SEED,
         "HCCL_BUFFSIZE": "1024",
         **ready_timeout_env(context, READY_SECONDS),
-        **({"VLLM_USE_V1": "1"} if form.old else {}),
-        **(card_links(context) if form.new else {}),
+        **({"VLLM_USE_V1": "1"} if form.is_before_0_14 else {}),
+        **(interconnect_env(context) if form.is_since_0_31 else {}),
         **placement.env,
     }
     return complete_env(context, context.memcache_env, driver_env)

@@ -17,11 +17,11 @@ from kvtierd.plugin_api import (
 from kvtierd_vllm.arguments import options_in_effect
 
 DEFAULT_HASH_SEED: Final = "0"
-_LINKS: Final = {
+_INTERCONNECT_ENV: Final = {
     "ASCEND_LOCAL_COMM_RES": '{"version":"1.3"}',
     "ASCEND_GLOBAL_RESOURCE_CONFIG": '{"comm_resource_config.protocol_desc":["uboe:device"]}',
 }
-_OWNED: Final[Mapping[str, str]] = {
+_MANAGED_VARIABLES: Final[Mapping[str, str]] = {
     "MMC_LOCAL_CONFIG_PATH": "kvtierd writes that file; further keys of it go to [meta] local_conf",
     "ASCEND_RT_VISIBLE_DEVICES": "write devices = [...] in [[engine]]",
     "ASCEND_VISIBLE_DEVICES": "write devices = [...] in [[engine]]",
@@ -29,7 +29,9 @@ _OWNED: Final[Mapping[str, str]] = {
 
 
 def complete_env(context: EngineContext, *layers: Mapping[str, str]) -> dict[str, str]:
-    """Merges the layers. Later ones come first in search paths, and the operator's other variables override all.
+    """Returns the engine's environment, merged from kvtierd's base, the layers and the operator's variables.
+
+    Later layers come first in search paths, and the operator's other variables override all.
 
     The operator's own search paths come last: they must not hide MemCache's libraries. The interpreter's programs come
     first: vLLM starts some of them by name.
@@ -41,23 +43,31 @@ def complete_env(context: EngineContext, *layers: Mapping[str, str]) -> dict[str
 
 
 def allocator_env(context: EngineContext) -> dict[str, str]:
-    """Turns on expandable segments, except in sleep mode, whose allocator stops the engine when it finds them."""
+    """Returns the variable that turns on expandable segments; nothing in sleep mode.
+
+    The allocator of sleep mode stops the engine when it finds them.
+    """
     if options_in_effect(context).get("enable-sleep-mode") is True:
         return {}
     return {"PYTORCH_NPU_ALLOC_CONF": "expandable_segments:True"}
 
 
-def card_links(context: EngineContext) -> dict[str, str]:
-    """The interconnect variables that engines on Ascend 950 need, unless the operator sets them."""
-    if context.series != "A5" or _LINKS.keys() & context.env.keys():
+def interconnect_env(context: EngineContext) -> dict[str, str]:
+    """Returns the interconnect variables for Ascend 950; nothing on other chips or if the operator sets any."""
+    if context.series != "A5" or _INTERCONNECT_ENV.keys() & context.env.keys():
         return {}
     uboe = context.pool.protocol == "device_uboe"
-    return {name: value for name, value in _LINKS.items() if uboe or name == "ASCEND_LOCAL_COMM_RES"}
+    return {
+        name: value for name, value in _INTERCONNECT_ENV.items() if uboe or name == "ASCEND_LOCAL_COMM_RES"
+    }
 
 
 def check_env(context: EngineContext, remarks: Remarks) -> None:
-    """Refuses variables that kvtierd sets, and a hash seed with which no other engine would share a block."""
-    for name, hint in _OWNED.items():
+    """Adds a refusal if the operator sets the visible devices, MemCache's conf path or an unusable hash seed.
+
+    kvtierd sets the first two itself. With such a seed, no other engine would share a block.
+    """
+    for name, hint in _MANAGED_VARIABLES.items():
         if name in context.env:
             remarks.refuse("engine.owned-environment", f"kvtierd sets {name} itself", hint)
     seed = context.env.get("PYTHONHASHSEED", DEFAULT_HASH_SEED)

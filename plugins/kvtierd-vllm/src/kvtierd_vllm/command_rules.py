@@ -23,15 +23,19 @@ from kvtierd.plugin_api import (
     version_of,
     warn,
 )
-from kvtierd_vllm.forms import LOOKUP_PORT_SINCE, NEW_STORE_SINCE, form_of
+from kvtierd_vllm.forms import LOOKUP_PORT_SINCE, NEW_STORE_SINCE, choose_form
 from kvtierd_vllm.transfer import LAYERWISE_GRAPHS, ROLES
 
 CVE_FLOOR: Final = (0, 8, 5)  # of vLLM, for CVE-2025-32444 and CVE-2025-29783
 SMALLEST_REUSED_BLOCK: Final = 128
 
 
-async def command(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """``--kv-transfer-config`` is valid JSON and selects MemCache."""
+async def check_transfer_config(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that ``--kv-transfer-config`` is valid, selects MemCache, and has piecewise graphs if layer-wise.
+
+    Yields a failure for bad JSON, connector, role or graphs, and a warning for another store (a note if planned). A
+    missing option yields a note, an unexpanded variable "unknown", and a good line nothing.
+    """
     for line in lines:
         try:
             transfer = line.transfer
@@ -56,20 +60,24 @@ async def command(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator
         elif line.has_other_store:
             yield warn(f"{line.who}: the connector's backend is not memcache (its default is mooncake)")
         layerwise = (line.store or {}).get("use_layerwise") is True
-        if layerwise and "enforce-eager" not in line.flags and _graph_mode(line) != LAYERWISE_GRAPHS:
+        if layerwise and "enforce-eager" not in line.flags and _cudagraph_mode(line) != LAYERWISE_GRAPHS:
             yield fail(
                 f"{line.who}: use_layerwise needs piecewise graphs",
                 f'--compilation-config \'{{"cudagraph_mode": "{LAYERWISE_GRAPHS}"}}\', or --enforce-eager',
             )
 
 
-def _graph_mode(line: EngineLine) -> str:
+def _cudagraph_mode(line: EngineLine) -> str:
     mode = re.search(r"cudagraph_mode\W+(\w+)", line.flags.get("compilation-config", ""))
     return line.flags.get("compilation-config.cudagraph_mode") or (mode[1] if mode else "")
 
 
-async def versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """vLLM, vllm-ascend and the connector's option names fit each other."""
+async def check_versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that vLLM, vllm-ascend and the connector's option names fit each other.
+
+    Yields a failure if the two differ in major or minor version, and the outcomes of ``_check_store_options``; nothing
+    if all is well.
+    """
     for line in lines:
         ascend = version_of(line.versions.get("vllm-ascend"))
         plain = version_of(line.versions.get("vllm"))
@@ -78,24 +86,29 @@ async def versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterato
                 f"{line.who}: vllm-ascend {line.versions['vllm-ascend']} with vllm {line.versions['vllm']}",
                 f"pip install 'vllm=={ascend[0]}.{ascend[1]}.*'",
             )
-        for outcome in _store_options(line, ascend):
+        for outcome in _check_store_options(line, ascend):
             yield outcome
 
 
-def _store_options(line: EngineLine, ascend: tuple[int, ...] | None) -> Iterator[Outcome]:
+def _check_store_options(line: EngineLine, ascend_version: tuple[int, ...] | None) -> Iterator[Outcome]:
+    """Yields a warning for each option of the pool connector that does not fit this version of vllm-ascend.
+
+    A version that needs Mooncake's libraries yields a note, and an unknown version "unknown". A line without MemCache's
+    connector yields nothing.
+    """
     if (store := line.store) is None:
         return
-    if ascend is None:
+    if ascend_version is None:
         yield unknown(f"{line.who}: the version of vllm-ascend is not known")
         return
     shown = line.versions["vllm-ascend"]
     old = "mooncake_rpc_port"
     new = "lookup_rpc_port"
-    if ascend < LOOKUP_PORT_SINCE and new in store and old not in store:
+    if ascend_version < LOOKUP_PORT_SINCE and new in store and old not in store:
         yield warn(f"{line.who}: vllm-ascend {shown} does not know {new}", f"call it {old}")
-    if ascend >= NEW_STORE_SINCE and old in store and new not in store:
+    if ascend_version >= NEW_STORE_SINCE and old in store and new not in store:
         yield warn(f"{line.who}: {old} is an outdated name in vllm-ascend {shown}", f"call it {new}")
-    if ascend < NEW_STORE_SINCE:
+    if ascend_version < NEW_STORE_SINCE:
         yield note(
             f"{line.who}: vllm-ascend {shown} needs Mooncake's libraries for backend memcache too (vllm-ascend 6229)",
             "add the directory of libmooncake to LD_LIBRARY_PATH if the engine exits on a missing library",
@@ -104,8 +117,12 @@ def _store_options(line: EngineLine, ascend: tuple[int, ...] | None) -> Iterator
             yield warn(f"{line.who}: vllm-ascend {shown} ignores kv_load_failure_policy")
 
 
-async def pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """The given engine has one pipeline stage, or a version that takes more with MemCache."""
+async def check_pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that a given engine with the pool has one pipeline stage, or a version that supports more.
+
+    Yields ok or a failure for the first such engine; an unknown version supports only one stage. Yields ok if only
+    planned or running engines use the pool, and nothing if none does.
+    """
     users = [line for line in lines if line.store is not None]
     line = next((line for line in users if line.source == "given"), None)
     if line is None:
@@ -118,11 +135,15 @@ async def pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterato
         yield ok(f"one stage ({line.who})")
         return
     detail = f"{line.who}: {stages} pipeline stages with vllm-ascend {version or 'of unknown version'}"
-    yield ok(detail) if form_of(version, Remarks()).new else fail(detail)
+    yield ok(detail) if choose_form(version, Remarks()).is_since_0_31 else fail(detail)
 
 
-async def failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """``kv_load_failure_policy`` is on the outermost connector and safe to use."""
+async def check_failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that ``kv_load_failure_policy`` is on the outermost connector and safe to use.
+
+    Yields ok for each line with a connector, and a warning for a policy on an inner one. Unless the line is planned,
+    "recompute" yields a failure for a hybrid model, or a warning for synchronous loads with asynchronous scheduling.
+    """
     for line in (line for line in lines if line.connectors):
         outer, *inner = line.connectors
         policy = outer.get("kv_load_failure_policy", "fail")
@@ -142,8 +163,11 @@ async def failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncI
             yield warn(f"{line.who}: recompute after synchronous loads, with asynchronous scheduling")
 
 
-async def lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Each engine has its own ``lookup_rpc_port``."""
+async def check_lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that each engine has its own ``lookup_rpc_port``.
+
+    Yields a failure for each number shared on the host or within one container, and then always ok.
+    """
     # Planned engines may be the very ones that run: those two are not compared with each other.
     users: dict[tuple[str, str, str], list[str]] = {}
     for line in lines:
@@ -158,8 +182,11 @@ async def lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIter
     yield ok(", ".join(dict.fromkeys(ports)))
 
 
-async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Prefix caching is on, and blocks are large enough to be reused."""
+async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that prefix caching is on, and that blocks are large enough to be reused.
+
+    Yields a warning for small blocks on vllm-ascend, a note if prefix caching is off, and nothing if all is well.
+    """
     for line in lines:
         block = line.number("block-size", 0)
         if 0 < block < SMALLEST_REUSED_BLOCK and "vllm-ascend" in line.versions:
@@ -171,8 +198,11 @@ async def reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[O
             yield note(f"{line.who}: prefix caching is off, so L1 keeps nothing from one request to the next")
 
 
-async def advisories(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """vLLM has the fixes for the advisories about its Mooncake connector."""
+async def check_advisories(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that vLLM has the fixes for the advisories about its Mooncake connector.
+
+    Yields for each line ok, "unknown" without a version, or for an old vLLM a failure (a note without any connector).
+    """
     for line in lines:
         # vllm-ascend has the same version number as the vLLM that it supports.
         text = line.versions.get("vllm") or line.versions.get("vllm-ascend")
@@ -187,11 +217,11 @@ async def advisories(lines: Sequence[EngineLine], _: CheckContext) -> AsyncItera
 
 
 RULES: Final[Mapping[str, CommandRule]] = {
-    "command": command,
-    "versions": versions,
-    "pipeline": pipeline,
-    "failure-policy": failure_policy,
-    "lookup-port": lookup_port,
-    "reuse": reuse,
-    "advisories": advisories,
+    "command": check_transfer_config,
+    "versions": check_versions,
+    "pipeline": check_pipeline,
+    "failure-policy": check_failure_policy,
+    "lookup-port": check_lookup_port,
+    "reuse": check_reuse,
+    "advisories": check_advisories,
 }

@@ -23,19 +23,19 @@ from kvtierd.plugin_api import (
     Tier,
     recorded_profile,
 )
-from kvtierd_vllm.arguments import by_name, command_line
+from kvtierd_vllm.arguments import render_args, with_canonical_names
 from kvtierd_vllm.ascend_env import DEFAULT_HASH_SEED, check_env, complete_env
 from kvtierd_vllm.connector.options import Options
-from kvtierd_vllm.hosts import follower_readiness, place
+from kvtierd_vllm.hosts import follower_readiness, place_part
 from kvtierd_vllm.kv_inputs import kv_inputs
-from kvtierd_vllm.pool_use import gets_pool
+from kvtierd_vllm.pool_use import decide_pool_use
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
     flush_calls,
-    graceful_stop,
+    plan_graceful_stop,
     program_beside,
-    quiet_access_log,
+    quiet_access_log_argv,
     restart_policy,
 )
 from kvtierd_vllm.transfer import L3_KEY, OPTIONS_KEY, KvTransferConfig
@@ -66,12 +66,12 @@ class VllmCpuDriver(VllmServer):
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         remarks = Remarks()
-        args_by_name = by_name(context.args)
+        args_by_name = with_canonical_names(context.args)
         self._check_version(context.version, remarks)
         check_env(context, remarks)
-        uses_pool = gets_pool(context, args_by_name, remarks)
-        transfer = _transfer(args_by_name.get(OPTIONS_KEY), remarks)
-        placement = place(context, args_by_name, remarks)
+        uses_pool = decide_pool_use(context, args_by_name, remarks)
+        transfer = _build_transfer_config(args_by_name.get(OPTIONS_KEY), remarks)
+        placement = place_part(context, args_by_name, remarks)
         readiness = self.readiness(context)
         python_path, files = _connector_path(context)
         driver_env = {
@@ -88,7 +88,7 @@ class VllmCpuDriver(VllmServer):
             remarks.refuse("engine.no-model", "vLLM needs a model", 'write model = "/path/of/the/model"')
         if context.devices:
             remarks.note("engine.devices-unused", "vLLM on a CPU leaves its devices alone")
-        stop_argv, stop = graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
+        stop_argv, stop = plan_graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
         return EngineLaunch(
             argv=(
                 program_beside(context.python, "vllm"),
@@ -99,11 +99,11 @@ class VllmCpuDriver(VllmServer):
                 "--port",
                 str(context.port),
                 *placement.argv,
-                *command_line(context.args, remarks, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
-                *quiet_access_log(context),
+                *render_args(context.args, remarks, handled={OPTIONS_KEY, L3_KEY, *placement.handled}),
+                *quiet_access_log_argv(context),
                 *stop_argv,
                 *(() if _DETAILS_OPTION in args_by_name else (f"--{_DETAILS_OPTION}",)),
-                *(("--kv-transfer-config", transfer.rendered()) if uses_pool else ()),
+                *(("--kv-transfer-config", transfer.to_json()) if uses_pool else ()),
             ),
             env=complete_env(context, context.memcache_env, driver_env),
             files=files,
@@ -122,7 +122,7 @@ class VllmCpuDriver(VllmServer):
         )
 
     def readiness(self, context: EngineContext) -> Readiness:
-        """Extends the deadline for a model that may have to be downloaded."""
+        """Returns the /health probe, with a longer deadline for a model that may have to be downloaded."""
         readiness = super().readiness(context)
         download_seconds = _DOWNLOAD_SECONDS if _is_from_hub(context.model) else 0.0
         return readiness.model_copy(
@@ -130,7 +130,10 @@ class VllmCpuDriver(VllmServer):
         )
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """L1, or L1 and L3 together; see :func:`kvtierd_vllm.serving.flush_calls`."""
+        """Returns the request that empties L1, or L1 and L3 together; see :func:`kvtierd_vllm.serving.flush_calls`.
+
+        Raises ``ValueError`` if the engine's developer endpoints are off.
+        """
         if tiers and context.env.get(DEV_MODE, "1") != "1":
             raise ValueError(f"{DEV_MODE} is off under [engine.env], and flushing needs it")
         return flush_calls(tiers, can_reset_pool=True)
@@ -145,8 +148,11 @@ class VllmCpuDriver(VllmServer):
             )
 
 
-def _transfer(table: Any, remarks: Remarks) -> KvTransferConfig:
-    """The connector's options are the operator's table; failed loads are computed again."""
+def _build_transfer_config(table: Any, remarks: Remarks) -> KvTransferConfig:
+    """Returns the connector's config with the operator's table as its options, and the identity as ``weights``.
+
+    Failed loads are computed again. An invalid table, or one that sets ``weights``, adds a refusal.
+    """
     extra = table if isinstance(table, dict) else {}
     if table is not None and not isinstance(table, dict):
         remarks.refuse("engine.kv-transfer", f"args.{OPTIONS_KEY} is {table!r}, not a table")
@@ -168,12 +174,12 @@ def _transfer(table: Any, remarks: Remarks) -> KvTransferConfig:
 
 
 def _is_from_hub(model: str) -> bool:
-    """Whether it is ``ORGANISATION/NAME`` on huggingface.co, which the engine downloads once, and not a directory."""
+    """Returns whether the model is no absolute path, and so a name on huggingface.co that the engine downloads once."""
     return not model.startswith("/")
 
 
 def _connector_path(context: EngineContext) -> tuple[str, tuple[FileSpec, ...]]:
-    """A directory for PYTHONPATH in which the engine finds ``kvtierd_vllm`` and nothing else of kvtierd's.
+    """Returns a PYTHONPATH entry with ``kvtierd_vllm`` and nothing else of kvtierd, and the files to write for it.
 
     In a source tree the package's own parent is one. An installed package sits among all of kvtierd's libraries, which
     would hide the engine's: then a package of one line stands in for it and points at the real directory.

@@ -18,13 +18,13 @@ STRICT_KEYS_SINCE: Final = (0, 27)  # an unknown key of additional-config ends t
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Form:
+class AscendForm:
     """The conventions of the versions from ``first`` up to but excluding ``before`` (major, minor).
 
     Attributes:
-        rpc_port_key: Of the lookup channel between scheduler and workers.
-        old: kv_load_failure_policy does nothing, and VLLM_USE_V1 exists.
-        new: Pipeline parallelism works over the pool, A3 wants the pool in a process of its own, decode engines need
+        rpc_port_key: The option for the port of the lookup channel between scheduler and workers.
+        is_before_0_14: kv_load_failure_policy does nothing, and VLLM_USE_V1 exists.
+        is_since_0_31: Pipeline parallelism works over the pool, A3 wants a pool holder, decode engines need
             HDK 26.1 for it, and vLLM is about to remove the module that ``vllm serve`` replaces.
     """
 
@@ -32,21 +32,21 @@ class Form:
     first: tuple[int, int]
     before: tuple[int, int]
     rpc_port_key: str
-    old: bool = False
-    new: bool = False
+    is_before_0_14: bool = False
+    is_since_0_31: bool = False
 
 
 FORMS: Final = (
-    Form("0.13", (0, 13), (0, 14), "mooncake_rpc_port", old=True),
-    Form("0.17 to 0.30", NEW_STORE_SINCE, (0, 31), "lookup_rpc_port"),
-    Form("0.35", (0, 31), (0, 36), "lookup_rpc_port", new=True),
+    AscendForm("0.13", (0, 13), (0, 14), "mooncake_rpc_port", is_before_0_14=True),
+    AscendForm("0.17 to 0.30", NEW_STORE_SINCE, (0, 31), "lookup_rpc_port"),
+    AscendForm("0.35", (0, 31), (0, 36), "lookup_rpc_port", is_since_0_31=True),
 )
-ASSUMED: Final = FORMS[1]
-NEWEST: Final = FORMS[-1]
+DEFAULT_FORM: Final = FORMS[1]
+NEWEST_FORM: Final = FORMS[-1]
 
 
-def parsed_version(version: str) -> tuple[int, int] | None:
-    """``"0.13.0rc1"`` -> ``(0, 13)``: a release candidate has its release's form. ``None``: not a version."""
+def parse_major_minor(version: str) -> tuple[int, int] | None:
+    """Returns ``(0, 13)`` for ``"0.13.0rc1"``, or ``None`` for no version. A candidate has its release's form."""
     from packaging.version import InvalidVersion, Version  # imported late for startup time
 
     try:
@@ -57,7 +57,10 @@ def parsed_version(version: str) -> tuple[int, int] | None:
 
 
 def predates_connector(version: str | None) -> bool:
-    """Whether it is a release without the pool's connector. The number of a build from source tells nothing."""
+    """Returns whether the version is a release without the pool's connector.
+
+    Returns False for an unknown version and for a build from source, whose number tells nothing.
+    """
     from packaging.version import InvalidVersion, Version  # imported late for startup time
 
     try:
@@ -68,9 +71,12 @@ def predates_connector(version: str | None) -> bool:
     return is_release and parsed < Version(FIRST_WITH_CONNECTOR)
 
 
-def form_of(version: str | None, remarks: Remarks) -> Form:
-    """The form for a version. For an unknown one a note says what is assumed."""
-    parsed = parsed_version(version) if version else None
+def choose_form(version: str | None, remarks: Remarks) -> AscendForm:
+    """Returns the conventions of a vllm-ascend version.
+
+    An unknown version adds a note and gives ``DEFAULT_FORM``, or ``NEWEST_FORM`` if it is newer than all known ones.
+    """
+    parsed = parse_major_minor(version) if version else None
     if parsed is not None:
         for form in FORMS:
             if form.first <= parsed < form.before:
@@ -80,8 +86,8 @@ def form_of(version: str | None, remarks: Remarks) -> Form:
             "engine.version-unknown",
             f"vllm-ascend {version} is older than the versions that this driver knows",
         )
-        return ASSUMED
-    assumed = NEWEST if parsed is not None and parsed >= NEWEST.before else ASSUMED
+        return DEFAULT_FORM
+    assumed = NEWEST_FORM if parsed is not None and parsed >= NEWEST_FORM.before else DEFAULT_FORM
     what = f"version {version}" if version else "the version"
     form_names = ", ".join(form.name for form in FORMS)
     remarks.note(

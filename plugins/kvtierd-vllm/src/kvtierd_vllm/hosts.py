@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd.plugin_api import EngineContext, LogProbe, Readiness, Remarks, interface_env
-from kvtierd_vllm.arguments import count_of
+from kvtierd_vllm.arguments import read_count
 
 DEFAULT_RPC_PORT: Final = 13389  # of the practice guide
 DEFAULT_MASTER_PORT: Final = 29501  # vLLM's
@@ -28,8 +28,8 @@ _WORKERS_LAUNCHED: Final = "headless multiproc executor"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Placement:
-    """This node's part.
+class PartPlacement:
+    """This node's part of an engine: its workers, and the options, variables and ports that place it.
 
     Attributes:
         workers: The worker processes on it; ``None`` if Ray or a file of options decides that.
@@ -53,10 +53,13 @@ class Placement:
 
 
 def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | None:
-    """The worker processes on each host, which need a device each; ``None`` if the options do not tell."""
-    per_rank = math.prod(count_of(args_by_name, name, remarks) for name in WORKER_OPTIONS)
-    size = count_of(args_by_name, "data-parallel-size", remarks)
-    hosts = count_of(args_by_name, "nnodes", remarks)
+    """Returns the number of workers on each host, which need a device each.
+
+    Returns ``None`` with Ray, or with a ``config`` file and no parallel size. An invalid size adds a refusal.
+    """
+    per_rank = math.prod(read_count(args_by_name, name, remarks) for name in WORKER_OPTIONS)
+    size = read_count(args_by_name, "data-parallel-size", remarks)
+    hosts = read_count(args_by_name, "nnodes", remarks)
     in_file = "config" in args_by_name and args_by_name.keys().isdisjoint(
         {*WORKER_OPTIONS, "data-parallel-size"}
     )
@@ -64,16 +67,16 @@ def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | No
         return None
     if hosts > 1:
         return max(1, per_rank * size // hosts)
-    return per_rank * local_ranks(args_by_name, size, remarks)
+    return per_rank * count_local_ranks(args_by_name, size, remarks)
 
 
 def ray_spans_hosts(context: EngineContext, args_by_name: Mapping[str, Any]) -> bool:
-    """Whether Ray starts workers on other hosts: there are more than this one has devices for, or ranks elsewhere."""
+    """Returns whether Ray starts workers on other hosts, for lack of devices here or for remote ranks."""
     if not _uses_ray(args_by_name):
         return False
-    per_rank = math.prod(count_of(args_by_name, name, Remarks()) for name in WORKER_OPTIONS)
-    size = count_of(args_by_name, "data-parallel-size", Remarks())
-    local = local_ranks(args_by_name, size, Remarks())
+    per_rank = math.prod(read_count(args_by_name, name, Remarks()) for name in WORKER_OPTIONS)
+    size = read_count(args_by_name, "data-parallel-size", Remarks())
+    local = count_local_ranks(args_by_name, size, Remarks())
     starts_remote_ranks = args_by_name.get("data-parallel-backend") == "ray" and local < size
     return starts_remote_ranks or per_rank * local > len(context.devices)
 
@@ -85,46 +88,48 @@ def _uses_ray(args_by_name: Mapping[str, Any]) -> bool:
     )
 
 
-def place(context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks) -> Placement:
-    """This node's part of the engine.
+def place_part(context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks) -> PartPlacement:
+    """Returns the placement of this node's part of the engine, and refuses inconsistent options.
 
     An engine spans its nodes with ``nnodes``, or when ``data-parallel-size`` is more than the ranks of one node;
     otherwise each node runs one of its own.
     """
     workers = count_workers(args_by_name, remarks)
     # A fresh Remarks() discards refusals, so that what count_workers has refused is not reported twice.
-    size = count_of(args_by_name, "data-parallel-size", Remarks())
-    local = local_ranks(args_by_name, size, Remarks())
-    if count_of(args_by_name, "nnodes", Remarks()) > 1:
-        placement = _by_nodes(context, args_by_name, size, remarks)
+    size = read_count(args_by_name, "data-parallel-size", Remarks())
+    local = count_local_ranks(args_by_name, size, Remarks())
+    if read_count(args_by_name, "nnodes", Remarks()) > 1:
+        placement = _place_by_nnodes(context, args_by_name, size, remarks)
     elif size > local and args_by_name.get("data-parallel-backend") != "ray":
-        placement = _by_data_parallelism(context, args_by_name, size, local, remarks)
+        placement = _place_by_data_parallelism(context, args_by_name, size, local, remarks)
     else:
         # Prefill and decode send KV to each other, over the nodes' links where they are on several.
-        links = _links(context, remarks) if context.role != "both" and len(context.addresses) > 1 else {}
+        links = (
+            _network_env(context, remarks) if context.role != "both" and len(context.addresses) > 1 else {}
+        )
         # As words of their own, these two options would tell kvtierd that the engine spans hosts.
         joined = {
             name: f"--{name}={args_by_name[name]}" for name in (_ADDRESS, "node-rank") if name in args_by_name
         }
-        return Placement(workers, env=links, argv=tuple(joined.values()), handled=frozenset(joined))
+        return PartPlacement(workers, env=links, argv=tuple(joined.values()), handled=frozenset(joined))
     # A headless node has no API servers to count: vLLM refuses the option there.
     handled = placement.handled | ({API_SERVERS_OPTION} if placement.headless else set())
-    env = _links(context, remarks) | {"OMP_PROC_BIND": "false", "OMP_NUM_THREADS": "10"}
+    env = _network_env(context, remarks) | {"OMP_PROC_BIND": "false", "OMP_NUM_THREADS": "10"}
     return dataclasses.replace(placement, workers=workers, spans_hosts=True, env=env, handled=handled)
 
 
-def follower_readiness(placement: Placement, deadline_seconds: float) -> Readiness:
-    """A headless part serves no HTTP, so only its log tells."""
+def follower_readiness(placement: PartPlacement, deadline_seconds: float) -> Readiness:
+    """Returns a readiness check that waits for the part's log line, since a headless part serves no HTTP."""
     return Readiness(probes=(LogProbe(contains=placement.ready_line),), deadline_seconds=deadline_seconds)
 
 
 def has_one_server_per_rank(args_by_name: Mapping[str, Any]) -> bool:
-    """Whether each data-parallel rank is a process with its own API server."""
+    """Returns whether each data-parallel rank is a process with its own API server."""
     return _RANK in args_by_name or args_by_name.get("data-parallel-external-lb") is True
 
 
-def _has_own_server(args_by_name: Mapping[str, Any]) -> bool:
-    """Whether a load balancer in front of the engine wants an API server on each host."""
+def _has_server_on_each_host(args_by_name: Mapping[str, Any]) -> bool:
+    """Returns whether a load balancer in front of the engine wants an API server on each host."""
     switches = ("data-parallel-hybrid-lb", "data-parallel-multi-port-external-lb")
     # vLLM takes a start rank without --headless for the hybrid mode.
     return (
@@ -134,15 +139,16 @@ def _has_own_server(args_by_name: Mapping[str, Any]) -> bool:
     )
 
 
-def local_ranks(args_by_name: Mapping[str, Any], size: int, remarks: Remarks) -> int:
-    """The data-parallel ranks on each host."""
+def count_local_ranks(args_by_name: Mapping[str, Any], size: int, remarks: Remarks) -> int:
+    """Returns the number of data-parallel ranks on each host, out of ``size`` in all."""
     default = 1 if has_one_server_per_rank(args_by_name) else size
-    return count_of(args_by_name, "data-parallel-size-local", remarks, default=default, minimum=0)
+    return read_count(args_by_name, "data-parallel-size-local", remarks, default=default, minimum=0)
 
 
-def _by_data_parallelism(
+def _place_by_data_parallelism(
     context: EngineContext, args_by_name: Mapping[str, Any], size: int, local: int, remarks: Remarks
-) -> Placement:
+) -> PartPlacement:
+    """Returns the placement of a part with ``local`` of ``size`` ranks. Refuses sizes that do not fit the nodes."""
     nodes = len(context.nodes) or 1
     per_rank = has_one_server_per_rank(args_by_name)
     rank_option = _RANK if per_rank else _START_RANK
@@ -153,15 +159,15 @@ def _by_data_parallelism(
             f"data-parallel-size is {size}, but {nodes} node(s) with data-parallel-size-local {local} are {local * nodes}",
             f"make data-parallel-size the sum over the engine's nodes, or write {_ADDRESS} and {rank_option}",
         )
-    rank = count_of(args_by_name, rank_option, remarks, default=context.node_index * local, minimum=0)
-    derived = _headless(args_by_name, follows=context.node_index > 0)
-    if rank_option not in args_by_name and (rank or _has_own_server(args_by_name)):
+    rank = read_count(args_by_name, rank_option, remarks, default=context.node_index * local, minimum=0)
+    derived = _headless_argv(args_by_name, is_follower=context.node_index > 0)
+    if rank_option not in args_by_name and (rank or _has_server_on_each_host(args_by_name)):
         derived += [f"--{rank_option}", str(rank)]
     if _ADDRESS not in args_by_name:
         derived += [f"--{_ADDRESS}", _head_address(context, _ADDRESS, remarks)]
-    port = _port(args_by_name, RPC_PORT_OPTION, DEFAULT_RPC_PORT, remarks)
+    port = _read_port(args_by_name, RPC_PORT_OPTION, DEFAULT_RPC_PORT, remarks)
     headless = "--headless" in derived
-    return Placement(
+    return PartPlacement(
         headless=headless,
         argv=(*derived, f"--{RPC_PORT_OPTION}", str(port)),
         ports={} if headless or rank else {"data-parallel RPC": port},
@@ -169,11 +175,12 @@ def _by_data_parallelism(
     )
 
 
-def _by_nodes(
-    context: EngineContext, args_by_name: Mapping[str, Any], size: int, remarks: Remarks
-) -> Placement:
-    hosts = count_of(args_by_name, "nnodes", Remarks())
-    rank = count_of(args_by_name, "node-rank", remarks, default=context.node_index, minimum=0)
+def _place_by_nnodes(
+    context: EngineContext, args_by_name: Mapping[str, Any], data_parallel_size: int, remarks: Remarks
+) -> PartPlacement:
+    """Returns the placement of a part under ``nnodes``. Refuses a number that does not fit the engine's nodes."""
+    hosts = read_count(args_by_name, "nnodes", Remarks())
+    rank = read_count(args_by_name, "node-rank", remarks, default=context.node_index, minimum=0)
     if (
         hosts != max(1, len(context.nodes))
         and "node-rank" not in args_by_name
@@ -184,14 +191,16 @@ def _by_nodes(
             f"nnodes is {hosts}, but the engine runs on {max(1, len(context.nodes))} node(s)",
             "name its nodes in [[engine]] nodes, or write master-addr and node-rank",
         )
-    only_workers = rank % max(1, hosts // size) > 0  # of a data-parallel rank that begins on another host
-    derived = _headless(args_by_name, follows=rank > 0, only_workers=only_workers)
+    only_workers = (
+        rank % max(1, hosts // data_parallel_size) > 0
+    )  # of a data-parallel rank that begins on another host
+    derived = _headless_argv(args_by_name, is_follower=rank > 0, only_workers=only_workers)
     if "node-rank" not in args_by_name:
         derived += ["--node-rank", str(rank)]
     if "master-addr" not in args_by_name:
         derived += ["--master-addr", _head_address(context, "master-addr", remarks)]
-    port = _port(args_by_name, "master-port", DEFAULT_MASTER_PORT, remarks)
-    return Placement(
+    port = _read_port(args_by_name, "master-port", DEFAULT_MASTER_PORT, remarks)
+    return PartPlacement(
         headless="--headless" in derived,
         ready_line=_WORKERS_LAUNCHED if only_workers else _CORE_READY,
         argv=tuple(derived),
@@ -200,13 +209,21 @@ def _by_nodes(
     )
 
 
-def _headless(args_by_name: Mapping[str, Any], *, follows: bool, only_workers: bool = False) -> list[str]:
-    derived = only_workers or (follows and not _has_own_server(args_by_name))
+def _headless_argv(
+    args_by_name: Mapping[str, Any], *, is_follower: bool, only_workers: bool = False
+) -> list[str]:
+    """Returns ``["--headless"]`` if this part runs no API server, else ``[]``.
+
+    The operator's ``headless`` decides. Without it, a part with only workers is headless, and so is a follower unless a
+    load balancer wants a server on each host.
+    """
+    derived = only_workers or (is_follower and not _has_server_on_each_host(args_by_name))
     # The operator's own headless, true or false, wins over the derived value.
     return ["--headless"] if args_by_name.get("headless", derived) is True else []
 
 
 def _head_address(context: EngineContext, option: str, remarks: Remarks) -> str:
+    """Returns the address of the engine's first node. An unknown address adds a refusal and gives ""."""
     head = context.nodes[0] if context.nodes else context.node
     if head not in context.addresses:
         remarks.refuse(
@@ -217,16 +234,17 @@ def _head_address(context: EngineContext, option: str, remarks: Remarks) -> str:
     return context.addresses.get(head, "")
 
 
-def _links(context: EngineContext, remarks: Remarks) -> dict[str, str]:
-    """Interface and address for traffic between the nodes."""
+def _network_env(context: EngineContext, remarks: Remarks) -> dict[str, str]:
+    """Returns the variables that name the interface and address for traffic between the nodes."""
     env = interface_env(context, remarks)
     if context.node in context.addresses:
         env["HCCL_IF_IP"] = context.addresses[context.node]
     return env
 
 
-def _port(args_by_name: Mapping[str, Any], option: str, default: int, remarks: Remarks) -> int:
-    port = count_of(args_by_name, option, remarks, default=default)
+def _read_port(args_by_name: Mapping[str, Any], option: str, default: int, remarks: Remarks) -> int:
+    """Returns the option as a port. An invalid value adds a refusal and gives the default."""
+    port = read_count(args_by_name, option, remarks, default=default)
     if port > 65535:
         remarks.refuse("engine.bad-argument", f"args.{option} is {port}, not a port")
         return default

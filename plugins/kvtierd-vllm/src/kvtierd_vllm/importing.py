@@ -17,9 +17,9 @@ from kvtierd.plugin_api import (
     read_engine_line,
 )
 from kvtierd_vllm.api_servers import default_api_servers
-from kvtierd_vllm.arguments import count_of
-from kvtierd_vllm.hosts import API_SERVERS_OPTION, RPC_PORT_OPTION, count_workers, local_ranks
-from kvtierd_vllm.other_stores import kept_store, other_store
+from kvtierd_vllm.arguments import read_count
+from kvtierd_vllm.hosts import API_SERVERS_OPTION, RPC_PORT_OPTION, count_local_ranks, count_workers
+from kvtierd_vllm.other_stores import find_other_store, import_kept_store
 from kvtierd_vllm.pool_use import embedding_sign
 from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, DIRECT_FIELDS, L3_KEY, OPTIONS_KEY, ROLES, SIDES
 
@@ -66,7 +66,12 @@ _EMBEDDING_NAME: Final = re.compile(r"embed(?!ded)|rerank|\b(bge|gte|e5|m3e)\b",
 
 
 def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEngine | None:
-    """``None`` if the command starts no vLLM. Raises ``ValueError`` for one that cannot be understood."""
+    """Converts a vLLM command to engine settings. Returns ``None`` if the command starts no vLLM.
+
+    Secrets move into a ``config`` file among ``secret_files``, and ``device-ids`` becomes ``device_indexes``. The args
+    get vLLM's defaults where kvtierd would choose otherwise. Raises ``ValueError`` for a command that cannot be
+    understood.
+    """
     line = read_engine_line(command.argv, "", "given")
     if line is None or line.kind != "vllm":
         return None
@@ -89,19 +94,19 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         "python": line.python,
     }
     try:
-        store = other_store(line)
+        store = find_other_store(line)
         keeps_store = bool(store) and command.keep_store
         if keeps_store:
-            role, table = kept_store(line)
+            role, table = import_kept_store(line)
         else:
-            role, table = _transfer_options(line.transfer, line.connectors, line.stores)
+            role, table = _import_transfer_options(line.transfer, line.connectors, line.stores)
     except (ValueError, TypeError, AttributeError) as error:
         raise ValueError(f"--{_TRANSFER} cannot be read: {error}") from None
     if store and not keeps_store:
         remarks.append(f"its L3 is {store}; it gets MemCache {'instead' if line.stores else 'beside that'}")
     remarks += _choose_l3_of_embedding(args, line, given["model"][0])
     workers = count_workers(args, Remarks())
-    device_indexes = _device_indexes(args.pop("device-ids")) if workers and "device-ids" in args else ()
+    device_indexes = _parse_device_ids(args.pop("device-ids")) if workers and "device-ids" in args else ()
     files = {}
     secrets = {
         name: [command.env[variable]] for name, variable in _SECRETS.items() if command.env.get(variable)
@@ -139,7 +144,11 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
 
 
 def _choose_l3_of_embedding(args: dict[str, Any], line: EngineLine, model: str) -> list[str]:
-    """Writes ``l3`` for an engine that embeds, where the plan's own choice would change how it has run."""
+    """Sets ``l3`` in the args of an embedding engine if the plan would change how it runs. Returns remarks.
+
+    An engine that embeds by its options and has used MemCache gets "on". An engine without a connector that embeds only
+    by its model's name gets "off", and a remark.
+    """
     if embedding_sign(args):
         if line.uses_memcache:
             args[L3_KEY] = "on"
@@ -155,27 +164,33 @@ def _choose_l3_of_embedding(args: dict[str, Any], line: EngineLine, model: str) 
 
 
 def _config_value(words: list[str]) -> str | list[str] | bool:
-    """An option's values as a ``--config`` file has them. Without a value it is a switch."""
+    """Returns an option's values as a ``--config`` file has them: one string, a list, or True for a switch."""
     if words in ([], [""]):
         return True
     return words[0] if len(words) == 1 else words
 
 
-def _device_indexes(value: object) -> tuple[int, ...]:
-    """``--device-ids`` counts among the visible devices."""
+def _parse_device_ids(value: object) -> tuple[int, ...]:
+    """Parses ``--device-ids`` into indexes among the visible devices. Raises ``ValueError`` if it is malformed."""
     if not re.fullmatch(r"[0-9]{1,2}( *, *[0-9]{1,2})*", str(value)):
         raise ValueError(f"--device-ids is {value!r}, not a list of numbers")
     return tuple(map(int, str(value).split(",")))
 
 
 def _keep_one_api_server(args: dict[str, Any]) -> None:
-    """The API server's own module runs one, whatever its options say. kvtierd may plan ``vllm serve`` instead."""
-    if API_SERVERS_OPTION in args or count_of(args, "data-parallel-size", Remarks()) > 1:
+    """Sets ``api-server-count`` to 1 in args with which ``vllm serve`` could run more.
+
+    The API server's own module runs one, whatever its options say. kvtierd may plan ``vllm serve`` instead.
+    """
+    if API_SERVERS_OPTION in args or read_count(args, "data-parallel-size", Remarks()) > 1:
         args[API_SERVERS_OPTION] = 1
 
 
 def _keep_api_servers(args: dict[str, Any], env: Mapping[str, str]) -> list[str]:
-    """Writes out the default of ``vllm serve``, since kvtierd may plan the API server's own module instead."""
+    """Writes the default server count of ``vllm serve`` into the args if it is above 1, and returns a remark.
+
+    kvtierd may plan the API server's own module instead. Args that have a count or are headless stay unchanged.
+    """
     count = default_api_servers(args, env)
     if count == 1 or API_SERVERS_OPTION in args or args.get("headless"):
         return []
@@ -186,11 +201,14 @@ def _keep_api_servers(args: dict[str, Any], env: Mapping[str, str]) -> list[str]
 
 
 def _keep_placement(args: dict[str, Any]) -> list[str]:
-    """Writes out vLLM's defaults for an engine over several hosts, where kvtierd would derive other values."""
-    size = count_of(args, "data-parallel-size", Remarks())
-    if count_of(args, "nnodes", Remarks()) > 1:
+    """Writes vLLM's defaults into the args of a multi-host engine, since kvtierd would derive other values.
+
+    Returns a remark for such an engine, and ``[]`` for any other.
+    """
+    size = read_count(args, "data-parallel-size", Remarks())
+    if read_count(args, "nnodes", Remarks()) > 1:
         defaults = {"node-rank": 0, "master-addr": "127.0.0.1"}
-    elif local_ranks(args, size, Remarks()) < size and args.get("data-parallel-backend") != "ray":
+    elif count_local_ranks(args, size, Remarks()) < size and args.get("data-parallel-backend") != "ray":
         defaults = {"data-parallel-address": "127.0.0.1", RPC_PORT_OPTION: 29550}
     else:
         return []
@@ -201,8 +219,12 @@ def _keep_placement(args: dict[str, Any]) -> list[str]:
     return [f"it is one part of an engine. Import the others under the same name; {together}"]
 
 
-def _transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, dict[str, Any]]:
-    """The role, and ``kv-transfer`` with all that kvtierd does not set itself."""
+def _import_transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, dict[str, Any]]:
+    """Returns the engine's role, and args with a ``kv-transfer`` table of all that kvtierd does not set itself.
+
+    Drops the store's back end and lookup port, and null values. Without a connector beside the pool's, the role is
+    always "both"; more than one raises ``ValueError``.
+    """
     if outer is None:
         return "both", {}
     others = [c for c in connectors if c not in stores and c.get("kv_connector") != "MultiConnector"]

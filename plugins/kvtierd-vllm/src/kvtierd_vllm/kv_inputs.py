@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, KvInputs, Remarks
 from kvtierd_vllm.api_servers import loads_adapters_at_run_time
-from kvtierd_vllm.arguments import by_name, options_in_effect
+from kvtierd_vllm.arguments import options_in_effect, with_canonical_names
 from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF
 from kvtierd_vllm.transfer import TransferOptions
 
@@ -32,40 +32,51 @@ _OPTIONS: Final = _VERSION_1_OPTIONS | {
     *("speculative-config.quantization", "speculative-config.revision"),
 }
 # Where these name an absolute path, its files count in place of it.
-_PATHS: Final = frozenset({"default-mm-loras", "hf-config-path", "speculative-config.model"})
+_PATH_OPTIONS: Final = frozenset({"default-mm-loras", "hf-config-path", "speculative-config.model"})
 _MAX_LENGTH: Final = "max-model-len"  # LongRoPE chooses the rotation of all positions by it
 _ADAPTERS: Final = "lora-modules"
 _PARTITION: Final = "VLLM_PP_LAYER_PARTITION"
 # vllm-ascend's keys have a worker's rank, but not how many ranks share a block.
-_SPLIT: Final = (
+_SPLIT_OPTIONS: Final = (
     *("tensor-parallel-size", "pipeline-parallel-size"),
     *("decode-context-parallel-size", "prefill-context-parallel-size"),
     *("cp-kv-cache-interleave-size", "dcp-kv-cache-interleave-size"),
 )
-_SHORT: Final = {
+_ABBREVIATIONS: Final = {
     "tp": "tensor-parallel-size",
     "pp": "pipeline-parallel-size",
     "dcp": "decode-context-parallel-size",
     "pcp": "prefill-context-parallel-size",
     "sc": "speculative-config",
 }
-_COUNTED: Final = tuple(sorted({*_OPTIONS, *_SPLIT, *_SHORT, _ADAPTERS}))
-_LONG_NAMES: Final = sorted({name.partition(".")[0] for name in (*_OPTIONS, *_SPLIT, _ADAPTERS, _MAX_LENGTH)})
+_IDENTITY_OPTIONS: Final = tuple(sorted({*_OPTIONS, *_SPLIT_OPTIONS, *_ABBREVIATIONS, _ADAPTERS}))
+_LONG_NAMES: Final = sorted(
+    {name.partition(".")[0] for name in (*_OPTIONS, *_SPLIT_OPTIONS, _ADAPTERS, _MAX_LENGTH)}
+)
 
 
 def kv_inputs(context: EngineContext) -> KvInputs:
-    """The model, its adapters and the options above. vLLM's block hash has an adapter's name, not its weights."""
-    return _inputs(context, lambda _: {})
+    """Returns the inputs of the identity: the model, its adapters and the options that change its KV.
+
+    vLLM's block hash has an adapter's name, not its weights.
+    """
+    return _build_kv_inputs(context, lambda _: {})
 
 
 def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInputs:
-    """Adds the release and how blocks are split, in a form that is equal on prefill and decode engines."""
-    inputs = _inputs(context, lambda flat_args: _ascend_options(context, transfer, flat_args))
+    """Returns the inputs of the identity, with vllm-ascend's release and how blocks are split.
+
+    The split has a form that is equal on prefill and decode engines.
+    """
+    inputs = _build_kv_inputs(context, lambda flat_args: _ascend_options(context, transfer, flat_args))
     return inputs.model_copy(update={"options": inputs.options | _find_layer_grouping(context, transfer)})
 
 
 def note_runtime_adapters(context: EngineContext, remarks: Remarks) -> None:
-    """Warns of adapters that come through the API: the identity is made before, and vLLM hashes only their names."""
+    """Adds a note if the engine may load adapters through the API.
+
+    The identity is made before, and vLLM hashes only their names.
+    """
     if loads_adapters_at_run_time(context.env):
         remarks.note(
             "engine.runtime-adapters",
@@ -88,23 +99,33 @@ def _find_layer_grouping(context: EngineContext, transfer: TransferOptions) -> d
     return grouping
 
 
-def _inputs(context: EngineContext, further_options: Callable[[dict[str, Any]], dict[str, Any]]) -> KvInputs:
+def _build_kv_inputs(
+    context: EngineContext, further_options: Callable[[dict[str, Any]], dict[str, Any]]
+) -> KvInputs:
+    """Returns the weights and options that change the KV, plus those that ``further_options`` derives from the args.
+
+    Options set to "auto" are left out. An absolute path in one of ``_PATH_OPTIONS`` counts among the weights.
+    """
+
     def select(flat_args: dict[str, Any], names: frozenset[str]) -> tuple[tuple[str, ...], dict[str, Any]]:
+        """Returns the paths of model and adapters, and the named options with adapter names and further options."""
         options = {
-            name: value for name, value in flat_args.items() if _is_in(names, name) and value != "auto"
+            name: value
+            for name, value in flat_args.items()
+            if _is_option_listed(names, name) and value != "auto"
         }
         given = flat_args.get(_ADAPTERS, [])
-        adapters = sorted(map(_adapter, given if isinstance(given, list) else [given]))
+        adapters = sorted(map(_parse_adapter, given if isinstance(given, list) else [given]))
         options["adapters"] = [name for name, _ in adapters]
         return (context.model, *(path for _, path in adapters)), options | further_options(flat_args)
 
-    flat_args = _flat(_spelled_out(context))
+    flat_args = _flatten_args(_args_by_full_name(context))
     weights, options = select(flat_args, _OPTIONS)
     for name in sorted(options):
-        if _is_in(_PATHS, name) and _is_absolute(options[name]):
+        if _is_option_listed(_PATH_OPTIONS, name) and _is_absolute_path(options[name]):
             weights += (options[name],)
             options[name] = "files"
-    option_file = options.pop("config") if _is_absolute(options.get("config")) else ""
+    option_file = options.pop("config") if _is_absolute_path(options.get("config")) else ""
     max_length = {_MAX_LENGTH: flat_args.get(_MAX_LENGTH, "")}
     if "longrope" in str(options) or "hf-config-path" in options:  # the model's config.json does not tell
         options |= max_length
@@ -113,25 +134,29 @@ def _inputs(context: EngineContext, further_options: Callable[[dict[str, Any]], 
         options=options,
         long_rope_options=max_length if option_file or _MAX_LENGTH in flat_args else {},
         option_file=option_file,
-        file_options=_COUNTED if option_file else (),
-        version_1=select(_flat(context.args), _VERSION_1_OPTIONS),
+        file_options=_IDENTITY_OPTIONS if option_file else (),
+        version_1=select(_flatten_args(context.args), _VERSION_1_OPTIONS),
     )
 
 
-def _is_in(names: frozenset[str], name: str) -> bool:
+def _is_option_listed(names: frozenset[str], name: str) -> bool:
+    """Returns whether ``names`` has the option, or the table that it is an entry of."""
     return name in names or name.partition(".")[0] in names
 
 
-def _is_absolute(value: object) -> bool:
+def _is_absolute_path(value: object) -> bool:
     return isinstance(value, str) and value.startswith("/")
 
 
-def _spelled_out(context: EngineContext) -> dict[str, Any]:
-    """The arguments that may count, by their full names. vLLM also takes abbreviations, and ``no-`` before a switch."""
+def _args_by_full_name(context: EngineContext) -> dict[str, Any]:
+    """Returns the arguments that may count for the identity, by their full names, and drops the others.
+
+    vLLM also takes abbreviations, and ``no-`` before a switch. Such a switch comes back with its value negated.
+    """
     args = {}
-    for written, value in by_name(context.args).items():
+    for written, value in with_canonical_names(context.args).items():
         option, dot, key = written.partition(".")
-        for name in context.profile.meanings(_SHORT.get(option, option), _LONG_NAMES):
+        for name in context.profile.meanings(_ABBREVIATIONS.get(option, option), _LONG_NAMES):
             args[name + dot + key] = not value if option.startswith("no-") else value
     return args
 
@@ -139,7 +164,11 @@ def _spelled_out(context: EngineContext) -> dict[str, Any]:
 def _ascend_options(
     context: EngineContext, transfer: TransferOptions, flat_args: dict[str, Any]
 ) -> dict[str, Any]:
-    split = {name: str(flat_args.get(name, 1)) for name in _SPLIT}
+    """Returns vllm-ascend's release and the parallel sizes that decide how blocks are split.
+
+    A decode engine gets the prefill side's sizes. ``store_tp_size``, if set, replaces all sizes.
+    """
+    split = {name: str(flat_args.get(name, 1)) for name in _SPLIT_OPTIONS}
     if context.role != "both" and transfer.prefill and transfer.decode:
         # A decode engine reads and writes blocks in the form of the prefill engines.
         split["tensor-parallel-size"] = str(transfer.prefill.tp_size)
@@ -154,7 +183,10 @@ def _ascend_options(
 
 
 def with_identity(transfer: TransferOptions) -> TransferOptions:
-    """With ``store_tp_size`` (vllm-ascend 0.35) the keys have ``cache_prefix`` in place of the model's path."""
+    """Returns the options with the identity's mark added to ``cache_prefix``, if they have ``store_tp_size``.
+
+    With that option (vllm-ascend 0.35) the keys have ``cache_prefix`` in place of the model's path.
+    """
     if not _store_tp_size(transfer):
         return transfer
     prefix = f"{getattr(transfer, 'cache_prefix', '')}{IDENTITY_MARK}"
@@ -165,27 +197,31 @@ def _store_tp_size(transfer: TransferOptions) -> object:
     return getattr(transfer, "store_tp_size", None)
 
 
-def _flat(args: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments by their long names, with each key of a table as NAME.KEY."""
+def _flatten_args(args: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the arguments by their long names, with each entry of a table or JSON object as NAME.KEY.
+
+    Only one level is flattened, and ``lora-modules`` stays whole.
+    """
     flat: dict[str, Any] = {}
-    for written, given in by_name(args).items():
-        name = _SHORT.get(written, written)
-        value = given if name == _ADAPTERS else _parsed(given)
+    for written, given in with_canonical_names(args).items():
+        name = _ABBREVIATIONS.get(written, written)
+        value = given if name == _ADAPTERS else _decode_json_object(given)
         is_table = isinstance(value, Mapping) and name != _ADAPTERS
         flat |= {f"{name}.{key}": item for key, item in value.items()} if is_table else {name: value}
     return flat
 
 
-def _adapter(given: object) -> tuple[str, str]:
-    """The name and path of an entry of ``lora-modules``: NAME=PATH or JSON."""
-    entry = _parsed(given)
+def _parse_adapter(given: object) -> tuple[str, str]:
+    """Returns the name and path in an entry of ``lora-modules``: NAME=PATH, JSON, or one word that is both."""
+    entry = _decode_json_object(given)
     if isinstance(entry, Mapping):
         return str(entry.get("name")), str(entry.get("path"))
     name, _, path = str(given).partition("=")
     return name, path or name
 
 
-def _parsed(value: Any) -> Any:
+def _decode_json_object(value: Any) -> Any:
+    """Decodes a string that is a JSON object, and returns any other value unchanged."""
     try:
         return json.loads(value) if isinstance(value, str) and value.startswith("{") else value
     except ValueError:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd.plugin_api import EngineContext, Remarks
-from kvtierd_vllm.arguments import by_name, count_of
+from kvtierd_vllm.arguments import read_count, with_canonical_names
 from kvtierd_vllm.hosts import WORKER_OPTIONS
 
 KV_PORT_PURPOSE: Final = (
@@ -25,8 +25,11 @@ _PORT_BEFORE_0_4: Final = 20001
 
 
 def default_kv_port(context: EngineContext) -> int:
-    """The port that the engine has had, which a firewall may name; for a new engine, one above the random ports."""
-    if count_of(by_name(context.args), "nnodes", Remarks()) > 1:
+    """Returns the engine's earlier port, which a firewall may name, or else a free one above the random ports.
+
+    An engine with ``nnodes`` above 1 gets a fixed port by its index.
+    """
+    if read_count(with_canonical_names(context.args), "nnodes", Remarks()) > 1:
         # Its parts need the same port, and this node knows neither the others' release nor their earlier plans.
         return _PORT_BEFORE_0_4 + _PORTS_PER_ENGINE * context.index
     earlier = {
@@ -38,7 +41,7 @@ def default_kv_port(context: EngineContext) -> int:
         return earlier[context.name]
     free_ports = (
         port
-        for port in itertools.count(_random_ports(context).stop, _PORTS_PER_ENGINE)
+        for port in itertools.count(_mooncake_port_range(context).stop, _PORTS_PER_ENGINE)
         if all(abs(port - taken) >= _PORTS_PER_ENGINE for taken in earlier.values())
     )
     return next(itertools.islice(free_ports, context.index, None))
@@ -46,13 +49,13 @@ def default_kv_port(context: EngineContext) -> int:
 
 def count_ports_of_lower_ranks(args_by_name: Mapping[str, Any]) -> int:
     """Returns how far above ``kv_port`` an engine that is one data-parallel rank begins. Each worker takes a port."""
-    rank = count_of(args_by_name, "data-parallel-rank", Remarks(), default=0, minimum=0)
-    return rank * math.prod(count_of(args_by_name, name, Remarks()) for name in WORKER_OPTIONS)
+    rank = read_count(args_by_name, "data-parallel-rank", Remarks(), default=0, minimum=0)
+    return rank * math.prod(read_count(args_by_name, name, Remarks()) for name in WORKER_OPTIONS)
 
 
 def note_random_port(context: EngineContext, port: int, remarks: Remarks) -> None:
-    """Notes a port that the transport may take."""
-    random_ports = _random_ports(context)
+    """Adds a note if the port is among those that Mooncake's transport takes at random."""
+    random_ports = _mooncake_port_range(context)
     if port in random_ports:
         remarks.note(
             "engine.kv-port",
@@ -62,7 +65,7 @@ def note_random_port(context: EngineContext, port: int, remarks: Remarks) -> Non
         )
 
 
-def _random_ports(context: EngineContext) -> range:
+def _mooncake_port_range(context: EngineContext) -> range:
     # A host with fewer dies than usual may still have the highest numbers.
     usual_dies = 16 if context.series == "A3" else 8
     dies = max(usual_dies, len(context.inventory.npus))

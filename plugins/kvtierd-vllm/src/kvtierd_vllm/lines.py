@@ -80,7 +80,7 @@ class KvSize:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Stats:
+class LoggedStats:
     """vLLM's line every 10 s. Rates are 0 to 1 over about the last 1000 requests, not since the start.
 
     ``engine`` is the data-parallel engine's number; ``None`` for an aggregate or when that part of the line is missing.
@@ -94,22 +94,22 @@ class Stats:
     external_rate: float | None = None
 
     def has_values(self) -> bool:
-        """Whether any figure was readable."""
+        """Returns whether any figure was readable."""
         return any(
             v is not None
             for v in (self.running, self.waiting, self.used_ratio, self.prefix_rate, self.external_rate)
         )
 
 
-def cleaned(line: str) -> str:
-    """The line without colour codes, at most 64 Ki characters of it."""
+def clean_line(line: str) -> str:
+    """Returns the line without colour codes, cut to 64 Ki characters."""
     if len(line) > MAX_LINE_CHARACTERS:
         line = line[:MAX_LINE_CHARACTERS]
     return _ANSI.sub("", line) if "\x1b" in line else line
 
 
 def may_match(line: str) -> bool:
-    """A cheap prefilter that rejects most lines but none that the parsers below can read.
+    """Returns whether the line is worth parsing. Rejects most lines, but none that the parsers can read.
 
     It runs on every line and is most of what a log costs. Single characters come first: finding one takes half the time
     of a word. "K" stands for all that says KV, "%" for the rates, "#" for V0's blocks.
@@ -121,13 +121,14 @@ def may_match(line: str) -> bool:
     return "oncurrency for " in line or "vailable memory" in line or "kv_cache_size=" in line
 
 
-def kv_size(text: str) -> KvSize | None:
-    """The cache's capacity from one line; of several figures on it (workers of one engine) the smallest."""
-    tokens = [_count(m) for m in _SIZE.findall(text)]
+def parse_kv_size(text: str) -> KvSize | None:
+    """Returns the cache's capacity in a line, or ``None``. Of several workers' figures, takes the smallest."""
+    tokens = [_parse_int_with_commas(m) for m in _SIZE.findall(text)]
     by_concurrency = [
-        round(_count(length) * float(times.replace(",", ""))) for length, times in _CONCURRENCY.findall(text)
+        round(_parse_int_with_commas(length) * float(times.replace(",", "")))
+        for length, times in _CONCURRENCY.findall(text)
     ]
-    blocks = [_count(m) for m in _BLOCKS.findall(text)]
+    blocks = [_parse_int_with_commas(m) for m in _BLOCKS.findall(text)]
     if not (tokens or by_concurrency or blocks):
         return None
     return KvSize(
@@ -137,27 +138,30 @@ def kv_size(text: str) -> KvSize | None:
     )
 
 
-def kv_memory_bytes(text: str) -> int | None:
-    """Memory for the cache in bytes. Zero and below are real answers: nothing is left for it."""
+def parse_kv_memory_bytes(text: str) -> int | None:
+    """Returns the smallest figure for the cache's memory in a line, or ``None``.
+
+    Zero and below are real answers: nothing is left for the cache.
+    """
     sizes_bytes = [int(m) for m in _MEMORY_BYTES.findall(text)]
     for pattern in _MEMORY:
-        sizes_bytes += [_bytes(number, unit) for number, unit in pattern.findall(text)]
-    sizes_bytes += [_bytes(number, unit) for number, _, unit in _MEMORY_CPU.findall(text)]
+        sizes_bytes += [_size_to_bytes(number, unit) for number, unit in pattern.findall(text)]
+    sizes_bytes += [_size_to_bytes(number, unit) for number, _, unit in _MEMORY_CPU.findall(text)]
     return min(sizes_bytes, default=None)
 
 
-def stats(text: str) -> Stats | None:
-    """The last readable statistics record on the line."""
+def parse_stats(text: str) -> LoggedStats | None:
+    """Returns the last readable statistics record in a line, or ``None``."""
     starts = list(_ENGINE.finditer(text))
     # A separate pattern: as an alternative within _ENGINE it would cost half of the time.
     if " Engines Aggregated: " in text:
         starts = sorted((*starts, *_AGGREGATED.finditer(text)), key=lambda match: match.start())
     if not starts:
-        record = _stats_record(text, None)
+        record = _parse_stats_record(text, None)
         return record if record.has_values() else None
     end = len(text)
     for start in reversed(starts):
-        record = _stats_record(text[start.end() : end], start[1])
+        record = _parse_stats_record(text[start.end() : end], start[1])
         if record.has_values():
             return record
         end = start.start()
@@ -165,43 +169,48 @@ def stats(text: str) -> Stats | None:
 
 
 def fatal_message(text: str) -> str | None:
-    """The fatal error message in a line, if any. These messages also appear during a normal stop."""
+    """Returns the fatal error message in a line; ``None`` if it has none, or its level is DEBUG or INFO.
+
+    These messages also appear during a normal stop.
+    """
     for sign in _FATAL:
         at = text.find(sign)
-        if at >= 0 and not _is_routine_record(text):
+        if at >= 0 and not _is_debug_or_info(text):
             start = text.rfind("] ", 0, at) + 2  # behind "[core.py:1512] "
             return text[start if start >= 2 else at :].strip()
     return None
 
 
-def _is_routine_record(text: str) -> bool:
+def _is_debug_or_info(text: str) -> bool:
     record = split_record(text)
     return record is not None and record.level in {"DEBUG", "INFO"}
 
 
-def _stats_record(text: str, engine: str | None) -> Stats:
-    return Stats(
+def _parse_stats_record(text: str, engine: str | None) -> LoggedStats:
+    """Returns the figures in one record, each ``None`` if unreadable. ``engine`` is the engine's number as text."""
+    return LoggedStats(
         engine=int(engine) if engine else None,
-        running=_requests(_RUNNING.search(text)),
-        waiting=_requests(_WAITING.search(text)),
-        used_ratio=_share(_USAGE.search(text)),
-        prefix_rate=_share(_PREFIX_RATE.search(text)),
-        external_rate=_share(_EXTERNAL_RATE.search(text)),
+        running=_parse_request_count(_RUNNING.search(text)),
+        waiting=_parse_request_count(_WAITING.search(text)),
+        used_ratio=_percent_to_ratio(_USAGE.search(text)),
+        prefix_rate=_percent_to_ratio(_PREFIX_RATE.search(text)),
+        external_rate=_percent_to_ratio(_EXTERNAL_RATE.search(text)),
     )
 
 
-def _requests(match: re.Match[str] | None) -> int | None:
+def _parse_request_count(match: re.Match[str] | None) -> int | None:
     return int(match[1]) if match else None
 
 
-def _share(match: re.Match[str] | None) -> float | None:
+def _percent_to_ratio(match: re.Match[str] | None) -> float | None:
+    """Returns the matched percentage as a ratio; ``None`` without a match or above 100."""
     percent = float(match[1]) if match else None
     return percent / 100 if percent is not None and percent <= 100 else None
 
 
-def _count(digits: str) -> int:
+def _parse_int_with_commas(digits: str) -> int:
     return int(digits.replace(",", ""))
 
 
-def _bytes(number: str, unit: str) -> int:
+def _size_to_bytes(number: str, unit: str) -> int:
     return round(float(number) * _UNIT_BYTES[unit])

@@ -44,26 +44,29 @@ _API_SERVER: Final = re.compile(r"\(A(?:PI|pi)Server[^()]{0,80}\)[^(]*$")
 
 
 def read_failed_load(text: str) -> EngineObservation | None:
-    """What a cleaned line says of failed loads; ``None`` if nothing."""
+    """Returns the failed loads that a cleaned line reports; ``None`` if none, or if a client may have sent the text."""
     if not ("ail" in text or "FAILED" in text or "MemcacheBackend" in text or "load_gvas" in text):
         return None
     record = split_record(text)
     if record is None:
-        return _read_other_format(text)
+        return _read_custom_format(text)
     is_from_loader = record.level in {"WARNING", "ERROR"} and record.file.endswith(_LOADING_FILES)
     if not is_from_loader or _may_be_quoted(record.prefix):
         return None
     if record.file == "memcache_backend.py" and (keys := _KEY_LIST.match(record.message)):
-        return _from_key_list(keys, record.line_number, _rank_in(record.prefix))
+        return _read_failed_key_list(keys, record.line_number, _parse_rank(record.prefix))
     if record.file.endswith("scheduler.py"):
         match = _SCHEDULER.match(record.message)
     else:
         match = _WORKER.match(record.message) or _LOST_ADDRESS.match(record.message)
-    return _from_summary(match, record.prefix) if match else None
+    return _read_failure_summary(match, record.prefix) if match else None
 
 
-def _read_other_format(text: str) -> EngineObservation | None:
-    """Reads a line in a log format of the operator's. Such a report counts only with a sign outside the log."""
+def _read_custom_format(text: str) -> EngineObservation | None:
+    """Returns the failed loads that a line in the operator's own log format reports, or ``None``.
+
+    Text that may be a client's gives ``None``. kvtierd later counts such a report only with a sign outside the log.
+    """
     match = _OTHER_KEY_LIST.search(text) or _WORKER.search(text) or _SCHEDULER.search(text)
     if match is None:
         return None
@@ -71,27 +74,33 @@ def _read_other_format(text: str) -> EngineObservation | None:
     if _may_be_quoted(prefix):
         return None
     if match.re is _OTHER_KEY_LIST:
-        return _from_key_list(match, match["number"], _rank_in(prefix))
-    return _from_summary(match, prefix)
+        return _read_failed_key_list(match, match["number"], _parse_rank(prefix))
+    return _read_failure_summary(match, prefix)
 
 
 def _may_be_quoted(prefix: str) -> bool:
-    """Whether what follows this beginning of a line may be a client's text."""
+    """Returns whether what follows this beginning of a line may be a client's text."""
     return introduces_client_text(prefix) or _API_SERVER.search(prefix) is not None
 
 
-def _rank_in(prefix: str) -> str:
+def _parse_rank(prefix: str) -> str:
+    """Returns the worker's rank labels in a line's prefix without DP, such as "PP0 TP1", else its pid, else ""."""
     return " ".join(_RANK.findall(prefix) or _PID.findall(prefix))
 
 
-def _from_summary(match: re.Match[str], prefix: str) -> EngineObservation:
+def _read_failure_summary(match: re.Match[str], prefix: str) -> EngineObservation:
+    """Returns the failed loads in a matched line: the scheduler's count, or one load of a worker."""
     if match.re is _SCHEDULER:
         return EngineObservation(failed_loads=int(match[1] or match[2]), failed_load_source="scheduler")
     load_id = match["request"] or match.groupdict().get("copy")
-    return EngineObservation(failed_loads=1, failed_load_source=_rank_in(prefix), failed_load_id=load_id)
+    return EngineObservation(failed_loads=1, failed_load_source=_parse_rank(prefix), failed_load_id=load_id)
 
 
-def _from_key_list(match: re.Match[str], line_number: str, rank: str) -> EngineObservation | None:
+def _read_failed_key_list(match: re.Match[str], line_number: str, rank: str) -> EngineObservation | None:
+    """Returns one failed load for a "Failed to get key" line, or ``None`` if the line may report a save.
+
+    ``line_number`` is the place in memcache_backend.py that logged the line; it tells a load from a save.
+    """
     has_exception = _EXCEPTION_FOLLOWS in match.string
     if line_number not in _LOAD_LINE_NUMBERS and not has_exception:
         return None

@@ -72,37 +72,38 @@ def read_metrics(text: str) -> EngineObservation:
         progress[rank] = progress.get(rank, 0) + int(sample.value)
     asleep = any(s.labels.get("sleep_state") == "awake" and not s.value for s in samples.get(_SLEEP, ()))
     return EngineObservation(
-        l1_query_tokens=_total(samples, _L1_QUERIES),
-        l1_hit_tokens=_total(samples, _L1_HITS),
-        l3_query_tokens=_total(samples, _L3_QUERIES),
-        l3_hit_tokens=_total(samples, _L3_HITS),
+        l1_query_tokens=_sum_samples(samples, _L1_QUERIES),
+        l1_hit_tokens=_sum_samples(samples, _L1_HITS),
+        l3_query_tokens=_sum_samples(samples, _L3_QUERIES),
+        l3_hit_tokens=_sum_samples(samples, _L3_HITS),
         l1_capacity_tokens=sum(known_capacities)
         if known_capacities and len(known_capacities) == len(capacities)
         else None,
         l1_used_ratio=max((s.value for s in samples.get(_USED, ())), default=None),
-        running=_total(samples, _RUNNING),
-        waiting=_total(samples, _WAITING),
+        running=_sum_samples(samples, _RUNNING),
+        waiting=_sum_samples(samples, _WAITING),
         ttft_buckets=read_buckets(samples, _TTFT),
         l3_load_buckets=read_buckets(samples, _LOAD),
-        l3_load_keys=_total(samples, _LOAD_KEYS),
-        l3_saving_requests=_total(samples, _SAVING_REQUESTS),
-        l3_saving_blocks=_total(samples, _SAVING_BLOCKS),
-        kv_memory_bytes=_memory_bytes(samples.get(_INFO, ())),
+        l3_load_keys=_sum_samples(samples, _LOAD_KEYS),
+        l3_saving_requests=_sum_samples(samples, _SAVING_REQUESTS),
+        l3_saving_blocks=_sum_samples(samples, _SAVING_BLOCKS),
+        kv_memory_bytes=_kv_memory_bytes(samples.get(_INFO, ())),
         progress=sum(progress.values()) if progress else None,
         rank_progress=progress if len(progress) > 1 else None,
         paused="it is in sleep mode" if asleep else None,
-        failed_requests=_failed_requests(samples),
-        responses=_responses(samples),
-        ttft_count=_total(samples, _TTFT_COUNT),
+        failed_requests=_count_failed_requests(samples),
+        responses=_count_responses(samples),
+        ttft_count=_sum_samples(samples, _TTFT_COUNT),
         ttft_sum_seconds=sum(s.value for s in samples[_TTFT_SUM]) if _TTFT_SUM in samples else None,
-        prefill_computed_tokens=_total(samples, _SOURCES, source="local_compute"),
-        prefill_local_tokens=_total(samples, _SOURCES, source="local_cache_hit"),
-        prefill_l3_tokens=_total(samples, _SOURCES, source="external_kv_transfer"),
-        queued=_total(samples, _REASONS, reason="capacity"),
+        prefill_computed_tokens=_sum_samples(samples, _SOURCES, source="local_compute"),
+        prefill_local_tokens=_sum_samples(samples, _SOURCES, source="local_cache_hit"),
+        prefill_l3_tokens=_sum_samples(samples, _SOURCES, source="external_kv_transfer"),
+        queued=_sum_samples(samples, _REASONS, reason="capacity"),
     )
 
 
-def _failed_requests(samples: Mapping[str, list[Sample]]) -> int | None:
+def _count_failed_requests(samples: Mapping[str, list[Sample]]) -> int | None:
+    """Returns the number of requests that were refused or ended in an error; ``None`` without the metric."""
     if _FINISHED not in samples:
         return None
     posts = [s for s in samples.get(_HTTP, ()) if s.labels.get("method") == "POST"]
@@ -111,8 +112,11 @@ def _failed_requests(samples: Mapping[str, list[Sample]]) -> int | None:
     return int(refused + max(failed, errors))  # an error outside a stream is in both counters
 
 
-def _responses(samples: Mapping[str, list[Sample]]) -> dict[str, int] | None:
-    """Counts the answers to requests for the model. vLLM tells only the class of a status."""
+def _count_responses(samples: Mapping[str, list[Sample]]) -> dict[str, int] | None:
+    """Counts the answers to requests for the model by status class, which is all that vLLM tells.
+
+    A broken stream counts as 5xx. Returns ``None`` without the metric.
+    """
     if _HTTP not in samples:
         return None
     responses = dict.fromkeys(("2xx", "4xx", "5xx"), 0)
@@ -122,25 +126,30 @@ def _responses(samples: Mapping[str, list[Sample]]) -> dict[str, int] | None:
         if is_for_model and labels.get("status") in responses:
             responses[labels["status"]] += int(sample.value)
     # A stream that ends with an error has had status 200.
-    broken_streams = max(0, (_total(samples, _FINISHED, finished_reason="error") or 0) - responses["5xx"])
+    broken_streams = max(
+        0, (_sum_samples(samples, _FINISHED, finished_reason="error") or 0) - responses["5xx"]
+    )
     responses["2xx"] = max(0, responses["2xx"] - broken_streams)
     responses["5xx"] += broken_streams
     return responses
 
 
-def _total(samples: Mapping[str, list[Sample]], name: str, **labels: str) -> int | None:
+def _sum_samples(samples: Mapping[str, list[Sample]], name: str, **labels: str) -> int | None:
+    """Returns the sum of the metric's samples that have these labels; ``None`` if there are none."""
     values = [s.value for s in samples.get(name, ()) if labels.items() <= s.labels.items()]
     return int(sum(values)) if values else None
 
 
-def _memory_bytes(infos: Sequence[Sample]) -> int | None:
-    """Memory of one card's cache, which is there when the operator has set it (--kv-cache-memory)."""
+def _kv_memory_bytes(infos: Sequence[Sample]) -> int | None:
+    """Returns the least cache memory of a card; ``None`` unless the operator has set it (--kv-cache-memory)."""
     written = [sample.labels.get("kv_cache_memory_bytes", "") for sample in infos]
     return min((int(text) for text in written if text.isdecimal() and int(text) > 0), default=None)
 
 
 def _capacity_tokens(labels: Mapping[str, str]) -> int | None:
-    """Capacity of one engine's cache: its own figure, else (older versions) blocks times block size."""
+    """Returns one engine's cache capacity: its own figure, else (older versions) blocks times block size, else
+    ``None``.
+    """
     figures = {
         name: int(value) for name, value in labels.items() if name in _CAPACITY_LABELS and value.isdecimal()
     }

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd.plugin_api import EngineContext, Remarks
-from kvtierd_vllm.arguments import by_name, canonical
+from kvtierd_vllm.arguments import canonical_name, with_canonical_names
 from kvtierd_vllm.hosts import ray_spans_hosts
 
 KEEP_PATH_KEY: Final = "keep-model-path"
@@ -20,8 +20,14 @@ _DRAFT_TABLE: Final = "speculative-config"
 _DRAFT_PATHS: Final = (f"{_DRAFT_TABLE}.model", "spec-model")
 
 
-def why_not_linked(context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks) -> str | None:
-    """Why the engine must get the model's own path; ``None`` if it can have the link."""
+def find_link_obstacle(
+    context: EngineContext, args_by_name: Mapping[str, Any], remarks: Remarks
+) -> str | None:
+    """Returns why the engine must get the model's own path, or ``None`` if it can have the link.
+
+    A boolean ``keep-model-path`` decides alone, and another value is refused. Otherwise, Ray over several hosts and a
+    LoRA resolver need the path.
+    """
     keeps_path = args_by_name.get(KEEP_PATH_KEY)
     if isinstance(keeps_path, bool):
         return f"args.{KEEP_PATH_KEY} is true" if keeps_path else None
@@ -37,7 +43,7 @@ def why_not_linked(context: EngineContext, args_by_name: Mapping[str, Any], rema
 
 
 def note_kept_path(context: EngineContext, why: str, remarks: Remarks) -> None:
-    """Says which weights can share keys when the keys have no identity."""
+    """Adds a note that the keys have no identity, and which weights can therefore share them."""
     name = context.model.rpartition("/")[2]
     remarks.note(
         "engine.path-kept",
@@ -46,10 +52,16 @@ def note_kept_path(context: EngineContext, why: str, remarks: Remarks) -> None:
     )
 
 
-def args_beside_link(context: EngineContext, args: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments with which an engine that gets the link behaves as it would with the path."""
-    given = by_name(args)
-    linked_args = {key: _with_linked_draft(context, canonical(key), value) for key, value in args.items()}
+def args_for_linked_model(context: EngineContext, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the arguments with which an engine that gets the link behaves as it would with the path.
+
+    ``served-model-name`` and, without a ``config`` file, ``tokenizer`` default to the real path. A draft at the model's
+    path gets the link.
+    """
+    given = with_canonical_names(args)
+    linked_args = {
+        key: _with_linked_draft(context, canonical_name(key), value) for key, value in args.items()
+    }
     if "served-model-name" not in given:
         linked_args["served-model-name"] = context.model
     # vLLM chooses some chat templates by the end of the tokenizer's path. A file of options may name another tokenizer,
@@ -60,7 +72,10 @@ def args_beside_link(context: EngineContext, args: Mapping[str, Any]) -> dict[st
 
 
 def _with_linked_draft(context: EngineContext, name: str, value: Any) -> Any:
-    """vLLM finds that a draft lies in the model's own files by comparing the two paths as text."""
+    """Returns the option's value with the link in place of a draft path that equals the model's path.
+
+    vLLM finds that a draft lies in the model's own files by comparing the two paths as text.
+    """
     if name in _DRAFT_PATHS and value == context.model:
         return context.model_link
     if name != _DRAFT_TABLE:

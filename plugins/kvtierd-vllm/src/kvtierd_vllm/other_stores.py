@@ -12,8 +12,8 @@ _STORE_NAMES: Final = re.compile(r"Store|LMCache|UCM|FlexKV|HF3FS")
 _KEPT_FIELDS: Final = ("kv_connector", "kv_connector_extra_config", "kv_load_failure_policy", *DIRECT_FIELDS)
 
 
-def other_store(line: EngineLine) -> str:
-    """The name of its store's back end or connector; "" if it has none, or uses MemCache."""
+def find_other_store(line: EngineLine) -> str:
+    """Returns the name of the engine's store back end or connector; "" if it has none, or uses MemCache."""
     if line.uses_memcache:
         return ""
     for connector in line.stores:
@@ -23,8 +23,11 @@ def other_store(line: EngineLine) -> str:
     return next((name for name in names if _STORE_NAMES.search(name)), "")
 
 
-def kept_store(line: EngineLine) -> tuple[str, dict[str, Any]]:
-    """The role, and the ``args`` that give the engine its connectors as they were, and no pool."""
+def import_kept_store(line: EngineLine) -> tuple[str, dict[str, Any]]:
+    """Returns the role, and the ``args`` that give the engine its connectors as they were, and no pool.
+
+    Drops null values and unknown fields of the outer connector. ``kv_port`` is the last that any connector names.
+    """
     outer = line.connectors[0]
     table = {name: _without_nulls(outer[name]) for name in _KEPT_FIELDS if outer.get(name) is not None}
     # The plan must know the port that is really used, which within a MultiConnector is an inner one's.
@@ -35,7 +38,7 @@ def kept_store(line: EngineLine) -> tuple[str, dict[str, Any]]:
 
 
 def _without_nulls(value: Any) -> Any:
-    """TOML has no null."""
+    """Returns the value without table entries that are ``None``, at any depth. TOML has no null."""
     if isinstance(value, dict):
         return {key: _without_nulls(item) for key, item in value.items() if item is not None}
     return [_without_nulls(item) for item in value] if isinstance(value, list) else value

@@ -12,7 +12,7 @@ from typing import Final
 
 from kvtierd.plugin_api import EngineContext, EnginePatch, FileSpec, Remarks
 from kvtierd_vllm.arguments import options_in_effect
-from kvtierd_vllm.forms import parsed_version
+from kvtierd_vllm.forms import parse_major_minor
 from kvtierd_vllm.logprobs_patch import MARKER_NAME
 
 PLUGIN_NAME: Final = "kvtierd_logprobs_patch"
@@ -29,8 +29,12 @@ _SOURCE: Final = resources.files("kvtierd_vllm").joinpath("logprobs_patch.py").r
 
 
 def plan_patch(context: EngineContext, remarks: Remarks) -> EnginePatch | None:
-    """Returns the patch for an engine with the pool, if it needs one. Notes the harm if a setting keeps the patch out."""
-    if not _has_fault(context):
+    """Returns the patch for an engine with the pool; ``None`` if it needs none, or ``patch_engines`` is off.
+
+    Adds a note on the harm if that setting or ``VLLM_PLUGINS`` keeps a needed patch out. With ``VLLM_PLUGINS``, the
+    patch is returned all the same.
+    """
+    if not _may_have_logprobs_fault(context):
         return None
     if not context.allows_patches:
         remarks.note("engine.unpatched", f"{_HARM}, since [node] patch_engines is off")
@@ -58,9 +62,12 @@ def patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
     )
 
 
-def _has_fault(context: EngineContext) -> bool:
-    """An engine of unknown version may have the fault, and the patch does no harm to one that has not."""
-    version = parsed_version(context.version or "")
+def _may_have_logprobs_fault(context: EngineContext) -> bool:
+    """Returns whether the engine's version is unknown or has the fault, or its scheduler may be replaced.
+
+    The patch does no harm to an engine without the fault.
+    """
+    version = parse_major_minor(context.version or "")
     may_replace_scheduler = (
         _OTHER_SCHEDULER.search(f"{options_in_effect(context)} {list(context.env)}") is not None
     )

@@ -25,7 +25,7 @@ from kvtierd.plugin_api import (
     Remarks,
     render_local,
 )
-from kvtierd_vllm.forms import form_of, parsed_version, predates_connector
+from kvtierd_vllm.forms import choose_form, parse_major_minor, predates_connector
 from kvtierd_vllm.transfer import OPTIONS_KEY, TransferOptions
 
 RECONNECT_KEYS: Final = {"ock.mmc.client.retry_milliseconds": "30000"}
@@ -33,7 +33,7 @@ RECONNECT_KEYS: Final = {"ock.mmc.client.retry_milliseconds": "30000"}
 
 _WORST_FIRST: Final[tuple[FailedLoad, ...]] = ("ignores", "ends-engine", "unknown", "fails-request")
 _LOAD_FAULTS: Final = "engine.load-faults"
-_WHEN: Final = "when blocks go between lookup and load, above all in a crash in the pool"
+_WHEN_LOADS_FAIL: Final = "when blocks go between lookup and load, above all in a crash in the pool"
 
 _UNKNOWN_VERSION: Final = (0, 0)
 _REPORTS_FAILED_LOADS: Final = (0, 23)  # 0.21 and 0.22 report them too, but save the blocks while they load
@@ -50,12 +50,17 @@ _HYBRID_NAMES: Final = re.compile(r"deepseek[-_]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-
 def with_safe_loads(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> TransferOptions:
-    """Adds ``load_async`` and ``kv_load_failure_policy`` where the operator has left them open."""
+    """Returns the options with safe values for ``load_async`` and ``kv_load_failure_policy`` where they are unset.
+
+    The policy becomes "recompute" where that is known to give right answers, and otherwise, as on a decode engine,
+    "fail". Version 0.13 and releases without the connector get neither value. Refuses a policy that this version or
+    model cannot follow.
+    """
     if predates_connector(context.version):
         return options  # its vLLM would exit on a failure policy
-    form = form_of(context.version, Remarks())
+    form = choose_form(context.version, Remarks())
     wanted = options.kv_load_failure_policy
-    if form.old:
+    if form.is_before_0_14:
         if wanted is not None:
             remarks.refuse(
                 "engine.kv-transfer",
@@ -72,24 +77,28 @@ def with_safe_loads(
     # A decode engine that recomputed would hide a broken hand-over behind slow answers.
     can_recompute = (
         is_hybrid(context, options) is False
-        and _version(context) >= _REPORTS_FAILED_LOADS
+        and _engine_version(context) >= _REPORTS_FAILED_LOADS
         and context.role != "decode"
         and wanted != "fail"
     )
     # Options that this driver does not know may need synchronous loads.
     if can_recompute and options.load_async is None and not (options.use_layerwise or options.model_extra):
         options = options.model_copy(update={"load_async": True})
-    # This must follow the update above, because _repeats_correctly reads load_async.
+    # This must follow the update above, because _can_recompute_correctly reads load_async.
     recomputes = can_recompute and all(
-        _repeats_correctly(context, args_by_name, store) for store in (options, *_own_stores(options))
+        _can_recompute_correctly(context, args_by_name, store)
+        for store in (options, *_operator_store_options(options))
     )
     return options.model_copy(
         update={"kv_load_failure_policy": wanted or ("recompute" if recomputes else "fail")}
     )
 
 
-def _own_stores(options: TransferOptions) -> list[TransferOptions]:
-    """How the stores load that the operator has named. They get none of the options that kvtierd adds for the pool."""
+def _operator_store_options(options: TransferOptions) -> list[TransferOptions]:
+    """Returns ``load_async`` and ``use_layerwise`` of each store connector that the operator has named.
+
+    These stores get none of the options that kvtierd adds for the pool.
+    """
     stores = []
     for connector in options.named_connectors():
         if "Store" in str(connector.get("kv_connector")):
@@ -100,7 +109,7 @@ def _own_stores(options: TransferOptions) -> list[TransferOptions]:
     return stores
 
 
-class _Harm(NamedTuple):
+class _LoadHarm(NamedTuple):
     """One thing that a failed load can do, with the note that says so."""
 
     outcome: FailedLoad
@@ -111,10 +120,15 @@ class _Harm(NamedTuple):
 def failed_load_outcome(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
 ) -> FailedLoad:
-    """The worst that a failed load does to an engine without the guard. ``options`` are from ``with_safe_loads``."""
-    if _version(context) == _UNKNOWN_VERSION:
+    """Returns the worst effect of a failed load on an engine without the guard.
+
+    That is "recomputes" if there is no harm, and always "unknown" for an unknown version.
+
+    ``options`` are from ``with_safe_loads``.
+    """
+    if _engine_version(context) == _UNKNOWN_VERSION:
         return "unknown"
-    outcomes = {harm.outcome for harm in _harms(context, args_by_name, options)}
+    outcomes = {harm.outcome for harm in _find_harms(context, args_by_name, options)}
     for outcome in _WORST_FIRST:
         if outcome in outcomes:
             return outcome
@@ -124,26 +138,36 @@ def failed_load_outcome(
 def note_faults(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> None:
-    """Says what a fault costs an engine without the guard, beyond a miss. ``options`` are from ``with_safe_loads``."""
-    for harm in _harms(context, args_by_name, options):
+    """Adds a note for each harm beyond a miss that a fault does to an engine without the guard.
+
+    ``options`` are from ``with_safe_loads``.
+    """
+    for harm in _find_harms(context, args_by_name, options):
         remarks.note(harm.code, harm.message)
 
 
 def note_skipped_saves(context: EngineContext, options: TransferOptions, remarks: Remarks) -> None:
-    """Says that synchronous loads cost a dialogue its later hits: the connector saves nothing in a step that loads."""
+    """Adds a note if synchronous loads cost a dialogue its later hits.
+
+    From 0.28 on, the connector saves nothing in a step that loads. Decode and layer-wise engines get no note.
+    """
     loads_in_step = not options.load_async and not options.use_layerwise
-    if not loads_in_step or context.role == "decode" or _version(context) < _SKIPS_SAVES_AFTER_HIT:
+    if not loads_in_step or context.role == "decode" or _engine_version(context) < _SKIPS_SAVES_AFTER_HIT:
         return
     is_tested = is_hybrid(context, options) is False
     remarks.note(
         "engine.no-save-after-hit",
-        f"with synchronous loads, {_who(context)} may not store what follows a hit, so a growing dialogue hits only on"
+        f"with synchronous loads, {_format_package_version(context)} may not store what follows a hit,"
+        " so a growing dialogue hits only on"
         f" its first turn. {OPTIONS_KEY}.load_async = true stores every turn"
         + ("" if is_tested else ", but its failed loads are tested only for models with full attention"),
     )
 
 
-def _harms(context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions) -> list[_Harm]:
+def _find_harms(
+    context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
+) -> list[_LoadHarm]:
+    """Returns what a fault of the pool can do to the engine, to a request and to the pool's blocks."""
     harms = (
         _harm_to_engine(context, options),
         _harm_to_request(context, args_by_name, options),
@@ -152,13 +176,15 @@ def _harms(context: EngineContext, args_by_name: Mapping[str, Any], options: Tra
     return [harm for harm in harms if harm is not None]
 
 
-def _harm_to_engine(context: EngineContext, options: TransferOptions) -> _Harm | None:
-    if not (options.use_layerwise and _LAYERWISE_RAISES <= _version(context) < _SURVIVES_MORE):
+def _harm_to_engine(context: EngineContext, options: TransferOptions) -> _LoadHarm | None:
+    """Returns a harm if this version ends a layer-wise engine at a failed copy; else ``None``."""
+    if not (options.use_layerwise and _LAYERWISE_RAISES <= _engine_version(context) < _SURVIVES_MORE):
         return None
-    return _Harm(
+    return _LoadHarm(
         "ends-engine",
         "engine.layerwise-faults",
-        f"with use_layerwise, {_who(context)} ends the engine when a process with the pool's memory or the endpoint"
+        f"with use_layerwise, {_format_package_version(context)} ends the engine when a process with the"
+        " pool's memory or the endpoint"
         " dies during a save or load, and in rare cases when the endpoint or the MetaService is restarted;"
         " kvtierd then starts it again",
     )
@@ -166,27 +192,30 @@ def _harm_to_engine(context: EngineContext, options: TransferOptions) -> _Harm |
 
 def _harm_to_request(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
-) -> _Harm | None:
+) -> _LoadHarm | None:
+    """Returns what a failed load does to its request; ``None`` if the request is recomputed correctly."""
     hybrid = is_hybrid(context, options)
     what = " of a model with hybrid attention" if hybrid else ""
-    no_recovery = f"{_who(context)} does not recover from a failed load{what}"
-    if _overlooks_failed_loads(context, options):
-        return _Harm("ignores", _LOAD_FAULTS, f"{no_recovery}: it may give a wrong answer {_WHEN}")
-    if _ends_at_every_failed_load(context, options):
-        return _Harm("ends-engine", _LOAD_FAULTS, f"{no_recovery}: it ends the engine {_WHEN}")
+    no_recovery = f"{_format_package_version(context)} does not recover from a failed load{what}"
+    if _may_ignore_failed_loads(context, options):
+        return _LoadHarm(
+            "ignores", _LOAD_FAULTS, f"{no_recovery}: it may give a wrong answer {_WHEN_LOADS_FAIL}"
+        )
+    if _is_failed_load_fatal(context, options):
+        return _LoadHarm("ends-engine", _LOAD_FAULTS, f"{no_recovery}: it ends the engine {_WHEN_LOADS_FAIL}")
     if options.kv_load_failure_policy != "recompute":
-        remedy = _remedy(context, options)
+        remedy = _recompute_advice(context, options)
         advice = f"; to recompute it, {remedy}" if remedy else ""
-        return _Harm("fails-request", _LOAD_FAULTS, f"a request fails {_WHEN}{advice}")
-    if not _repeats_correctly(context, args_by_name, options):
-        return _Harm(
+        return _LoadHarm("fails-request", _LOAD_FAULTS, f"a request fails {_WHEN_LOADS_FAIL}{advice}")
+    if not _can_recompute_correctly(context, args_by_name, options):
+        return _LoadHarm(
             "ignores",
             "engine.recompute-risk",
             "vLLM garbles the text when it recomputes a synchronous load under asynchronous scheduling or with the V2"
             f" model runner (vLLM issue 49250); write {OPTIONS_KEY}.load_async = true or async-scheduling = false",
         )
     if hybrid is not False:
-        return _Harm(
+        return _LoadHarm(
             "unknown",
             _LOAD_FAULTS,
             "failed loads are recomputed only if all layers of the model have full attention;"
@@ -197,31 +226,35 @@ def _harm_to_request(
 
 def _harm_to_pool(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
-) -> _Harm | None:
+) -> _LoadHarm | None:
+    """Returns a harm if the engine may save wrong blocks after a failed load; else ``None``."""
     decode_saves = options.consumer_is_to_put or getattr(options, "save_decode_cache", False)
     if context.role == "decode" and not decode_saves:
         return None
     code = "engine.saves-after-failed-load"
     message = (
-        f"after a failed load, {_who(context)} may save wrong blocks, and hits on them are wrong until the pool"
+        f"after a failed load, {_format_package_version(context)} may save wrong blocks,"
+        " and hits on them are wrong until the pool"
         " (kvtierctl purge) and the engines' own caches are emptied"
     )
-    if _overlooks_failed_loads(context, options):
-        return _Harm("ignores", code, message)
-    if _ends_at_every_failed_load(context, options):
+    if _may_ignore_failed_loads(context, options):
+        return _LoadHarm("ignores", code, message)
+    if _is_failed_load_fatal(context, options):
         return None
-    version = _version(context)
+    version = _engine_version(context)
     saves_with_load = version < _SAVES_AFTER_LOADS and not _loads_asynchronously(options)
-    saves_next_chunk = version < _SURVIVES_MORE and not _repeats_correctly(context, args_by_name, options)
+    saves_next_chunk = version < _SURVIVES_MORE and not _can_recompute_correctly(
+        context, args_by_name, options
+    )
     if saves_with_load or saves_next_chunk:
         advice = "asynchronous loads avoid that, and so does async-scheduling = false from 0.30 on"
-        return _Harm("ignores", code, f"{message}; {advice}")
+        return _LoadHarm("ignores", code, f"{message}; {advice}")
     return None
 
 
-def _overlooks_failed_loads(context: EngineContext, options: TransferOptions) -> bool:
-    """Whether the connector may only log a failed load, so that vLLM goes on with the blocks."""
-    version = _version(context)
+def _may_ignore_failed_loads(context: EngineContext, options: TransferOptions) -> bool:
+    """Returns whether the connector may only log a failed load, so that vLLM goes on with the blocks."""
+    version = _engine_version(context)
     if options.use_layerwise:
         return _UNKNOWN_VERSION < version < _LAYERWISE_RAISES
     if is_hybrid(context, options):
@@ -231,16 +264,23 @@ def _overlooks_failed_loads(context: EngineContext, options: TransferOptions) ->
     return _UNKNOWN_VERSION < version < _REPORTS_FAILED_LOADS
 
 
-def _ends_at_every_failed_load(context: EngineContext, options: TransferOptions) -> bool:
-    return bool(options.use_layerwise and is_hybrid(context, options) and _version(context) < _SURVIVES_MORE)
+def _is_failed_load_fatal(context: EngineContext, options: TransferOptions) -> bool:
+    """Returns whether a failed load ends the engine: a layer-wise, hybrid one before 0.31 or of unknown version."""
+    return bool(
+        options.use_layerwise and is_hybrid(context, options) and _engine_version(context) < _SURVIVES_MORE
+    )
 
 
-def _who(context: EngineContext) -> str:
+def _format_package_version(context: EngineContext) -> str:
     return f"vllm-ascend {context.version}" if context.version else "vllm-ascend"
 
 
-def own_conf(context: EngineContext, options: TransferOptions) -> FileSpec | None:
-    """A layer-wise engine's copy of mmc-local.conf: its connector raises for a call that finds no connection."""
+def layerwise_conf_file(context: EngineContext, options: TransferOptions) -> FileSpec | None:
+    """Returns a layer-wise engine's copy of mmc-local.conf, with which calls wait for a restarted endpoint.
+
+    Its connector raises for a call that finds no connection. Returns ``None`` for other engines, without an endpoint,
+    or if the conf is invalid.
+    """
     conf = context.local_conf
     install = context.inventory.install_in(context.python)
     if not options.use_layerwise or conf.meta_service_url == context.meta_conf.meta_service_url:
@@ -253,8 +293,8 @@ def own_conf(context: EngineContext, options: TransferOptions) -> FileSpec | Non
     return FileSpec(path=f"{context.work_dir}/mmc-local.conf", content=text)
 
 
-def _remedy(context: EngineContext, options: TransferOptions) -> str:
-    """What the operator can write to have failed loads recomputed; empty if nothing helps."""
+def _recompute_advice(context: EngineContext, options: TransferOptions) -> str:
+    """Returns what the operator can write to have failed loads recomputed; "" if nothing helps."""
     hybrid = is_hybrid(context, options)
     if hybrid or context.role == "decode":
         return ""
@@ -270,17 +310,18 @@ def _remedy(context: EngineContext, options: TransferOptions) -> str:
     return " and ".join(steps) or "leave kv_load_failure_policy out"
 
 
-def _version(context: EngineContext) -> tuple[int, int]:
-    """Major and minor."""
-    return parsed_version(context.version or "") or _UNKNOWN_VERSION
+def _engine_version(context: EngineContext) -> tuple[int, int]:
+    """Returns the engine's major and minor version; ``(0, 0)`` if unknown."""
+    return parse_major_minor(context.version or "") or _UNKNOWN_VERSION
 
 
 def _is_named_hybrid(context: EngineContext, options: TransferOptions) -> bool:
+    """Returns the operator's ``hybrid`` option, or else whether the model has the name of a hybrid model."""
     return options.hybrid if options.hybrid is not None else bool(_HYBRID_NAMES.search(context.model))
 
 
 def is_hybrid(context: EngineContext, options: TransferOptions) -> bool | None:
-    """Whether the layers keep different kinds of KV: by the settings, the name or config.json. ``None`` is unknown."""
+    """Returns whether the layers keep different kinds of KV, by settings, name or config.json; ``None`` if unknown."""
     if options.hybrid is not None:
         return options.hybrid
     if _is_named_hybrid(context, options):
@@ -289,13 +330,17 @@ def is_hybrid(context: EngineContext, options: TransferOptions) -> bool | None:
 
 
 def _loads_asynchronously(options: TransferOptions) -> bool:
+    """Returns whether ``load_async`` is on and ``use_layerwise`` is not."""
     return bool(options.load_async and not options.use_layerwise)
 
 
-def _repeats_correctly(
+def _can_recompute_correctly(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
 ) -> bool:
-    """Whether vLLM computes the right answer after a failed load."""
+    """Returns whether vLLM computes the right answer after a failed load.
+
+    That needs asynchronous loads that are not layer-wise, or the V1 runner with asynchronous scheduling turned off.
+    """
     in_order = (
         args_by_name.get("async-scheduling") is False or args_by_name.get("no-async-scheduling") is True
     )
@@ -303,5 +348,5 @@ def _repeats_correctly(
 
 
 def has_v1_runner(context: EngineContext) -> bool:
-    """Whether the engine keeps vLLM's first model runner."""
+    """Returns whether the engine keeps vLLM's first model runner."""
     return context.env.get("VLLM_USE_V2_MODEL_RUNNER", "0") == "0"

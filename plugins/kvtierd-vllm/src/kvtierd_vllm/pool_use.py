@@ -9,13 +9,13 @@ from kvtierd.plugin_api import EngineContext, PoolSupport, Remarks
 from kvtierd_vllm.arguments import options_in_effect
 from kvtierd_vllm.forms import FIRST_WITH_CONNECTOR
 from kvtierd_vllm.hosts import ray_spans_hosts
-from kvtierd_vllm.transfer import L3_KEY, wants_l3
+from kvtierd_vllm.transfer import L3_KEY, read_l3_option
 
 # The values of --convert, and of --task in older versions, with which the engine generates no text.
 _POOLING_TASKS: Final = ("embed", "embedding", "classify", "score", "reward")
 
 
-def gets_pool(
+def decide_pool_use(
     context: EngineContext,
     args_by_name: Mapping[str, Any],
     remarks: Remarks,
@@ -23,8 +23,12 @@ def gets_pool(
     has_connector: bool = True,
     support: PoolSupport | None = None,
 ) -> bool:
-    """As ``args.l3`` says. Without that, an engine gets the node's pool if it can use it; a note says why it cannot."""
-    if not wants_l3(args_by_name, remarks, has_pool=bool(context.local_conf_path)):
+    """Returns whether the engine uses the pool: as ``args.l3`` says, or else if the node has one that it can use.
+
+    An engine that embeds, has an obstacle in ``support`` or lacks the connector cannot, and gets a note. ``l3 = "on"``
+    overrides the first two, and is refused without the connector.
+    """
+    if not read_l3_option(args_by_name, remarks, has_pool=bool(context.local_conf_path)):
         return False
     is_demanded = L3_KEY in args_by_name
     if not has_connector:
@@ -42,7 +46,10 @@ def gets_pool(
 
 
 def find_option_obstacle(context: EngineContext) -> PoolSupport | None:
-    """Names the option that keeps the engine from the pool, whatever its model is."""
+    """Returns an obstacle to the pool for ``kv-offloading-size``, or Ray over several hosts without a cluster.
+
+    Returns ``None`` otherwise. The model plays no part.
+    """
     options = options_in_effect(context)
     if options.get("kv-offloading-size") is not None:
         return PoolSupport(
@@ -59,7 +66,10 @@ def find_option_obstacle(context: EngineContext) -> PoolSupport | None:
 
 
 def embedding_sign(args_by_name: Mapping[str, Any], embedding_file: str = "") -> str:
-    """The option or file that shows that the engine generates no text, in vLLM's order; "" if none does."""
+    """Returns the option or file that shows that the engine generates no text, in vLLM's order; "" if none does.
+
+    ``embedding_file`` names a model file that is already known to show this. Options can overrule that file.
+    """
     runner = args_by_name.get("runner", "auto")
     if runner == "pooling":
         return "--runner pooling"

@@ -38,7 +38,7 @@ def split_record(text: str) -> VllmRecord | None:
 
 
 def before_client_text(text: str) -> str:
-    """Returns the text up to the first request id, prompt or answer."""
+    """Returns the text through the first label of a request id, prompt or answer; all of it without such a label."""
     for label in _CLIENT_TEXT_LABELS:
         if label in text:
             text = text[: text.index(label) + len(label)]
@@ -46,5 +46,5 @@ def before_client_text(text: str) -> str:
 
 
 def introduces_client_text(text: str) -> bool:
-    """Whether a request id, prompt or answer begins in the text or right after it."""
+    """Returns whether a request id, prompt or answer begins in the text or right after it."""
     return any(label in text for label in _CLIENT_TEXT_LABELS)

@@ -23,8 +23,8 @@ from kvtierd.plugin_api import (
     TierTokens,
 )
 from kvtierd_vllm import lines, start_lines
-from kvtierd_vllm.arguments import by_name, count_of
-from kvtierd_vllm.hosts import place
+from kvtierd_vllm.arguments import read_count, with_canonical_names
+from kvtierd_vllm.hosts import place_part
 from kvtierd_vllm.load_lines import read_failed_load
 from kvtierd_vllm.metrics import read_metrics
 from kvtierd_vllm.records import before_client_text
@@ -63,8 +63,12 @@ class VllmServer:
     ready_seconds: float = 300.0
 
     def metrics_url(self, context: EngineContext) -> str | None:
-        """``None`` on a headless follower: it has no HTTP server."""
-        return None if place(context, by_name(context.args), Remarks()).headless else f"{context.url}/metrics"
+        """Returns the URL of /metrics; ``None`` on a headless part, which has no HTTP server."""
+        return (
+            None
+            if place_part(context, with_canonical_names(context.args), Remarks()).headless
+            else f"{context.url}/metrics"
+        )
 
     def observe(self, metrics_text: str) -> EngineObservation:
         return read_metrics(metrics_text)
@@ -81,20 +85,20 @@ class VllmServer:
         return start_lines.read_start(line)
 
     def read_line(self, line: str) -> EngineObservation | None:
-        """One line of the log. ``failed_loads`` is how many this line reports, not a total.
+        """Parses one log line; ``None`` if it says nothing. ``failed_loads`` is this line's count, not a total.
 
         Memory of zero or less for the cache is a fatal sign: the card is occupied, or the share for vLLM too small.
         """
         if not lines.may_match(line):
             return None
-        return read_text(lines.cleaned(line))
+        return parse_clean_line(lines.clean_line(line))
 
     def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
-        """The model's names in requests. Adapters are not among them."""
+        """Returns the model's names in requests. Adapters are not among them."""
         return _served_names(model, args)
 
     def generation(self, context: EngineContext) -> HttpCall:
-        """One token after a short prompt."""
+        """Returns a request that generates one token after a short prompt. The caller adds the API key."""
         body = {
             "model": served_name(context),
             "prompt": "kvtierd",
@@ -104,7 +108,10 @@ class VllmServer:
         return HttpCall(path="/v1/completions", body=body)
 
     def embedding_api(self, model: str) -> EmbeddingApi:
-        """The routes of a pooling model. /pooling is last, because older versions answer it for every token."""
+        """Returns requests for the routes of a pooling model.
+
+        /pooling is last, because older versions answer it for every token.
+        """
         text = {"model": model, "input": "kvtierd"}
         pair = {"model": model, "query": "kvtierd", "documents": ["kvtierd"]}
         bodies = {"/v1/embeddings": text, "/rerank": pair, "/classify": text, "/pooling": text}
@@ -112,12 +119,13 @@ class VllmServer:
         return EmbeddingApi(calls=calls, result_fields=("data", "results"))
 
     def generated(self, body: bytes) -> str:
-        """The completion's text. It may be empty: a token need not be printable, but one must have been counted.
+        """Returns the completion's text. It may be empty: a token need not be printable, but one must have been
+        counted.
 
         Raises:
             ValueError: it is not a completion, or no token was generated.
         """
-        answer = _object(body)
+        answer = _parse_json_object(body)
         try:
             text = answer["choices"][0]["text"]
             count = (answer.get("usage") or {}).get("completion_tokens")
@@ -128,19 +136,19 @@ class VllmServer:
         return text
 
     def tokens(self, body: bytes) -> TierTokens:
-        """From ``usage.prompt_tokens_details``, which vLLM fills under ``--enable-prompt-tokens-details``.
+        """Returns how many prompt tokens each tier served, from the answer's ``usage.prompt_tokens_details``.
 
-        Its ``cached_tokens`` are those of L1 and L3 together: which is which is unknown unless there are none. vLLM has
-        no L2.
+        vLLM fills that under ``--enable-prompt-tokens-details``. Its ``cached_tokens`` are those of L1 and L3
+        together: which is which is unknown unless there are none. vLLM has no L2.
 
         Raises:
             ValueError: it is not JSON.
         """
-        usage = _object(body).get("usage")
+        usage = _parse_json_object(body).get("usage")
         usage = usage if isinstance(usage, dict) else {}
         details = usage.get("prompt_tokens_details")
-        prompt = _whole(usage.get("prompt_tokens"))
-        cached = _whole(details.get("cached_tokens")) if isinstance(details, dict) else None
+        prompt = _int_or_none(usage.get("prompt_tokens"))
+        cached = _int_or_none(details.get("cached_tokens")) if isinstance(details, dict) else None
         split = 0 if cached == 0 else None
         computed = None if prompt is None or cached is None else prompt - cached
         return TierTokens(prompt=prompt, l1=split, l3=split, computed=computed)
@@ -154,7 +162,7 @@ class VllmServer:
         raise ValueError("vLLM's KV connector is there from start to end; change the settings and restart it")
 
     def readiness(self, context: EngineContext) -> Readiness:
-        """/health answers 200 once the model is loaded and the engine's processes live."""
+        """Returns a probe of /health, which answers 200 once the model is loaded and the engine's processes live."""
         return Readiness(
             probes=(HttpProbe(url=f"{context.url}/health"),),
             deadline_seconds=self.ready_seconds,
@@ -164,7 +172,7 @@ class VllmServer:
 
 
 def restart_policy(*, first_seconds: float, longest_seconds: float) -> RestartPolicy:
-    """The restart backoff, with vLLM's permanent failures."""
+    """Returns a policy with this backoff, and with the messages and exit codes of vLLM's permanent failures."""
     return RestartPolicy(
         first_seconds=first_seconds,
         longest_seconds=longest_seconds,
@@ -173,8 +181,10 @@ def restart_policy(*, first_seconds: float, longest_seconds: float) -> RestartPo
     )
 
 
-def read_text(text: str) -> EngineObservation | None:
-    """A cleaned line as an observation; ``None`` when it says nothing.
+def parse_clean_line(text: str) -> EngineObservation | None:
+    """Parses a log line without colour codes into an observation; ``None`` if the line says nothing.
+
+    Figures and errors in a client's text are ignored. Cache memory of zero or less is reported as fatal.
 
     Substring checks guard the regular expressions, which would dominate the cost of a long log.
     """
@@ -182,11 +192,11 @@ def read_text(text: str) -> EngineObservation | None:
         return failed
     size = memory_bytes = record = fatal = None
     if "KV cache size: " in text or "Maximum concurrency for " in text or " blocks: " in text:
-        size = lines.kv_size(text)
+        size = lines.parse_kv_size(text)
     if "vailable " in text or "for KV " in text or "kv_cache_size=" in text:
-        memory_bytes = lines.kv_memory_bytes(text)
+        memory_bytes = lines.parse_kv_memory_bytes(text)
     if "cache hit rate" in text or "KV cache usage: " in text:
-        record = lines.stats(text)
+        record = lines.parse_stats(text)
     if "ERROR" in text or "Error: " in text:
         fatal = lines.fatal_message(text)
     if fatal is None and memory_bytes is not None and memory_bytes <= 0:
@@ -198,7 +208,7 @@ def read_text(text: str) -> EngineObservation | None:
         return None
     # Looked for last, since most lines say nothing. The shorter text ends at its first label, so this recurs once.
     if (own_text := before_client_text(text)) != text:
-        return read_text(own_text)
+        return parse_clean_line(own_text)
     return EngineObservation(
         kv_tokens=size.tokens if size else None,
         kv_tokens_by_concurrency=size.by_concurrency if size else None,
@@ -214,16 +224,19 @@ def read_text(text: str) -> EngineObservation | None:
 
 
 def ready_timeout_env(context: EngineContext, default_seconds: float) -> dict[str, str]:
-    """vLLM gives up a start after 600 s by itself. This lets it wait as long as kvtierd does at most."""
+    """Returns the variable that lets vLLM wait for its start as long as kvtierd does at most.
+
+    By itself, vLLM gives up after 600 s.
+    """
     readiness = Readiness(deadline_seconds=context.ready_within_seconds or default_seconds)
     return {"VLLM_ENGINE_READY_TIMEOUT_S": str(math.ceil(readiness.longest_seconds))}
 
 
 def flush_calls(tiers: frozenset[Tier], *, can_reset_pool: bool) -> tuple[HttpCall, ...]:
-    """vLLM's requests for these tiers, for an engine whose developer endpoints are on.
+    """Returns the requests that empty these tiers, for an engine whose developer endpoints are on.
 
     Raises:
-        ValueError: a tier cannot be emptied, or not alone.
+        ValueError: for L2, and for L3 without L1 or without ``can_reset_pool``.
     """
     if "L2" in tiers:
         raise ValueError("vLLM has no L2")
@@ -236,18 +249,23 @@ def flush_calls(tiers: frozenset[Tier], *, can_reset_pool: bool) -> tuple[HttpCa
     return (HttpCall(path="/reset_prefix_cache?reset_external=true"),)
 
 
-def quiet_access_log(context: EngineContext) -> tuple[str, ...]:
-    """The option that keeps kvtierd's own polling out of the access log, for an engine that has it."""
-    given = {_QUIET_OPTION, "disable-uvicorn-access-log"} & by_name(context.args).keys()
+def quiet_access_log_argv(context: EngineContext) -> tuple[str, ...]:
+    """Returns the option that keeps kvtierd's own polling out of the access log.
+
+    Returns nothing if the engine lacks the option, or the operator has configured that log.
+    """
+    given = {_QUIET_OPTION, "disable-uvicorn-access-log"} & with_canonical_names(context.args).keys()
     if given or not _has_option(context, _QUIET_OPTION):
         return ()
     return (f"--{_QUIET_OPTION}", "/health,/metrics")
 
 
-def graceful_stop(
+def plan_graceful_stop(
     context: EngineContext, remarks: Remarks, *, default_seconds: int
 ) -> tuple[tuple[str, ...], StopPolicy]:
-    """The option that lets running requests finish after SIGTERM, and the stop policy that goes with it.
+    """Returns the option that lets running requests finish after SIGTERM, and the stop policy that goes with it.
+
+    The option is left out if the operator has written it, or the engine is not known to have it.
 
     The signal is for the API server alone: it passes it on to the EngineCore, and kills that after --shutdown-timeout.
     The API server itself may then wait for ever for the requests that were cut off, so SIGKILL follows soon.
@@ -257,9 +275,9 @@ def graceful_stop(
         remarks: where a refusal goes.
         default_seconds: from SIGTERM to SIGKILL, unless the operator has set shutdown-timeout.
     """
-    args_by_name = by_name(context.args)
+    args_by_name = with_canonical_names(context.args)
     if _SHUTDOWN_OPTION in args_by_name:
-        seconds = count_of(args_by_name, _SHUTDOWN_OPTION, remarks, minimum=0)
+        seconds = read_count(args_by_name, _SHUTDOWN_OPTION, remarks, minimum=0)
         return (), StopPolicy(timeout_seconds=seconds + _EXIT_SECONDS)
     policy = StopPolicy(timeout_seconds=default_seconds)
     if not _has_option(context, _SHUTDOWN_OPTION):
@@ -268,7 +286,10 @@ def graceful_stop(
 
 
 def _has_option(context: EngineContext, name: str) -> bool:
-    """A recorded profile counts only for its own version: an engine exits on an option that it does not know."""
+    """Returns whether the engine's version is known to accept the option.
+
+    A recorded profile counts only for its own version: an engine exits on an option that it does not know.
+    """
     profile = context.profile
     profile_applies = (
         not profile.recorded or profile.version.split(".")[:2] == (context.version or "").split(".")[:2]
@@ -277,27 +298,29 @@ def _has_option(context: EngineContext, name: str) -> bool:
 
 
 def _served_names(model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
-    names = by_name(args).get("served-model-name") or model
+    names = with_canonical_names(args).get("served-model-name") or model
     return tuple(map(str, names)) if isinstance(names, list | tuple) else (str(names),)
 
 
 def served_name(context: EngineContext) -> str:
-    """The name under which the engine knows its model."""
+    """Returns the first name under which the engine serves its model."""
     return _served_names(context.model, context.args)[0]
 
 
 def program_beside(python: str, name: str) -> str:
-    """A program of the interpreter's own environment: ``/venv/bin/python`` -> ``/venv/bin/vllm``."""
+    """Returns the path of a program beside the interpreter: ``/venv/bin/python`` -> ``/venv/bin/vllm``."""
     directory, slash, _ = python.rpartition("/")
     return f"{directory}{slash}{name}"
 
 
-def _object(body: bytes) -> Mapping[str, Any]:
+def _parse_json_object(body: bytes) -> Mapping[str, Any]:
+    """Parses the body. Raises ``ValueError`` unless it is a JSON object."""
     answer = json.loads(body)  # JSONDecodeError and UnicodeDecodeError are ValueErrors
     if not isinstance(answer, dict):
         raise ValueError(f"not an object: {body[:80]!r}")
     return answer
 
 
-def _whole(value: object) -> int | None:
+def _int_or_none(value: object) -> int | None:
+    """Returns the value if it is an integer and no boolean, else ``None``. Converts nothing."""
     return value if isinstance(value, int) and not isinstance(value, bool) else None

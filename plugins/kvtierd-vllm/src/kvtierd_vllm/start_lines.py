@@ -42,15 +42,15 @@ _OFFLOADED: Final = (
 
 
 def read_start(text: str) -> StartFacts | None:
-    """What a line without colour codes says about the engine's configuration."""
-    facts = _model(text)
+    """Returns what a line without colour codes says about the engine's configuration, or ``None``."""
+    facts = _parse_model_facts(text)
     is_server = "non-default args: " in text or "args: Namespace(" in text
     if is_server or ("LLM engine " in text and "with config: " in text):
-        tensor = _setting(text, "tensor_parallel_size")
-        stages = _setting(text, "pipeline_parallel_size")
-        context = _setting(text, "prefill_context_parallel_size") or 1
+        tensor = _parse_int_setting(text, "tensor_parallel_size")
+        stages = _parse_int_setting(text, "pipeline_parallel_size")
+        context = _parse_int_setting(text, "prefill_context_parallel_size") or 1
         # vLLM Ascend's connector stores a head once, however many cards hold it. Context parallelism splits tokens.
-        splits = _setting(text, "decode_context_parallel_size") or 1
+        splits = _parse_int_setting(text, "decode_context_parallel_size") or 1
         head_cards = max(1, (tensor or 1) // splits) if "device_config=npu" in text else None
         return facts.updated(
             StartFacts(
@@ -58,9 +58,9 @@ def read_start(text: str) -> StartFacts | None:
                 begins="server" if is_server else "engine",
                 cards=(tensor or 1) * (stages or 1) * context if tensor or stages else None,
                 stages=stages or (1 if tensor else None),
-                replicas=_setting(text, "data_parallel_size"),
-                block_tokens=_setting(text, "block_size") if is_server else None,
-                max_request_tokens=_setting(text, "max_model_len" if is_server else "max_seq_len"),
+                replicas=_parse_int_setting(text, "data_parallel_size"),
+                block_tokens=_parse_int_setting(text, "block_size") if is_server else None,
+                max_request_tokens=_parse_int_setting(text, "max_model_len" if is_server else "max_seq_len"),
             )
         )
     block = _BLOCK.search(text)
@@ -79,7 +79,8 @@ def read_start(text: str) -> StartFacts | None:
     return None if facts == StartFacts() else facts
 
 
-def _model(text: str) -> StartFacts:
+def _parse_model_facts(text: str) -> StartFacts:
+    """Returns what the model's name or architecture in a line implies about its cache."""
     match = _MODEL.search(text)
     name = match[1] if match else ""
     hybrid = _HYBRID_MODEL.search(name)
@@ -92,8 +93,11 @@ def _model(text: str) -> StartFacts:
     )
 
 
-def _setting(text: str, name: str) -> int | None:
-    """A number at the top level of the logged arguments; nested configurations use the same names."""
+def _parse_int_setting(text: str, name: str) -> int | None:
+    """Returns the named positive number at the top level of the logged arguments, or ``None``.
+
+    Nested configurations use the same names.
+    """
     top_depth = 1 if "args: {" in text else 0
     for match in re.finditer(rf"\b{name}(?:=|': )([1-9]\d{{0,9}})(?=[,)}}]|\s*$)", text):
         depth = text.count("{", 0, match.start()) - text.count("}", 0, match.start())

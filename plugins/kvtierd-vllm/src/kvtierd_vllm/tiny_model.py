@@ -43,7 +43,7 @@ class Shape:
 
     @property
     def kv_bytes_per_token(self) -> int:
-        """Keys and values of all layers in bfloat16."""
+        """The size of one token's KV over all layers, in bfloat16."""
         return 2 * self.layers * self.kv_heads * self.head_size * 2
 
 
@@ -54,14 +54,17 @@ SHAPES: Final = {
 
 
 def make(directory: Path, shape: Shape) -> bool:
-    """Writes the model atomically; False if it already exists."""
+    """Writes the model atomically, replacing one of another shape. Returns False if it already exists.
+
+    Raises ``FileExistsError`` if the directory has other contents.
+    """
     wanted = json.dumps({**dataclasses.asdict(shape), "scale": _WEIGHT_SCALE}, sort_keys=True)
     stamp = directory / STAMP
     if stamp.is_file() and stamp.read_text(encoding="ascii") == wanted:
         return False
     scratch = directory.with_name(f".{directory.name}.{os.getpid()}")
     try:
-        _write(scratch, shape)
+        _write_model_and_tokenizer(scratch, shape)
         (scratch / STAMP).write_text(wanted, encoding="ascii")
         if directory.exists():
             if any(directory.iterdir()) and not stamp.exists():
@@ -73,7 +76,7 @@ def make(directory: Path, shape: Shape) -> bool:
     return True
 
 
-def _write(directory: Path, shape: Shape) -> None:
+def _write_model_and_tokenizer(directory: Path, shape: Shape) -> None:
     # Imported late: every kvtierctl may import this package, and these are heavy and not in its interpreter.
     import torch
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
@@ -116,7 +119,7 @@ def _write(directory: Path, shape: Shape) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command: 0 when the model is there, 1 when it cannot be made."""
+    """Makes the model that the arguments ask for. Returns 0 if it is there, and 1 if it cannot be made."""
     parser = argparse.ArgumentParser(
         prog="python -m kvtierd_vllm.tiny_model", description="Make a random model."
     )

@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from kvtierd.plugin_api import EngineContext, EngineProfile, Handover, Record, Remarks
 from kvtierd_vllm.arguments import compact_json
-from kvtierd_vllm.forms import Form
+from kvtierd_vllm.forms import AscendForm
 from kvtierd_vllm.kv_port import default_kv_port, note_random_port
 
 OPTIONS_KEY: Final = "kv-transfer"
@@ -57,9 +57,10 @@ class KvTransferConfig(Record):
     kv_connector_extra_config: dict[str, Any] = Field(default_factory=dict)
 
     def fields(self) -> dict[str, Any]:
+        """Returns the fields that are not ``None``."""
         return self.model_dump(exclude_none=True)
 
-    def rendered(self) -> str:
+    def to_json(self) -> str:
         return compact_json(self.fields())
 
 
@@ -106,21 +107,27 @@ class TransferOptions(BaseModel):
     prefill_pp_layer_partition: str | None = None
 
     def named_connectors(self) -> list[dict[str, Any]]:
-        """The connector beside the pool's, and those within it if it is a MultiConnector."""
+        """Returns the connector beside the pool's, and its inner connectors if it is a MultiConnector.
+
+        The list is never empty: if no connector is named, the first entry's ``kv_connector`` is ``None``.
+        """
         outer = self.model_dump(include={"kv_connector", "kv_connector_extra_config"})
         inner = (self.kv_connector_extra_config or {}).get("connectors")
         inner = inner if isinstance(inner, list) else []
         return [outer, *(connector for connector in inner if isinstance(connector, dict))]
 
-    def for_the_store(self) -> dict[str, Any]:
-        """The options of AscendStoreConnector among these."""
+    def store_options(self) -> dict[str, Any]:
+        """Returns the options that are set and belong to AscendStoreConnector."""
         # Every field that is not excluded here goes to the store, a newly added one too.
         others = {"kv_load_failure_policy", "hybrid", "kv_connector", "kv_connector_extra_config", "kv_port"}
         return self.model_dump(exclude_none=True, exclude={*others, *SIDES, *DIRECT_FIELDS})
 
 
 def read_options(table: object, context: EngineContext, remarks: Remarks) -> TransferOptions:
-    """The operator's table, checked; what is wrong with it is refused by name."""
+    """Parses the operator's ``kv-transfer`` table. An invalid value adds a refusal, and all options get defaults.
+
+    An unknown name adds a refusal if the profile lists this version's options, and otherwise a note.
+    """
     try:
         options = TransferOptions.model_validate({} if table is None else table)
     except ValidationError as error:
@@ -145,11 +152,14 @@ def read_options(table: object, context: EngineContext, remarks: Remarks) -> Tra
     return options
 
 
-def _for_the_store(
+def _translate_store_options(
     context: EngineContext, options: TransferOptions, profile: EngineProfile, remarks: Remarks
 ) -> dict[str, Any]:
-    """The store's options under the names of this version."""
-    store_options = options.for_the_store()
+    """Returns the store's options under the names of this version, and adds a note for each outdated name.
+
+    Only a decode engine gets the new name; other engines lose the outdated option.
+    """
+    store_options = options.store_options()
     store_table = profile.tables.get(STORE_OPTIONS)
     for old, new in _RENAMED.items():
         if store_table is None or old not in store_table.refused or old not in store_options:
@@ -170,10 +180,10 @@ def _for_the_store(
     return store_options
 
 
-def pool_in_decode(context: EngineContext, form: Form) -> bool:
-    """Whether this engine may open the pool: decode engines on A2 and A3 fail to with an older driver."""
+def can_open_pool(context: EngineContext, form: AscendForm) -> bool:
+    """Returns whether the engine can open the pool. From 0.31 on, decode on A2 and A3 fails with an old NPU driver."""
     driver = context.inventory.ascend.driver_version
-    if not form.new or context.role != "decode" or context.series == "A5" or driver is None:
+    if not form.is_since_0_31 or context.role != "decode" or context.series == "A5" or driver is None:
         return True
     from packaging.version import InvalidVersion, Version  # imported late for startup time
 
@@ -183,12 +193,21 @@ def pool_in_decode(context: EngineContext, form: Form) -> bool:
         return True
 
 
-def ascend_transfer(
-    context: EngineContext, form: Form, options: TransferOptions, remarks: Remarks, *, with_pool: bool = True
+def build_ascend_transfer(
+    context: EngineContext,
+    form: AscendForm,
+    options: TransferOptions,
+    remarks: Remarks,
+    *,
+    with_pool: bool = True,
 ) -> KvTransferConfig | None:
-    """The whole value for vllm-ascend: the store, another connector, both under a MultiConnector, or none."""
+    """Returns ``--kv-transfer-config``: the store, another connector, both under a MultiConnector, or ``None``.
+
+    The store is left out unless ``with_pool``. A decode engine that cannot open the pool loses it too, with a note, or
+    a refusal if its options need the pool.
+    """
     role = ROLES[context.role]
-    store_options = _for_the_store(context, options, context.profile, remarks)
+    store_options = _translate_store_options(context, options, context.profile, remarks)
     policy = options.kv_load_failure_policy
     store = KvTransferConfig(
         kv_connector="AscendStoreConnector",
@@ -199,13 +218,13 @@ def ascend_transfer(
             **store_options,
         },
     )
-    direct = _direct_connector(context, options, remarks)
+    direct = _build_direct_connector(context, options, remarks)
     if direct is None:
         fields = options.model_dump(include=set(DIRECT_FIELDS), exclude_none=True)
         return store.model_copy(update={"kv_load_failure_policy": policy, **fields}) if with_pool else None
     if not with_pool:
         return direct.model_copy(update={"kv_load_failure_policy": policy})
-    if not pool_in_decode(context, form):
+    if not can_open_pool(context, form):
         driver = context.inventory.ascend.driver_version
         why = f"a decode engine of vllm-ascend {context.version} opens the pool with HDK {DECODE_HDK} or later, not {driver}"
         if store_options.get("save_decode_cache") or store_options.get("enable_lookup"):
@@ -223,10 +242,13 @@ def ascend_transfer(
     )
 
 
-def _direct_connector(
+def _build_direct_connector(
     context: EngineContext, options: TransferOptions, remarks: Remarks
 ) -> KvTransferConfig | None:
-    """The connector beside the pool's: the one that is named, or else the default between prefill and decode."""
+    """Returns the connector beside the pool's: the named one, or else the default between prefill and decode.
+
+    Returns ``None`` for role "both" without a named connector. Refuses options that do not fit the role.
+    """
     if context.role == "both" and options.kv_connector is None:
         for name in ("kv_port", "kv_connector_extra_config", *SIDES):
             if getattr(options, name) is not None:
@@ -256,27 +278,33 @@ def _direct_connector(
 
 
 def handover(context: EngineContext, options: TransferOptions) -> Handover:
-    """How a gateway passes a request from a prefill engine to a decode engine."""
+    """Returns how a gateway passes a request from prefill to decode; "" for role "both" or a decode-first connector."""
     names = {str(connector.get("kv_connector")) for connector in options.named_connectors()}
     return "" if context.role == "both" or names & _DECODE_FIRST else "transfer-params"
 
 
 def without_store(rendered: str) -> str | None:
-    """What is left of ``ascend_transfer`` without the pool: the connector between prefill and decode, if any."""
+    """Returns a rendered MultiConnector's first connector alone, as JSON; ``None`` for any other config.
+
+    That is the connector between prefill and decode, and it keeps the failure policy. The second must be the pool's.
+    """
     config = KvTransferConfig.model_validate_json(rendered)
     if config.kv_connector != "MultiConnector":
         return None
     direct, _store = config.kv_connector_extra_config["connectors"]
-    return KvTransferConfig(**direct, kv_load_failure_policy=config.kv_load_failure_policy).rendered()
+    return KvTransferConfig(**direct, kv_load_failure_policy=config.kv_load_failure_policy).to_json()
 
 
 def kv_port(context: EngineContext, options: TransferOptions) -> int:
-    """First port of the direct transfer between prefill and decode; apart for several engines on a host."""
+    """Returns the first port of the transfer between prefill and decode: the operator's, or the engine's default.
+
+    The defaults of a host's engines lie apart.
+    """
     return options.kv_port or default_kv_port(context)
 
 
-def wants_l3(args_by_name: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:
-    """Whether the engine is to use the pool: if the node has one, unless ``args.l3`` is "off"."""
+def read_l3_option(args_by_name: Mapping[str, Any], remarks: Remarks, *, has_pool: bool) -> bool:
+    """Returns ``args.l3`` as a boolean, or ``has_pool`` if it is absent or invalid. Refuses an invalid value."""
     value = args_by_name.get(L3_KEY, has_pool)
     if isinstance(value, str | int | float) and value in {"on", "off", True, False}:
         return value in {"on", True}

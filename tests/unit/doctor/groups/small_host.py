@@ -6,9 +6,9 @@ from pathlib import Path
 
 from kvtierd.checks import Outcome
 from kvtierd.doctor.context import DaemonReport, build_context
-from kvtierd.doctor.recorded import DIRECTORY, recording_name
-from kvtierd.doctor.registry import built_in
-from kvtierd.doctor.run import examine
+from kvtierd.doctor.recorded_commands import DIRECTORY, recording_name
+from kvtierd.doctor.registry import built_in_checks
+from kvtierd.doctor.run import run_checks
 from kvtierd.plugins import PluginSet
 
 NOW = 1_796_040_000.0  # 2026-11-30
@@ -52,5 +52,5 @@ class SmallHost:
             daemon=None if daemon is None else DaemonReport(**daemon), now_unix=now, machine="aarch64",
         )  # fmt: skip
         assert not context.settings_problems
-        (examined,) = asyncio.run(examine(context, [c for c in built_in() if c.id == check]))
+        (examined,) = asyncio.run(run_checks(context, [c for c in built_in_checks() if c.id == check]))
         return examined.outcome

@@ -7,7 +7,7 @@ import tomllib
 import pytest
 
 from kvtierd.doctor.context import build_context
-from kvtierd.doctor.groups.ascend import INSTALL_CANN, home_path
+from kvtierd.doctor.groups.ascend import INSTALL_CANN, check_ascend_home_path
 from kvtierd.plugins import load_plugins
 from tests.unit.doctor.fake_host import written
 from tests.unit.doctor.hosts import HOSTS
@@ -25,7 +25,7 @@ def check(root, settings=SETTINGS):
     file.write_text(settings)
     context = build_context(load_plugins(), root=root, settings_file=file, machine="aarch64")
     assert not context.settings_problems
-    return asyncio.run(home_path(context))
+    return asyncio.run(check_ascend_home_path(context))
 
 
 def test_without_cann_the_advice_is_to_install_link_or_use_containers(root):

@@ -28,7 +28,7 @@ from tests.unit.doctor.groups.small_host import SmallHost
     ],
 )
 def test_a_standalone_process_counts_once(tmp_path, sizes, severity, fact):
-    files = {f"local-{name}.conf": f"{memcache.DRAM} = {size}\n" for name, size in sizes.items()}
+    files = {f"local-{name}.conf": f"{memcache.DRAM_SIZE} = {size}\n" for name, size in sizes.items()}
     written(tmp_path, files)
     argv = (f"MMC_LOCAL_CONFIG_PATH={tmp_path}/local-engine.conf", "vllm", "serve")
     confs = [tmp_path / name for name in files]
@@ -41,8 +41,8 @@ def test_a_standalone_process_counts_once(tmp_path, sizes, severity, fact):
 def test_a_directory_in_place_of_the_lock_file(tmp_path, copied, settings, severity):
     small = SmallHost(tmp_path)
     if copied:
-        small.put(f"{memcache.LOCK}/.keep")
-    small.command("stat", "-c", "%a %U %G %F", memcache.LOCK, out="755 root root directory")
+        small.put(f"{memcache.META_LOCK_FILE}/.keep")
+    small.command("stat", "-c", "%a %U %G %F", memcache.META_LOCK_FILE, out="755 root root directory")
     assert small.find("memcache.one-meta", settings=settings)[:2] == (severity, Mentions("directory"))
 
 
@@ -66,7 +66,7 @@ def installed(python, cache, fabric):
     ],
 )
 def test_memfabric_is_judged_by_the_required_range(tmp_path, requires, fabric, severity):
-    answer = said("/p", "-I", "-c", memcache._REQUIRES, "memcache_hybrid", stdout=requires)
+    answer = said("/p", "-I", "-c", memcache._PRINT_REQUIREMENTS, "memcache_hybrid", stdout=requires)
     outcome = examined(
         "memcache.wheels", tmp_path, inventory=installed("/p", "1.3.0", fabric), commands=[answer]
     )
@@ -77,5 +77,5 @@ def test_the_real_package_states_its_range():
     async def inventory():
         return installed(sys.executable, version("memcache_hybrid"), "0.1")
 
-    outcome = asyncio.run(memcache.wheels(CheckContext(HostView(), inventory=inventory)))
+    outcome = asyncio.run(memcache.check_wheels(CheckContext(HostView(), inventory=inventory)))
     assert (outcome.severity, outcome.fix) == ("fail", Mentions(">="))

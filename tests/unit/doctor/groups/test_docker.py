@@ -4,10 +4,10 @@ import pytest
 
 from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.engine import read_line
-from kvtierd.command_lines.shell import command_words
+from kvtierd.command_lines.pasted_command import normalize_command_words
 from kvtierd.doctor.groups.docker import GROUP
 from kvtierd.plan.docker import docker_argv
-from kvtierd.plan.toolchain import Toolchain
+from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.settings import EngineSettings
 from kvtierd.settings.section import RunnerSettings
 from tests.support.mentions import Mentions
@@ -121,13 +121,18 @@ def test_a_pasted_no_break_space_is_named(tmp_path):
 @pytest.mark.parametrize("gap", [" ", " \\\n ", " \\\r\n ", " \\\r "])
 def test_a_command_from_a_file_quoted_or_not(head, gap):
     text = head + gap.join((*run()[:-1], f"'{STORE}'"))
-    assert command_words([text]) == command_words(text.split()) == command_words(run()) == run()
+    assert (
+        normalize_command_words([text])
+        == normalize_command_words(text.split())
+        == normalize_command_words(run())
+        == run()
+    )
 
 
 @pytest.mark.parametrize("tail", ["", " > log 2>&1 &", " 2>&1 | tee -a log"])
 def test_an_engine_inside_a_shell_script(tail):
     script = f"export PYTHONHASHSEED=0; vllm serve /m --kv-transfer-config '{STORE}'{tail}"
-    line = read_line(command_words(run("", ("bash", "-lc", script))), "", "given")
+    line = read_line(normalize_command_words(run("", ("bash", "-lc", script))), "", "given")
     assert (line.env, line.words) == ({"PYTHONHASHSEED": "0"}, SERVE[2:])
 
 

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from kvtierd.checks import units_at_fault
-from kvtierd.host import interpreters
+from kvtierd.host.software import interpreters
 from kvtierd.plan.inventory import MemcacheInstall, NpuProcess, PortOwner
 from kvtierd.plan.model import PortUse
 from kvtierd.plugins import load_plugins

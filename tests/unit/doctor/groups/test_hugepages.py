@@ -1,8 +1,12 @@
 """Who sets hugepages and what limits them, where the fixture hosts have no case."""
 
+from unittest import mock
+
 import pytest
 
-from kvtierd.host.memory import read_pools
+from kvtierd.checks import CheckContext
+from kvtierd.doctor.groups import hugepages
+from kvtierd.host.memory import read_hugepage_pools
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import HugepagePool
 from tests.support import plan_lab
@@ -39,7 +43,7 @@ def test_sysctl_conf_counts_only_through_a_link(tmp_path):
 def host_with_pages(root, kib):
     here = f"/sys/kernel/mm/hugepages/hugepages-{kib}kB"
     written(root, {f"{here}/nr_hugepages": "0", f"{here}/free_hugepages": "0"})
-    pools = read_pools(HostView(root, RecordedRunner()))
+    pools = read_hugepage_pools(HostView(root, RecordedRunner()))
     return plan_lab.host("a2-2cards", hugepages=pools, default_hugepage_size_bytes=kib * 1024)
 
 
@@ -89,3 +93,23 @@ def test_pages_that_the_pool_never_takes_get_a_warning(tmp_path, size, taken):
     assert ("hugepages.unused-size" in [note.code for note in plan.notes]) != taken
     outcome = examined("hugepages.size", tmp_path, inventory=inventory, plan=plan)
     assert outcome.severity == ("ok" if taken else "warn")
+
+
+@pytest.mark.parametrize(("is_own", "severities"), [(True, ["ok", "ok"]), (False, ["fail", "note"])])
+async def test_pages_that_the_running_pool_uses_are_not_missing(tmp_path, monkeypatch, is_own, severities):
+    settings = plan_lab.configured()
+    idle = host_with_pages(tmp_path, 2048)
+    plan = plan_lab.plan(settings, idle)
+    pages = plan.hugepages.pages
+    used = HugepagePool(page_size_bytes=plan.hugepages.page_size_bytes, total_pages=pages, free_pages=0)
+    busy = idle.model_copy(update={"hugepages": (used,), "memory_available_bytes": 0})
+    monkeypatch.setattr(hugepages, "count_owned_pages", mock.AsyncMock(return_value=pages if is_own else 0))
+    monkeypatch.setattr(HostView, "text", lambda *_: "")
+    context = CheckContext(
+        HostView(),
+        settings=settings,
+        inventory=mock.AsyncMock(return_value=busy),
+        plan=mock.AsyncMock(return_value=plan),
+    )
+    outcomes = [await hugepages.check_enough_pages(context), await hugepages.check_fragmentation(context)]
+    assert [outcome.severity for outcome in outcomes] == severities

@@ -1,5 +1,8 @@
+from types import SimpleNamespace
+
 import pytest
 
+from kvtierd.doctor import memcache_files
 from tests.support.mentions import Mentions
 from tests.unit.doctor.groups.small_host import SmallHost
 
@@ -171,3 +174,11 @@ def test_a_hung_import_is_unknown_and_a_broken_one_fails(host):
     host.command(python, "-I", "-c", "import memcache_hybrid", code=1, stderr="ImportError: libx.so")
     found = host.find("memcache.import", settings=settings)
     assert (found.severity, "libx.so" in found.found) == ("fail", True)
+
+
+@pytest.mark.parametrize(("severity", "expected"), [("warning", "warn"), ("error", "fail")])
+def test_problems_beyond_the_limit_keep_their_severity(host, monkeypatch, severity, expected):
+    problem = SimpleNamespace(line=1, key="", message="odd", hint="", severity=severity)
+    monkeypatch.setattr(memcache_files, "check_conf_file", lambda *_, **__: (problem,) * 13)
+    host.put("/etc/mmc-meta.conf", META)
+    assert host.find("memcache.confs", confs=("/etc/mmc-meta.conf",)).severity == expected

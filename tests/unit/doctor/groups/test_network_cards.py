@@ -45,7 +45,7 @@ def test_checks_take_turns_and_ask_again(tmp_path):
 
     async def both():
         context = CheckContext(HostView(tmp_path, tool), inventory=inventory)
-        return await asyncio.gather(network_cards.hccn_link(context), network_cards.mtu(context))
+        return await asyncio.gather(network_cards.check_hccn_link(context), network_cards.check_mtu(context))
 
     assert [outcome.severity for outcome in asyncio.run(both())] == ["ok", "ok"]
     assert tool.cards == {"0", "2"}

@@ -10,7 +10,7 @@ from kvtierd_refengine.plugin import RefengineDriver
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.settings import load_settings
 from kvtierd.workload.compare import sequence
-from kvtierd.workload.compare.modes import DROP_IN, drop_in, modes_for
+from kvtierd.workload.compare.modes import DROP_IN, modes_for, render_drop_in
 from kvtierd.workload.compare.sequence import Comparison, compare
 from kvtierd.workload.load.runner import LoadSettings
 from kvtierd.workload.load.start import RunRequest
@@ -45,7 +45,7 @@ def test_an_engine_that_is_not_known_is_not_guessed():
 
 
 def test_the_drop_in_is_toml_and_keeps_the_settings_spelling():
-    text = drop_in("ref", {"prefix-cache": "off", "l3": "off", "flag": True}, {"prefix_cache": "on"})
+    text = render_drop_in("ref", {"prefix-cache": "off", "l3": "off", "flag": True}, {"prefix_cache": "on"})
     (engine,) = tomllib.loads(text)["engine"]
     assert engine == {
         "name": "ref",

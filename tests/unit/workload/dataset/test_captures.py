@@ -61,7 +61,7 @@ def bench(path, arrival="closed"):
 
 
 def size(path, skips=None):
-    return read_trace(path, block_tokens=100, skips=skips or Skips())[0].curve()
+    return read_trace(path, block_tokens=100, skips=skips or Skips())[0].consume_into_curve()
 
 
 def converted(path):

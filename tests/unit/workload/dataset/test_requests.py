@@ -27,7 +27,7 @@ def bench(path, arrival="closed", **more):
 
 
 def size(path, **more):
-    return read_trace(path, block_tokens=16, skips=Skips(), **more)[0].curve()
+    return read_trace(path, block_tokens=16, skips=Skips(), **more)[0].consume_into_curve()
 
 
 def turn(session, *ids, **more):
@@ -156,7 +156,12 @@ LOG = [
 def test_a_vllm_log_with_prompts_at_debug_level(write, wrap):
     path, skips = write(*map(wrap, LOG)), Skips()
     trace, facts = read_trace(path, block_tokens=16, skips=skips)
-    assert (facts.unit, trace.prompt_tokens, trace.curve().max_hits, skips.total) == ("tokens", 50, 1, 0)
+    assert (facts.unit, trace.prompt_tokens, trace.consume_into_curve().max_hits, skips.total) == (
+        "tokens",
+        50,
+        1,
+        0,
+    )
     a, b = bench(path, "trace")
     assert (a.questions(), len(b.questions()[0].split())) == (("max_tokens=1",), 30)
     assert (a.output_tokens, b.output_tokens, b.timestamp_seconds - a.timestamp_seconds) == (7, 9, 3)

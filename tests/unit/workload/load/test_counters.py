@@ -7,10 +7,10 @@ from kvtierd.plan.engine import EngineObservation
 from kvtierd.workload.load.counters import (
     EngineCounters,
     TierCounts,
+    counter_deltas,
     driver_for,
-    growth,
+    hit_timeline,
     tier_hit_rates,
-    timeline,
 )
 
 
@@ -20,7 +20,7 @@ def counts(l1q=None, l1h=None, l2q=None, l2h=None, l3q=None, l3h=None):
 
 def test_an_observation():
     seen = EngineObservation(l1_query_tokens=9, l1_hit_tokens=4, l3_query_tokens=5, l3_hit_tokens=2)
-    assert TierCounts.of(seen) == counts(9, 4, None, None, 5, 2)
+    assert TierCounts.from_observation(seen) == counts(9, 4, None, None, 5, 2)
 
 
 def test_shares_of_the_tiers_add_up_to_the_rate_of_all():
@@ -41,16 +41,19 @@ def test_no_counters_are_not_a_hit_rate_of_zero():
 
 
 def test_a_counter_that_appears_has_grown_from_zero():
-    assert growth(counts(5, 1), counts(9, 1, None, None, 3, 2))[2] == {"query_tokens": 3, "hit_tokens": 2}
+    assert counter_deltas(counts(5, 1), counts(9, 1, None, None, 3, 2))[2] == {
+        "query_tokens": 3,
+        "hit_tokens": 2,
+    }
 
 
 def test_a_counter_that_went_back_is_unknown():
-    assert growth(counts(50, 9), counts(7, 1))[0] == {"query_tokens": None, "hit_tokens": None}
+    assert counter_deltas(counts(50, 9), counts(7, 1))[0] == {"query_tokens": None, "hit_tokens": None}
 
 
 def test_the_timeline():
     samples = [(0.0, counts(0, 0)), (1.0, counts(10, 0)), (2.0, counts(30, 15))]
-    assert timeline(samples) == [
+    assert hit_timeline(samples) == [
         {"seconds": 1.0, "looked_up": 10, "l1": 0, "l2": None, "l3": None},
         {"seconds": 2.0, "looked_up": 20, "l1": 15, "l2": None, "l3": None},
     ]

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvtierd.workload.load.events import EventParser, read_chunk
+from kvtierd.workload.load.events import EventParser, parse_chunk
 
 TEXT = "缓存 café 🚀"
 STREAM = (
@@ -79,7 +79,7 @@ def test_an_event_without_end_is_bounded():
     ],
 )
 def test_what_counts_as_text(value, content, reasoning):
-    chunk = read_chunk(json.dumps(value).encode())
+    chunk = parse_chunk(json.dumps(value).encode())
     assert (chunk.content, chunk.reasoning, chunk.error) == (content, reasoning, "")
 
 
@@ -92,7 +92,7 @@ def test_what_counts_as_text(value, content, reasoning):
     ],
 )
 def test_an_error_is_an_error_and_no_text(value, told):
-    assert told in read_chunk(json.dumps(value).encode()).error
+    assert told in parse_chunk(json.dumps(value).encode()).error
 
 
 @pytest.mark.parametrize(
@@ -100,4 +100,4 @@ def test_an_error_is_an_error_and_no_text(value, told):
 )
 def test_what_is_no_event_of_theirs(data):
     with pytest.raises(ValueError):
-        read_chunk(data)
+        parse_chunk(data)

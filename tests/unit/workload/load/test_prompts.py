@@ -3,13 +3,13 @@
 import pytest
 
 from kvtierd.workload.dataset.conversations import Conversation, TraceRequest, Turn
-from kvtierd.workload.load.client import as_text
+from kvtierd.workload.load.client import flatten_chat
 from kvtierd.workload.load.prompts import (
     block_text,
-    filler,
-    from_conversation,
-    from_trace,
+    filler_text,
     salt_text,
+    session_from_conversation,
+    sessions_from_trace,
     warm_up_text,
 )
 
@@ -19,15 +19,15 @@ def chat(*turns, **more):
 
 
 def test_the_answers_of_the_dataset_are_not_sent():
-    session = from_conversation(chat(("user", "q1"), ("assistant", "a1"), ("user", "q2")), "")
+    session = session_from_conversation(chat(("user", "q1"), ("assistant", "a1"), ("user", "q2")), "")
     assert session.questions() == ("q1", "q2")
 
 
 def test_the_salt_stands_at_the_head_of_what_comes_first():
     salt = salt_text("77")
-    plain = from_conversation(chat(("user", "q1"), ("user", "q2")), salt)
+    plain = session_from_conversation(chat(("user", "q1"), ("user", "q2")), salt)
     assert plain.questions() == (salt + "q1", "q2")
-    system = from_conversation(chat(("system", "be brief"), ("user", "q1")), salt)
+    system = session_from_conversation(chat(("system", "be brief"), ("user", "q1")), salt)
     assert system.system == salt + "be brief"
     assert system.questions() == ("q1",)
     assert salt_text("") == ""
@@ -35,7 +35,7 @@ def test_the_salt_stands_at_the_head_of_what_comes_first():
 
 def texts(requests, **more):
     options = {"block_tokens": 8, "chars_per_token": None} | more
-    return [s.questions()[0] for s in from_trace(requests, "", **options)]
+    return [s.questions()[0] for s in sessions_from_trace(requests, "", **options)]
 
 
 def test_equal_hash_ids_give_equal_beginnings_and_nothing_else_is_shared():
@@ -70,14 +70,14 @@ def test_bytes_as_tokens():
 
 
 def test_fillers_are_the_same_for_the_same_seed_only():
-    assert filler("a", 50) == filler("a", 50) != filler("b", 50)
+    assert filler_text("a", 50) == filler_text("a", 50) != filler_text("b", 50)
     assert len(warm_up_text("x", 333)) == 333
 
 
 def test_a_chat_as_text_only_grows():
     first = [{"role": "user", "content": "q1"}]
     turns = [*first, {"role": "assistant", "content": "a1"}, {"role": "user", "content": "q2"}]
-    assert as_text(first) == "q1"
-    assert as_text(turns).startswith(as_text(first))
+    assert flatten_chat(first) == "q1"
+    assert flatten_chat(turns).startswith(flatten_chat(first))
     longer = [*turns, {"role": "assistant", "content": "a2"}, {"role": "user", "content": "q3"}]
-    assert as_text(longer).startswith(as_text(turns) + "a2")
+    assert flatten_chat(longer).startswith(flatten_chat(turns) + "a2")

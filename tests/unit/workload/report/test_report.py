@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given
 from rich.cells import cell_len
 
-from kvtierd.base.readable import readable
+from kvtierd.base.sanitize import sanitize
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.report.page import page
+from kvtierd.workload.report.page import render_page
 from kvtierd.workload.report.plots import RunData, timeline_plot
-from kvtierd.workload.report.rows import incomparable_reason, rows_of
-from kvtierd.workload.report.table import comparison_text, duration, percent, run_text
+from kvtierd.workload.report.rows import build_comparison_rows, incomparable_reason
+from kvtierd.workload.report.table import format_comparison, format_latency, format_percent, format_run
 from kvtierd.workload.report.write import write_report
 from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people
 from tests.unit.workload.report.sample_runs import COLD, WARM, records, result, run_directory
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 
 def test_a_speed_up_with_hits():
-    cold, warm = rows_of([COLD, WARM])
+    cold, warm = build_comparison_rows([COLD, WARM])
     assert (cold["speed_up"], cold["hit_rate"]) == (None, 0)
     assert warm["hit_rate"] == 0.5
     assert warm["l3_share"] == 0.3
@@ -48,24 +48,24 @@ def test_a_speed_up_with_hits():
 )
 def test_no_speed_up_is_told_when_it_would_mislead(base, other, why):
     assert why in incomparable_reason(base, other)
-    row = rows_of([base, other])[1]
+    row = build_comparison_rows([base, other])[1]
     assert row["speed_up"] is None
     assert row["ttft_reduction"] is None
-    text = comparison_text([rows_of([base, other])[0], row])
+    text = format_comparison([build_comparison_rows([base, other])[0], row])
     assert " x" not in text.splitlines()[2]
     assert why in text
 
 
 def test_the_table_of_several_runs():
-    text = comparison_text(rows_of([COLD, WARM]))
+    text = format_comparison(build_comparison_rows([COLD, WARM]))
     assert "3.74 x" in text
     assert "73.3%" in text
     assert "PARTIAL" not in text
-    assert "PARTIAL" in comparison_text(rows_of([result("x", complete=False)]))
+    assert "PARTIAL" in format_comparison(build_comparison_rows([result("x", complete=False)]))
 
 
 def test_one_run_as_text():
-    text = run_text(result("r", l1=4_000, failed=2) | {"notes": ["be careful"]})
+    text = format_run(result("r", l1=4_000, failed=2) | {"notes": ["be careful"]})
     assert "18 of 20 requests succeeded" in text
     assert "2 x timeout: late" in text
     assert "note: be careful" in text
@@ -74,12 +74,12 @@ def test_one_run_as_text():
 
 
 def test_a_partial_run_says_so_first():
-    assert run_text(result("r", complete=False)).startswith("PARTIAL (interrupted)")
+    assert format_run(result("r", complete=False)).startswith("PARTIAL (interrupted)")
 
 
 def test_unknown_is_not_zero():
-    assert (percent(None), duration(None)) == ("-", "-")
-    assert "hit" not in run_text(result("r", counters=False)).lower()
+    assert (format_percent(None), format_latency(None)) == ("-", "-")
+    assert "hit" not in format_run(result("r", counters=False)).lower()
 
 
 def test_files(tmp_path):
@@ -161,7 +161,7 @@ class Shown(HTMLParser):
 
 
 def test_labels_and_errors_of_others_are_text_in_the_table_and_on_the_page():
-    tags = Shown(page(rows_of([COLD]), [COLD], [], made_by="us")).tags
+    tags = Shown(render_page(build_comparison_rows([COLD]), [COLD], [], made_by="us")).tags
 
     @FEW
     @given(HOSTILE)
@@ -169,11 +169,11 @@ def test_labels_and_errors_of_others_are_text_in_the_table_and_on_the_page():
         run = result(text, failed=1)
         run["summary"]["errors"][0]["example"] = text
         run["notes"] = [text]
-        rows = rows_of([run, run])
-        for shown in (run_text(run), comparison_text(rows)):
+        rows = build_comparison_rows([run, run])
+        for shown in (format_run(run), format_comparison(rows)):
             assert_fit_for_people(shown, text)
-        assert run_text(run).count("\n") == run_text(result("x", failed=1)).count("\n") + 1
-        whole = Shown(page(rows, [run], [], made_by=text))
+        assert format_run(run).count("\n") == format_run(result("x", failed=1)).count("\n") + 1
+        whole = Shown(render_page(rows, [run], [], made_by=text))
         assert_fit_for_people(whole.text, text)
         assert whole.tags <= tags | {"p", "span"}
 
@@ -181,8 +181,8 @@ def test_labels_and_errors_of_others_are_text_in_the_table_and_on_the_page():
 
 
 def test_tables_are_straight_with_wide_characters():
-    rows = rows_of([result("no cache"), result("前缀缓存"), result("é")])
-    assert len({cell_len(line) for line in comparison_text(rows).splitlines()[1:4]}) == 1
+    rows = build_comparison_rows([result("no cache"), result("前缀缓存"), result("é")])
+    assert len({cell_len(line) for line in format_comparison(rows).splitlines()[1:4]}) == 1
 
 
 def test_plots_take_any_label(tmp_path):
@@ -197,21 +197,21 @@ def test_plots_take_any_label(tmp_path):
     for file in made.files:
         if file.suffix == ".svg":
             shown = "".join(ET.parse(file).getroot().itertext())
-            assert all(readable(label) in shown for label in labels), file
+            assert all(sanitize(label) in shown for label in labels), file
 
 
 @pytest.mark.parametrize("label", ["pool", "x" * 28, "x" * 36, "x" * 100, "前缀缓存" * 6])
 def test_tables_fit_100_columns_with_every_figure(label):
-    text = comparison_text(rows_of([COLD, WARM | {"label": label}]))
-    assert max(map(cell_len, (text + run_text(WARM)).splitlines())) <= 100
+    text = format_comparison(build_comparison_rows([COLD, WARM | {"label": label}]))
+    assert max(map(cell_len, (text + format_run(WARM)).splitlines())) <= 100
     main, details = (" ".join(table.partition(label)[2].split()) for table in text.split("\n\n"))
     assert main == "50.0% 109.5 ms 109.5 ms 118.8 ms 73.3% 3.74 x"
     assert details == "20 0 20.0% - 30.0% 20.0 ms 1.10 s 100.0"
 
 
-def test_the_timeline_marks_an_event_in_every_run():
+def test_the_timeline_marks_an_event_only_in_its_run():
     runs = [RunData(label, records(0.1), [], {}) for label in ("first", "second")]
-    assert timeline_plot(runs, {"engine restarted": 5.0}).svg.count("engine restarted") == 2
+    assert timeline_plot(runs, {"second": {"engine restarted": 5.0}}).svg.count("engine restarted") == 1
 
 
 def test_the_timeline_has_room_for_a_run_that_is_slower_than_the_first():
@@ -227,18 +227,18 @@ def test_every_file_of_an_emulated_report_says_so(tmp_path):
     assert [file.name for file in texts if "EMULATED" not in file.read_text()] == []
     shown = Shown((tmp_path / "out/report.html").read_text()).text
     assert shown.index("EMULATED") < shown.index("3.74 x")
-    assert "EMULATED" in run_text(WARM | {"emulated": True})
+    assert "EMULATED" in format_run(WARM | {"emulated": True})
 
 
 def test_an_emulated_run_beside_a_real_one_is_named_and_gives_no_speed_up():
-    rows = rows_of([COLD | {"emulated": True}, WARM | {"emulated": False}])
-    assert comparison_text(rows).startswith("EMULATED, not measured on an NPU: no cache\n")
+    rows = build_comparison_rows([COLD | {"emulated": True}, WARM | {"emulated": False}])
+    assert format_comparison(rows).startswith("EMULATED, not measured on an NPU: no cache\n")
     assert rows[1]["speed_up"] is None
 
 
 def test_a_run_of_an_earlier_release_does_not_pass_for_one_on_an_npu():
     def shown(run):
-        return Shown(page(rows_of([run]), [run], [], made_by="us")).text
+        return Shown(render_page(build_comparison_rows([run]), [run], [], made_by="us")).text
 
     assert "emulated" not in COLD
     assert "not recorded" in shown(COLD)

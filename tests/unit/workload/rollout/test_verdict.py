@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.cli.rollout.readiness import check_routing, check_units, crashed
+from kvtierd.cli.rollout.readiness import check_crashed_units, check_routing, check_units
 from kvtierd.cli.rollout.verdict import (
     Thresholds,
     WindowTraffic,
@@ -20,11 +20,13 @@ from kvtierd.cli.rollout.verdict import (
     verdict_of,
 )
 from kvtierd.cli.rollout.watch import RolloutWatch
+from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation, GatewayPlan, Worker
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import load_plugins
+from tests.support.mocks import mock_of
 
 LIMITS = Thresholds(1800, 60, 120, 30, 0.01, 1.5, 0.1)  # the third window is the first after the warm-up
 
@@ -182,13 +184,13 @@ def test_a_halted_restart_is_unproven_unless_the_change_fails_here(other_state, 
     now = status(stale=True)
     now.halted_restarts.add(unit="e", why="it has failed on b")
     now.units.add(id="other", state=other_state)
-    client = mock.Mock()
+    client = mock_of(ControlClient)
     client.status.side_effect = [status(), now]
     client.reload.return_value = pb.ReloadReply(stale_units=["e"], new_units=["other"])
     client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
     watch = RolloutWatch(client, dataclasses.replace(LIMITS, timeout_seconds=0, window_seconds=0), print)
     watch.apply()
-    verdict, (check,) = watch.wait()
+    verdict, (check,) = watch.wait_for_verdict()
     assert (verdict, "it has failed on b" in check.detail) == (expected, expected == "unproven")
 
 
@@ -213,7 +215,7 @@ def test_only_a_removed_gateway_that_nobody_replaces_ends_the_wait(monkeypatch, 
     waiting.gateway.workers.add(node="a", unit="e", state=state, reason="no gateway runs on b")
     routed.gateway.workers.add(node="a", unit="e", state="in")
     gateway = GatewayPlan(driver="smg", nodes=("b",), workers={"e": Worker(id="a/e", url="http://e.invalid")})
-    client = mock.Mock()
+    client = mock_of(ControlClient)
     client.status.side_effect = [before, *[waiting] * 5, routed]
     client.reload.return_value = pb.ReloadReply(removed_units=removed, changed_files=["workers"])
     client.get_plan().plan_json = NodePlan(
@@ -221,7 +223,7 @@ def test_only_a_removed_gateway_that_nobody_replaces_ends_the_wait(monkeypatch, 
     ).model_dump_json()
     watch = RolloutWatch(client, dataclasses.replace(LIMITS, window_seconds=0), print)
     watch.apply()
-    verdict, checks = watch.wait()
+    verdict, checks = watch.wait_for_verdict()
     assert (verdict, "no gateway runs on b" in checks[-1].detail) == (expected, expected == "bad")
 
 
@@ -235,9 +237,9 @@ def test_routing(node, state, result):
 
 def test_a_crash_is_noticed_but_a_moved_master_is_none():
     ready = list(status().units)
-    assert crashed(ready, status()) is None
-    assert crashed(ready, status(pid=2)).result == "fail"
-    assert crashed(ready, status(kind="meta", state="stopped", pid=None)) is None
+    assert check_crashed_units(ready, status()) is None
+    assert check_crashed_units(ready, status(pid=2)).result == "fail"
+    assert check_crashed_units(ready, status(kind="meta", state="stopped", pid=None)) is None
 
 
 @pytest.mark.parametrize(
@@ -277,13 +279,13 @@ def test_the_wait_ends_when_only_an_operator_could_help(monkeypatch, unit, other
     monkeypatch.setattr("kvtierd.cli.rollout.watch.POLL_SECONDS", 0)
     waiting = status(suspended=False, **unit)
     waiting.MergeFrom(pb.StatusReply(units=others, pending_restarts=pending))
-    client = mock.Mock()
+    client = mock_of(ControlClient)
     client.status.side_effect = [status(), *[waiting] * 5, status(pid=2)]
     client.reload.return_value = pb.ReloadReply(stale_units=["e"])
     client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
     watch = RolloutWatch(client, dataclasses.replace(LIMITS, window_seconds=0), print)
     watch.apply()
-    verdict, (check,) = watch.wait()
+    verdict, (check,) = watch.wait_for_verdict()
     assert (verdict, (words or "1 ready") in check.detail) == ("bad" if words else "ready", True)
 
 
@@ -304,7 +306,7 @@ def test_only_the_operators_timeout_ends_the_wait_for_a_start(
     monkeypatch.setattr("kvtierd.cli.rollout.watch.time", clock)
     waiting = status(state=state)
     waiting.MergeFrom(pb.StatusReply(pending_restarts=["e"], awaits_turn=awaits_turn))
-    client = mock.Mock()
+    client = mock_of(ControlClient)
     client.status.side_effect = [status(), *[waiting] * 200, status(pid=2)]
     client.reload.return_value = pb.ReloadReply(stale_units=["e"])
     client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
@@ -313,4 +315,4 @@ def test_only_the_operators_timeout_ends_the_wait_for_a_start(
     )
     watch = RolloutWatch(client, limits, lambda _: None)
     watch.apply()
-    assert watch.wait()[0] == expected
+    assert watch.wait_for_verdict()[0] == expected

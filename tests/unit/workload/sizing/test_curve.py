@@ -22,7 +22,7 @@ def curve_of(requests: Sequence[Request], *, batch: int = 1000, **options: float
         ids = np.array([number for blocks, _ in some for number in blocks], np.uint64)
         lengths = np.array([len(blocks) for blocks, _ in some], np.int64)
         trace.add(ids, lengths, np.array([countable for _, countable in some], np.int64), 128 * len(ids))
-    return trace.curve()
+    return trace.consume_into_curve()
 
 
 def kept(requests: Sequence[Request], size: int) -> int:
@@ -63,7 +63,7 @@ def test_every_size_has_the_hits_of_a_real_lru_cache(requests: list[Request], ba
     sizes = np.arange(1, 80)
     assert curve.hits(sizes).tolist() == [kept(requests, size) for size in sizes]
     chains = {tuple(blocks[: end + 1]) for blocks, _ in requests for end in range(len(blocks))}
-    assert curve.distinct == len(chains)
+    assert curve.distinct_blocks == len(chains)
     assert curve.max_hits == kept(requests, 10_000)
     assert curve.hits(curve.saturation_blocks) == curve.max_hits
     assert curve.error is None
@@ -119,7 +119,7 @@ def test_a_sample_is_within_its_stated_error_of_the_whole(rate: float) -> None:
     assert off <= error
     assert error < 0.2 * whole.references
     assert sampled.rate == pytest.approx(rate, rel=1e-3)
-    assert sampled.distinct == pytest.approx(whole.distinct, rel=0.05)
+    assert sampled.distinct_blocks == pytest.approx(whole.distinct_blocks, rel=0.05)
 
 
 def test_a_trace_that_outgrows_memory_is_sampled_as_if_it_had_been_from_the_start() -> None:
@@ -134,7 +134,7 @@ def test_a_trace_that_outgrows_memory_is_sampled_as_if_it_had_been_from_the_star
 
 def test_nothing_is_no_error() -> None:
     empty = curve_of([])
-    assert (empty.references, empty.distinct, empty.max_hits, empty.saturation_blocks) == (0, 0, 0, 1)
+    assert (empty.references, empty.distinct_blocks, empty.max_hits, empty.saturation_blocks) == (0, 0, 0, 1)
     assert curve_of([([], 0), ([], 0)]).max_hits == 0
 
 

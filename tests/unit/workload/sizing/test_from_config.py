@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.sizing.figures import TokenFigure, best_of, disagreements
+from kvtierd.workload.sizing.figures import TokenFigure, choose_best_figure, find_disagreements
 from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config
 
 # Fields as in the published configurations; only those that matter.
@@ -274,23 +274,23 @@ def test_cards_and_types_that_do_not_fit(spread: Parallelism, dtype: str | None,
 def test_sources_that_agree_and_that_do_not() -> None:
     config = figure_of_config(QWEN3_32B, spread=Parallelism(4))
     log = TokenFigure("log", 262_312.0, 262_312.0, kv_tokens=150_800)
-    assert disagreements([log, config]) == []
-    assert best_of([config, log]) is log
+    assert find_disagreements([log, config]) == []
+    assert choose_best_figure([config, log]) is log
     wrong_cards = TokenFigure("log", 131_156.0, 131_156.0, kv_tokens=150_800)
-    (told,) = disagreements([wrong_cards, config])
+    (told,) = find_disagreements([wrong_cards, config])
     assert "131,156" in told
     assert "262,144" in told
     assert "--cards" in told
-    (rooms,) = disagreements([log, TokenFigure("metrics", None, None, kv_tokens=301_600)])
+    (rooms,) = find_disagreements([log, TokenFigure("metrics", None, None, kv_tokens=301_600)])
     assert "2 data-parallel engines" in rooms
-    assert best_of([TokenFigure("metrics", None, None)]) is None
+    assert choose_best_figure([TokenFigure("metrics", None, None)]) is None
 
 
 def test_a_log_of_cards_that_hold_copies_counts_one_of_them() -> None:
     config = figure_of_config(DEEPSEEK_V3, spread=Parallelism(8))
     log = TokenFigure("log", 8 * 70_300.0, 8 * 70_300.0, kv_tokens=1000)
-    assert disagreements([log, config]) == []
-    best = best_of([log, config])
+    assert find_disagreements([log, config]) == []
+    best = choose_best_figure([log, config])
     assert best is not None
     assert (best.source, best.bytes_per_token) == ("log", 70_300)
     assert "one copy" in best.notes[-1]

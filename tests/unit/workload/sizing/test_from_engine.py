@@ -29,7 +29,7 @@ def engine_log(lines, drivers) -> EngineLog:
 
 
 def figure(text: str, cards: int = 1, block_tokens: int | None = None) -> TokenFigure:
-    return engine_log(text.splitlines(), DRIVERS).figure(cards=cards, block_tokens=block_tokens)
+    return engine_log(text.splitlines(), DRIVERS).compute_figure(cards=cards, block_tokens=block_tokens)
 
 
 def code_of(text: str) -> str:
@@ -198,7 +198,7 @@ def test_whatever_stands_in_front_changes_nothing(before: tuple[str, str], colou
     esc = "\x1b[0;36m(EngineCore_DP0 pid=3052)\x1b[0;0m " if colour else ""
     text = GIB_FORM.splitlines()
     log = engine_log([f"{b}{esc}{line}{end}" for b, line in zip(before, text, strict=True)], DRIVERS)
-    assert log.figure(cards=4).bytes_per_token == pytest.approx(4 * 9.21 * GIB / 150_800, rel=1e-6)
+    assert log.compute_figure(cards=4).bytes_per_token == pytest.approx(4 * 9.21 * GIB / 150_800, rel=1e-6)
 
 
 @pytest.mark.parametrize(
@@ -238,7 +238,7 @@ def test_a_driver_that_raises_is_left_out() -> None:
             raise RuntimeError(line)
 
     log = engine_log(GIB_FORM.splitlines(), {"a": Broken(), **DRIVERS})  # type: ignore[dict-item]
-    assert log.figure(cards=1).kv_tokens == 150_800
+    assert log.compute_figure(cards=1).kv_tokens == 150_800
 
 
 def test_recorded_metrics() -> None:

@@ -10,8 +10,8 @@ import pytest
 
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.sizing.curve import BlockTrace, HitCurve
-from kvtierd.workload.sizing.hit_rates import HitRates, hit_rates, size_for
-from kvtierd.workload.sizing.plot import plot
+from kvtierd.workload.sizing.hit_rates import HitRates, blocks_for_hit_share, compute_hit_rates
+from kvtierd.workload.sizing.plot import write_hit_rate_plot
 
 
 def loop(documents: int, rounds: int, *, rate: float | None = None, blocks: int = 2) -> HitCurve:
@@ -20,11 +20,11 @@ def loop(documents: int, rounds: int, *, rate: float | None = None, blocks: int 
     ids = np.tile(np.arange(documents * blocks, dtype=np.uint64), rounds)
     lengths = np.full(documents * rounds, blocks, np.int64)
     trace.add(ids, lengths, lengths, documents * rounds * (100 * blocks + 1))
-    return trace.curve()
+    return trace.consume_into_curve()
 
 
 def rates_of(curve: HitCurve) -> HitRates:
-    return hit_rates(curve, block_tokens=100, bytes_per_token=10.0)
+    return compute_hit_rates(curve, block_tokens=100, bytes_per_token=10.0)
 
 
 def test_bytes_and_shares_of_tokens() -> None:
@@ -46,7 +46,7 @@ def test_the_knee_is_the_smallest_pool_with_90_percent_of_the_hits() -> None:
     blocks = rates.knee.pool_bytes // 1000
     assert curve.hits(blocks) >= 0.9 * curve.max_hits > curve.hits(blocks - 1)
     assert rates.knee.hit_rate >= 0.9 * rates.max_hit_rate
-    assert size_for(curve, 1.0) == curve.saturation_blocks == 20
+    assert blocks_for_hit_share(curve, 1.0) == curve.saturation_blocks == 20
 
 
 def test_a_trace_without_repetition_has_a_flat_curve_and_one_without_blocks_is_refused() -> None:
@@ -54,7 +54,7 @@ def test_a_trace_without_repetition_has_a_flat_curve_and_one_without_blocks_is_r
     empty = BlockTrace()
     empty.add(np.zeros(0, np.uint64), np.zeros(3, np.int64), np.zeros(3, np.int64), 60)
     with pytest.raises(WorkloadError) as error:
-        rates_of(empty.curve())
+        rates_of(empty.consume_into_curve())
     assert error.value.stable_code == "sizing.no-blocks"
 
 
@@ -69,14 +69,14 @@ def test_a_sampled_curve_says_its_error() -> None:
 
 def test_pictures(tmp_path: Path) -> None:
     rates = rates_of(loop(4000, 3, rate=0.5))
-    plot(rates, tmp_path / "curve.png", title="a title")
+    write_hit_rate_plot(rates, tmp_path / "curve.png", title="a title")
     png = (tmp_path / "curve.png").read_bytes()
     assert png.startswith(b"\x89PNG")
     assert struct.unpack(">II", png[16:24]) == (960, 540)
-    plot(rates, tmp_path / "curve.svg", title="a $_$ title \x1b")
+    write_hit_rate_plot(rates, tmp_path / "curve.svg", title="a $_$ title \x1b")
     svg = (tmp_path / "curve.svg").read_text()
     assert "<svg" in svg
     for bad in ("curve.pdf", "curve", "missing/curve.png"):
         with pytest.raises(WorkloadError) as error:
-            plot(rates, tmp_path / bad, title="")
+            write_hit_rate_plot(rates, tmp_path / bad, title="")
         assert error.value.stable_code == "sizing.plot"

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from kvtierd.models.config import TextModel
-from kvtierd.models.layers import head_shape, layers_of, state_part_bytes
+from kvtierd.models.layers import head_shape, layer_kinds, state_part_bytes
 from kvtierd.quantities import GIB
-from kvtierd.workload.sizing.figures import TokenFigure, best_of
+from kvtierd.workload.sizing.figures import TokenFigure, choose_best_figure
 from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config
 from tests.support.mentions import Mentions
 
@@ -26,7 +26,7 @@ def model(name, layers=None, **fields):
 @pytest.mark.parametrize("name", sorted(set(RESOLVED) - NO_DEFAULT_LAYERS))
 def test_missing_fields_are_resolved_as_the_class_does(name):
     real, text = RESOLVED[name], TextModel(model(name))
-    layers = layers_of(text)
+    layers = layer_kinds(text)
     assert len(layers) == real["num_hidden_layers"]
     initials = {"full": "fi", "window": "sc", "state": "l", "both": "h", "none": "fs"}
     assert all(c in initials[layer] for c, layer in zip(real["layer_type_initials"], layers, strict=False))
@@ -107,8 +107,8 @@ def test_recurrent_states_count_in_the_pool(given, block):
     figure = figure_of_config(model("qwen3_next"), block_tokens=given)
     assert figure.bytes_per_token == 24_576 + 39_518_208 / block
     assert Mentions("36", f"{block:,}", "--block-size") in figure.notes
-    assert best_of([TokenFigure("log", 24_600, 24_600), figure]) is figure
-    assert best_of([TokenFigure("given", 1, 1), figure]).source == "given"
+    assert choose_best_figure([TokenFigure("log", 24_600, 24_600), figure]) is figure
+    assert choose_best_figure([TokenFigure("given", 1, 1), figure]).source == "given"
 
 
 SPARSE = {"sparse_index_dim": 64, "sparse_attention_freq": [0, 1, 1]}

@@ -26,14 +26,14 @@ def lines(path: Path, *records: Any) -> Path:
 
 def read(path: Path, block_tokens: int = 4, **options: Any) -> tuple[HitCurve, TraceFacts]:
     trace, facts = read_trace(path, block_tokens=block_tokens, skips=Skips(), **options)
-    return trace.curve(), facts
+    return trace.consume_into_curve(), facts
 
 
 def test_qa_pairs_are_prompts_as_they_are_and_the_last_token_is_computed(tmp_path: Path) -> None:
     path = lines(tmp_path / "qa.jsonl", *[{"question": "abcdefgh", "answer": "x"}] * 3)
     curve, facts = read(path)
     assert (facts.form, facts.unit, facts.requests) == ("qa", "bytes", 3)
-    assert (curve.references, curve.prompt_tokens, curve.distinct) == (6, 24, 2)
+    assert (curve.references, curve.prompt_tokens, curve.distinct_blocks) == (6, 24, 2)
     assert curve.max_hits == 2  # the second block holds the last token, so it is computed each time
     longer = lines(tmp_path / "longer.jsonl", *[{"question": "abcdefghi", "answer": ""}] * 3)
     assert read(longer)[0].max_hits == 4
@@ -95,7 +95,7 @@ def test_a_mooncake_trace_says_its_block_size_and_its_partial_blocks_are_not_cac
     curve, facts = read(path, block_tokens=128)
     assert (facts.form, facts.block_tokens, facts.unit) == ("mooncake", 512, "tokens")
     assert facts.notes[0] == Mentions("512 tokens", "128")
-    assert (curve.references, curve.distinct, curve.prompt_tokens) == (6, 2, 3149)
+    assert (curve.references, curve.distinct_blocks, curve.prompt_tokens) == (6, 2, 3149)
     assert curve.max_hits == 1 + 2  # of 1,024 tokens the second block holds the last one
     assert facts.backwards == 1
     as_asked = lines(tmp_path / "128.jsonl", {"timestamp": 0, "input_length": 300, "hash_ids": [1, 2, 3]})
@@ -135,7 +135,7 @@ def test_a_vllm_log_with_its_requests(tmp_path: Path) -> None:
     path.write_text(VLLM_LOG)
     skips = Skips()
     trace, facts = read_trace(path, block_tokens=4, skips=skips)
-    curve = trace.curve()
+    curve = trace.consume_into_curve()
     length = len('it\'s\na "prompt" of some length')
     assert (facts.form, facts.requests) == ("vllm-log", 3)
     assert curve.prompt_tokens == 2 * length + 9
@@ -190,4 +190,4 @@ def test_a_session_a_line_has_ids_of_its_own(tmp_path: Path) -> None:
     agent = {"type": "subagent", "requests": [{"in": 5, "out": 1, "hash_ids": [9]}]}
     requests = [{"in": 9, "out": 1, "hash_ids": [1, 2]}, agent, {"in": 13, "out": 1, "hash_ids": [1, 2, 3]}]
     curve, facts = read(lines(tmp_path / "sessions.jsonl", *[{"id": "s", "requests": requests}] * 2))
-    assert (facts.requests, curve.prompt_tokens, curve.distinct, curve.max_hits) == (6, 54, 8, 4)
+    assert (facts.requests, curve.prompt_tokens, curve.distinct_blocks, curve.max_hits) == (6, 54, 8, 4)

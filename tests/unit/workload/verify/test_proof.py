@@ -11,8 +11,8 @@ from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
 from kvtierd.plan.model import EngineTalk, UnitSpec
 from kvtierd.workload.verify import proof as proof_module
-from kvtierd.workload.verify.proof import ProofOptions, prompt_of, prove
-from kvtierd.workload.verify.subject import EngineUnderTest
+from kvtierd.workload.verify.engine_under_test import EngineUnderTest
+from kvtierd.workload.verify.proof import ProofOptions, random_prompt, verify_engine
 
 BLOCK = 100
 TOO_LONG = "This is longer than the maximum context length."
@@ -162,7 +162,7 @@ async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, trait
     )
     defaults = {"seed": 7, "length": 1050, "deadline_seconds": 60.0, "settle_seconds": 0.01}
     try:
-        return await prove(subject, ProofOptions(**{**defaults, **options}), lambda _: None)
+        return await verify_engine(subject, ProofOptions(**{**defaults, **options}), lambda _: None)
     finally:
         server.close()
 
@@ -232,7 +232,7 @@ async def test_a_sound_engine_is_proved():
     assert proof.remarks == ()
     assert engine.l3  # was never emptied
     assert {(r["temperature"], r["model"], r["prompt"]) for r in engine.requests} == {
-        (0, "m", prompt_of(7, 1050))
+        (0, "m", random_prompt(7, 1050))
     }
 
 
@@ -291,16 +291,16 @@ async def test_an_engine_that_cannot_be_flushed_is_restarted_when_asked():
 async def test_a_dead_engine_is_an_error():
     spec = UnitSpec(id="e", kind="engine", name="e", argv=(), talk=EngineTalk(base_url="http://127.0.0.1:9"))
     with pytest.raises(KvtierError) as caught:
-        await prove(
+        await verify_engine(
             EngineUnderTest(spec=spec, driver=Driver(), flush=()), ProofOptions(seed=1), lambda _: None
         )
     assert caught.value.stable_code == "engine.no-answer"
 
 
 def test_prompts_repeat_by_seed_and_share_no_beginning():
-    assert prompt_of(1, 500) == prompt_of(1, 500)
-    assert len(prompt_of(1, 500)) == 500
-    assert len({prompt_of(seed, 300)[:10] for seed in range(50)}) == 50
+    assert random_prompt(1, 500) == random_prompt(1, 500)
+    assert len(random_prompt(1, 500)) == 500
+    assert len({random_prompt(seed, 300)[:10] for seed in range(50)}) == 50
 
 
 async def test_an_engine_that_holds_the_pool_is_restarted_once_and_its_hash_seed_is_not_blamed():

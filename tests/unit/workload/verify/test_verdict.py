@@ -4,7 +4,7 @@ from kvtierd.plan.engine import TierTokens
 from kvtierd.workload.verify.verdict import (
     RestoreContext,
     VerifyStep,
-    enough_restored,
+    is_enough_restored,
     judge_again,
     judge_cold,
     judge_restored,
@@ -84,7 +84,7 @@ def test_restored(restored, stored, expected):
     fault = judge_restored(WARM.tokens.l1, restored, stored)
     assert code(fault) == expected
     assert fault is None or fault.hint
-    assert enough_restored(WARM.tokens.l1, restored) == (expected is None)
+    assert is_enough_restored(WARM.tokens.l1, restored) == (expected is None)
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,7 @@ class KeyMaker:
 
     @property
     def prefix(self) -> str:
-        """What all keys begin with at the moment."""
+        """The current prefix of all keys."""
         return self._prefix + self._generation
 
     def renew(self, token: str) -> None:
@@ -57,22 +57,22 @@ class KeyMaker:
         self._generation = f"{token}@"
 
     def key(self, block_hash: bytes) -> str:
-        """The key of one block, without the rank."""
+        """Returns the key of one block, without the rank."""
         return self.prefix + block_hash.hex()
 
 
 def rank_key(key: str, rank: int, size: int) -> str:
-    """The key of this rank's part of a block."""
+    """Returns the key of this rank's part of a block. With one rank, that is ``key`` itself."""
     return key if size == 1 else f"{key}@{rank}.{size}"
 
 
 def all_rank_keys(keys: Sequence[str], size: int) -> list[str]:
-    """The keys of all parts of these blocks: block by block, rank by rank."""
+    """Returns the keys of all parts of these blocks: block by block, rank by rank."""
     return [rank_key(key, rank, size) for key in keys for rank in range(size)]
 
 
 def seal(key: str) -> bytes:
-    """The integrity tag written before and after a block's data.
+    """Returns the integrity tag that is written before and after a block's data.
 
     A MetaService killed under load has been seen to map keys to other keys' data. The seal, a hash of the key,
     detects that.

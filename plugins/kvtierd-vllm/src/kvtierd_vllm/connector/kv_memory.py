@@ -60,7 +60,10 @@ class KvMemory:
 
 
 def _byte_views(kv_caches: Mapping[str, Any], num_blocks: int) -> list[Any]:
-    """One [blocks, bytes] view per tensor, in the order of the layers; layers that share a tensor count once."""
+    """Returns one [blocks, bytes] view per tensor, in layer order. Layers that share a tensor count once.
+
+    Raises ``ValueError`` unless each tensor is contiguous, in host memory, and has ``num_blocks`` rows.
+    """
     views: dict[int, Any] = {}
     for name in sorted(kv_caches, key=lambda layer: (len(layer), layer)):
         tensor = kv_caches[name]

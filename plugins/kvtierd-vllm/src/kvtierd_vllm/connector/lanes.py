@@ -22,11 +22,11 @@ class BlockCopier(Protocol):
     block_bytes: int  # of all layers
 
     def copy_out(self, block_id: int, offset: int) -> None:
-        """From the KV cache to the lanes, at this offset in bytes."""
+        """Copies a block from the KV cache to this byte offset in the lanes."""
         ...
 
     def copy_in(self, block_id: int, offset: int) -> None:
-        """From the lanes to the KV cache."""
+        """Copies a block from this byte offset in the lanes to the KV cache."""
         ...
 
 
@@ -41,31 +41,31 @@ class Lane:
         self.blocks = blocks
 
     def spans(self, count: int) -> list[Span]:
-        """The memory of the first objects."""
+        """Returns the address and size of each of the lane's first ``count`` objects."""
         size = self._block_bytes + SEALS_BYTES
         return [Span(self._address + self._offset + i * size, size) for i in range(count)]
 
     def block_offset(self, index: int) -> int:
-        """Where the block of this object begins."""
+        """Returns the byte offset of this object's block in the memory of all lanes."""
         return self._offset + index * (self._block_bytes + SEALS_BYTES) + SEAL_BYTES
 
     def write_seals(self, index: int, key: str) -> None:
         """Puts the seals around a block."""
         mark = seal(key)
-        for place in self._seals(index):
+        for place in self._seal_slices(index):
             self._memory[place] = mark
 
     def is_object_of(self, index: int, key: str) -> bool:
-        """Whether both seals are this key's."""
+        """Returns whether both seals of the object at ``index`` match the key."""
         expected = seal(key)
-        return all(self._memory[place] == expected for place in self._seals(index))
+        return all(self._memory[place] == expected for place in self._seal_slices(index))
 
     def clear_seals(self, index: int) -> None:
         """Clears the seals, so that stale data cannot pass for a loaded object."""
-        for place in self._seals(index):
+        for place in self._seal_slices(index):
             self._memory[place] = bytes(SEAL_BYTES)
 
-    def _seals(self, index: int) -> Iterator[slice]:
+    def _seal_slices(self, index: int) -> Iterator[slice]:
         start = self.block_offset(index)
         yield slice(start - SEAL_BYTES, start)
         yield slice(start + self._block_bytes, start + self._block_bytes + SEAL_BYTES)
@@ -81,7 +81,7 @@ class Lanes:
             self._free.put(lane)
 
     def take(self, timeout_seconds: float) -> Lane | None:
-        """A free lane, or ``None`` on timeout."""
+        """Waits for a free lane and takes it. Returns ``None`` on timeout."""
         try:
             return self._free.get(timeout=max(0.0, timeout_seconds))
         except queue.Empty:
@@ -92,14 +92,17 @@ class Lanes:
 
 
 def lane_blocks(lane_bytes: int, block_bytes: int) -> int:
-    """How many blocks a lane of about this size holds, at least one."""
+    """Returns how many blocks fit a lane of about this size, at least one."""
     return max(1, lane_bytes // (block_bytes + SEALS_BYTES))
 
 
 def cut_lanes(
     memory: memoryview, address: int, block_bytes: int, blocks: int, counts: tuple[int, ...]
 ) -> list[Lanes]:
-    """Cuts memory (flat, bytes, at this address) into groups of lanes."""
+    """Divides flat memory at ``address`` into one group of lanes for each of ``counts``.
+
+    Raises ``ValueError`` unless the lanes fill the memory exactly.
+    """
     size = blocks * (block_bytes + SEALS_BYTES)
     if memory.nbytes != size * sum(counts):
         raise ValueError(f"{sum(counts)} lanes of {size} bytes do not make {memory.nbytes}")

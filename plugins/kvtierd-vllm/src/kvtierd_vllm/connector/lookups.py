@@ -51,11 +51,14 @@ class Lookups:
         return len(self._pending)
 
     def loadable_blocks(self, request_id: str, prompt_tokens: int, computed_tokens: int) -> int | None:
-        """The number of loadable blocks after the computed tokens; ``None`` while the lookup is pending."""
+        """Starts or polls the request's lookup, and returns the number of loadable blocks after the computed tokens.
+
+        Returns ``None`` while the lookup is pending, and 0 if the pool is unavailable. The planner records the result.
+        """
         pending = self._pending.get(request_id)
         try:
             if pending is None:
-                pending = self._start(request_id, prompt_tokens)
+                pending = self._start_lookup(request_id, prompt_tokens)
             if pending is None:
                 return 0
             self._pending[request_id] = pending
@@ -67,7 +70,7 @@ class Lookups:
         if codes is None:
             return None
         self.forget(request_id)
-        present = self._present(codes)
+        present = self._read_lookup_codes(codes)
         return self._planner.hit_blocks(request_id, present, computed_tokens) if present else 0
 
     def forget(self, request_id: str) -> None:
@@ -77,14 +80,18 @@ class Lookups:
     def forget_all(self) -> None:
         self._pending.clear()
 
-    def _start(self, request_id: str, prompt_tokens: int) -> PendingCall[list[int]] | None:
+    def _start_lookup(self, request_id: str, prompt_tokens: int) -> PendingCall[list[int]] | None:
+        """Starts a lookup of the prompt's blocks. Raises ``TierUnavailableError`` while the guard refuses calls.
+
+        Returns ``None`` if the pool is not joined, or the request cannot load or has no block to look up.
+        """
         if not self._joined() or not self._planner.may_load(request_id):
             return None
         keys = all_rank_keys(self._planner.keys_to_look_up(request_id, prompt_tokens), self._ranks)
         return self._guard.start("exist", lambda: self._store.exists(keys)) if keys else None
 
-    def _present(self, codes: Sequence[int]) -> list[bool]:
-        """Per block whether all its parts are there; empty when the pool did not answer properly."""
+    def _read_lookup_codes(self, codes: Sequence[int]) -> list[bool]:
+        """Returns for each block whether the pool has all its parts. An error code opens the breaker and gives ``[]``."""
         failed = [code for code in codes if code < 0]
         if failed:
             self._guard.trip(f"exist answered {failed[0]}")

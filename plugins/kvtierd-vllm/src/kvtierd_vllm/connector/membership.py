@@ -2,7 +2,7 @@
 
 ``init`` can fail at once (wrong configuration, world size reached) or hang (MetaService down, or an incomplete
 handshake). A failure is retried. A hang cannot be: a process has one client, and a concurrent ``init`` does nothing.
-The engine then serves without the tier and joins if ``init`` returns later.
+The engine then serves without the pool and joins if ``init`` returns later.
 """
 
 from __future__ import annotations
@@ -67,17 +67,24 @@ class Membership:
 
     @property
     def state(self) -> State:
-        """``hung`` may still become ``joined``."""
+        """The current state of joining the pool. ``hung`` may still become ``joined``."""
         with self._lock:
             return self._state
 
     def start(self) -> None:
         """Begins to join, in the background."""
-        threading.Thread(target=self._run, name=f"kvtierd-{self._name}-join", daemon=True).start()
-        threading.Thread(target=self._watch, name=f"kvtierd-{self._name}-join-watch", daemon=True).start()
+        threading.Thread(
+            target=self._join_with_retries, name=f"kvtierd-{self._name}-join", daemon=True
+        ).start()
+        threading.Thread(
+            target=self._watch_join_deadline, name=f"kvtierd-{self._name}-join-watch", daemon=True
+        ).start()
 
     def leave(self, timeout_seconds: float) -> bool:
-        """Leaves the pool. False if the client did not close within the timeout."""
+        """Stops joining for good, and closes the store if it has joined.
+
+        Returns False only if the close has not ended within the timeout.
+        """
         self._leaving.set()
         self._settled.set()
         with self._lock:
@@ -85,23 +92,25 @@ class Membership:
             self._state = State.LEFT
         if was != State.JOINED:
             return True
-        thread = threading.Thread(target=self._close, name=f"kvtierd-{self._name}-leave", daemon=True)
+        thread = threading.Thread(target=self._close_store, name=f"kvtierd-{self._name}-leave", daemon=True)
         thread.start()
         thread.join(timeout_seconds)
         return not thread.is_alive()
 
-    def _close(self) -> None:
+    def _close_store(self) -> None:
+        """Closes the store, and only logs a failure."""
         try:
             self._store.close()
         except Exception as error:  # noqa: BLE001 - leaving is best effort
             _log.warning("kvtierd: %s: MemCache close failed: %s", self._name, error)
 
-    def _run(self) -> None:
+    def _join_with_retries(self) -> None:
+        """Tries to join with backoff, updating the state, until it succeeds, fails for good or ``leave`` is called."""
         delay = self._first_retry_seconds
         while not self._leaving.is_set():
             self._set_state(State.JOINING)
             started = time.monotonic()
-            problem, may_retry = self._attempt()
+            problem, may_retry = self._try_join()
             self._settled.set()
             if self._leaving.is_set():
                 return
@@ -119,12 +128,16 @@ class Membership:
             delay = min(2 * delay, _MAX_RETRY_SECONDS)
 
     def _set_state(self, state: State) -> None:
+        """Sets the state, unless the pool has been left."""
         with self._lock:
             if self._state != State.LEFT:
                 self._state = state
 
-    def _attempt(self) -> tuple[str, bool]:
-        """Tries to join once. Returns the error ("" on success) and whether a retry can help."""
+    def _try_join(self) -> tuple[str, bool]:
+        """Opens the store once and registers the spans. Returns the error ("" on success) and whether to retry.
+
+        A missing library or a failed registration is not retried.
+        """
         try:
             with self._around_open():
                 code = self._store.open()
@@ -140,7 +153,8 @@ class Membership:
                 return f"MemCache register_buffer of {span.size_bytes} bytes answered {code}", False
         return "", False
 
-    def _watch(self) -> None:
+    def _watch_join_deadline(self) -> None:
+        """Sets the state to ``hung`` and warns if the first attempt to join passes its deadline."""
         if self._settled.wait(self._deadline_seconds):
             return
         with self._lock:

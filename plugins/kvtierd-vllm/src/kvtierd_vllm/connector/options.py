@@ -18,9 +18,9 @@ class Options:
     Attributes:
         namespace: First part of every key. Engines share blocks only within one namespace.
         weights: Stands for the model's weights in the keys; kvtierd sets it. Default: the model's path or name.
-        call_limit_seconds: How long a request may wait for the tier, for its lookup or for its load.
-        init_deadline_seconds: When joining the pool counts as hung. The engine serves without the tier meanwhile.
-        probe_seconds: How soon after a failure the tier is tried again; doubles up to half a minute.
+        call_limit_seconds: How long a request may wait for the pool, for its lookup or for its load.
+        init_deadline_seconds: When joining the pool counts as hung. The engine serves without the pool meanwhile.
+        probe_seconds: How soon after a failure the pool is tried again; doubles up to half a minute.
         lane_bytes: Size of one of the six transfer buffers. At least one block fits in any case.
     """
 
@@ -33,7 +33,7 @@ class Options:
 
     @classmethod
     def read(cls, extra: Mapping[str, Any]) -> Options:
-        """Validates ``kv_connector_extra_config``.
+        """Validates ``kv_connector_extra_config`` and returns it as options.
 
         Raises:
             ValueError: An unknown name or an unusable value; the text says which and what would do.
@@ -45,11 +45,12 @@ class Options:
                 near = difflib.get_close_matches(name, fields, n=1)
                 meant = f"; did you mean {near[0]}?" if near else f"; known: {', '.join(fields)}"
                 raise ValueError(f"kv_connector_extra_config: unknown option {name!r}{meant}")
-            values[name] = _checked(name, value)
+            values[name] = _parse_option(name, value)
         return cls(**values)
 
 
-def _checked(name: str, value: Any) -> Any:
+def _parse_option(name: str, value: Any) -> Any:
+    """Returns the value in the option's type. Raises ``ValueError`` if the value is invalid."""
     if name in {"namespace", "weights"}:
         # "@" separates the parts of a key.
         if not isinstance(value, str) or not value or len(value) > 64 or "@" in value or not value.isascii():

@@ -19,7 +19,7 @@ class BlockRef:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LoadJob:
-    """Fill these blocks before the request runs; in the order of its tokens."""
+    """The blocks to load before a request runs, in the order of its tokens."""
 
     request_id: str
     blocks: tuple[BlockRef, ...]
@@ -70,34 +70,34 @@ class Planner:
         self._block_tokens = block_tokens
         self._loads = loads
         self._saves = saves
-        self._tracks: dict[str, _RequestState] = {}
-        self._pending: list[LoadJob] = []
+        self._request_states: dict[str, _RequestState] = {}
+        self._pending_loads: list[LoadJob] = []
 
     def __len__(self) -> int:
-        return len(self._tracks)
+        return len(self._request_states)
 
     def track(self, request_id: str, hashes: Sequence[bytes]) -> None:
-        """Starts tracking a request. Idempotent."""
-        self._tracks.setdefault(request_id, _RequestState(hashes))
+        """Starts tracking a request, unless it is tracked. ``hashes`` is not copied, and may grow later."""
+        self._request_states.setdefault(request_id, _RequestState(hashes))
 
     def may_load(self, request_id: str) -> bool:
-        """Whether the request may load from the pool; false after one of its loads failed."""
-        track = self._tracks.get(request_id)
+        """Returns whether loads are on, the request is tracked, and none of its loads has failed."""
+        track = self._request_states.get(request_id)
         return self._loads and track is not None and track.may_load
 
     def keys_to_look_up(self, request_id: str, prompt_tokens: int) -> list[str]:
-        """The keys of all blocks of a prompt that could be hits, also those in the engine's own cache.
+        """Returns the keys of all blocks of a prompt that could be hits, also those in the engine's own cache.
 
         The last token is always computed, since its output is what is wanted. Blocks that the engine has and the pool
         lacks are saved then: so the pool fills again after it was lost.
         """
-        track = self._tracks[request_id]
+        track = self._request_states[request_id]
         count = min(max(prompt_tokens - 1, 0) // self._block_tokens, len(track.hashes))
         return [self._key(block_hash) for block_hash in track.hashes[:count]]
 
     def hit_blocks(self, request_id: str, present: Sequence[bool], computed_tokens: int) -> int:
-        """How many blocks after the computed tokens can be loaded: up to the first that is missing."""
-        track = self._tracks[request_id]
+        """Records a lookup's result, and returns how many consecutive blocks after the computed tokens can be loaded."""
+        track = self._request_states[request_id]
         track.stored = {number for number, there in enumerate(present) if there}
         track.saved_up_to = 0
         first = computed_tokens // self._block_tokens
@@ -109,20 +109,20 @@ class Planner:
 
     def allocated(self, request_id: str, block_ids: Sequence[int], external_tokens: int) -> None:
         """Schedules the load of the tokens that the engine accepted; ``block_ids`` are all blocks of the request."""
-        track = self._tracks.get(request_id)
+        track = self._request_states.get(request_id)
         if track is None or external_tokens <= 0:
             return
         first = track.offered_from
         end = first + external_tokens // self._block_tokens
         track.loading = tuple(BlockRef(self._key(track.hashes[n]), block_ids[n]) for n in range(first, end))
-        self._pending.append(LoadJob(request_id, track.loading))
+        self._pending_loads.append(LoadJob(request_id, track.loading))
 
     def loaded(self, request_id: str, invalid_block_ids: Iterable[int]) -> None:
-        """A load has ended. After a failed one the request is computed, and not looked up again.
+        """Records the end of a request's load. After a failed load the request is computed, and not looked up again.
 
         The blocks that were said to be there are saved again when they have been computed.
         """
-        track = self._tracks.get(request_id)
+        track = self._request_states.get(request_id)
         if track is None:
             return
         invalid = set(invalid_block_ids)
@@ -133,11 +133,11 @@ class Planner:
         track.loading = ()
 
     def step(self, scheduled: Iterable[ScheduledRequest]) -> StepPlan:
-        """The plan for a step, in which these requests run."""
-        plan = StepPlan(loads=self._pending)
-        self._pending = []
+        """Returns the queued loads and the new saves for a step with these requests. Hands out each only once."""
+        plan = StepPlan(loads=self._pending_loads)
+        self._pending_loads = []
         for request in scheduled:
-            track = self._tracks.get(request.request_id)
+            track = self._request_states.get(request.request_id)
             if track is None:
                 continue
             if request.replaces:
@@ -145,19 +145,23 @@ class Planner:
             else:
                 track.block_ids.extend(request.block_ids)
             if self._saves:
-                plan.saves.extend(self._to_save(track, request.computed_tokens + request.new_tokens))
+                plan.saves.extend(
+                    self._take_unsaved_blocks(track, request.computed_tokens + request.new_tokens)
+                )
         return plan
 
     def finished(self, request_id: str) -> None:
-        self._tracks.pop(request_id, None)
+        """Stops tracking the request."""
+        self._request_states.pop(request_id, None)
 
     def forget_stored(self) -> None:
         """Marks all blocks as unsaved, after the keys have changed."""
-        for track in self._tracks.values():
+        for track in self._request_states.values():
             track.stored.clear()
             track.saved_up_to = 0
 
-    def _to_save(self, track: _RequestState, tokens: int) -> Iterator[BlockRef]:
+    def _take_unsaved_blocks(self, track: _RequestState, tokens: int) -> Iterator[BlockRef]:
+        """Yields the full blocks within ``tokens`` that are not stored yet, and marks them as stored."""
         full = min(tokens // self._block_tokens, len(track.hashes), len(track.block_ids))
         for number in range(track.saved_up_to, full):
             if number not in track.stored:

@@ -16,20 +16,28 @@ from collections.abc import Iterator
 from typing import Final
 
 _log = logging.getLogger(__name__)
-_KEPT: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGABRT, signal.SIGSEGV)
+_PRESERVED_SIGNALS: Final = (
+    signal.SIGTERM,
+    signal.SIGINT,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGABRT,
+    signal.SIGSEGV,
+)
 _PERIOD_SECONDS: Final = 0.05
 # struct sigaction takes 152 bytes on x86_64 and aarch64 (glibc, musl); it is copied as it is, never looked into.
 _SIGACTION_BYTES: Final = 512
 
 
-class _Handlers:
+class _SavedSignalHandlers:
     """A copy of this process' handlers."""
 
     def __init__(self) -> None:
         self._libc = ctypes.CDLL(None, use_errno=True)
-        self._saved = {number: self._read(number) for number in _KEPT}
+        self._saved = {number: self._read_sigaction(number) for number in _PRESERVED_SIGNALS}
 
-    def _read(self, number: int) -> bytes:
+    def _read_sigaction(self, number: int) -> bytes:
+        """Returns the signal's raw ``struct sigaction``; empty if it cannot be read."""
         now = ctypes.create_string_buffer(_SIGACTION_BYTES)
         return now.raw if self._libc.sigaction(int(number), None, now) == 0 else b""
 
@@ -37,7 +45,7 @@ class _Handlers:
         """Restores the handlers; returns the names of the signals whose handler had changed."""
         changed = []
         for number, saved in self._saved.items():
-            if saved and self._read(number) != saved:
+            if saved and self._read_sigaction(number) != saved:
                 self._libc.sigaction(int(number), ctypes.create_string_buffer(saved, _SIGACTION_BYTES), None)
                 changed.append(number.name)
         return changed
@@ -46,7 +54,7 @@ class _Handlers:
 @contextlib.contextmanager
 def kept_handlers() -> Iterator[None]:
     """Preserves the current signal handlers during and after the block. Works in any thread."""
-    handlers = _Handlers()
+    handlers = _SavedSignalHandlers()
     over = threading.Event()
     restored_signals: set[str] = set()
 

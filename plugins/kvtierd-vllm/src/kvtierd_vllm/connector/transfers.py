@@ -80,7 +80,7 @@ class Transfers:
         self._saves_refused = False
 
     def start(self) -> None:
-        """Begins to work. The threads live as long as the process: the lanes do as well."""
+        """Starts the load and save threads. Like the lanes, they live as long as the process."""
         threading.Thread(target=self._serve_loads, name="kvtierd-loads", daemon=True).start()
         threading.Thread(target=self._serve_saves, name="kvtierd-saves", daemon=True).start()
 
@@ -89,14 +89,18 @@ class Transfers:
         self._loads.put((job, self._clock() + self._guard.limit_seconds))
 
     def finished_loads(self) -> list[FinishedLoad]:
-        """Those that have ended since the last call."""
+        """Removes and returns the loads that have ended since the last call."""
         finished = []
         while not self._finished.empty():
             finished.append(self._finished.get())
         return finished
 
     def save(self, blocks: Sequence[BlockRef]) -> int:
-        """Copies blocks to lanes and queues them for the pool. Returns how many were dropped."""
+        """Copies blocks to lanes and queues them for the pool. Returns how many were dropped.
+
+        Drops all while the pool is not joined or is skipped, or saving is paused. Waits up to ``_SAVE_WAIT_SECONDS`` in
+        all for free lanes, and then drops the rest.
+        """
         if not self._joined() or self._guard.skipping or self._clock() < self._save_pause_ends:
             return len(blocks)
         deadline = self._clock() + _SAVE_WAIT_SECONDS
@@ -115,6 +119,7 @@ class Transfers:
     # --- loads -------------------------------------------------------------------------------------------------------
 
     def _serve_loads(self) -> None:
+        """Runs queued loads for ever, and reports each as finished with the blocks that it could not fill."""
         while True:
             job, deadline = self._loads.get()
             good = 0
@@ -140,7 +145,7 @@ class Transfers:
             self._finished.put(FinishedLoad(job.request_id, failed))
 
     def _load(self, job: LoadJob, deadline: float) -> tuple[int, str]:
-        """Returns the length of the loaded prefix in blocks, and the reason if it is incomplete."""
+        """Loads the job's blocks. Returns the loaded prefix's length in blocks, and the reason if it is incomplete."""
         good = 0
         while good < len(job.blocks):
             if not self._joined():
@@ -153,7 +158,7 @@ class Transfers:
                 return good, "no time left"
             batch = job.blocks[good : good + lane.blocks]
             try:
-                filled, why = self._fill(lane, batch, remaining)
+                filled, why = self._load_batch(lane, batch, remaining)
             except TierUnavailableError as error:
                 return good, str(error)
             good += filled
@@ -161,22 +166,30 @@ class Transfers:
                 return good, why
         return good, ""
 
-    def _fill(self, lane: Lane, batch: Sequence[BlockRef], limit_seconds: float) -> tuple[int, str]:
-        """Gets these blocks over this lane, which is given back in any case, and copies the good ones in."""
+    def _load_batch(self, lane: Lane, batch: Sequence[BlockRef], limit_seconds: float) -> tuple[int, str]:
+        """Loads blocks through the lane into the KV cache, up to the first bad one, and releases the lane.
+
+        Raises ``TierUnavailableError`` if the call fails; a hung call keeps the lane until it returns.
+
+        Returns the number of loaded blocks, and the reason if that is not all. Removes a wrong object from the pool,
+        and opens the breaker at an unexpected code.
+        """
         keys = [rank_key(block.key, self._rank, self._ranks) for block in batch]
         for index in range(len(batch)):
             lane.clear_seals(index)
         spans = lane.spans(len(batch))
-        codes = self._call("get", lambda: self._store.get(keys, spans), limit_seconds, lane, self._load_lanes)
+        codes = self._call_with_lane(
+            "get", lambda: self._store.get(keys, spans), limit_seconds, lane, self._load_lanes
+        )
         try:
             for index, block in enumerate(batch):
                 code = codes[index] if index < len(codes) else -1
                 if code == 0 and not lane.is_object_of(index, keys[index]):
-                    return index, self._reject(keys[index], "its bytes belong to another key")
+                    return index, self._remove_wrong_object(keys[index], "its bytes belong to another key")
                 if code == SIZE_DIFFERS:
-                    return index, self._reject(keys[index], "its size differs")
+                    return index, self._remove_wrong_object(keys[index], "its size differs")
                 if code == KEY_GONE:
-                    # Evicted between the lookup and the get: normal for a cache, no reason to skip the tier.
+                    # Evicted between the lookup and the get: normal for a cache, no reason to skip the pool.
                     return index, "evicted meanwhile"
                 if code != 0:
                     self._guard.trip(f"get answered {code}")
@@ -186,8 +199,8 @@ class Transfers:
             self._load_lanes.release(lane)
         return len(batch), ""
 
-    def _reject(self, key: str, why: str) -> str:
-        """Removes a wrong object: a put would leave it in place."""
+    def _remove_wrong_object(self, key: str, why: str) -> str:
+        """Logs and removes a wrong object, which a put would leave in place. Returns the failed load's reason."""
         _log.error("kvtierd: object %s is wrong: %s; it is removed", key, why)
         try:
             self._guard.call("remove", lambda: self._store.remove([key]))
@@ -198,23 +211,30 @@ class Transfers:
     # --- saves -------------------------------------------------------------------------------------------------------
 
     def _serve_saves(self) -> None:
+        """Puts queued lanes into the pool for ever, and only logs failures."""
         while True:
             lane, keys = self._saves.get()
             try:
-                self._put(lane, keys)
+                self._save_lane(lane, keys)
             except TierUnavailableError as error:
                 _log.debug("kvtierd: %d blocks not saved: %s", len(keys), error)
             except Exception:  # noqa: BLE001 - as for loads
                 _log.exception("kvtierd: a save failed unexpectedly")
 
-    def _put(self, lane: Lane, keys: Sequence[str]) -> None:
+    def _save_lane(self, lane: Lane, keys: Sequence[str]) -> None:
+        """Puts the lane's objects into the pool and releases the lane. Pauses saving if the pool takes none.
+
+        Raises ``TierUnavailableError`` if the call fails; a hung call keeps the lane until it returns.
+        """
         spans = lane.spans(len(keys))
-        codes = self._call("put", lambda: self._store.put(keys, spans), None, lane, self._save_lanes)
+        codes = self._call_with_lane(
+            "put", lambda: self._store.put(keys, spans), None, lane, self._save_lanes
+        )
         self._save_lanes.release(lane)
         stored = sum(code == 0 for code in codes)
         _log.debug("kvtierd: saved %d of %d blocks", stored, len(keys))
         if stored == 0:
-            # Loads may well work: the tier as a whole is not skipped for this.
+            # Loads may well work: the pool as a whole is not skipped for this.
             self._save_pause_ends = self._clock() + _SAVE_PAUSE_SECONDS
             if not self._saves_refused:
                 _log.warning(
@@ -224,7 +244,7 @@ class Transfers:
             _log.info("kvtierd: the pool takes blocks again")
         self._saves_refused = stored == 0
 
-    def _call(
+    def _call_with_lane(
         self,
         what: str,
         function: Callable[[], list[int]],
@@ -232,7 +252,10 @@ class Transfers:
         lane: Lane,
         lanes: Lanes,
     ) -> list[int]:
-        """Returns the call's codes, and the caller keeps the lane. If it raises, the lane is released here."""
+        """Runs a call under the guard and returns its codes; the caller keeps the lane.
+
+        If the guard raises ``TierUnavailableError``, the lane goes back to ``lanes`` as soon as no call uses it.
+        """
         try:
             return self._guard.call(
                 what, function, limit_seconds=limit_seconds, on_late=lambda: lanes.release(lane)

@@ -1,7 +1,7 @@
 """The connector class that vLLM loads; it delegates to the other modules of this package.
 
 Written for vLLM 0.32 and 0.35 on a CPU. Loads are asynchronous in vLLM's sense: a request waits for its blocks
-outside the running batch, failed blocks are never computed on, and a tier that hangs holds up no other request.
+outside the running batch, failed blocks are never computed on, and a pool that hangs delays no other request.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class StepMetadata(KVConnectorMetadata):  # type: ignore[misc]
     plan: StepPlan
 
 
-class _Tier:
+class _ConnectorClient:
     """This process's MemCache client with its guard and membership."""
 
     def __init__(self, name: str, options: Options, *, lookups_only: bool) -> None:
@@ -74,10 +74,11 @@ class _Tier:
         self._membership.start()
 
     def joined(self) -> bool:
+        """Returns whether this process is in the pool."""
         return self._membership is not None and self._membership.state == State.JOINED
 
     def leave(self) -> None:
-        """Leaves the pool within a few seconds.
+        """Refuses all further calls, and leaves the pool within a few seconds.
 
         Closing a client during a call can crash, so it is left open if a call is stuck.
         """
@@ -96,6 +97,7 @@ class _Tier:
             _log.warning("kvtierd: MemCache close has not returned for %.0f s", _LEAVE_SECONDS)
 
     def _probe(self) -> None:
+        """Looks up a dummy key, and raises ``RuntimeError`` if the pool answers with an error code."""
         (code,) = self.store.exists([_PROBE_KEY])
         if code < 0:
             raise RuntimeError(f"exist answered {code}")
@@ -106,15 +108,17 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         super().__init__(vllm_config=vllm_config, role=role, kv_cache_config=kv_cache_config)
-        _log_as_vllm_does()
-        _refuse_what_cannot_work(vllm_config, kv_cache_config)
+        _use_vllm_log_handlers()
+        _require_supported_config(vllm_config, kv_cache_config)
         self._options = Options.read(self._kv_transfer_config.kv_connector_extra_config or {})
         self._block_tokens = int(vllm_config.cache_config.block_size)
         parallel = vllm_config.parallel_config
         self._ranks = int(parallel.tensor_parallel_size)
         self._invalid: set[int] = set()
         worker = role == KVConnectorRole.WORKER
-        self._tier = _Tier("worker" if worker else "scheduler", self._options, lookups_only=not worker)
+        self._tier = _ConnectorClient(
+            "worker" if worker else "scheduler", self._options, lookups_only=not worker
+        )
         self._transfers: Transfers | None = None
         # A worker has no keys, planner or lookups. It joins the pool in register_kv_caches, once its lanes exist.
         if worker:
@@ -122,7 +126,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
             return
         self._keys = KeyMaker(
             self._options.namespace,
-            _identity(vllm_config, kv_cache_config, self._options.weights),
+            _build_model_identity(vllm_config, kv_cache_config, self._options.weights),
             self._block_tokens,
         )
         self._planner = Planner(
@@ -143,7 +147,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
 
     @property
     def requires_kv_delivery(self) -> bool:
-        """A dropped save is a future miss, nothing worse."""
+        """Always False: a dropped save is a future miss, nothing worse."""
         return False
 
     def shutdown(self) -> None:
@@ -153,7 +157,11 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
     # --- scheduler ---------------------------------------------------------------------------------------------------
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
-        """How many tokens the pool has after the computed ones. None: not known yet."""
+        """Tracks the request, and starts or polls its lookup in the pool.
+
+        Returns how many tokens the pool has after the computed ones (``None``: not known yet), and whether an
+        asynchronous load will follow.
+        """
         self._planner.track(request.request_id, request.block_hashes)
         if reads_no_external_kv(request):
             return 0, False
@@ -163,28 +171,28 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         return blocks * self._block_tokens, blocks > 0
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
-        """The blocks for the tokens that were offered."""
+        """Schedules the load of the accepted tokens, if any, into the blocks that vLLM has allocated."""
         if num_external_tokens > 0:
             (block_ids,) = blocks.get_block_ids()
             self._planner.allocated(request.request_id, block_ids, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> StepMetadata:
-        """The plan for one step."""
-        return StepMetadata(self._planner.step(_scheduled(scheduler_output)))
+        """Takes this step's loads and saves from the planner, and returns them for the workers."""
+        return StepMetadata(self._planner.step(_scheduled_requests(scheduler_output)))
 
     def update_connector_output(self, connector_output: Any) -> None:
-        """Learns which loads have ended, and how."""
+        """Tells the planner which loads have ended, and which blocks have failed."""
         for request_id in connector_output.finished_recving or ():
             self._planner.loaded(request_id, connector_output.invalid_block_ids or ())
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
-        """The blocks can be freed at once: pending saves were copied to lanes."""
+        """Forgets the request, and tells vLLM to free its blocks at once: pending saves were copied to lanes."""
         self._lookups.forget(request.request_id)
         self._planner.finished(request.request_id)
         return False, None
 
     def reset_cache(self) -> bool:
-        """Makes the pool's blocks unknown to this engine, until it ends.
+        """Switches to a random key prefix, which hides the pool's blocks from this engine. Returns True.
 
         This is asked for when the weights have changed under the model's name: then other engines must not find what
         is saved from now on, and this one not what was saved before. The old objects age out of the pool.
@@ -198,7 +206,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
     # --- worker ------------------------------------------------------------------------------------------------------
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
-        """Learns where the KV cache is, makes the lanes and joins the pool."""
+        """Allocates lanes for these KV caches, starts the transfer threads and begins to join the pool."""
         memory = KvMemory(kv_caches, self._kv_cache_config.num_blocks, self._options.lane_bytes)
         self._transfers = Transfers(
             self._tier.store,
@@ -220,6 +228,7 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         self._tier.join((memory.span,))
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+        """Queues this step's loads without waiting for them. Does nothing before ``register_kv_caches``."""
         if self._transfers is not None:
             for job in self._get_connector_metadata().plan.loads:
                 self._transfers.submit_load(job)
@@ -231,7 +240,10 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         """No-op: blocks are saved whole, after the step."""
 
     def wait_for_save(self) -> None:
-        """Copies what the step has completed; the pool gets it in the background."""
+        """Copies the blocks that the step has completed to lanes. The pool gets them in the background.
+
+        Blocks are dropped if the pool is unavailable or no lane gets free in time.
+        """
         blocks = self._get_connector_metadata().plan.saves
         if blocks and self._transfers is not None:
             dropped = self._transfers.save(blocks)
@@ -239,7 +251,10 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
                 _log.debug("kvtierd: %d of %d blocks are not saved", dropped, len(blocks))
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        """The requests whose loads have ended, well or not."""
+        """Returns ``None`` for saves, and the requests whose loads have ended since the last call (or ``None``).
+
+        Keeps their failed blocks for ``get_block_ids_with_load_errors``. Ignores ``finished_req_ids``.
+        """
         if self._transfers is None:
             return None, None
         finished = self._transfers.finished_loads()
@@ -248,15 +263,15 @@ class KvtierConnector(KVConnectorBase_V1):  # type: ignore[misc]
         return None, {load.request_id for load in finished} or None
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """The failed blocks of the loads that ``get_finished`` named last."""
+        """Returns and forgets the failed blocks of the loads that ``get_finished`` has reported."""
         invalid = self._invalid
         self._invalid = set()
         return invalid
 
 
-def _scheduled(output: Any) -> Iterator[ScheduledRequest]:
-    """The requests of one step, in vLLM's form."""
-    # vLLM lists block ids by KV cache group. [0] is the only group: _refuse_what_cannot_work allows no more.
+def _scheduled_requests(output: Any) -> Iterator[ScheduledRequest]:
+    """Yields the new and the continuing requests in one step's output of vLLM's scheduler."""
+    # vLLM lists block ids by KV cache group. [0] is the only group: _require_supported_config allows no more.
     tokens = output.num_scheduled_tokens
     for new in output.scheduled_new_reqs:
         yield ScheduledRequest(
@@ -270,7 +285,8 @@ def _scheduled(output: Any) -> Iterator[ScheduledRequest]:
         yield ScheduledRequest(request_id, added[0] if added else (), replaces, computed, tokens[request_id])
 
 
-def _identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIdentity:
+def _build_model_identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIdentity:
+    """Returns the identity of the engine's blocks on this CPU. A non-empty ``weights`` replaces the model's path."""
     model = vllm_config.model_config
     cache = vllm_config.cache_config
     # vLLM's kernels choose the order of numbers within a block by what the CPU can do.
@@ -295,8 +311,12 @@ def _identity(vllm_config: Any, kv_cache_config: Any, weights: str) -> ModelIden
     )
 
 
-def _refuse_what_cannot_work(vllm_config: Any, kv_cache_config: Any) -> None:
-    """Raises ValueError for settings under which the connector would be useless or wrong."""
+def _require_supported_config(vllm_config: Any, kv_cache_config: Any) -> None:
+    """Raises ValueError for settings under which the connector would be useless or wrong.
+
+    The connector needs ``MMC_LOCAL_CONFIG_PATH``, the policy "recompute", no pipeline or context parallelism, and one
+    group of full attention layers with one block size.
+    """
     if not os.environ.get(CONF_VARIABLE):
         raise ValueError(
             f"KvtierConnector needs {CONF_VARIABLE} in the environment: the path of mmc-local.conf"
@@ -319,7 +339,7 @@ def _refuse_what_cannot_work(vllm_config: Any, kv_cache_config: Any) -> None:
         raise ValueError("KvtierConnector needs blocks of one size for hashing and for storing")
 
 
-def _log_as_vllm_does() -> None:
+def _use_vllm_log_handlers() -> None:
     """Sends this package's log lines where vLLM's go, in the same form."""
     ours = logging.getLogger("kvtierd_vllm")
     theirs = logging.getLogger("vllm")

@@ -1,0 +1,70 @@
+"""Runs doctor's checks of the gateway on a plan that changes it, for ``plan``, ``apply`` and its dry run alike."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvtierd.base.clock import unix_seconds
+from kvtierd.checks import CheckContext
+from kvtierd.doctor.groups.gateway import GROUP
+from kvtierd.doctor.run import run_checks
+from kvtierd.host.sandbox import PRIVATE_DIRECTORIES, is_sandboxed
+from kvtierd.host.view import HostView
+from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.model import NodePlan, Refusal
+from kvtierd.settings import GatewaySettings, Settings
+
+# A gateway that fails one of these does not start.
+CHECK_IDS: Final = ("gateway.installed", "gateway.files")
+
+
+async def gateway_refusals(
+    view: HostView, settings: Settings, inventory: Inventory, plan: NodePlan, earlier: NodePlan | None
+) -> list[Refusal]:
+    """Returns a refusal for each of ``CHECK_IDS`` that the plan's gateway fails.
+
+    A check that cannot tell, or whose paths the daemon's sandbox hides, refuses nothing. A gateway that ``earlier`` has
+    too is not checked, so that its fault does not block the changes of other units.
+    """
+    gateway = next((unit for unit in plan.units if unit.kind == "gateway"), None)
+    if gateway is None:
+        return []
+    before = earlier.unit(gateway.id) if earlier is not None else None
+    if before is not None and before.digest == gateway.digest:
+        return []
+    check_ids = set(CHECK_IDS)
+    if settings.gateway is not None and is_sandboxed(view):
+        check_ids -= _checks_of_private_paths(settings.gateway)
+
+    async def known_inventory() -> Inventory:
+        return inventory
+
+    async def known_plan(_: Inventory) -> NodePlan:
+        return plan
+
+    context = CheckContext(
+        view, inventory=known_inventory, settings=settings, plan=known_plan, now_unix=unix_seconds()
+    )
+    results = await run_checks(context, [check for check in GROUP.checks if check.id in check_ids])
+    return [
+        Refusal(
+            code=result.check.id,
+            message=f"the gateway would not start: {result.outcome.found}",
+            hint=result.outcome.fix or result.check.fix,
+        )
+        for result in results
+        if result.severity == "fail"
+    ]
+
+
+def _checks_of_private_paths(gateway: GatewaySettings) -> set[str]:
+    """Returns the ids of the checks whose paths a sandbox hides: the gateway sees the host's /tmp, the daemon not."""
+    paths_by_check = {
+        "gateway.installed": [gateway.python],
+        "gateway.files": [gateway.api_key_file, gateway.tls_cert_file, gateway.tls_key_file],
+    }
+    return {
+        check_id
+        for check_id, paths in paths_by_check.items()
+        if any(path and path.startswith(PRIVATE_DIRECTORIES) for path in paths)
+    }

@@ -1,0 +1,1 @@
+"""Connects local clients to the MetaService: listening, admission, dialling and health checks."""

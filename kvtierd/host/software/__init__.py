@@ -1,0 +1,1 @@
+"""Probes interpreters and images for MemCache, CANN's variables and the engines' options."""

@@ -1,0 +1,311 @@
+"""Puts the imported engines and their pool together, plans the result, and compares it with what ran before."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from pydantic import ValidationError
+
+from kvtierd.command_lines.imported import EngineCommand
+from kvtierd.importing.cann import preserve_cann_home
+from kvtierd.importing.cards import convert_to_logical_devices, keep_spare_cards, set_cpus_from_numa_nodes
+from kvtierd.importing.differences import Difference, find_differences, planned_env
+from kvtierd.importing.engine import LOCAL_CONF_VARIABLE, EngineTable, build_engine_table, read_engine_file
+from kvtierd.importing.found_engine import FoundEngine, unknown_input_error
+from kvtierd.importing.holders import count_holder_bytes
+from kvtierd.importing.meta import choose_meta_runner, meta_user_remarks
+from kvtierd.importing.plain_scripts import remove_planned_options
+from kvtierd.importing.pool import convert_pool_confs, dram_bytes_per_rank, parse_conf_values, proposed_dram
+from kvtierd.importing.rights import restrict_to_author, sanitize_for_inventory
+from kvtierd.node.planning.inputs import plan_for
+from kvtierd.node.planning.writable_programs import with_program_warnings
+from kvtierd.plan.environment import find_start_environment, is_search_path
+from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.model import NodePlan
+from kvtierd.plan.units import engine_id
+from kvtierd.plugins import PluginSet
+from kvtierd.settings import Settings
+
+_TRIAL_POOL = "64GiB"  # any size will do: the trial's refusals are not looked at
+
+
+@dataclasses.dataclass(slots=True)
+class ImportResult:
+    """The settings, and how their plan differs from the old commands.
+
+    Attributes:
+        tables: The settings, without secrets.
+        differences: By the engine's name.
+        plan: For this host as it will be once the old engines have stopped.
+        has_npus: Without any, the plan is good for the comparison only.
+    """
+
+    tables: dict[str, Any]
+    engines: list[EngineTable]
+    differences: dict[str, list[Difference]]
+    remarks: list[str]
+    plan: NodePlan
+    has_npus: bool
+
+
+def import_engines(
+    found: Sequence[FoundEngine],
+    plugins: PluginSet,
+    take_inventory: Callable[[Settings], Inventory],
+    *,
+    secret_directory: str,
+    node: Mapping[str, Any] = {},
+    meta_conf: str = "",
+    keep_store: bool = False,
+) -> ImportResult:
+    """Converts the found engines to settings, plans them, and compares the plan with the old commands.
+
+    The settings have a pool only if an engine would use it.
+
+    Args:
+        take_inventory: Asks the host, also about the images and interpreters that the settings name.
+        secret_directory: Where the files with secrets will be.
+        node: The settings of ``[node]``.
+        meta_conf: The text of the running MetaService's file.
+        keep_store: Engines with another store than MemCache keep it. One that cannot use the pool always does.
+
+    Raises:
+        KvtierError: ``import.unknown`` or ``import.rights``.
+    """
+    found = [restrict_to_author(engine) for engine in found]
+    engines = _build_engine_tables(found, plugins, secret_directory, keep_store=[keep_store] * len(found))
+    tables = _build_settings_tables(node, engines, engines)
+    host = _take_host_inventory(tables, engines, take_inventory)
+    # Only the drivers know which engines can use a pool, so one is tried out. No engine is needed to hold this one.
+    trial_pool = {"dram": _TRIAL_POOL, "placement": "standalone"}
+    trial = plan_for(_validate_settings(tables | {"pool": trial_pool}, engines), host, plugins)
+    without_pool = [not is_pool_user(engine, trial) for engine in engines]
+    if any(without_pool):  # these must not lose a store of their own for a pool that they do not get
+        engines = _build_engine_tables(found, plugins, secret_directory, keep_store=without_pool)
+    pool_users = [engine for engine in engines if is_pool_user(engine, trial)]
+    trial_meta = tables["meta"]
+    tables = _build_settings_tables(node, engines, pool_users)
+    for engine in engines:
+        preserve_cann_home(engine, host.ascend.cann_home)
+    has_other_cann = any("cann_home" in engine.table for engine in engines)
+    if has_other_cann or (tables["meta"] != trial_meta and pool_users):
+        host = _take_host_inventory(tables, engines, take_inventory)
+    convert_to_logical_devices(engines, host.npus)
+    set_cpus_from_numa_nodes(engines, host.numa_nodes)
+    remarks: list[str] = []
+    if pool_users:
+        l2_bytes = sum(engine.l2 or 0 for engine in _validate_settings(tables, engines).engine)
+        _add_pool(tables, pool_users, parse_conf_values(meta_conf), host, l2_bytes, remarks)
+        remarks += meta_user_remarks(tables["meta"], tables["engine"])
+    else:
+        remarks.append("no pool is proposed, since no engine would use it")
+    if any(engine.found.script_directory and engine.found.container for engine in engines):
+        bare = tables | {"engine": [_without_docker_options(engine.table) for engine in engines]}
+        _remove_redundant_docker_options(engines, plan_for(_validate_settings(bare, engines), host, plugins))
+        host = _take_host_inventory(
+            tables, engines, take_inventory
+        )  # an image's answer holds for one set of mounts
+    # The old engines hold their ports, cards and hugepages until they are stopped.
+    npus = tuple(npu.model_copy(update={"hbm_used_bytes": None, "owner": None}) for npu in host.npus)
+    hugepages = tuple(pool.model_copy(update={"free_pages": pool.total_pages}) for pool in host.hugepages)
+    host = host.model_copy(
+        update={"ports_in_use": (), "npu_processes": (), "npus": npus, "hugepages": hugepages}
+    )
+    if any(engine.found.pid or engine.found.script_directory for engine in engines):
+        bare = tables | {"engine": [engine.table | {"env": {}} for engine in engines]}
+        _remove_redundant_variables(engines, _validate_settings(bare, engines), host, plugins)
+    plan = plan_for(_validate_settings(tables, engines), host, plugins)
+    if keep_spare_cards(engines, plan, host.npus):
+        plan = plan_for(_validate_settings(tables, engines), host, plugins)
+    remarks += [
+        note.message for note in trial.notes if note.code == "engine.no-pool" and note not in plan.notes
+    ]
+    for engine in engines:
+        engine.remarks += _other_store_remarks(engine, plan)
+    compared = {engine.table["name"]: _compare_with_plan(engine, plan, plugins) for engine in engines}
+    return ImportResult(tables, engines, compared, remarks, with_program_warnings(plan), bool(host.npus))
+
+
+def is_pool_user(engine: EngineTable, plan: NodePlan) -> bool:
+    """Returns whether the engine uses the plan's pool; true also for an engine that the plan leaves out."""
+    unit = plan.unit(engine_id(engine.table["name"]))
+    return unit is None or unit.uses_pool
+
+
+def _build_engine_tables(
+    found: Sequence[FoundEngine], plugins: PluginSet, secret_directory: str, *, keep_store: Sequence[bool]
+) -> list[EngineTable]:
+    engines: list[EngineTable] = []
+    for engine, keeps in zip(found, keep_store, strict=True):
+        taken_names = [other.table["name"] for other in engines]
+        engines.append(
+            build_engine_table(engine, plugins.bounded, taken_names, secret_directory, keep_store=keeps)
+        )
+    return engines
+
+
+def _build_settings_tables(
+    node: Mapping[str, Any], engines: Sequence[EngineTable], pool_users: Sequence[EngineTable]
+) -> dict[str, Any]:
+    """Returns the ``node``, ``meta`` and ``engine`` tables, with an empty ``pool``.
+
+    The engines' tables are shared, not copied: later steps change them in place.
+    """
+    # The pool's users come first, since the others' images and interpreters need not have MemCache.
+    users_first = sorted(engines, key=lambda engine: engine not in pool_users)
+    return {
+        "node": dict(node),
+        "pool": {},
+        "meta": choose_meta_runner([engine.table for engine in users_first], has_pool=bool(pool_users)),
+        "engine": [engine.table for engine in engines],
+    }
+
+
+def _take_host_inventory(
+    tables: dict[str, Any], engines: Sequence[EngineTable], take_inventory: Callable[[Settings], Inventory]
+) -> Inventory:
+    """Returns the host's inventory for these tables, without what root would run or read for another user."""
+    # The pool's size may depend on the inventory, so 0 stands in for it here.
+    host = take_inventory(sanitize_for_inventory(_validate_settings(tables | {"pool": {"dram": 0}}, engines)))
+    return host.model_copy(update={"option_files": {}})  # those with the secrets are not written yet
+
+
+def _other_store_remarks(engine: EngineTable, plan: NodePlan) -> list[str]:
+    """Returns a remark on keeping the engine's store other than MemCache; empty if it has no such store."""
+    store = engine.imported.other_store
+    if not store:
+        return []
+    if is_pool_user(engine, plan):
+        return [f"to keep {store} as its only L3, import with --keep-store"]
+    return [
+        f"it keeps {store}, which kvtierd does not manage: run its services yourself, outside the engine's container"
+    ]
+
+
+def _validate_settings(tables: Mapping[str, Any], engines: Sequence[EngineTable]) -> Settings:
+    """Returns the tables and the engines' secrets as ``Settings``, or raises ``KvtierError`` (``import.unknown``)."""
+    with_secrets = [
+        table | {part: table[part] | values for part, values in engine.secrets.items()}
+        for table, engine in zip(tables["engine"], engines, strict=True)
+    ]
+    try:
+        return Settings.model_validate({k: v for k, v in tables.items() if v} | {"engine": with_secrets})
+    except ValidationError as error:
+        reasons = []
+        for problem in error.errors():
+            path = problem["loc"]
+            where = (
+                engines[int(path[1])].found.where
+                if path[:1] == ("engine",) and path[1:]
+                else "MemCache's files"
+            )
+            reasons.append(
+                f"{where}: {'.'.join(map(str, path[2:] or path[:1]))}: {problem['msg'].removeprefix('Value error, ')}"
+            )
+        raise unknown_input_error(reasons) from None
+
+
+def _add_pool(
+    tables: dict[str, Any],
+    engines: Sequence[EngineTable],
+    meta: Mapping[str, str],
+    host: Inventory,
+    l2_bytes: int,
+    remarks: list[str],
+) -> None:
+    """Fills ``pool`` and ``meta`` in ``tables`` from MemCache's old files; proposes a size if they give none.
+
+    All engines add to the size, but only the first mmc-local.conf gives other settings. ``meta`` has the values of
+    mmc-meta.conf. ``host`` and ``l2_bytes`` matter only for a proposed size.
+    """
+    confs = [(_read_local_conf(engine), len(engine.table["devices"])) for engine in engines]
+    # There is one pool: the first engine with a configuration gives its settings, and all add to its size.
+    local = next((conf for conf, _ in confs if conf), {})
+    engine_bytes = sum(dram_bytes_per_rank(conf) * ranks for conf, ranks in confs)
+    holder_bytes = count_holder_bytes(engines[0].found, [conf for conf, _ in confs], remarks)
+    pool, meta_table = convert_pool_confs(local, meta, engine_bytes + holder_bytes, remarks)
+    if "dram" not in pool:
+        if dram := proposed_dram(host, sum(ranks for _, ranks in confs), l2_bytes):
+            remarks.append(
+                f"a pool of {dram} is proposed: these cards' share of half the memory that this host can spare"
+            )
+        else:
+            dram = f"{sum(ranks for _, ranks in confs)}GiB"
+            remarks.append(f"this host can spare no memory now, so the smallest pool is proposed: {dram}")
+        pool = {"dram": dram, **pool}
+    tables["pool"] = pool
+    tables["meta"] = tables["meta"] | meta_table
+
+
+def _read_local_conf(engine: EngineTable) -> dict[str, str]:
+    """Returns the mmc-local.conf values that the engine has run with, those in its command included.
+
+    The file is read only if the old command used MemCache. Adds a remark to the engine if the file cannot be read.
+    """
+    path = engine.found.env.get(LOCAL_CONF_VARIABLE) if engine.imported.uses_pool else None
+    # "" if the engine names no file; None if it names one that cannot be read.
+    text = read_engine_file(engine.found, engine.table.get("mounts", ()), path) if path else ""
+    if text is None:
+        engine.remarks.append(f"{path} cannot be read here, so the pool's settings in it are not taken over")
+    return parse_conf_values(text or "") | engine.imported.memcache
+
+
+def _remove_redundant_variables(
+    engines: Sequence[EngineTable], bare: Settings, host: Inventory, plugins: PluginSet
+) -> None:
+    """Removes from each engine's table the variables that the plan or the image gives anyway.
+
+    A process and a script from ``plan`` have these too. The image's variables are also removed from ``found``. ``bare``
+    is the settings without any engine's ``env``.
+    """
+    plan = plan_for(bare, host, plugins)
+    for engine, settings in zip(engines, bare.engine, strict=True):
+        unit = plan.unit(engine_id(settings.name))
+        of_image = find_start_environment(bare, settings, host).env if settings.image else {}
+        # What the image's entrypoint sets is there again, and so is no difference either.
+        engine.found = dataclasses.replace(engine.found, env=_subtract_env(engine.found.env, of_image))
+        engine.table["env"] = _subtract_env(
+            _subtract_env(engine.table["env"], of_image), planned_env(unit) if unit else {}
+        )
+
+
+def _without_docker_options(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a copy without ``mounts`` and ``docker_args``; the container's other settings stay."""
+    return {key: value for key, value in table.items() if key not in {"mounts", "docker_args"}}
+
+
+def _remove_redundant_docker_options(engines: Sequence[EngineTable], bare_plan: NodePlan) -> None:
+    """Removes the mounts and docker options that the plan gives anyway from the engines of ``plan --scripts``."""
+    for engine in engines:
+        unit = bare_plan.unit(engine_id(engine.table["name"]))
+        if unit is not None and engine.found.script_directory:
+            remove_planned_options(engine.table, engine.found.script_directory, unit.argv)
+
+
+def _subtract_env(env: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables, and the entries of search paths, that ``given`` does not already have.
+
+    A variable with another value stays. What remains of a search path that both have gets ``$NAME`` as its last entry.
+    """
+    remaining = {}
+    for name, value in env.items():
+        if is_search_path(name) and name in given:
+            given_entries = {"", f"${name}", *(entry.rstrip("/") for entry in given[name].split(":"))}
+            if entries := [entry for entry in value.split(":") if entry.rstrip("/") not in given_entries]:
+                remaining[name] = ":".join((*dict.fromkeys(entries), f"${name}"))
+        elif given.get(name) != value:
+            remaining[name] = value
+    return remaining
+
+
+def _compare_with_plan(engine: EngineTable, plan: NodePlan, plugins: PluginSet) -> list[Difference]:
+    """Returns how the planned command differs from the old one; if none is planned, adds a remark and returns []."""
+    unit = plan.unit(engine_id(engine.table["name"]))
+    driver = plugins.bounded[engine.table["plugin"]]
+    planned = driver.import_command(EngineCommand(argv=unit.argv, keep_store=True)) if unit else None
+    if unit is None or planned is None:
+        engine.remarks.append("it cannot be planned, so its command is not compared")
+        return []
+    return list(find_differences(engine, planned.options, planned_env(unit)))

@@ -1,0 +1,93 @@
+"""Plans for the local host, taking into account the processes and hugepages that kvtierd already owns."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from kvtierd.host.network import filter_still_listening
+from kvtierd.host.view import HostView
+from kvtierd.node.host_setup import count_owned_pages, load_stored_plan
+from kvtierd.node.planning.container_check import container_problems, with_container_problems
+from kvtierd.node.planning.inputs import inventory_of_this_host, plan_for
+from kvtierd.node.stores.adjustments import adjustments_file, read_adjustments
+from kvtierd.plan.adjustments import Adjustments
+from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.model import Ceilings, NodePlan, PoolPlan
+from kvtierd.plan.validation.cards import tolerate_known_card_refusals
+from kvtierd.plugins import PluginSet
+from kvtierd.settings import Settings
+from kvtierd.units.ownership.owned_pids import owned_pids
+
+
+async def plan_this_host(
+    settings: Settings,
+    plugins: PluginSet,
+    *,
+    node: str | None = None,
+    master: str | None = None,
+    adjustments: Adjustments | None = None,
+    running: PoolPlan | None = None,
+    ceilings: Ceilings | None = None,
+    resize: bool = False,
+    earlier: NodePlan | None = None,
+) -> tuple[NodePlan, Inventory]:
+    """Takes this host's inventory and plans for it; returns both. Changes nothing but the inventory's caches.
+
+    Docker's problems are added to the plan's refusals, which are not raised.
+
+    Args:
+        settings: The settings.
+        plugins: With the engines' drivers.
+        node, master, running, ceilings, resize: As in ``make_plan``.
+        adjustments: Policy changes; default: those stored in the state directory.
+        earlier: The plan in force; default: the stored one.
+    """
+    adjusted = adjustments or read_adjustments(adjustments_file(Path(settings.paths.state)))
+    inventory, of_docker = await asyncio.gather(
+        inventory_of_this_host(settings, plugins), container_problems(settings, HostView())
+    )
+    pids, pages = await owned_pids_and_pages(settings, inventory)
+    inventory = await without_ended_listeners(inventory)
+    plan = await asyncio.to_thread(
+        lambda: plan_for(
+            settings,
+            inventory,
+            plugins,
+            node=node,
+            master=master,
+            owned_pids=pids,
+            owned_pages=pages,
+            adjustments=adjusted,
+            running=running,
+            ceilings=ceilings,
+            resize=resize,
+            earlier=earlier or load_stored_plan(settings, lambda _: None),
+        )
+    )
+    plan = with_container_problems(plan, of_docker)
+    return await asyncio.to_thread(waive_refusals_in_force, plan, settings, inventory), inventory
+
+
+def waive_refusals_in_force(plan: NodePlan, settings: Settings, inventory: Inventory) -> NodePlan:
+    """Returns the plan without the card refusals of what this host already runs under its stored plan."""
+    if not plan.refusals:
+        return plan
+    return tolerate_known_card_refusals(plan, load_stored_plan(settings, lambda _: None), inventory.npus)
+
+
+async def owned_pids_and_pages(settings: Settings, inventory: Inventory) -> tuple[frozenset[int], int]:
+    """Returns the pids of kvtierd's running units, and the number of hugepages that kvtierd has reserved."""
+    pages = await count_owned_pages(settings, inventory.default_hugepage_size_bytes)
+    return await asyncio.to_thread(owned_pids, Path(settings.paths.runtime)), pages
+
+
+async def without_ended_listeners(inventory: Inventory) -> Inventory:
+    """Returns the inventory without the listeners that have ended since. Call it after ``owned_pids_and_pages``.
+
+    A unit that has stopped in between is no longer among the owned processes, so its ports would count as taken.
+    """
+    if not inventory.ports_in_use:
+        return inventory
+    ports = await asyncio.to_thread(filter_still_listening, inventory.ports_in_use)
+    return inventory.model_copy(update={"ports_in_use": ports})

@@ -1,0 +1,145 @@
+"""Describes what a new plan changes on a running node, and what that costs. It changes nothing."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Mapping, Sequence
+
+from kvtierd.base.secrets.redact import redact
+from kvtierd.base.wording import state_sentence
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.node.compat import has_older_peers
+from kvtierd.node.preview.key_cost import describe_key_change
+from kvtierd.node.preview.request_cost import (
+    describe_absent_replicas,
+    describe_failing_requests,
+    renamed_engines,
+)
+from kvtierd.node.state import Node
+from kvtierd.node.stores.applied_settings import SettingsSnapshot
+from kvtierd.plan.changes.compare import PlanChanges, compare_plans
+from kvtierd.plan.gateways.models import served_names
+from kvtierd.plan.memcache.crash_purge import why_crash_purges, why_no_gate
+from kvtierd.plan.model import NodePlan
+from kvtierd.plan.pool.resize import pending_notes
+from kvtierd.plan.units import engine_id
+from kvtierd.plugins import PluginSet
+from kvtierd.settings import Settings
+from kvtierd.settings.difference import SettingDifference, setting_values
+
+
+def snapshot_settings(settings: Settings, plan: NodePlan, plugins: PluginSet) -> SettingsSnapshot:
+    """Returns the settings' values and the engines' served names, to compare later settings with."""
+    names = {}
+    for engine in settings.engine:
+        spec = plan.unit(engine_id(engine.name))
+        # The headless part of a multi-host engine answers to no name.
+        if spec is not None and spec.talk is not None and spec.talk.base_url:
+            names[spec.id] = served_names(plugins.drivers.get(engine.plugin), engine, spec.talk)
+    return SettingsSnapshot(values=setting_values(settings), served_names=names)
+
+
+def setting_messages(differences: Iterable[SettingDifference]) -> list[pb.ChangedSetting]:
+    """Returns the differences as messages of the control service."""
+    return [pb.ChangedSetting(**dataclasses.asdict(difference)) for difference in differences]
+
+
+def describe_change(
+    node: Node,
+    settings: Settings,
+    plan: NodePlan,
+    revision: SettingsSnapshot,
+    *,
+    running: Mapping[str, str],
+    files: Sequence[str],
+    workers: Sequence[pb.GatewayWorker],
+) -> pb.ReloadReply:
+    """Returns the effect that new settings and their plan have once the stale units have restarted.
+
+    Args:
+        running: The digests of the running units, without the differences from ``plan`` that need no restart.
+        files: The generated files that change.
+        workers: The engines of all nodes, as the gateways see them now.
+    """
+    changes = _compare_with_plan_in_force(node, settings, plan, running)
+    actual_digests = node.supervisor.running_digests()
+    differences = node.applied.differences(revision, actual_digests)
+    renamed = renamed_engines(node.applied.served_names(actual_digests), revision.served_names)
+    together = node.incompatible_members(plan) if settings.has_pool else []
+    notes = pending_notes(plan.pool, older_peers=has_older_peers(node))
+    notes += [note.message for note in plan.notes]
+    notes += plan.ssd.problems() if plan.ssd else ()
+    return pb.ReloadReply(
+        changed_settings=setting_messages(differences),
+        new_units=changes.new_units,
+        removed_units=changes.removed_units,
+        stale_units=changes.stale_units,
+        changed_down_units=changes.changed_down_units,
+        cached_blocks=changes.cached_blocks,
+        cached_blocks_why=changes.cached_blocks_why,
+        key_changes=_describe_key_changes(node, plan, changes, differences),
+        pool_before_bytes=changes.pool_before_bytes,
+        pool_after_bytes=changes.pool_after_bytes,
+        failing_requests=describe_failing_requests(
+            node.plan, plan, changes, together, workers, renamed=renamed
+        ),
+        other_engines=describe_absent_replicas(
+            plan.node, {*changes.stale_units, *changes.removed_units, *together}, workers
+        ),
+        not_serving=_describe_units_not_serving(node, plan, changes),
+        changed_files=files,
+        pool_pending=bool(plan.pool.pending_bytes),
+        notes=notes,
+        known_notes=[note.message for note in plan.notes if node.plan and note in node.plan.notes],
+    )
+
+
+def _compare_with_plan_in_force(
+    node: Node, settings: Settings, plan: NodePlan, running: Mapping[str, str]
+) -> PlanChanges:
+    # The lists that the providers have now were kept under the settings in force.
+    is_gated = not any(why_no_gate(each, plan.memcache_version) for each in (node.settings, settings))
+    return compare_plans(
+        node.plan,
+        plan,
+        running,
+        purge_on_unclean=why_crash_purges(settings, plan.memcache_version) is not None,
+        discards_lists=settings.pool.purge_on_unclean and not is_gated,
+        follower=node.membership.is_clustered and not node.membership.is_master,
+    )
+
+
+def _describe_key_changes(
+    node: Node, plan: NodePlan, changes: PlanChanges, differences: Sequence[SettingDifference]
+) -> list[str]:
+    """Returns a sentence for each changed engine whose blocks get, or may get, new keys.
+
+    ``differences`` only tell whether an engine's ``model`` has changed.
+    """
+    changed_keys = {difference.key for difference in differences}
+    sentences = []
+    for unit in (*changes.stale_units, *changes.changed_down_units):
+        planned_before = node.plan.unit(unit) if node.plan else None
+        new = plan.unit(unit)
+        if planned_before is None or new is None:
+            continue
+        old = node.supervisor.running_spec(planned_before)
+        if old.awaits_pool:  # it runs without keys; its blocks are from earlier runs
+            old = planned_before
+        if sentence := describe_key_change(
+            old, new, has_other_model=f"engine.{new.name}.model" in changed_keys
+        ):
+            sentences.append(sentence)
+    return sentences
+
+
+def _describe_units_not_serving(node: Node, plan: NodePlan, changes: PlanChanges) -> list[str]:
+    """Returns a sentence for each planned unit that does not serve, and is neither changed nor suspended."""
+    changed = {*changes.stale_units, *changes.changed_down_units, *changes.new_units}
+    sentences = []
+    for view in node.supervisor.views():
+        is_left_alone = plan.unit(view.id) is not None and view.id not in changed
+        # A suspended unit, such as a follower's MetaService, is not meant to serve.
+        if is_left_alone and not view.serving and not node.supervisor.is_suspended(view.id):
+            sentences.append(state_sentence(view.id, view.state, redact(view.reason)))
+    return sentences

@@ -1,0 +1,286 @@
+"""Plans the gateway's unit, and which of this node's engines are its workers."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Sequence
+
+from kvtierd.base.foreign import describe_exception
+from kvtierd.base.wording import HEADLESS_PART
+from kvtierd.plan.engines.launch import PlannedEngine
+from kvtierd.plan.gateway import GatewayContext, GatewayLaunch
+from kvtierd.plan.gateways.models import ServedModels, plan_served_models
+from kvtierd.plan.model import (
+    LOCAL_TLS,
+    SECRET_MARK,
+    FileSpec,
+    GatewayPlan,
+    HttpProbe,
+    Readiness,
+    RestartPolicy,
+    UnitSpec,
+    Worker,
+)
+from kvtierd.plan.network.addresses import (
+    LOOPBACK,
+    WILDCARDS,
+    bracket_ipv6,
+    is_loopback,
+    local_address,
+    node_address,
+)
+from kvtierd.plan.node_context import NodeContext
+from kvtierd.plan.units import FATAL_EXITS, engine_id, gateway_id
+from kvtierd.settings import GatewaySettings, Settings
+
+DEFAULT_METRICS_PORT = 29000
+GATEWAY_USER = "kvtier-gateway"  # the packages make it
+
+
+def plan_gateway(
+    node: NodeContext, engines: Sequence[PlannedEngine]
+) -> tuple[GatewayPlan | None, list[UnitSpec], list[FileSpec]]:
+    """Returns the gateway's plan (``None`` without [gateway]), and its unit and files if this node is to have one.
+
+    Claims the gateway's ports, and adds notes and refusals to ``node``. A missing or failing driver gives no unit.
+    """
+    settings = node.settings.gateway
+    if settings is None:
+        return None, [], []
+    served = plan_served_models(node, settings, engines)
+    plan = _plan_workers(node, settings, engines, served)
+    if node.name not in plan.nodes:
+        if node.standalone:
+            node.remarks.note("gateway.elsewhere", f"no gateway runs here: [gateway] nodes lacks {node.name}")
+        return plan, [], []
+    unit_id = gateway_id(settings.name)
+    settings = settings.model_copy(update={"user": settings.user or node.toolchain.gateway_user})
+    _note_shared_user(node, settings.user)
+    directory = posixpath.dirname(admin_key_file(node.settings))
+    context = GatewayContext(
+        settings=settings,
+        python=settings.python or node.toolchain.python,
+        metrics_port=_claim_ports(node, settings, unit_id),
+        conf_dir=directory,
+        workers_file=f"{directory}/workers.json",
+        admin_key_file=admin_key_file(node.settings),
+        disaggregated=plan.disaggregated,
+        aliases=served.aliases,
+    )
+    launch = _ask_driver_for_launch(node, context)
+    if launch is None:
+        return plan, [], []
+    if not is_loopback(settings.host) and settings.api_key_file is None:
+        node.remarks.note(
+            "gateway.open",
+            f"the gateway listens on {settings.host} and asks for no key; to require one: [gateway] api_key_file",
+        )
+    key = FileSpec(path=context.admin_key_file, mode="0600", content=f"{SECRET_MARK}\n")
+    files = [f.model_copy(update={"user": settings.user}) if f.private else f for f in (key, *launch.files)]
+    tls = LOCAL_TLS if settings.tls_cert_file else None
+    url = f"{'https' if tls else 'http'}://{local_address(settings.host, settings.port)}"
+    unit = UnitSpec(
+        id=unit_id,
+        kind="gateway",
+        name=settings.name,
+        argv=launch.argv,
+        env={**node.toolchain.base_env, **launch.env},
+        user=settings.user,
+        files=tuple(f.path for f in files),
+        # No secret_files: a gateway must not print its keys, and the systemd backend refuses units that may.
+        ports=(settings.port, context.metrics_port),
+        readiness=Readiness(
+            probes=(HttpProbe(url=url + launch.health_path, tls=tls),),
+            interval_seconds=0.1,
+            liveness_seconds=10,
+            kill_when_hung=True,
+        ),
+        # 720 tries, 5 s apart, are about an hour.
+        restart=RestartPolicy(first_seconds=0.1, longest_seconds=5, limit=720, fatal_exit_codes=FATAL_EXITS),
+        stop=launch.stop,
+        restarts_in_place=launch.restarts_in_place,
+    )
+    local = {
+        "unit": unit_id,
+        "url": url,
+        "metrics_url": f"http://{LOOPBACK}:{context.metrics_port}/metrics",
+        "workers_file": context.workers_file,
+        "workers_call": launch.workers_call,
+    }
+    return plan.model_copy(update=local), [unit], files
+
+
+def admin_key_file(settings: Settings) -> str:
+    """Returns the path of the generated key of the gateway's control plane. The gateway's user owns the file."""
+    return f"{settings.paths.state}/gateway/admin.key"
+
+
+def _note_shared_user(node: NodeContext, user: str | None) -> None:
+    """Adds a note if the gateway runs as the same user as MemCache or an engine."""
+    if user in node.settings.unit_users:
+        node.remarks.note(
+            "gateway.shared-user",
+            f"the gateway runs as {user}, as other units do: they can read its keys and add workers to it;"
+            f" name a user of its own in [gateway] user (the packages make {GATEWAY_USER}), and give it the key files",
+        )
+
+
+def _claim_ports(node: NodeContext, settings: GatewaySettings, unit_id: str) -> int:
+    """Claims the gateway's API port and metrics port, and returns the metrics port."""
+    node.ports.claim(settings.port, unit_id, "HTTP API", address=settings.host, setting="[gateway] port")
+    setting = "[gateway] metrics_port"
+    if settings.metrics_port:
+        return node.ports.claim(settings.metrics_port, unit_id, "metrics", setting=setting)
+    return node.ports.claim_default(DEFAULT_METRICS_PORT, unit_id, "metrics", setting=setting, avoid=set())
+
+
+def _ask_driver_for_launch(node: NodeContext, context: GatewayContext) -> GatewayLaunch | None:
+    """Returns the driver's launch, and adds its notes and refusals to the plan's.
+
+    If the driver is missing or fails, returns ``None`` with a note, and only the gateway is left out of the plan.
+    """
+    name = context.settings.plugin
+    if name not in node.gateways:
+        node.remarks.note(
+            "gateway.plugin-missing",
+            f"the gateway is left out: no installed plugin has the driver {name!r}"
+            f" (installed: {', '.join(sorted(node.gateways)) or 'none'})",
+        )
+        return None
+    try:
+        # A plugin's driver is a kvtierd.drivers.BoundedGateway, which raises if the call hangs.
+        launch = GatewayLaunch.model_validate(node.gateways[name].launch(context))
+    except Exception as error:  # noqa: BLE001 - a plugin may raise anything
+        node.remarks.note(
+            "gateway.plugin-failed",
+            f"the gateway is left out: its driver {name!r} failed: {describe_exception(error)}",
+        )
+        return None
+    node.remarks.notes += launch.notes
+    node.remarks.refusals += launch.refusals
+    return launch
+
+
+def _plan_workers(
+    node: NodeContext, settings: GatewaySettings, engines: Sequence[PlannedEngine], served: ServedModels
+) -> GatewayPlan:
+    """Returns a plan in which each local engine is a worker or has a reason for its exclusion.
+
+    Adds refusals for an unclear model and for a worker whose API key the gateway lacks. Adds notes for a missing role
+    or handover, other weights, and an engine that remote gateways cannot reach.
+    """
+    nodes = settings.nodes or tuple(p.name for p in node.settings.cluster.nodes) or (node.name,)
+    model = _resolve_gateway_model(node, settings, served)
+    roles = {e.role for e in node.settings.engine if settings.model in {None, e.model}}
+    disaggregated = bool(roles - {"both"})
+    # If one half of the pair is missing, the gateway falls back on the engines of role both, if there are any.
+    missing = {"prefill", "decode"} - roles
+    if disaggregated and missing:
+        disaggregated = "both" not in roles
+        node.remarks.note("gateway.roles", f"these settings have no {missing.pop()} engine for the gateway")
+    address = node_address(node.settings.cluster, node.name)
+    remote_gateways = [] if is_loopback(address) else [name for name in nodes if name != node.name]
+    workers = {}
+    # node.engines also has those whose driver failed. The loop replaces or deletes the entry of each planned one.
+    excluded = {engine_id(e.name): "it is left out of the plan" for e in node.engines}
+    for planned in engines:
+        engine = planned.settings
+        unit_id = engine_id(planned.settings.name)
+        local_only = bool(remote_gateways) and is_loopback(engine.host)
+        name = served.names.get(engine.name, "")
+        why = _why_no_worker(planned, settings.model, disaggregated=disaggregated)
+        # plan_served_models gives every value of names an entry in models.
+        has_other_weights = bool(name) and served.models[name] != engine.model
+        if why is None and has_other_weights and not settings.mixed_weights:
+            why = describe_weights_mismatch(engine.model, name, served.models[name])
+            node.remarks.note("gateway.model", f"engine {engine.name} stays out of the gateway: {why}")
+        if local_only and why is None:
+            problem = (
+                f"it listens on {engine.host}, which the gateway on {', '.join(remote_gateways)} cannot reach;"
+                ' set host = "0.0.0.0" in its [[engine]]'
+            )
+            node.remarks.note("gateway.loopback", f"engine {engine.name}: {problem}")
+            # A gateway on this node can still reach it, so it is excluded only if there is none.
+            if node.name not in nodes:
+                why = problem
+        if why is not None:
+            excluded[unit_id] = why
+            continue
+        del excluded[unit_id]
+        if engine.api_key_file and not settings.api_key_file:
+            node.remarks.refuse(
+                "gateway.engine-key",
+                f"engine {engine.name} requires an API key, and the gateway has none",
+                "set [gateway] api_key_file to a file with the same key",
+            )
+        if engine.role != "both" and not planned.launch.handover and planned.launch.bootstrap_port is None:
+            node.remarks.note(
+                "gateway.no-handover",
+                f"engine {engine.name} hands KV over in no way that a gateway knows, so decode engines compute each"
+                " prompt again unless they find it in the pool",
+            )
+        url = planned.context.url
+        if engine.host in WILDCARDS and not node.standalone:
+            url = f"http://{bracket_ipv6(address)}:{planned.context.port}"
+        workers[unit_id] = Worker(
+            id=f"{node.name}/{engine.name}",
+            url=url,
+            model=engine.model,
+            role=engine.role,
+            bootstrap_port=planned.launch.bootstrap_port,
+            local_only=local_only,
+            served_name=name,
+            handover=planned.launch.handover,
+        )
+    return GatewayPlan(
+        driver=settings.plugin,
+        nodes=nodes,
+        model=model,
+        models=served.models,
+        disaggregated=disaggregated,
+        workers=workers,
+        excluded=excluded,
+    )
+
+
+def describe_weights_mismatch(model: str, name: str, served_model: str) -> str:
+    """Returns the reason for excluding an engine whose model is not the one that its served name stands for."""
+    return f"its model is {model!r}, and {name!r} is {served_model!r}; [gateway] mixed_weights allows both"
+
+
+def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: bool) -> str | None:
+    """Returns why the engine's model, role or lack of HTTP keeps it out of the gateway, or ``None``."""
+    engine = planned.settings
+    if model not in {None, engine.model}:
+        return f"its model is {engine.model!r}, and the gateway serves {model!r}"
+    if not planned.launch.serves_http:
+        return HEADLESS_PART
+    if disaggregated and engine.role == "both":
+        return "the gateway pairs prefill and decode engines, and its role is both"
+    if not disaggregated and engine.role != "both":
+        return f"its role is {engine.role}, and no engine has the other role"
+    return None
+
+
+def _resolve_gateway_model(node: NodeContext, settings: GatewaySettings, served: ServedModels) -> str | None:
+    """Returns [gateway] model, else the engines' only model, else ``None``.
+
+    If no engine has that model, adds a refusal, or in a cluster a note. Also adds a refusal if several models cannot be
+    told apart and ``mixed_weights`` is off.
+    """
+    models = sorted({engine.model for engine in node.settings.engine})
+    listed = ", ".join(map(repr, models))
+    hint = "set [gateway] model to the model of the engines that it should serve"
+    if settings.model is None:
+        unnamed = [e.name for e in node.engines if e.plugin in node.drivers and e.name not in served.names]
+        if len(models) > 1 and unnamed and not settings.mixed_weights:
+            message = f"the engines have {listed}, and the driver of {unnamed[0]} does not say under which name it serves"
+            node.remarks.refuse("gateway.model", message, hint)
+        return models[0] if len(models) == 1 else None
+    if models and settings.model not in models:
+        message = f"no engine has the gateway's model {settings.model!r}; they have {listed}"
+        if node.standalone:
+            node.remarks.refuse("gateway.model", message, hint)
+        else:  # other nodes may have engines that these settings lack
+            node.remarks.note("gateway.model", message)
+    return settings.model

@@ -1,0 +1,1 @@
+"""Describes what each MemCache release needs and can do, and how its processes are launched."""

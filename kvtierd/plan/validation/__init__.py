@@ -1,0 +1,1 @@
+"""Refuses cards, cluster settings and combinations of versions with which a plan cannot work."""

@@ -1,0 +1,75 @@
+"""Finds and reads a node's history of good settings without its daemon, whether or not its settings are valid."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from kvtierd.base.openat import strict_opener
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import GOOD_SETTINGS
+from kvtierd.errors import SettingsError, StateError
+from kvtierd.node.planning.inputs import DEFAULT_SETTINGS
+from kvtierd.rollout.good_settings import SettingsHistory
+from kvtierd.settings import check_settings
+from kvtierd.settings.runtime_dir import find_directory
+from kvtierd.settings.sources import DEFAULT_STATE_DIRECTORY
+
+EDIT_BY_HAND_HINT = "edit the settings by hand, and run kvtierctl apply"
+
+
+def find_state_directory(main_file: Path) -> Path:
+    """Returns the state directory that the settings intend, even if the settings are invalid.
+
+    Raises ``SettingsError`` if that cannot be told and the file is not the default settings file.
+    """
+    settings, _ = check_settings(main_file)
+    if settings is not None:
+        return Path(settings.paths.state)
+    if intended := find_directory(
+        main_file, "state", DEFAULT_STATE_DIRECTORY, os.environ.get("KVTIERD_PATHS__STATE")
+    ):
+        return intended
+    if main_file == DEFAULT_SETTINGS:
+        return Path(DEFAULT_STATE_DIRECTORY)
+    raise SettingsError(
+        f"{main_file} no longer says where this node's directories are",
+        hint="name the daemon's socket with --socket or, if it is down, its state directory with --state",
+        code="rollback.no-state",
+    )
+
+
+def is_history_of(history: SettingsHistory, main_file: Path) -> bool:
+    """Returns whether the history was kept for this settings file. An empty history fits any file."""
+    recorded = Path(history.settings_file or main_file)
+    return (recorded.parent.resolve(), recorded.name) == (main_file.parent.resolve(), main_file.name)
+
+
+def read_settings_history(path: Path) -> SettingsHistory:
+    """Returns the settings history in the file; an empty history if the file is missing.
+
+    Settings name the commands that units run, so a file that somebody else can have written raises ``SettingsError``. A
+    damaged file raises ``StateError``.
+    """
+    refusal = SettingsError(
+        f"{path} is not a private file of this user; nothing was changed",
+        hint="run this as the user that kvtierd runs as, usually root; the file must have mode 0600",
+        code="rollback.not-owner",
+    )
+    try:
+        with open(path, "rb", opener=strict_opener) as stream:
+            status = os.fstat(stream.fileno())
+            if status.st_uid != os.geteuid() or status.st_mode & 0o022:
+                raise refusal
+            # Through the descriptor, since the path may have been replaced after the check.
+            checked = StateFile(f"/proc/self/fd/{stream.fileno()}", GOOD_SETTINGS)
+            return checked.read(SettingsHistory.from_stored) or SettingsHistory()
+    except FileNotFoundError:
+        return SettingsHistory()
+    except OSError as error:
+        refusal.why = error.strerror or ""
+        raise refusal from None
+    except StateError as error:
+        raise StateError(
+            f"{path} cannot be used", why=error.why, hint=EDIT_BY_HAND_HINT, code=error.stable_code
+        ) from None

@@ -1,0 +1,58 @@
+"""Collects what CANN and torch_npu print about an error. Pure."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvtierd.units.output.lines import shorten_line
+
+_PID_AND_TIME: Final = r"(?:\[PID: ?\d+\] )?(?:\d{4}-\d\d-\d\d-[\d:.]+ )?"
+_CODE: Final = r"E[A-Z0-9]\d{4}"
+# They are shown in this order. Those that take free text match only at a line's start, where no client's prompt is.
+_PARTS: Final = {
+    "number": re.compile(r"((?:NPU \w+, )?(?:error code(?: is|:) ?|runtime result = )[1-5]\d{5})\b"),
+    "meaning": re.compile(r"^\[Error\]: (\w.*)"),
+    # "EI0006: ..." or "Communication_Error_Get_Socket(EI0006): ..."
+    "message": re.compile(rf"^{_PID_AND_TIME}((?:{_CODE}\b|\w*\({_CODE}\):)(?!.*Inner Error\W*$).*)"),
+    # torch_npu prints ERR99999 after every exception that is not its own.
+    "category": re.compile(r"^\[ERROR\] [\d:-]+ \(PID:[^)]*\) (ERR(?!99999)\d{5} .*)"),
+}
+
+
+class CannReport:
+    """The first error number, meaning, message and category that CANN has printed. An empty report is false."""
+
+    def __init__(self) -> None:
+        self._parts: dict[str, str] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._parts)
+
+    def read_line(self, text: str) -> bool:
+        """Stores the new parts of a line without logger prefix, and returns whether the line is CANN's."""
+        is_of_cann = False
+        for kind, pattern in _PARTS.items():
+            if match := pattern.search(text):
+                self._parts.setdefault(kind, shorten_line(match[1]))
+                is_of_cann = True
+        return is_of_cann
+
+    def merge(self, other: CannReport) -> CannReport:
+        """Returns a new report with this report's parts, and the missing parts from ``other``."""
+        report = CannReport()
+        report._parts = other._parts | self._parts
+        return report
+
+    def annotate(self, error: str) -> str:
+        """Returns ``error`` followed by ``CANN:`` and the parts of the report that the text lacks, if any.
+
+        The category is left out unless the report has no other part.
+        """
+        parts = {kind: self._parts[kind].rstrip(".") for kind in _PARTS if kind in self._parts}
+        if len(parts) > 1:
+            parts.pop("category", None)  # each of the others says more
+        news = ": ".join(text for text in parts.values() if text not in error)
+        if not news:
+            return error
+        return f"{error}; CANN: {news}" if error else f"CANN: {news}"

@@ -1,0 +1,1 @@
+"""Finds out which processes and listening ports belong to units."""

@@ -1,0 +1,35 @@
+"""Finds the processes of a unit, on the host or in its container. Blocking: call it in a thread."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvtierd.host.containers import container_pid
+from kvtierd.plan.docker import container_of
+from kvtierd.units import procfs
+from kvtierd.units.systemd.files import is_in_service
+
+
+def root_pid(argv: Sequence[str], main_pid: int | None) -> int | None:
+    """Returns the pid that runs a unit's program: the container's first process, or else ``main_pid``.
+
+    ``None`` when the unit is not running or docker does not answer.
+    """
+    container = container_of(argv)
+    return main_pid if container is None else container_pid(*container)
+
+
+def unit_processes(unit_id: str, root: int | None, table: procfs.ProcessTable) -> procfs.ProcessTable:
+    """Returns the root process, then its session, the unit's orphans and all descendants; empty without a root."""
+    if root is None or root not in table:
+        return {}
+    # Orphans are reparented to the shim, which has no other children, or to systemd, and stay in the unit's cgroup.
+    parent = table[root].ppid
+    under_shim = parent in table and table[parent].comm == "kvtierd-shim"
+    in_service = is_in_service(root, unit_id)
+    members = {root: table[root]}
+    for pid, stat in table.items():
+        orphan = stat.ppid == parent and (under_shim or (in_service and is_in_service(pid, unit_id)))
+        if (orphan or stat.session == root) and not stat.ended:
+            members[pid] = stat
+    return members | {stat.pid: stat for stat in procfs.descendants(members, table)}
