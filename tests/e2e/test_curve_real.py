@@ -28,7 +28,8 @@ def test_status_page_and_metrics_show_that_half_the_pool_would_lose_the_hits():
         curve = json.loads(kvtierctl(node, "status", "--json"))["curve"]
         rates = {point["factor"]: point["hit_rate"] for point in curve["points"]}
         assert [rates[factor] for factor in (0.5, 1, 2, 4)] == pytest.approx([0, 1, 1, 1], abs=0.025)
-        print(shown := kvtierctl(node, "status"))
+        assert "predicted change of the L3 hit rate" in kvtierctl(node, "status")
+        print(shown := kvtierctl(node, "status", "--all"))
         assert "0.5x 0%" in shown
         address = node.read_settings()["observe"]["exporter"]
 
