@@ -117,7 +117,7 @@ MUTANTS = (
            AttemptTracker._record_peer_facts, "removed[:-MAX_REMOVED_PEERS]", "removed"),
     Mutant("a loading engine is spared", "halt_spares_a_loading_engine",
            decision.next_step, "if unit.pid is None:\n        stage = Stage.TRYING if restart.ignores_halt else None",
-           "if not unit.serving:\n        return Begin(Stage.TRYING)"),
+           "if not unit.serving:\n        return BeginRestart(Stage.TRYING)"),
     Mutant("--now does not ignore a halt", "restart_now_keeps_the_revision_in_a_halt",
            decision._stage_for, "is_halted or _find_attempt_with_change(rollout) is not None", "False"),
     Mutant("the pool's units are halted too", "halt_covers_the_pool",
@@ -220,5 +220,5 @@ MUTANTS = (
     Mutant("a follower's weights are not read for other failures", "follower_is_idle_after_a_rollback",
            revision.may_be_in_contents, "not content_keys.isdisjoint(values)", "True"),
     Mutant("a record of 0.4.0 gains the config file", "config_file_is_followed_after_an_upgrade",
-           AttemptTracker._complete_old_record, "if good is None or", "if True or"),
+           AttemptTracker._complete_old_record, "lacks_option_file(good, planned)", "False"),
 )  # fmt: skip

@@ -118,7 +118,9 @@ class VoterChanges(Scenario):
             settings = _settings(node.name, self.in_settings[node.name])
             paths = settings.paths.model_copy(update={"state": str(file.parents[1])})
             settings = settings.model_copy(update={"paths": paths})
-            with mock.patch.multiple(verbs, load=lambda _: settings, _listens=listens, print_json=id):
+            with mock.patch.multiple(
+                verbs, load_selected_settings=lambda _: settings, _is_peer_listening=listens, print_json=id
+            ):
                 try:
                     verb(as_json=True, **options)
                 except KvtierError as error:

@@ -51,7 +51,7 @@ class NoServiceManager:
     def _ignore(self, *_arguments):
         pass
 
-    ready = alive = status = stopping = _ignore
+    notify_ready = ping_watchdog = set_status = notify_stopping = _ignore
 
 
 class Host:

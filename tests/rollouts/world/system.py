@@ -87,7 +87,7 @@ class SimulatedSystem:
     def run_in_worker(self, worker, job):
         job()
 
-    async def look_at(self, path, *, with_text=False, **_options):
+    async def inspect_path(self, path, *, with_text=False, **_options):
         await asyncio.sleep(self._host.world.noise.uniform(0.01, 0.04))
         text = self._host.read_file(path)
         if text is not None:
