@@ -25,10 +25,11 @@ from vllm.model_executor.models import ModelRegistry
 from vllm.model_executor.models.config import NemotronHForCausalLMConfig
 
 ROOT = Path(__file__).resolve().parents[2]
-SIZING = ROOT / "kvtierd/workload/sizing"
-MODELS = runpy.run_path(str(SIZING / "models.py"))
+PACKAGE = ROOT / "kvtierd/models"
+MODELS = runpy.run_path(str(PACKAGE / "kinds.py"))
+SIZING_FILES = [PACKAGE / name for name in ("kinds.py", "config.py", "layers.py")]
 # A field is recorded if the sizing code names it.
-FIELDS = {name for file in SIZING.glob("model*.py") for name in re.findall(r'"(\w+)"', file.read_text())}
+FIELDS = {name for file in SIZING_FILES for name in re.findall(r'"(\w+)"', file.read_text())}
 
 
 def declared(cls: Any) -> dict[str, Any]:
