@@ -14,6 +14,7 @@ from kvtierd.cli.model_table import model_table
 from kvtierd.cli.problem_text import deduplicate_causes, reason_cell
 from kvtierd.cli.units import unit_reason
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.observe.curve import FACTORS
 from kvtierd.quantities import format_duration, format_size
 
 OLD_VIEW_SECONDS = 15.0
@@ -127,7 +128,7 @@ def _curve_line(curve: pb.HitRateCurve, *, in_full: bool) -> str:
         return f"predicted hit rate by pool size: {curve.summary}"
     changes = []
     for point in curve.points:
-        if point.factor != 1:
+        if point.factor in FACTORS and point.factor != 1:
             difference = round(100 * (point.hit_rate - present.hit_rate))
             # The traffic has not filled such a pool yet. A smaller pool's loss can only grow from here.
             is_lower_bound = point.lower_bound and point.factor > 1

@@ -1,18 +1,19 @@
 """A wrong switch is the operator's mistake in every bundled driver, and a failing ``profile()`` costs only its driver."""
 
 import json
-from types import SimpleNamespace
 
 import pytest
 import typer
 from kvtierd_vllm.ascend import VllmAscendDriver
 
 from kvtierd.cli.plugins import plugins
+from kvtierd.host.software.environments import EnvironmentProber
 from kvtierd.node.planning.inputs import installed_engines
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import Settings
 from kvtierd.testing.contexts import engine_context
+from tests.support.mocks import mock_of
 
 
 @pytest.mark.parametrize("driver", ["vllm-ascend", "vllm-cpu", "sglang", "refengine"])
@@ -29,7 +30,7 @@ def broken_profile(request, monkeypatch):
 
 def test_the_other_engines_are_still_asked(broken_profile):
     engines = [{"name": name, "plugin": name, "model": "/m"} for name in ("vllm-ascend", "vllm-cpu")]
-    asker = SimpleNamespace(settings=Settings.model_validate({"engine": engines}), runner=lambda *_: None)
+    asker = mock_of(EnvironmentProber, settings=Settings.model_validate({"engine": engines}))
     install = MemcacheInstall(
         runtime="wheel", python="/python", packages={"vllm-ascend": "0.13.0", "vllm": "0.32.0"}
     )

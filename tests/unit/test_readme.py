@@ -27,9 +27,9 @@ def test_the_settings_plan(host, tmp_path):
 def test_the_status_has_verdicts_and_the_form_of_the_sample_that_a_real_node_checks():
     _, checked = samples_named("status")[0]
     for _, block in samples_named("status-after-traffic"):
-        tables, _, verdicts = block[3].partition("predicted hit rate")
+        tables, _, verdicts = block[3].partition("predicted change of the L3 hit rate")
         assert wording(tables) == wording(checked[3].partition("predicted hit rate")[0]), "make docs-samples"
-        assert re.search(r"1x \d+%", verdicts)
+        assert re.search(r"in points: -\d+ at 64 MiB", verdicts)
         assert "the pool pays for" in verdicts
 
 

@@ -109,13 +109,15 @@ def test_the_pool_has_one_hit_rate_unless_all_figures_are_asked_for(monkeypatch)
     monkeypatch.setenv("COLUMNS", "200")
     reply = node(1, 1)
     reply.curve.summary = "0.5x 28%, 1x 55%, 2x at least 63% of the blocks"
-    for factor, rate in ((0.5, 0.28), (1, 0.55), (2, 0.63)):
+    for eighths in range(33):  # as the daemon sends them
+        factor = eighths / 8
+        rate = min(0.01 + 0.54 * factor, 0.63)
         reply.curve.points.add(
             factor=factor, pool_bytes=int(factor * 2**31), hit_rate=rate, lower_bound=factor > 1
         )
     reply.next_decision.CopyFrom(pb.Decision(rule="pool-small", what="grow", why="at a hit rate of 56%"))
     brief = "\n".join(lines(reply))
     full = "\n".join(lines(reply, in_full=True))
-    assert "-27 at 1 GiB, +8 or more at 4 GiB" in brief
+    assert "in points: -27 at 1 GiB, +8 or more at 4 GiB, +8 or more at 8 GiB\n" in brief
     assert [rate for rate in ("55%", "56%") if rate in brief] == []
     assert [rate for rate in ("55%", "56%") if rate in full] == ["55%", "56%"]
