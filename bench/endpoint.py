@@ -83,7 +83,8 @@ def _worker(kind: str) -> None:
             elif call == "seed":
                 result = store.put("warm", value) == 0
             elif call == "put":
-                result = store.put(f"{os.getpid()}-{counter % 2000}", value) == 0
+                # Always a new key: the put of a known key ends after the first of its two round trips.
+                result = store.put(f"{os.getpid()}-{counter}", value) == 0
             else:
                 result = len(store.get_batch(["warm"])[0]) == len(value)
             times.append((time.perf_counter() - started) * 1e6)
