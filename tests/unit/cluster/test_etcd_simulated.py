@@ -298,7 +298,7 @@ def the_lease_stays_when_the_leader_changes(monkeypatch):
 
     async def attach(self, term):
         if term.raft_term:  # 0: it is resumed
-            term.raft_term = (await self.read()).raft_term
+            term.raft_term = (await self.read_snapshot()).raft_term
             return True
         return await original(self, term)
 
