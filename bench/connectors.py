@@ -286,19 +286,19 @@ def main() -> None:
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     started = time.monotonic()
-    measured = {CONNECTORS[name]: Samples() for name in options.connector}
+    measured = [(CONNECTORS[name], Samples()) for name in options.connector]
     try:
-        for connector, samples in measured.items():
+        for connector, samples in measured:
             measure(connector, options, samples)
     finally:  # also what was measured before an error
-        if rows := [row for each, samples in measured.items() for row in rows_of(each.title, samples)]:
+        if rows := [row for each, samples in measured for row in rows_of(each.title, samples)]:
             print_table(rows)
             print(
                 "\nIn parentheses: the medians, with kvtierd to by hand, and the pairs. In brackets: the 95 % interval."
             )
             if not options.metrics_by_hand:
                 print("The SGLang that was started by hand kept no metrics.")
-            models = "; ".join(f"{each.title}: {options.model or each.model}" for each in measured)
+            models = "; ".join(f"{each.title}: {options.model or each.model}" for each, _ in measured)
             print(f"{models}. {(time.monotonic() - started) / 60:.1f} minutes.")
     exit_with_verdict(rows)
 
