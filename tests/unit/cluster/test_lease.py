@@ -551,7 +551,11 @@ async def test_handing_over_gives_the_lease_back_when_the_target_can_take_it(sce
 async def test_a_successor_is_asked_whether_it_is_there_unless_it_has_just_said_so(scene, has_fresh_facts):
     scene.network.heard = {"b"} if has_fresh_facts else set()
     scene.network.unreachable.add("b")
-    with contextlib.nullcontext() if has_fresh_facts else pytest.raises(ClusterError, match="cannot be reached"):
+    with (
+        contextlib.nullcontext()
+        if has_fresh_facts
+        else pytest.raises(ClusterError, match="cannot be reached")
+    ):
         await check_successor(scene.network, ("b", "c"), "b", 1.0)
 
 
