@@ -17,7 +17,7 @@ from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.full_pool import WITHOUT_PROTECTION, ReadBack, client_of, pool_node
 from tests.support.netns_lab import NetLab, why_not
 
-# docs/benchmarks.md shows medians of 99 % and more, and single rounds under 95 % only for a lost host.
+# tests/faults/README.md shows medians of 99 % and more, and single rounds under 95 % only for a lost host.
 # If one round in 20 falls short by chance, the median of 5 rounds does so in one run of 860.
 # If one in 10 does, the median of 9 does so in one run of 1,100.
 MIN_MEDIAN_KEPT = 0.95
