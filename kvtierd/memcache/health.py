@@ -160,8 +160,12 @@ def ranks_with_unknown_role(cluster: ClusterStatus) -> tuple[int, ...]:
 
 
 def joining_ranks(cluster: ClusterStatus) -> list[int]:
-    """Returns the ranks that are connected but no members yet, as while they allocate their memory."""
-    return sorted(cluster.alive - cluster.roles().keys())
+    """Returns the ranks that are connected but no members yet, and the members that another rank has yet to map."""
+    allocating = cluster.alive - cluster.roles().keys()
+    # A rank is a member as soon as it has mapped the others. If one of them acknowledges the newcomer very quickly, the
+    # config store skips telling it to map the newcomer, and does so 2 s later. A new store would take 32 s.
+    unmapped = {link.target for link in cluster.pending_links}
+    return sorted(allocating | unmapped)
 
 
 def ranks_with_orphaned_segment(state: PoolState) -> list[int]:

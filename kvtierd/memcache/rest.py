@@ -71,8 +71,8 @@ class MetaClient:
         )
 
     async def cluster_status(self) -> ClusterStatus:
-        """Fetches the pool's ranks and their roles; before MemCache 1.3, only the providers."""
-        body = await self._get_if_offered("/api/v1/mf/cluster_status")
+        """Fetches the pool's ranks, roles and pending links; before MemCache 1.3, only the providers."""
+        body = await self._get_if_offered("/api/v1/mf/cluster_status?unstable=true")
         return (
             cluster_status_from_segments(await self.segments())
             if body is None

@@ -24,6 +24,7 @@ UNKNOWN_ROLE = "unknown"
 """A rank that is back but whose role report was lost. New clients hang until its connection is cut."""
 ACTIVE = "RANK_ACTIVE"
 
+_IDLE_LINK = "LINK_IDLE"  # not begun, as after a reconnect, or given up
 _NO_WORLD_SIZE = 2**32 - 1
 _SEGMENT_NAME = re.compile(r"rank-(\d+)-(\w+)")
 _MAX_SHOWN_CHARS = 200
@@ -93,11 +94,20 @@ class Rank(RestReply):
     state: str
 
 
+class RankLink(RestReply):
+    """One direction of the connection between two ranks. It lets ``source`` copy to and from ``target``'s memory."""
+
+    source: Count = Field(alias="src")
+    target: Count = Field(alias="dst")
+    state: str
+
+
 class ClusterStatus(RestReply):
     """/api/v1/mf/cluster_status: who is in the pool, in which role.
 
     ``alive`` are the ranks with a live connection. ``world_size`` is ``None`` until the first rank has joined.
     ``providers_only``: the MetaService has no such route (before 1.3), so ranks without memory are not known.
+    ``pending_links`` are those that the config store is setting up now; it lists 256 at most.
     """
 
     ranks: tuple[Rank, ...] = ()
@@ -109,6 +119,7 @@ class ClusterStatus(RestReply):
     providers_only: bool = False
     # One each way between a provider and another rank, up to 32 s after a reconnect.
     unconnected_links: int = 0
+    pending_links: tuple[RankLink, ...] = ()
 
     def rank(self, number: int) -> Rank | None:
         """Returns the member with this rank number, or ``None``."""
@@ -141,6 +152,7 @@ class _AllocatorList(RootModel[tuple[_Allocator, ...]]):
 
 class _Group(RestReply):
     unconnected_links: Count = Field(default=0, validation_alias=AliasPath("linkSummary", "abnormalLinks"))
+    unstable_links: tuple[RankLink, ...] = Field(default=(), alias="unstableLinks")
     ranks: tuple[Rank, ...] = ()
 
 
@@ -236,6 +248,7 @@ def parse_cluster_status(body: bytes) -> ClusterStatus:
     answer = _parse_reply(_ClusterReply, body, "/api/v1/mf/cluster_status")
     servers = [store.server for store in answer.stores if store.server is not None]
     world_sizes = [server.world_size for server in servers if server.world_size != _NO_WORLD_SIZE]
+    unstable_links = [link for server in servers for link in server.group.unstable_links]
     return ClusterStatus(
         ranks=tuple(
             sorted(
@@ -251,6 +264,7 @@ def parse_cluster_status(body: bytes) -> ClusterStatus:
         listen=tuple(server.listen for server in servers if server.listen),
         state=" ".join(server.state for server in servers if server.state),
         unconnected_links=sum(server.group.unconnected_links for server in servers),
+        pending_links=tuple(link for link in unstable_links if link.state != _IDLE_LINK),
     )
 
 

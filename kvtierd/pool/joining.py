@@ -2,10 +2,12 @@
 
 On hardware a rank allocates its memory for a minute or more. Meanwhile it has a connection to the config store, but
 no role and no link to the MetaService. If that connection breaks, MemCache 1.3.0 rejects the rank's join when the memory
-is there. So planned actions wait for joining ranks.
+is there. The join ends when the other ranks have mapped that memory; until then their copies fail. So planned actions
+wait for joining ranks.
 
-If one is cut off all the same, the endpoint does not let it reconnect, and a pool holder is restarted at once. Behind an
-older endpoint it reconnects, and erases the role of rank 0; one cut mends that once it has left (see ``state_machine``).
+If one is cut off while it allocates, the endpoint does not let it reconnect, and a pool holder is restarted at once.
+Behind an older endpoint it reconnects, and erases the role of rank 0; one cut mends that once it has left (see
+``state_machine``).
 """
 
 from __future__ import annotations

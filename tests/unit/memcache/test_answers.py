@@ -80,6 +80,13 @@ def test_cluster_status_with_a_lost_role() -> None:
     }
 
 
+def test_only_links_that_the_store_is_setting_up_are_pending() -> None:
+    (link,) = parse_cluster_status(recorded("cluster-status-unmapped.json")).pending_links
+    assert (link.source, link.target) == (0, 1)
+    reconnected = parse_cluster_status(recorded("cluster-status-reconnected.json"))
+    assert (reconnected.unconnected_links, reconnected.pending_links) == (2, ())
+
+
 def test_keys() -> None:
     assert parse_keys(b"k1\nk2\n\n") == ("k1", "k2")
     assert parse_keys(b"\n") == ()

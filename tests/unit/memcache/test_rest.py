@@ -69,7 +69,7 @@ async def test_recorded_answers_become_values(server: Server) -> None:
         "/health": http((FIXTURES / "health.json").read_bytes()),
         "/api/v1/capacity/usage": http((FIXTURES / "capacity-pfs.json").read_bytes()),
         "/api/v1/capacity/segment_remaining": http((FIXTURES / "segments-pfs.json").read_bytes()),
-        "/api/v1/mf/cluster_status": http((FIXTURES / "cluster-status-pfs.json").read_bytes()),
+        "/api/v1/mf/cluster_status?unstable=true": http((FIXTURES / "cluster-status-pfs.json").read_bytes()),
         "/metrics": http((FIXTURES / "metrics.txt").read_bytes()),
         "/get_all_keys": http(b"a\nb\n"),
     }

@@ -8,7 +8,7 @@ import pytest
 
 from kvtierd.cluster.leadership import LeadershipState, PoolRank
 from kvtierd.memcache.health import MAX_JOIN_SECONDS, PoolState
-from kvtierd.memcache.rest_replies import ClusterStatus, Rank
+from kvtierd.memcache.rest_replies import ClusterStatus, Rank, RankLink
 from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.pool import joining
@@ -37,9 +37,10 @@ class JoinLab:
         self.wait = joining.JoinWait(self.node, self.pool)
         self.show({0: "provider"})
 
-    def show(self, roles):
+    def show(self, roles, pending_links=()):
         ranks = [Rank(rank=number, role=role, state="RANK_ACTIVE") for number, role in roles.items()]
-        self.pool.controller.pool = mock_of(PoolState, cluster=ClusterStatus(ranks=ranks, alive={0, 1}))
+        cluster = ClusterStatus(ranks=ranks, alive={0, 1}, pending_links=pending_links)
+        self.pool.controller.pool = mock_of(PoolState, cluster=cluster)
 
     def waiting_units(self, requester="operator"):
         units = (META_ID, ENDPOINT_ID, HOLDER)
@@ -62,6 +63,12 @@ def test_only_planned_restarts_that_would_cut_the_rank_off_wait(lab):
 def test_no_restart_waits_for_a_join_that_has_ended_or_cannot(lab, roles):
     lab.show(roles)
     assert lab.waiting_units() == []
+
+
+@pytest.mark.parametrize(("role", "waiting"), [("provider", [META_ID, ENDPOINT_ID]), ("unknown", [])])
+def test_a_restart_waits_until_a_new_member_is_mapped_unless_a_role_is_lost(lab, role, waiting):
+    lab.show({0: role, 1: "provider"}, [RankLink(source=0, target=1, state="LINK_CONNECTING")])
+    assert lab.waiting_units() == waiting
 
 
 def test_the_wait_of_a_restart_is_bounded_and_reported_once(lab, monkeypatch):
