@@ -54,7 +54,7 @@ lint: setup  ## ruff, mypy --strict, import contracts
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-check: setup  ## all that a user relies on, with one table at the end; STAGES="NAME ..." runs only those (root, about 90 minutes)
+check: setup  ## all that a user relies on, with one table at the end; STAGES="NAME ..." runs only those (root, 90 to 110 minutes)
 	@$(BIN)/python -m tests.check $(STAGES)
 
 check-release: setup  ## the same, and the matrices, the repeated rounds and endurance (root, many hours)
