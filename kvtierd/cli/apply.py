@@ -275,6 +275,8 @@ def rollback(
             raise KvtierError("not rolled back: nothing was changed", code="rollback.declined")
         wait_limit = _wait_limit(context, timeout) if wait else None
         report = _roll_back(way_back, store.client, wait_limit, as_json=as_json)
+    if wait and not as_json:
+        print_text(f"verdict: {report['verdict']}")
     if as_json:
         print_json(report)
     elif way_back.leftovers:
@@ -508,9 +510,9 @@ def _roll_back(
 
 
 def _describe_rollback_result(verdict: str, settings_id: int) -> str:
-    """Returns the closing sentence of a rollback.
+    """Returns the sentence that says how a rollback has ended.
 
-    The verdict itself is "unchanged" if no unit had to restart, which reads like a failure.
+    The verdict is "unchanged" if no unit had to restart, which alone reads like a failure.
     """
     if verdict in _FAILED_VERDICTS:
         return (

@@ -587,13 +587,22 @@ def test_large_settings_displace_all_but_the_newest_good_ones():
 
 
 @pytest.mark.parametrize("verdict", [RolloutVerdict.UNCHANGED, RolloutVerdict.READY, RolloutVerdict.BAD])
-async def test_a_rollback_ends_with_its_result_and_not_with_a_verdict(lab, verdict):
+async def test_a_rollback_ends_with_its_result_and_its_verdict(lab, verdict):
     await lab.apply(80)
     with mock.patch.object(RolloutWatch, "wait_for_verdict", return_value=(verdict, [])):
         code, output = await lab.text("--wait")
-        assert "verdict" not in output
+        assert output.splitlines()[-1] == f"verdict: {verdict}"
         assert (code, "the rollback is finished" in output) == ((1, False) if verdict == "bad" else (0, True))
         assert (await lab.rollback("--wait", code=code))["verdict"] == verdict
+
+
+async def test_an_apply_that_rolls_back_prints_only_the_verdict_on_its_change(lab):
+    write_settings(lab.file, high=80)
+    verdicts = [(RolloutVerdict.BAD, []), (RolloutVerdict.READY, [])]
+    with mock.patch.object(RolloutWatch, "wait_for_verdict", side_effect=verdicts):
+        code, output = await lab.text("--wait", "--rollback", "--window", "0", verb="apply")
+    assert (code, lab.high) == (1, 90)
+    assert [line for line in output.splitlines() if line.startswith("verdict:")] == ["verdict: bad"]
 
 
 @pytest.mark.parametrize(
