@@ -66,6 +66,25 @@ def _is_outcome(action: _UnitAction, before: UnitView | None, view: UnitView) ->
     return action == _UnitAction.START or view.instance != before.instance
 
 
+def _still_queued_error(restart: Restart, *, is_halted: bool) -> UnitError:
+    """Describes a restart that still waits when its caller gives up."""
+    if is_halted:
+        advice = HALT_ADVICE
+    else:
+        # A new request replaces the queued one, so it needs the same flag. A later one would restart the unit again.
+        command = "kvtierctl restart --ignore-halt" if restart.ignores_halt else "kvtierctl restart"
+        advice = (
+            f"until it begins, {command} --wait {restart.unit} waits for it,"
+            f" and {command} --now {restart.unit} does it now"
+        )
+    return UnitError(
+        f"{restart.unit} has not been restarted yet",
+        why=restart.detail,
+        hint=f"the restart stays queued; {advice}",
+        code="unit.restart-waits",
+    )
+
+
 def _not_restarted_error(restart: Restart) -> UnitError:
     """Describes a restart that has not stopped the old process."""
     if restart.is_pending:
@@ -242,14 +261,7 @@ class NodeVerbs:
             waits_in_vain = only_master_runs_unit or needs_operator or was_given_up
             if settled or waits_in_vain or deadline.has_passed(monotonic_seconds()):
                 if restart is not None and is_queued and restart.detail:
-                    raise UnitError(
-                        f"{unit_id} has not been restarted yet",
-                        why=restart.detail,
-                        hint=f"the restart stays queued; {HALT_ADVICE}"
-                        if is_halted
-                        else f"the restart stays queued; kvtierctl restart --now {unit_id} does it now",
-                        code="unit.restart-waits",
-                    )
+                    raise _still_queued_error(restart, is_halted=is_halted)
                 # An engine stays ready while it is drained, and every caller would take that for success.
                 if restart is not None and is_old_process and limit.seconds > 0:
                     raise _not_restarted_error(restart)

@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import re
 from unittest import mock
 
 import pytest
@@ -13,7 +14,7 @@ from kvtierd.daemon.verbs.service import NodeVerbs, _is_outcome
 from kvtierd.engines.l3 import L3Control
 from kvtierd.errors import UnitError
 from kvtierd.gateway.membership import GatewayMembership
-from kvtierd.node.restart_queue import Restart
+from kvtierd.node.restart_queue import Restart, WaitReason
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.pool.link import PoolLink
 from kvtierd.units.unit_state import UnitState
@@ -80,6 +81,30 @@ async def test_an_old_process_that_is_still_ready_is_no_restart(tmp_path, state,
         await verbs.control_unit(unit, restart, wait_seconds, force=False)
     without_waiting = await verbs.control_unit(unit, restart, 0, force=False)
     assert without_waiting.unit.state == "ready"
+
+
+@pytest.mark.parametrize(
+    ("waits_for", "ignores_halt", "advised_flags"),
+    [
+        (WaitReason.TURN, False, ["--wait", "--now"]),
+        (WaitReason.TURN, True, ["--ignore-halt --wait", "--ignore-halt --now"]),
+        (WaitReason.HALT, False, []),
+    ],
+)
+async def test_a_queued_restart_names_wait_unless_it_is_halted(
+    tmp_path, waits_for, ignores_halt, advised_flags
+):
+    unit = "kvtier-engine-e"
+    node = make_node(tmp_path, unit)
+    restart = node.restarts.enqueue(Restart(unit, "operator", "", ignores_halt=ignores_halt))
+    restart.mark_waiting(waits_for, "because of another engine")
+    parts = mock_parts()
+    parts["operations"].restart.return_value = restart
+    verbs = NodeVerbs(node, status=mock_of(StatusCollector), **parts)
+    with pytest.raises(UnitError) as raised:
+        await verbs.control_unit(unit, pb.ControlUnitRequest.ACTION_RESTART, 1e-9, force=False)
+    assert raised.value.stable_code == "unit.restart-waits"
+    assert re.findall(rf"kvtierctl restart (.+?) {unit}", raised.value.hint) == advised_flags
 
 
 async def test_a_start_that_only_an_operator_can_unblock_is_not_waited_for(tmp_path, monkeypatch):
