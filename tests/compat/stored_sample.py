@@ -5,6 +5,7 @@ The sample of cd3b8ac has what that release added: a node with a gateway, a disk
 The sample of db51fff has three more directories, which that release wrote outside ``stored_make.py``. ``trouble/`` is a node
 with a change that was rolled back, one that has failed and halts a second engine, and an ignored failed load. ``parts/`` is
 from an engine on two hosts. ``rollouts/`` is the playbooks' record, written by their class from made-up values.
+The sample of 3d34c8b has ``trouble/`` and ``parts/`` too, and in ``trial/`` the record of a running ``kvtierctl trial``.
 The settings inside ``good-settings.json`` are in base64, and keep the paths and ports of the sample.
 """
 

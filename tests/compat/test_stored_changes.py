@@ -1,4 +1,4 @@
-"""What 0.4.0 stored about changes of the settings, wrong blocks and rollouts is still known, and a cut file is noticed."""
+"""What releases stored about changed settings, wrong blocks and rollouts is still known, and a cut file is noticed."""
 
 import json
 import os
@@ -14,12 +14,13 @@ from tests.support.releases import CHECKOUT
 
 # An import would leave bytecode among the examples, which are packaged.
 PLAYBOOKS = runpy.run_path(str(CHECKOUT / "examples/ansible/module_utils/kvtierd_record.py"))
-FACTS_BY_FILE = {
+FACTS_OF_0_4_0 = {
     "applied-settings.json": ['"fails-1"', '"1"', '"fails-2"'],
     "changes.json": ["bc040fc04fe8a99b", "986e05ac29544dc7"],
     "good-settings.json": [1],
     "healing.json": ["kvtier-engine-ref2 on sample has ignored a failed load"],
 }
+FACTS_OF_0_5_0 = FACTS_OF_0_4_0 | {"changes.json": ["278c584d42a688ca", "b50be4a742288e6f"]}
 # The sample's settings name this driver. No engine is started, so the reference engine's can stand in.
 PLUGIN_FILES = {
     "stand_in-1.dist-info/METADATA": "Name: stand-in\nVersion: 1\n",
@@ -38,14 +39,14 @@ def kvtierd_engine_drivers():
 
 
 @pytest.fixture
-def node(tmp_path, monkeypatch):
+def node(sample, tmp_path, monkeypatch):
     """The sample ``trouble`` with all units stopped. Its daemon has not been started."""
     for name, text in PLUGIN_FILES.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     node = RealNode(wait=False)
-    open_sample("db51fff/trouble", node.directory)
+    open_sample(f"{sample}/trouble", node.directory)
     (node.directory / "state/gateway/admin.key").chmod(0o600)  # git keeps no such mode
     units = [unit["id"] for unit in read_state(node, "plan.json")["units"]]
     (node.directory / "run/stopped-by-operator.json").write_text(json.dumps({"stopped": units}))
@@ -61,7 +62,7 @@ def cut_in_half(file):
 
 
 def collect_facts(node):
-    """Asks the daemon for what it knows from each file of ``FACTS_BY_FILE``."""
+    """Asks the daemon for what it knows from each file."""
     node.wait_for("a new plan", lambda _: "stand-in" in read_state(node, "plan.json")["made_by"])
     node.wait_for("the policy", lambda _: has_policy(node))
     good = json.loads(kvtierctl(node, "rollback", "--list", "--json"))["entries"]
@@ -84,26 +85,30 @@ def list_damaged_files(node):
 
 @pytest.mark.real
 @pytest.mark.timeout(300)
-def test_a_node_with_a_failed_change_and_wrong_blocks_opens_whole(node):
+@pytest.mark.parametrize(
+    ("sample", "facts", "restarts"), [("db51fff", FACTS_OF_0_4_0, 6), ("3d34c8b", FACTS_OF_0_5_0, 7)]
+)
+def test_a_node_with_a_failed_change_and_wrong_blocks_opens_whole(node, facts, restarts):
     lines = (node.directory / "state/events.jsonl").read_text().splitlines()
     events = [json.loads(line)["message"] for line in lines]
     with node:
-        assert collect_facts(node) == FACTS_BY_FILE
+        assert collect_facts(node) == facts
         assert [event.message for event in node.client.events()][: len(events)] == events
         status = node.status()
         assert status.paused
-        assert {unit.id: unit.automatic_restarts for unit in status.units}["kvtier-engine-ref"] == 6
+        assert {unit.id: unit.automatic_restarts for unit in status.units}["kvtier-engine-ref"] == restarts
         assert list_damaged_files(node) == set()
 
 
 @pytest.mark.real
 @pytest.mark.timeout(300)
+@pytest.mark.parametrize("sample", ["3d34c8b"])
 def test_cut_files_are_reported_and_their_facts_are_missed(node):
-    for name in FACTS_BY_FILE:
+    for name in FACTS_OF_0_5_0:
         cut_in_half(node.directory / "state" / name)
     with node:
-        assert collect_facts(node) == {name: [] for name in FACTS_BY_FILE}
-        assert list_damaged_files(node) == FACTS_BY_FILE.keys()
+        assert collect_facts(node) == {name: [] for name in FACTS_OF_0_5_0}
+        assert list_damaged_files(node) == FACTS_OF_0_5_0.keys()
 
 
 def test_the_playbooks_take_back_an_interrupted_rollout_and_know_the_one_before(tmp_path):

@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 
 from kvtierd.base.events import EventLog
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import BOOT, HEALING, RESTARTS, TRAFFIC, TRIAL
 from kvtierd.cluster import coordination
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.config import ElectorConfig
@@ -22,6 +24,7 @@ from kvtierd.endpoint.state.machine import EndpointState
 from kvtierd.endpoint.state.saver import StateSaver
 from kvtierd.endpoint.targets import target_dict
 from kvtierd.engines import multi_host
+from kvtierd.engines.log_tags import LogTags
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.host.disk_ledger import DiskLedger
 from kvtierd.host.hugepages.files import HugepageFiles
@@ -34,6 +37,7 @@ from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.observe.logs.follow import Position, PositionStore
 from kvtierd.plan.engine_profile import EngineProfile
 from kvtierd.policy import controller
+from kvtierd.policy.healing.healer import _StoredHealingState
 from kvtierd.policy.limits import ChargedAction
 from kvtierd.pool.client_recovery import ClientRecovery, MetaServiceState, PoolClient
 from kvtierd.pool.clients.watch import ClientWatcher
@@ -42,8 +46,12 @@ from kvtierd.pool.failover.direct import DirectClients
 from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.pool.state_machine import PoolStateMachine
 from kvtierd.rollout.attempts import AttemptTracker
+from kvtierd.rollout.boot_record import _StoredBoot
+from kvtierd.rollout.restart_record import _StoredRestarts
 from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.settings import load_settings
+from kvtierd.traffic.monitor import _StoredTraffic
+from kvtierd.trial.workspace import TrialRecord
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.reconcile.started_specs import StartedSpecs
 from kvtierd.units.shim.backend import ShimBackend
@@ -51,7 +59,7 @@ from kvtierd.units.systemd.record import UnitRecords
 from tests.compat.stored_sample import open_sample
 from tests.support.act_lab import FakeActions
 
-in_every_whole_sample = pytest.mark.parametrize("sample", ["d7d3cdf", "8dcd927", "db51fff"])
+in_every_whole_sample = pytest.mark.parametrize("sample", ["d7d3cdf", "8dcd927", "db51fff", "3d34c8b"])
 
 
 @pytest.fixture
@@ -93,12 +101,13 @@ def test_the_plan_in_force(node: Path) -> None:
         ("d7d3cdf", [453.064845121, 485.066003254, 492.774163774]),
         ("8dcd927", [356.043903192, 386.055718708, 391.261186324]),
         ("db51fff", [288.047295556, 318.080542259, 323.2583722]),
+        ("3d34c8b", [2798.046134079, 2828.050206552, 2833.261367683]),
     ],
 )
 async def test_what_the_policy_has_done_lately(
     node: Path, monkeypatch: pytest.MonkeyPatch, at_seconds: list[float]
 ) -> None:
-    monkeypatch.setattr(controller, "boottime_seconds", lambda: 500.0)  # soon after what it remembers
+    monkeypatch.setattr(controller, "boottime_seconds", lambda: at_seconds[-1] + 10)
     state = node / "state"
     there: Any = SimpleNamespace(
         state_dir=state, settings=load_settings(node / "kvtierd.toml"), events=EventLog(state)
@@ -128,6 +137,7 @@ async def test_what_the_policy_has_done_lately(
         ("d7d3cdf", "56b39286ef9d2dd9", True),
         ("8dcd927", "78d396b746cc9ed7", False),
         ("db51fff", "8cc409b2a0682686", False),
+        ("3d34c8b", "36e128c8bd3f7d4e", True),
     ],
 )
 def test_what_is_known_of_the_pool(node: Path, instance: str, recovering: bool) -> None:
@@ -149,6 +159,7 @@ def test_what_is_known_of_the_pool(node: Path, instance: str, recovering: bool) 
         ("d7d3cdf", Position(inode=2172175, offset=1386422, mark=(128, 3679801677), inside=False)),
         ("8dcd927", Position(inode=2253353, offset=971481, mark=(128, 811194022), inside=False)),
         ("db51fff", Position(inode=2180187, offset=807593, mark=(128, 2051138660), inside=False)),
+        ("3d34c8b", Position(inode=2425814, offset=2318700, mark=(128, 79842248), inside=False)),
     ],
 )
 def test_how_far_logs_were_read(node: Path, position: Position) -> None:
@@ -162,6 +173,7 @@ def test_how_far_logs_were_read(node: Path, position: Position) -> None:
         ("d7d3cdf", "75e943c546354244", 22095, "e0385089012aedd1", 1798141827.437906, 1798141948.3766503),
         ("8dcd927", "e54c64110d465fef", 6641, "073d43941d9189ba", 1798464274.3850763, 1798464381.5252113),
         ("db51fff", "9544c7cfd2192d52", 6340, "6d83d0132f446674", 1798689838.6950943, 1798689953.9543536),
+        ("3d34c8b", "ed6cd12c2e03c49f", 22419, "10598f3849a22c0e", 1798947925.0909436, 1798948034.1728473),
     ],
 )
 async def test_how_units_ended(
@@ -211,7 +223,12 @@ def test_hugepages_that_were_raised_and_a_change_that_was_cut_off(sample: str, t
 
 @pytest.mark.parametrize(
     ("sample", "incarnation"),
-    [("d7d3cdf", 395067667991871), ("8dcd927", 3530092977700804), ("db51fff", 3165522209346329)],
+    [
+        ("d7d3cdf", 395067667991871),
+        ("8dcd927", 3530092977700804),
+        ("db51fff", 3165522209346329),
+        ("3d34c8b", 2534685499930381),
+    ],
 )
 def test_a_voter_s_memory_the_fence_and_a_master_by_name(cluster: Path, incarnation: int) -> None:
     config = ElectorConfig("lab", "c", ("a", "b", "c"))
@@ -225,7 +242,8 @@ def test_a_voter_s_memory_the_fence_and_a_master_by_name(cluster: Path, incarnat
 
 
 @pytest.mark.parametrize(
-    ("sample", "until_seconds"), [("d7d3cdf", 540.286488), ("8dcd927", 428.602276), ("db51fff", 370.129136)]
+    ("sample", "until_seconds"),
+    [("d7d3cdf", 540.286488), ("8dcd927", 428.602276), ("db51fff", 370.129136), ("3d34c8b", 2867.619481)],
 )
 def test_a_lease_that_the_guard_still_enforces(
     cluster: Path, monkeypatch: pytest.MonkeyPatch, until_seconds: float
@@ -261,7 +279,7 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("sample", "instance", "meta", "holder", "holder_rank", "engine"),
+    ("sample", "instance", "meta", "holder", "holder_rank", "engine", "engine_rank"),
     [
         (
             "d7d3cdf",
@@ -270,6 +288,7 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
             ProcessIdentity(22095, 38541),
             0,
             ProcessIdentity(22143, 38581),
+            3,
         ),
         (
             "8dcd927",
@@ -278,6 +297,7 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
             ProcessIdentity(14522, 41665),
             0,
             ProcessIdentity(14701, 41973),
+            3,
         ),
         (
             "db51fff",
@@ -286,6 +306,16 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
             ProcessIdentity(19672, 35847),
             1,
             ProcessIdentity(19817, 36170),
+            3,
+        ),
+        (
+            "3d34c8b",
+            5200204899774688669,
+            ProcessIdentity(4191, 285674),
+            ProcessIdentity(4340, 285726),
+            0,
+            ProcessIdentity(4474, 286040),
+            5,
         ),
     ],
 )
@@ -296,6 +326,7 @@ def test_the_endpoint_s_epochs_and_clients(
     holder: ProcessIdentity,
     holder_rank: int,
     engine: ProcessIdentity,
+    engine_rank: int,
 ) -> None:
     state = EndpointState(None, purge_on_unclean=True, cluster="lab")
     StateSaver(cluster / "endpoint-state.json", state).restore()
@@ -308,7 +339,7 @@ def test_the_endpoint_s_epochs_and_clients(
     }
     assert clients == {
         holder: ("python", True, True, holder_rank, True, False),
-        engine: ("python", True, True, 3, False, False),
+        engine: ("python", True, True, engine_rank, False, False),
     }
 
 
@@ -320,7 +351,7 @@ def test_a_plan_with_a_gateway(tmp_path: Path) -> None:
     assert list(lost(stored, plan.model_dump(mode="json"))) == []
 
 
-@pytest.mark.parametrize("sample", ["cd3b8ac", "8dcd927", "db51fff"])
+@pytest.mark.parametrize("sample", ["cd3b8ac", "8dcd927", "db51fff", "3d34c8b"])
 def test_what_units_were_started_with(node: Path) -> None:
     for unit in load_stored_plan(load_settings(node / "kvtierd.toml"), pytest.fail).units:
         started = StartedSpecs(node / "run", pytest.fail).load(unit.id)
@@ -343,7 +374,7 @@ def test_prepared_disks_and_the_options_of_an_engine(tmp_path: Path) -> None:
     assert list(lost(stored, EngineProfile.from_stored(stored).model_dump(mode="json"))) == []
 
 
-@pytest.mark.parametrize("source", ["db51fff/node", "db51fff/trouble"])
+@pytest.mark.parametrize("source", ["db51fff/node", "db51fff/trouble", "3d34c8b/node", "3d34c8b/trouble"])
 def test_the_histories_of_changes_and_settings(source: str, tmp_path: Path) -> None:
     state = open_sample(source, tmp_path) / "state"
     changes = AttemptTracker(node_of(state), IdentityStore(state, pytest.fail)).record
@@ -357,10 +388,36 @@ def test_the_histories_of_changes_and_settings(source: str, tmp_path: Path) -> N
         assert list(lost(stored, {"version": 1} | read.model_dump(mode="json"), name)) == []
 
 
-def test_the_weights_and_partners_of_an_engine_on_two_hosts(tmp_path: Path) -> None:
-    open_sample("db51fff/parts", tmp_path)
-    spec: Any = SimpleNamespace(id="kvtier-engine-ref", digest="bb422320b6d500f3")
+@pytest.mark.parametrize(
+    ("sample", "digest"), [("db51fff", "bb422320b6d500f3"), ("3d34c8b", "a4466acacc52621c")]
+)
+def test_the_weights_and_partners_of_an_engine_on_two_hosts(sample: str, digest: str, tmp_path: Path) -> None:
+    open_sample(f"{sample}/parts", tmp_path)
+    spec: Any = SimpleNamespace(id="kvtier-engine-ref", digest=digest)
     assert IdentityStore(tmp_path, pytest.fail).identity_at_start(spec).in_keys == "7346ded9e70aa9e6c4ce6f86"
     stored = json.loads((tmp_path / "engine-parts.json").read_text())
     pairing = multi_host._read_pairings(stored)[spec.id]
     assert list(lost(stored["parts"][spec.id], dataclasses.asdict(pairing))) == []
+
+
+@pytest.mark.parametrize(
+    ("directory", "state_format", "record_class"),
+    [
+        pytest.param("trouble/state", TRAFFIC, _StoredTraffic, id="traffic"),
+        pytest.param("trouble/state", HEALING, _StoredHealingState, id="healing"),
+        pytest.param("trouble/run", RESTARTS, _StoredRestarts, id="restarts"),
+        pytest.param("trouble/run", BOOT, _StoredBoot, id="boot"),
+        pytest.param("trial/state", TRIAL, TrialRecord, id="trial"),
+    ],
+)
+def test_the_records_that_0_5_0_added_or_extended(directory, state_format, record_class, tmp_path):
+    path = open_sample(f"3d34c8b/{directory}", tmp_path) / state_format.name
+    stored = json.loads(path.read_text())
+    read = StateFile(path, state_format, pytest.fail).load(record_class.from_stored, None)
+    assert list(lost(stored, {"version": 1} | read.model_dump(mode="json"))) == []
+
+
+def test_the_tags_in_the_logs_of_running_engines(tmp_path):
+    tags = LogTags(open_sample("3d34c8b/trouble/run/log-tags.json", tmp_path), pytest.fail)
+    assert tags.tag_of("kvtier-engine-ref") == "[kv:25fd806482a4] "
+    assert tags.tag_of("kvtier-engine-ref2") == "[kv:70e33ab4d600] "

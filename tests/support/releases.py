@@ -11,7 +11,13 @@ from pathlib import Path
 import pytest
 
 CHECKOUT = Path(__file__).parents[2]
-RELEASES = {"0.1.0": "d7d3cdf", "0.2.0": "cd3b8ac", "0.3.0": "8dcd927", "0.4.0": "db51fff"}
+RELEASES = {
+    "0.1.0": "d7d3cdf",
+    "0.2.0": "cd3b8ac",
+    "0.3.0": "8dcd927",
+    "0.4.0": "db51fff",
+    "0.5.0": "3d34c8b",
+}
 BEFORE_0_3 = ("0.1.0", "0.2.0")
 BEFORE_0_4 = (*BEFORE_0_3, "0.3.0")
 
