@@ -1,4 +1,4 @@
-"""Two real nodes, each of which runs release 0.4.0 or the checkout."""
+"""Two real nodes, each of which runs a release or the checkout."""
 
 import sys
 
@@ -15,13 +15,15 @@ class MixedCluster(Cluster):
     def __init__(self, directory, *settings):
         super().__init__(2, STATIC, *settings)
         self._directory = directory
-        self._sources = {"0.4.0": unpack("0.4.0", directory / "release"), "checkout": CHECKOUT}
+        self._sources = {"checkout": CHECKOUT}
 
     def __enter__(self):
         return self
 
     def run_release(self, name, release):
         """Installs a release on the node, and starts its daemon anew."""
+        if release not in self._sources:
+            self._sources[release] = unpack(release, self._directory / release)
         node = self[name]
         if node.alive:
             node.stop_daemon()

@@ -11,7 +11,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
-CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB", "0.4.0": "1TB"}
+CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB", "0.4.0": "1TB", "0.5.0": "1TB"}
 CHECKED_CASE = (list(CEILINGS)[-1], "a")  # the last release, as the master
 CASES = [
     pytest.param(*case, marks=() if case == CHECKED_CASE else pytest.mark.release)

@@ -1,6 +1,8 @@
-"""The worst transcripts of ``tests/rollouts`` on real daemons, and rollouts beside nodes of release 0.4.0."""
+"""The worst transcripts of ``tests/rollouts`` on real daemons, and rollouts beside nodes of earlier releases."""
 
+import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -11,12 +13,13 @@ from tests.cluster.mixed_cluster import MixedCluster
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import kvtierctl
 from tests.support.nodes import RealNode
-from tests.support.releases import CHECKOUT, install
+from tests.support.releases import BEFORE_0_4, CHECKOUT, RELEASES, install
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
 ENGINE = "engine-ref"
+RELEASES_WITH_HALTS = [version for version in RELEASES if version not in BEFORE_0_4]
 BAD_CHANGE = {"engine": {"ref": {"env": {"PYTHONMALLOC": "jemalloc"}}}}
 SECOND_LOOK_SECONDS = 7  # longer than a waiting restart takes to look again
 # Python runs it before the script of a MetaService or holder, and not for the planner's questions.
@@ -24,6 +27,11 @@ BROKEN_POOL = """import os, sys
 if os.path.basename(sys.orig_argv[1]) in {"run_meta.py", "run_pool.py"}:
     print("ImportError: libmf_smem.so: cannot open shared object file", flush=True)
     os._exit(1)
+"""
+# As sitecustomize.py, it holds an engine's start while the file "hold" is beside it.
+HELD_START = """import pathlib, time
+while pathlib.Path(__file__).with_name("hold").exists():
+    time.sleep(0.1)
 """
 
 
@@ -152,6 +160,31 @@ def test_a_bad_interpreter_costs_the_pool_one_unit(tmp_path):
             assert "log_level = info" in Path(conf_path).read_text()
 
 
+def test_the_advice_of_a_restart_that_gives_up_on_its_turn_waits_and_restarts_once(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(HELD_START)
+    with Cluster(2, STATIC, {"engine": {"ref": {"env": {"PYTHONPATH": str(tmp_path)}}}}) as lab:
+        first, second = lab["a"], lab["b"]
+        lab.wait_well()
+        pid = second.pid(ENGINE)
+        (tmp_path / "hold").touch()
+        kvtierctl(first, "restart", ENGINE, "--wait", "0")
+        wait_until(lambda: first.unit(ENGINE).state == "starting", 30, lab.told, 0.3)
+
+        given_up = second.kvtierctl("restart", ENGINE, "--wait", "3")
+        assert given_up.returncode == 1
+        (advice,) = re.findall(r"kvtierctl (restart --wait \S+)", given_up.stderr)
+        with ThreadPoolExecutor() as threads:
+            waiting = threads.submit(kvtierctl, second, *advice.split())
+            assert_keeps_running(lab, second, pid)
+            assert not waiting.done()
+            (tmp_path / "hold").unlink()
+            assert "is ready" in waiting.result()
+        wait_until_settled(lab)
+        assert_stopped_in_turn(lab)
+        stops = [event.unit for event in second.client.events() if event.kind == "stopping"]
+        assert stops == [f"kvtier-{ENGINE}"]
+
+
 def test_four_engines_heal_within_the_default_budgets(tmp_path, monkeypatch):
     install_careless_plugin(tmp_path, monkeypatch)
     engines = dict.fromkeys(("ref", "second", "third", "fourth"), CARELESS["engine"]["ref"])
@@ -163,11 +196,12 @@ def test_four_engines_heal_within_the_default_budgets(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("gateway", [{}, {"gateway": {"nodes": ["a"]}}], ids=["alone", "behind-a-gateway"])
-def test_a_cluster_that_is_half_0_4_0_rolls_a_good_change_and_halts_a_bad_one(tmp_path, gateway):
+@pytest.mark.parametrize("version", RELEASES_WITH_HALTS)
+def test_a_half_upgraded_cluster_rolls_a_good_change_and_halts_a_bad_one(tmp_path, version, gateway):
     with MixedCluster(tmp_path, gateway) as lab:
         for name, node in lab.nodes.items():
             node.configure({"engine": {"ref": {"host": lab.addresses[name]}}} if gateway else {})
-        lab.run_release("a", "0.4.0")
+        lab.run_release("a", version)
         lab.run_release("b", "checkout")
         lab.wait_well()
 
@@ -190,7 +224,8 @@ def test_a_cluster_that_is_half_0_4_0_rolls_a_good_change_and_halts_a_bad_one(tm
             assert lab[second].pid(ENGINE) == pid
 
 
-def test_a_halt_outlasts_a_downgrade_and_the_next_upgrade(tmp_path):
+@pytest.mark.parametrize("version", RELEASES_WITH_HALTS)
+def test_a_halt_outlasts_a_downgrade_and_the_next_upgrade(tmp_path, version):
     with MixedCluster(tmp_path) as lab:
         spared, failed = lab["a"], lab["b"]
         for name in "ab":
@@ -203,8 +238,8 @@ def test_a_halt_outlasts_a_downgrade_and_the_next_upgrade(tmp_path):
         apply(spared, BAD_CHANGE)
         wait_until_halted(lab, spared)
 
-        # The spared node goes first: a new failure under 0.4.0 would halt it anyway, and hide a lost halt.
-        for release, names in (("0.4.0", "a"), ("0.4.0", "b"), ("checkout", "ab")):
+        # The spared node goes first: a new failure under the release would halt it anyway, and hide a lost halt.
+        for release, names in ((version, "a"), (version, "b"), ("checkout", "ab")):
             for name in names:
                 lab.run_release(name, release)
             wait_until(lambda: spared.client.reload(restart_changed=True), 30, lab.told, 1)
