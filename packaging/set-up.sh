@@ -30,18 +30,26 @@ make_venv() {
     [[ ! -e $venv ]] || echo "$venv is made again, because $problem"
     mkdir -p "$venv"
     touch "$venv/.unfinished"
-    rm -rf "${venv:?}"/{.ready,.packages-ready,bin,include,lib,lib64,share,pyvenv.cfg}
+    rm -rf "${venv:?}"/{.ready,.compiled,.packages-ready,bin,include,lib,lib64,share,pyvenv.cfg}
     packaging/step.sh "Making $venv with $python" "$python" -m venv "$venv"
 }
 
+# A mirror may lack it, or have no build for this machine.
+install_uv() {
+    local pip_install=("$venv/bin/python" -m pip install --progress-bar off --disable-pip-version-check)
+    if ! packaging/step.sh "Installing uv" \
+        "${pip_install[@]}" --only-binary :all: --require-hashes -r packaging/uv.txt 2>/dev/null; then
+        echo "  uv cannot be had, so pip installs the libraries, which takes a few minutes"
+    fi
+}
+
 install_all() {
-    # The lock names every library. Left to resolve, an old pip looks for the newest release of one that
-    # is required with an extra, such as coverage[toml], and then refuses it for want of a hash.
-    local pip_install=("$venv/bin/python" -m pip install --progress-bar off --disable-pip-version-check --no-deps)
-    packaging/step.sh "Installing the libraries (the first time: a few minutes)" \
-        "${pip_install[@]}" --require-hashes -r requirements.lock
+    # It resolves nothing, since the lock names every library. An old pip would look for the newest release of one that
+    # is required with an extra, such as coverage[toml], and then refuse it for want of a hash.
+    local install=("$venv/bin/python" -I packaging/install.py)
+    packaging/step.sh "Installing the libraries" "${install[@]}" --require-hashes -r requirements.lock
     packaging/step.sh "Installing kvtierd and its plugins" \
-        "${pip_install[@]}" --no-build-isolation --editable=. "${plugins[@]/#/--editable=}"
+        "${install[@]}" --no-build-isolation --editable=. "${plugins[@]/#/--editable=}"
     packaging/step.sh "Compiling them" "$venv/bin/python" -m compileall -q -j 0 kvtierd "${plugins[@]/%//src}"
     rm -f "$venv/.unfinished"
     touch "$venv/.ready"
@@ -75,4 +83,5 @@ fi
 refuse_another_directory
 check_machine
 [[ -z $problem ]] || make_venv
+install_uv
 install_all

@@ -18,6 +18,8 @@ import pytest
 
 from tests.support.mentions import InOrder, Mentions
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"]))
@@ -50,6 +52,8 @@ import os, sys
 if __name__ == "__main__":
     with open("pip.log", "a") as log:
         print(*sys.argv[1:], file=log)
+    if "packaging/uv.txt" in sys.argv and "NO_UV" in os.environ:
+        sys.exit("No matching distribution found for uv")
     sys.exit(os.environ.get("PIP_ERROR"))
 """
 WITHOUT_ENSUREPIP = "sys.modules['ensurepip'] = None"
@@ -66,7 +70,7 @@ class Machine:
         self.checkout = home / "a checkout"
         plugins = ROOT.glob("plugins/*/pyproject.toml")
         tops = [ROOT / name for name in ("Makefile", "pyproject.toml", "requirements.lock")]
-        for file in (*tops, *plugins, *ROOT.glob("packaging/*.sh")):
+        for file in (*tops, *plugins, *ROOT.glob("packaging/*.sh"), ROOT / "packaging/install.py"):
             target = self.checkout / file.relative_to(ROOT)
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file, target)
@@ -173,7 +177,10 @@ def test_an_installed_python_is_found_behind_one_that_is_too_new(machine, name):
     assert machine.set_up() == InOrder(f"with {python}", "the libraries", "its plugins", "Compiling")
     calls = (machine.checkout / "pip.log").read_text()
     assert calls == InOrder(
-        "--no-deps --require-hashes", "--editable=.", "--editable=plugins/kvtierd-refengine"
+        "--require-hashes -r packaging/uv.txt",
+        "--no-deps --require-hashes -r requirements.lock",
+        "--editable=.",
+        "--editable=plugins/kvtierd-refengine",
     )
 
 
@@ -314,6 +321,11 @@ def test_an_unusable_environment_is_made_again(ready, spoil, reason):
 def test_naming_another_python_makes_it_again(ready):
     other = ready.add_python("an other/python")
     assert ready.set_up(f"PYTHON={other}") == InOrder("made again", f"with {other}")
+
+
+def test_a_mirror_without_uv_will_do(machine):
+    machine.add_python()
+    assert machine.set_up("NO_UV=1") == InOrder("uv cannot be had", "the libraries", "its plugins")
 
 
 def test_a_first_installation_that_failed_begins_anew(machine):
