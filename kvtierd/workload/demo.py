@@ -73,7 +73,7 @@ class DemoNode:
         call_seconds: how long the daemon may take to answer a quick call.
         reap: end and reap every new child of this process with the node; for a process that starts nothing else.
         backend: the unit backend; shims do not collide with the systemd units of a real kvtierd.
-        orderly: stop units as kvtierd would; else kill them, which spares the tests ten seconds.
+        orderly: stop units as kvtierd would; else kill them, which is seconds quicker.
     """
 
     def __init__(

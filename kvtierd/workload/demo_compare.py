@@ -22,9 +22,9 @@ from kvtierd.workload.load.start import RunRequest
 from kvtierd.workload.report.write import Report, write_report
 
 DOCUMENTS: Final = 4
-WORDS: Final = 130  # about 750 bytes, which are the reference engine's tokens
-L1: Final = "8MiB"  # holds two documents
-MAX_TOKENS: Final = 8
+WORDS: Final = 52  # about 330 bytes, which are the reference engine's tokens
+L1: Final = "4MiB"  # holds two documents
+MAX_TOKENS: Final = 2
 KEPT_REPORTS: Final = 10
 
 
@@ -47,7 +47,8 @@ def run_demo_comparison(node: DemoNode, say: Say) -> Report:
             inputs=(raw,), output=dataset, min_length=0, max_length=WORDS, repeat=2, output_format="qa"
         )
     )
-    load = LoadSettings(model="", max_tokens=MAX_TOKENS, api="completions")
+    # Only the second pass of each mode is reported, so the first is its warm-up.
+    load = LoadSettings(model="", max_tokens=MAX_TOKENS, api="completions", warm_up=0)
     comparison = Comparison(
         ENGINE, node.settings, RunRequest(dataset, node.directory / "compare", load), node.max_wait_seconds
     )

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -11,6 +12,7 @@ import pytest
 
 from kvtierd.emulator.memory import shm_dir_for
 from tests.support.pool_files import no_pool_files_left
+from tests.support.releases import CHECKOUT
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
@@ -57,6 +59,17 @@ def test_two_demos_at_once_both_pass_keep_their_reports_and_leave_no_process(tmp
         report = next(Path(file) for file in comparison["files"] if file.endswith("report.json"))
         assert json.loads(report.read_text())["runs"] == comparison["runs"]
         assert "EMULATED" in report.with_name("comparison.svg").read_text()
+
+
+def test_it_says_what_the_pool_adds_and_ends_with_the_next_step(tmp_path):
+    output, errors = start_demo(XDG_CACHE_HOME=str(tmp_path)).communicate()
+    hit_rates = re.search(r"the pool took the hit rate from ([\d.]+)% to ([\d.]+)%", output)
+    assert hit_rates, output + errors
+    assert 0 < float(hit_rates[1]) < 50 < float(hit_rates[2])
+    assert "P99" not in output
+    places = re.findall(r"\w+/[\w-]+(?:\.md)?", output.splitlines()[-1])
+    assert places
+    assert [place for place in places if not (CHECKOUT / place).exists()] == []
 
 
 def test_a_failed_demo_gives_its_cause_once_and_leaves_nothing(tmp_path):

@@ -24,6 +24,7 @@ from kvtierd.errors import KvtierError, UsageError
 if TYPE_CHECKING:
     from kvtierd.control.v1.control_pb2 import StatusReply
     from kvtierd.workload.demo import DemoNode
+    from kvtierd.workload.report.rows import Row
     from kvtierd.workload.report.write import Report
     from kvtierd.workload.stream import Completion
 
@@ -40,6 +41,7 @@ HUB_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PROMPT_TEXT_FILE = "alice_in_wonderland.txt"
 MAX_TOKENS = 16
 SILENT_SECONDS = 30.0
+NEXT_STEP = "Next: set up an Ascend host with docs/quickstart.md, or three emulated nodes with examples/laptop-cluster."
 TOKEN_SOURCES = ("l1_tokens", "l3_tokens", "computed_tokens")
 
 
@@ -175,9 +177,7 @@ def demo(
     if as_json:
         _print_json(passes, reply, report, same=same, seconds=seconds)
     elif report is not None:
-        # Only the first of the two tables, which ``format_comparison`` separates by an empty line.
-        print_text(*report.text.partition("\n\n")[0].splitlines())
-        print_text(*(f"report with plots: {path}" for path in report.files if path.suffix == ".html"))
+        _print_comparison(report)
     # ``_run_passes`` returns them in this order: cold, repeated, and those that only the pool can answer.
     _, repeated, *restored = passes
     hit = all(p.count_tokens("l3_tokens") > 0 for p in restored) and repeated.count_tokens("l1_tokens") > 0
@@ -188,7 +188,7 @@ def demo(
             code="demo.failed",
         )
     if not as_json:
-        _print_conclusion(passes, engine)
+        _print_conclusion(passes, engine, report)
 
 
 def _run_cache_comparison(node: DemoNode, say: _StepPrinter) -> Report:
@@ -207,7 +207,7 @@ def _make_demo_node(say: Callable[[str], None], engine: str, python: Path | None
     """
     from kvtierd.workload.demo import LONG_TIMEOUT_ENGINE, READY_SECONDS, DemoNode, hub_environment
 
-    node = functools.partial(DemoNode, say, call_seconds=READY_SECONDS, reap=True)
+    node = functools.partial(DemoNode, say, call_seconds=READY_SECONDS, reap=True, orderly=False)
     if engine == REFERENCE_ENGINE:
         return node(engine=LONG_TIMEOUT_ENGINE)
     hint = (
@@ -330,8 +330,15 @@ def _print_passes(passes: list[DemoPass]) -> None:
     Console().print(table)
 
 
-def _print_conclusion(passes: list[DemoPass], engine: str) -> None:
-    """Prints the emulation's caveat, and compares the first pass with the third, after the restart. Checks nothing."""
+def _print_comparison(report: Report) -> None:
+    from kvtierd.workload.report.table import format_short_comparison
+
+    print_text(*format_short_comparison(report.rows).splitlines())
+    print_text(*(f"report with plots: {path}" for path in report.files if path.suffix == ".html"))
+
+
+def _print_conclusion(passes: list[DemoPass], engine: str, report: Report | None) -> None:
+    """Prints the emulation's caveat, what the pool has gained, and the next step. Checks nothing."""
     cold, _, restored = passes[:3]
     what = (
         "the engine is a small reference engine"
@@ -346,3 +353,23 @@ def _print_conclusion(passes: list[DemoPass], engine: str) -> None:
         " pool, with the same output.",
         f"The first token took {restored.ttft_seconds * 1000:.0f} ms instead of {cold.ttft_seconds * 1000:.0f} ms.",
     )
+    if report is not None:
+        print_text(*_describe_gain_of_pool(report.rows))
+    print_text("", NEXT_STEP)
+
+
+def _describe_gain_of_pool(rows: list[Row]) -> list[str]:
+    """Returns what the pool adds to the prefix cache alone; nothing if a run has no figures."""
+    from kvtierd.workload.report.table import format_percent
+
+    if len(rows) < 3 or any(row["ttft_mean_seconds"] is None for row in rows):
+        return []
+    _no_cache, alone, with_pool = rows
+    hit_rates = f"from {format_percent(alone['hit_rate'])} to {format_percent(with_pool['hit_rate'])}"
+    ttfts = (
+        f"from {alone['ttft_mean_seconds'] * 1000:.0f} ms to {with_pool['ttft_mean_seconds'] * 1000:.0f} ms"
+    )
+    return [
+        f"Added to the prefix cache, the pool took the hit rate {hit_rates},",
+        f"and the mean TTFT {ttfts}.",
+    ]

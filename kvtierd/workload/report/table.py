@@ -17,6 +17,7 @@ _METRICS = (
     ("end to end", "e2e_seconds"),
 )
 _COLUMNS = ("mean", "min", "max", "p50", "p75", "p90", "p99", "count")
+_Column = tuple[str, str, Callable[[Any], str]]  # of a comparison: title, field of a row, formatter
 
 
 def format_run(result: Mapping[str, Any]) -> str:
@@ -49,14 +50,8 @@ def format_run(result: Mapping[str, Any]) -> str:
 
 def format_comparison(rows: Sequence[Row]) -> str:
     """Returns the comparison as two text tables, followed by the reasons for omitted speed-ups."""
-    labels = [row["label"] + ("" if row["complete"] else " (PARTIAL)") for row in rows]
-    lines: list[str] = []
-    for head, *body in comparison_tables(rows):
-        if lines:
-            lines.append("")
-        lines += _prepend_labels(
-            ["RUN", *labels], align_columns([[name.upper() for name in head], *body], left=0)
-        )
+    main, details = comparison_tables(rows)
+    lines = [*_table_lines(main, rows), "", *_table_lines(details, rows)]
     if notice := emulation_notice(rows):
         lines.insert(0, notice)
     lines += [
@@ -67,16 +62,31 @@ def format_comparison(rows: Sequence[Row]) -> str:
     return _join_lines(lines)
 
 
-def comparison_tables(rows: Sequence[Row]) -> list[list[list[str]]]:
-    """Returns the cells of the main table and the details table: a header, then a line per run, without labels."""
-    main = (
+def format_short_comparison(rows: Sequence[Row]) -> str:
+    """Returns the main table alone and without the p99, which says nothing about a few requests."""
+    columns = [column for column in _main_columns() if column[1] != "ttft_p99_seconds"]
+    return _join_lines(_table_lines(_table_cells(columns, rows), rows))
+
+
+def _table_lines(cells: Sequence[Sequence[str]], rows: Sequence[Row]) -> list[str]:
+    head, *body = cells
+    labels = [row["label"] + ("" if row["complete"] else " (PARTIAL)") for row in rows]
+    return _prepend_labels(["RUN", *labels], align_columns([[name.upper() for name in head], *body], left=0))
+
+
+def _main_columns() -> list[_Column]:
+    return [
         ("Hit rate", "hit_rate", format_percent),
         ("TTFT mean", "ttft_mean_seconds", format_latency),
         ("TTFT p50", "ttft_p50_seconds", format_latency),
         ("TTFT p99", "ttft_p99_seconds", format_latency),
         ("TTFT saved", "ttft_reduction", format_percent),
         ("Speed-up", "speed_up", _format_speed_up),
-    )
+    ]
+
+
+def comparison_tables(rows: Sequence[Row]) -> list[list[list[str]]]:
+    """Returns the cells of the main table and the details table: a header, then a line per run, without labels."""
     details = (
         ("Requests", "requests", str),
         ("Failed", "failed", str),
@@ -87,13 +97,11 @@ def comparison_tables(rows: Sequence[Row]) -> list[list[list[str]]]:
         ("E2E", "e2e_mean_seconds", format_latency),
         ("Tokens/s", "output_tokens_per_second", "{:.1f}".format),
     )
-    return [_table_cells(main, rows), _table_cells(details, rows)]
+    return [_table_cells(_main_columns(), rows), _table_cells(details, rows)]
 
 
-def _table_cells(
-    columns: Sequence[tuple[str, str, Callable[[Any], str]]], rows: Sequence[Row]
-) -> list[list[str]]:
-    """Returns a header and a line of formatted cells per row. A column is (title, row field, formatter)."""
+def _table_cells(columns: Sequence[_Column], rows: Sequence[Row]) -> list[list[str]]:
+    """Returns a header and a line of formatted cells per row."""
     body = [[formatted(row[key]) for _, key, formatted in columns] for row in rows]
     return [[name for name, _, _ in columns], *body]
 
