@@ -26,6 +26,7 @@ Keep the old name and its meaning beside the new one. Only when a wrong result w
 tests/compat/accepted.toml with the reason."""
 
 
+@pytest.mark.slow
 def test_what_was_released_still_works():
     today = json.loads(json.dumps(surface()))
     printing = {name for name, verb in every_verb() if any("--json" in one.opts for one in verb.params)}

@@ -64,6 +64,7 @@ def engines_of(plan):
     return [unit for unit in plan.units if unit.kind == "engine"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_neither_the_upgrade_nor_a_later_apply_restarts_or_moves_an_engine(version, stored, name):
     released = restore_plan(stored[name]["plan"])

@@ -12,6 +12,7 @@ from tests.compat.stored_sample import STORED
 from tests.support.releases import RELEASES
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("part", ["exits without a daemon", "plans"])
 def test_outcomes_are_as_they_were(part):

@@ -12,6 +12,8 @@ from tests.support.demo_node import kvtierctl
 from tests.support.nodes import RealNode
 from tests.support.releases import CHECKOUT
 
+pytestmark = pytest.mark.slow
+
 # An import would leave bytecode among the examples, which are packaged.
 PLAYBOOKS = runpy.run_path(str(CHECKOUT / "examples/ansible/module_utils/kvtierd_record.py"))
 FACTS_OF_0_4_0 = {

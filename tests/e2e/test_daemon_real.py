@@ -20,7 +20,7 @@ from tests.support.demo_node import TEXT, ask, kvtierctl, units, was_started_wit
 from tests.support.nodes import RealNode
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
-pytestmark = [pytest.mark.main_path, pytest.mark.real, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture(scope="module")
@@ -55,6 +55,7 @@ def event_kinds_after(node, event_id):
     return [event.kind for event in node.client.events(last=1000) if event.id > event_id]
 
 
+@pytest.mark.main_path
 def test_kill_9_of_the_daemon_costs_nothing_and_the_next_one_adopts(node, prompt):
     first = ask(node, prompt)
     before = {name: u.pid for name, u in units(node).items()}
@@ -79,6 +80,7 @@ def _cmdline(process: psutil.Process) -> list[str]:
         return []
 
 
+@pytest.mark.main_path
 def test_a_killed_meta_service_comes_back_with_the_pool_kept_and_no_request_fails(node, prompt):
     event_id = last_event_id(node)
     cold = ask(node, prompt)
@@ -119,6 +121,7 @@ def _l3_used(node: RealNode) -> int:
     return next(t.used_bytes for t in node.status().tiers if t.name == "L3")
 
 
+@pytest.mark.main_path
 def test_an_engine_restart_finds_a_warm_pool(node, prompt):
     cold = ask(node, prompt)
     wait_persisted(node)
@@ -169,6 +172,7 @@ def test_stopped_by_the_operator_stays_stopped_over_a_restart_of_the_daemon(node
     assert units(node)["engine-ref"].state == "ready"
 
 
+@pytest.mark.main_path
 def test_apply_twice_changes_nothing_and_a_changed_setting_restarts_what_it_touches(node):
     assert "nothing changed" in kvtierctl(node, "apply")
     pids = {n: u.pid for n, u in units(node).items()}

@@ -17,6 +17,7 @@ SCHEDULES = [draw(seed) for seed in range(2000)]
 EPISODES = [episode for schedule in SCHEDULES for episode in schedule.episodes]
 
 
+@pytest.mark.slow
 def test_a_schedule_follows_from_its_seed_and_from_its_text():
     for seed, schedule in enumerate(SCHEDULES):
         assert draw(seed) == schedule == Schedule.parse(f"# a comment\n{schedule}\n")

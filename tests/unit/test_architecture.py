@@ -7,6 +7,8 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/architecture.md").read_text()
 CONTRACTS = configparser.ConfigParser()
@@ -34,6 +36,7 @@ def test_a_class_name_means_one_thing():
     assert {name: files for name, files in modules.items() if len(files) > 1} == {}
 
 
+@pytest.mark.slow
 def test_every_module_that_calls_itself_pure_is_in_the_contract():
     contract = CONTRACTS["importlinter:contract:pure"]
     covered = tuple(f"{name}." for name in contract["source_modules"].split())

@@ -81,6 +81,7 @@ def test_links_resolve(page):
     assert [link for link in links(page.read_text()) if not resolves(page, link)] == []
 
 
+@pytest.mark.slow
 def test_pages_that_other_files_mention_exist() -> None:
     """Messages, comments and settings name a page by its path, perhaps with an anchor."""
     records = [ROOT / "tests" / name for name in ("fixtures", "compat/released", "compat/stored")]

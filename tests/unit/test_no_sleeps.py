@@ -41,6 +41,7 @@ def real_sleeps(source, *, virtual=False):
     return list(visit(ast.parse(source), virtual or bool(VIRTUAL_MODULE.search(source))))
 
 
+@pytest.mark.slow
 def test_no_unit_test_sleeps_in_real_time():
     found = [
         f"{path.relative_to(ROOT)}:{line}"

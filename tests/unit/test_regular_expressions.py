@@ -38,6 +38,7 @@ def lines_with_possessive_groups(source):
     return sorted(lines)
 
 
+@pytest.mark.slow
 def test_no_group_is_repeated_possessively():
     paths = {path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")} - {Path(__file__)}
     places = [

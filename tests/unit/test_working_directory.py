@@ -36,6 +36,7 @@ def test_the_planted_modules_would_be_imported(tmp_path):
     assert mark.exists()
 
 
+@pytest.mark.slow
 async def test_no_planned_unit_imports_from_there(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     settings = Settings(
@@ -60,6 +61,7 @@ async def test_no_planned_unit_imports_from_there(tmp_path, monkeypatch):
             assert b"Traceback" not in done.stderr, done.stderr
 
 
+@pytest.mark.slow
 def test_every_module_start_in_the_source_has_a_safe_path():
     """Covers the starts that no plan shows: relay processes, the demo's daemon, shims and probes."""
     unsafe = []

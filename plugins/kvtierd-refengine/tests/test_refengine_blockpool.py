@@ -110,6 +110,7 @@ def test_blocks_do_not_overlap_and_are_aligned() -> None:
     assert pool.block(0).nbytes == pool.block_bytes == int(np.prod(SHAPE)) * 4
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from(["match", "new", "release", "reset"]), st.integers(0, 9)), max_size=60)
 )

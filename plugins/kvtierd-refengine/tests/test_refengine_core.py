@@ -128,6 +128,7 @@ def start() -> Iterator[Callable[..., Engine]]:
         engine.close()
 
 
+@pytest.mark.slow
 def test_cold_l1_and_l3_answer_the_same_to_the_bit(start: Callable[..., Engine]) -> None:
     store = FakeStore()
     first = start(store)
@@ -189,6 +190,7 @@ def test_the_last_token_is_always_computed(start: Callable[..., Engine]) -> None
     assert engine.ask(PROMPT[:1]).tiers == (0, 0, 1)
 
 
+@pytest.mark.slow
 def test_a_wrong_block_in_the_pool_never_reaches_an_answer(start: Callable[..., Engine]) -> None:
     store = FakeStore()
     cold = start(store).ask()
@@ -202,6 +204,7 @@ def test_a_wrong_block_in_the_pool_never_reaches_an_answer(start: Callable[..., 
     assert start(store).ask().tiers[1] == FULL_BLOCKS * BLOCK  # the recomputed block has replaced it
 
 
+@pytest.mark.slow
 def test_a_hanging_pool_does_not_stop_the_others(start: Callable[..., Engine]) -> None:
     store = FakeStore()
     engine = start(store)
@@ -229,6 +232,7 @@ def test_requests_run_in_turns(start: Callable[..., Engine]) -> None:
     assert long.result().reason == "abort"
 
 
+@pytest.mark.slow
 def test_concurrent_answers_are_those_of_lone_ones(start: Callable[..., Engine]) -> None:
     prompts = [PROMPT[i:] for i in range(6)]
     alone = [start().ask(prompt) for prompt in prompts]
@@ -329,6 +333,7 @@ def test_what_can_never_fit_is_refused_beforehand(start: Callable[..., Engine]) 
         build(core.model, l1_bytes=BLOCK_BYTES - 1, max_sequences=1, max_queue=1)
 
 
+@pytest.mark.slow
 def test_eviction_pressure_keeps_answers_right(start: Callable[..., Engine]) -> None:
     engine, prompts = start(blocks=12), [PROMPT[i * 7 :] + PROMPT for i in range(3)]
     prompts = [p[:120] for p in prompts]

@@ -220,6 +220,7 @@ def test_garbage_is_a_value_error(text: str) -> None:
         DRIVER.observe(text)
 
 
+@pytest.mark.slow
 def test_the_plugin_costs_the_daemon_neither_numpy_nor_aiohttp() -> None:
     code = "import sys, kvtierd_refengine.plugin; sys.exit(bool({'numpy', 'aiohttp', 'memcache_hybrid'} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], timeout=30, check=False).returncode == 0

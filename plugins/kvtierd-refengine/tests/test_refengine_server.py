@@ -248,6 +248,7 @@ async def test_tokens_as_a_prompt_and_harmless_fields_are_taken() -> None:
         assert (await lab.post("/v1/completions", {"prompt": [1, 300]}))[0] == 400
 
 
+@pytest.mark.slow
 async def test_too_many_requests_get_429_and_the_others_their_answers() -> None:
     async with running(max_num_seqs=1, max_queue=2) as lab:
         long = COMPLETION | {"max_tokens": 200}
@@ -329,6 +330,7 @@ async def test_serves_from_l1_when_the_pool_cannot_be_joined(
         assert (await lab.post("/v1/completions", COMPLETION))[0] == 200
 
 
+@pytest.mark.slow
 async def test_stopping_finishes_what_runs_and_refuses_the_rest() -> None:
     async with running() as lab:
         long = asyncio.create_task(lab.post("/v1/completions", COMPLETION | {"max_tokens": 400}))

@@ -145,6 +145,7 @@ def test_an_unreachable_pool_is_skipped_and_tried_again(lab: Lab, call: str, cod
     assert lab.load()[0] == COUNT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["exists", "get"])
 def test_a_hanging_call_costs_its_limit_and_keeps_its_memory(lab: Lab, call: str) -> None:
     lab.save()
@@ -163,6 +164,7 @@ def test_a_hanging_call_costs_its_limit_and_keeps_its_memory(lab: Lab, call: str
     assert all((block == -1).all() for block in blocks)  # a late answer reaches nobody
 
 
+@pytest.mark.slow
 def test_every_lane_stuck_means_no_tier_and_no_harm(lab: Lab) -> None:
     lab.save()
     lab.store.gates["get"] = gate = threading.Event()
@@ -185,6 +187,7 @@ def test_a_refusing_pool_loses_nothing_but_the_cache(lab: Lab) -> None:
     assert sorted(lab.released) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_a_hanging_save_lets_go_of_the_engines_blocks(lab: Lab) -> None:
     lab.store.gates["put"] = threading.Event()
     lab.save(HASHES[:3])
@@ -208,6 +211,7 @@ def test_the_save_queue_is_bounded() -> None:
     lab.tier.close(1)
 
 
+@pytest.mark.slow
 def test_an_unexpected_fault_costs_a_hit_not_the_tier(lab: Lab) -> None:
     lab.save()
     lab.store.answers["exists"] = None  # type: ignore[assignment]
@@ -227,6 +231,7 @@ def test_close_says_goodbye_and_takes_nothing_more(lab: Lab) -> None:
     assert lab.tier.state == "closed"
 
 
+@pytest.mark.slow
 def test_close_under_a_stuck_call_is_left_out(lab: Lab) -> None:
     lab.save()
     lab.store.gates["get"] = threading.Event()
@@ -276,6 +281,7 @@ def test_a_failed_init_is_tried_again() -> None:
     attachment.close(1)
 
 
+@pytest.mark.slow
 def test_a_hanging_init_is_not_tried_again_and_may_still_come() -> None:
     store = FakeStore()
     gate = store.gates["open"] = threading.Event()
@@ -374,6 +380,7 @@ def test_a_load_under_way_ends_before_the_client_is_closed(lab: Lab) -> None:
     assert results[0] < COUNT, "the rest is computed"
 
 
+@pytest.mark.slow
 def test_with_a_call_stuck_it_stays_as_it_is() -> None:
     lab = Lab()
     lab.save()

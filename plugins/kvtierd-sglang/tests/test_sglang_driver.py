@@ -26,6 +26,7 @@ def codes(remarks: Any) -> list[str]:
     return [remark.code for remark in remarks]
 
 
+@pytest.mark.slow
 def test_found_through_its_entry_point_and_light_to_import() -> None:
     (entry,) = metadata.entry_points(group=ENTRY_POINT_GROUP, name="sglang")
     assert entry.value == "kvtierd_sglang.plugin"

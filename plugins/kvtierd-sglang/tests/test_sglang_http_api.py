@@ -93,6 +93,7 @@ def test_no_generated_token(answer: bytes) -> None:
         parse_generated_text(answer)
 
 
+@pytest.mark.slow
 @given(st.recursive(st.none() | st.booleans() | st.integers() | st.text(max_size=5),
                     lambda inner: st.dictionaries(
                         st.sampled_from(["text", "meta_info", "usage", "choices", "cached_tokens", "device",

@@ -489,6 +489,7 @@ def test_a_hang_costs_one_caller_and_a_probe_brings_the_tier_back() -> None:
     assert guard.call("fine", lambda: 1) == 1
 
 
+@pytest.mark.slow
 def test_no_more_than_so_many_calls_are_left_behind() -> None:
     release = threading.Event()
     guard = TierGuard(
@@ -743,6 +744,7 @@ def test_leaving_waits_only_so_long() -> None:
     store.release.set()
 
 
+@pytest.mark.slow
 def test_handlers_that_a_library_replaces_are_put_back() -> None:
     # In a process of its own: the handler is replaced behind Python's back, as MemCache's init does.
     code = """

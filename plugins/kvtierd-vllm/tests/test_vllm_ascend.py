@@ -54,6 +54,7 @@ def test_found_through_its_entry_point() -> None:
     assert [(d.name, d.package) for d in drivers] == [("vllm-ascend", "vllm-ascend"), ("vllm-cpu", "vllm")]
 
 
+@pytest.mark.slow
 def test_importing_it_costs_little() -> None:
     heavy = {"torch", "numpy", "aiohttp", "prometheus_client", "vllm", "memcache_hybrid"}
     code = f"import sys, kvtierd_vllm.plugin; print(*({heavy!r} & set(sys.modules)))"

@@ -55,6 +55,7 @@ async def service(files: TlsFiles) -> AsyncIterator[str]:
         yield f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}/health"
 
 
+@pytest.mark.slow
 async def test_the_right_node_is_asked_and_answers(tmp_path: Path) -> None:
     files = Certificates(tmp_path).issue("a")
     async with service(files) as url:

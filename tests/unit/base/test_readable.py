@@ -50,6 +50,7 @@ def test_several_lines_stay_several_lines():
     assert sanitize_lines("one\n\x1btwo\n") == "one\n\\x1btwo\n"
 
 
+@pytest.mark.slow
 @FEW
 @given(HOSTILE)
 def test_any_text_is_fit_for_people_and_shown_the_same_way_twice(text):

@@ -55,6 +55,7 @@ def test_concatenated_and_truncated_logs_from_a_pipe(pack):
     assert positions == [len(data)]
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(st.lists(st.text("a中😀", max_size=6)), st.sampled_from(["\n", "\r\n"]), st.integers(1, 30))
 def test_chunk_borders_change_nothing(file, texts, ending, size):

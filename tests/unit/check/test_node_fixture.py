@@ -3,6 +3,8 @@
 import contextlib
 import re
 
+import pytest
+
 from tests.check.requirements import ROOT
 from tests.support import cluster_lab
 from tests.support.cluster_lab import Loopback
@@ -30,6 +32,7 @@ def test_a_net_has_one_user_until_that_is_gone(monkeypatch):
     assert Loopback().address(1) == freed_address
 
 
+@pytest.mark.slow
 def test_no_test_makes_a_node_without_the_fixture():
     makes_a_demo_node = re.compile(r"\bDemoNode\(|\(DemoNode\)")
     files = [file for top in ("tests", "bench") for file in (ROOT / top).rglob("*.py")]

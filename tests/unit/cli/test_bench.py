@@ -38,6 +38,7 @@ def form(url, dataset, tmp_path, *more):
     )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_the_exact_form(run, dataset, tmp_path):
     with serving(FakeOpenAi()) as url:
         code, out, err = run(*form(url, dataset, tmp_path, "--json"))
@@ -48,6 +49,7 @@ def test_the_exact_form(run, dataset, tmp_path):
     assert result["label"] == "out"
 
 
+@pytest.mark.slow
 def test_for_people(run, dataset, tmp_path):
     with serving(FakeOpenAi()) as url:
         code, out, _ = run(*form(url, dataset, tmp_path, "--engine-kind", "vllm"))
@@ -121,6 +123,7 @@ def test_no_key_on_the_command_line(run):
     assert "--api-key " not in out
 
 
+@pytest.mark.slow
 def test_a_report(run, dataset, tmp_path):
     with serving(FakeOpenAi()) as url:
         run(*form(url, dataset, tmp_path))

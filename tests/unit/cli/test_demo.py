@@ -25,6 +25,7 @@ def test_without_a_terminal_a_step_is_one_line_and_a_long_one_shows_signs_of_lif
     assert lines == ["* short", "* long", "loading", "loading"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [None, 'plugin = "vllm-ascend"\n'])
 def test_an_environment_that_is_not_for_this_engine_on_a_cpu_is_refused(tmp_path, settings):
     if settings:

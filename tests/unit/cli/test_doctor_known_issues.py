@@ -29,6 +29,7 @@ def test_the_json_has_the_documented_fields():
     assert all(set(issue) == fields | {"title", "advice", "source"} for issue in listed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["absent", "file", "deaf"])
 def test_no_daemon_is_an_ordinary_state_and_takes_no_time(tmp_path, monkeypatch, kind):
     path = tmp_path / "kvtierd.sock"

@@ -4,6 +4,7 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
 import typer
 
 from kvtierd.cli.app import app
@@ -39,6 +40,7 @@ def unknown_part(root, verb, word, options):
     return " ".join(set(re.findall(r"--\S+", options)) - known)
 
 
+@pytest.mark.slow
 def test_named_commands_exist():
     root = typer.main.get_command(app)
     named = [(file, match) for file, text in texts() for match in COMMAND.finditer(text)]

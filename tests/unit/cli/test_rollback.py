@@ -42,6 +42,8 @@ from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, make_applier, unit_spec
 from tests.unit.node.apply_lab import emulated_node, write_settings
 
+pytestmark = pytest.mark.slow
+
 META = "kvtier-meta-main"
 RESTARTS_META = "[meta]\nmetrics_port = 18765\n"
 HOLDER = "kvtier-pool-0"

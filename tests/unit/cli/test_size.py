@@ -114,6 +114,7 @@ def engine() -> Iterator[str]:
         thread.join(PATIENCE_SECONDS)
 
 
+@pytest.mark.slow
 def test_a_running_engine_s_metrics(ctl: Ctl, engine: str) -> None:
     said = ctl.json("--metrics", engine, "--cards", 2)
     assert (said["bytes_per_token"], said["kv_tokens"], said["source"]) == (2048, 1_048_576, "metrics")
@@ -158,6 +159,7 @@ def test_prompts_below_a_block_cannot_hit(ctl: Ctl) -> None:
     assert any("cannot hit" in note for note in said["notes"])
 
 
+@pytest.mark.slow
 def test_a_trace(ctl: Ctl, trace: Path, tmp_path: Path) -> None:
     picture = tmp_path / "curve.png"
     said = ctl.json("--trace", trace, "--block-size", 128, "--bytes-per-token", 1000, "--plot", picture)
@@ -261,6 +263,7 @@ def block_trace(directory: Path, blocks: list[int]) -> list[object]:
     return ["--trace", path, "--block-size", 512, "--bytes-per-token", 512, "--dram", "64MiB"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("references", "error"), [(16_000, 0.005), (4000, 0.03)])
 def test_the_ssd_curve_matches_what_memcache_did(ctl, tmp_path, monkeypatch, references, error):
     """MemCache 1.3.0 on a loop device had 8713 hits in these reads, 6227 of them from the disk."""
@@ -271,6 +274,7 @@ def test_the_ssd_curve_matches_what_memcache_did(ctl, tmp_path, monkeypatch, ref
     assert point["ssd_hit_rate"] == pytest.approx(6227 / 16_000, abs=error)
 
 
+@pytest.mark.slow
 def test_dram_and_ssd_do_not_add_up_but_hosts_do(ctl, tmp_path):
     trace = block_trace(tmp_path, 2 * list(range(2200)))  # 1 GiB holds 2150 blocks, the DRAM 166
     chosen = ctl.json(*trace)["ssd"]["chosen"]

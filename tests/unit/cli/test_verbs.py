@@ -298,6 +298,7 @@ def test_status_is_readable_at_80_columns_and_says_emulated_and_problems():
     assert "! engine-ref has failed" in text
 
 
+@pytest.mark.slow
 def test_every_example_plans_on_some_recorded_host(run):
     hosts = {
         "single-host-a2": "a2-2cards", "two-hosts-a2": "a2-8cards", "a3-standalone": "a3-16dies",

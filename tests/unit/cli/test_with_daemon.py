@@ -211,6 +211,7 @@ HEAVY = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "allowed"),
     [
@@ -294,6 +295,7 @@ def test_peers_without_a_cluster_has_no_table(daemon):
     assert (code, len(out.splitlines())) == (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "offers"),
     [

@@ -77,6 +77,7 @@ def mode(file):
     return stat.S_IMODE(file.stat().st_mode)
 
 
+@pytest.mark.slow
 def test_keys_are_of_the_size_that_memcache_wants(tmp_path, monkeypatch):
     monkeypatch.setattr(certs, "KEY_BITS", FULL_KEY_BITS)
     made = certs.make_authority(tmp_path / "ca").issue("host-a", "prod")
@@ -311,6 +312,7 @@ def test_a_certificate_for_servers_only(ca, tmp_path, monkeypatch):
 # -- kvtierctl certs
 
 
+@pytest.mark.slow
 def test_certificates_for_all_peers(run, tmp_path):
     (tmp_path / "kvtierd.toml").write_text(SETTINGS)
     assert run("certs", "init", tmp_path / "ca")[0] == 0

@@ -57,6 +57,7 @@ def hosts(tmp_path, capsys):
     return Hosts(tmp_path, capsys)
 
 
+@pytest.mark.slow
 def test_a_bundle_makes_a_node_and_has_no_key_of_the_ca(hosts, tmp_path):
     (tmp_path / "conf.d").mkdir()
     (tmp_path / "conf.d" / "size.toml").write_text('[pool]\ndram = "2GiB"\n')
@@ -126,6 +127,7 @@ def test_the_bundle_of_another_cluster_is_refused(hosts, verb):
     assert hosts.refused(*verb, hosts.bundle())["code"] == "bundle.other-cluster"
 
 
+@pytest.mark.slow
 def test_settings_of_the_hosts_own_are_replaced_only_by_force(hosts):
     hosts.target.write_text(hosts.source.read_text().replace("1GiB", "3GiB"))
     assert hosts.refused("join", hosts.bundle())["code"] == "bundle.settings-exist"
@@ -168,6 +170,7 @@ def test_an_interrupted_join_can_be_repeated(hosts, tmp_path):
     assert hosts.run("join", hosts.bundle(), "-s", hosts.target)["saved"] == []
 
 
+@pytest.mark.slow
 def test_a_drop_in_of_the_same_name_is_replaced_only_by_force(hosts, tmp_path):
     (tmp_path / "conf.d").mkdir()
     (tmp_path / "conf.d/size.toml").write_text('[pool]\ndram = "2GiB"\n')
@@ -179,6 +182,7 @@ def test_a_drop_in_of_the_same_name_is_replaced_only_by_force(hosts, tmp_path):
     assert load_settings(hosts.target).pool.dram == 2 << 30
 
 
+@pytest.mark.slow
 def test_the_old_key_and_certificates_are_kept_also_over_a_second_join(hosts):
     (hosts.etc / "tls").mkdir()
     modes = {"ca.pem": 0o644, "node.key": 0o600, "node.pem": 0o644}

@@ -45,6 +45,7 @@ def test_a_missing_file_is_no_epoch_zero(path):
     assert EpochStore(path, CONFIG).load() == EpochState(0, incarnation=9)
 
 
+@pytest.mark.slow
 def test_every_truncation_is_refused(path):
     EpochStore(path, CONFIG).save(STATE)
     whole = path.read_bytes()
@@ -54,6 +55,7 @@ def test_every_truncation_is_refused(path):
         assert path.read_bytes() == whole[:length], "a damaged file is left as it is"
 
 
+@pytest.mark.slow
 def test_every_changed_byte_is_refused(path):
     EpochStore(path, CONFIG).save(STATE)
     whole = path.read_bytes()
@@ -224,6 +226,7 @@ for epoch in range(start, start + 100_000):
 """
 
 
+@pytest.mark.slow
 def test_kill_9_in_the_middle_of_writes_forgets_nothing_that_was_answered(path):
     epoch = 1
     for turn in range(12):

@@ -118,6 +118,7 @@ async def test_one_of_three(stage):
     assert all(contact.voter and contact.name == "etcd:2379" for contact in stage.nodes["b"].peers())
 
 
+@pytest.mark.slow
 @scene
 async def test_the_end_moves_with_every_renewal_and_costs_etcd_no_space(stage):
     await stage.serving()

@@ -12,6 +12,8 @@ from kvtierd.settings import Settings
 from tests.support.mocks import mock_of
 from tests.unit.cluster.peer_lab import Lab, running
 
+pytestmark = pytest.mark.slow
+
 
 def membership_of(node):
     settings = Settings(pool={"dram": 1 << 30}, cluster=node.network.settings)

@@ -50,6 +50,7 @@ MESSAGES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(MESSAGES)
 def test_every_election_message_comes_out_as_it_went_in(message):
     wire = pb.ElectionMessage.FromString(election_to_wire(message).SerializeToString())

@@ -172,6 +172,7 @@ async def test_a_certificate_for_two_peers_must_say_which(ca, tmp_path):
         assert await ask(both, port, claimed="host-c") == "host-c"
 
 
+@pytest.mark.slow
 async def test_our_own_certificates_work(tmp_path, quick_keys):
     authority = certs.make_authority(tmp_path / "ca")
     nodes = {}

@@ -37,6 +37,7 @@ ENDLESS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ENDLESS)
 def test_expansion_is_bounded(kind):
     text = ENDLESS[kind]
@@ -55,6 +56,7 @@ def test_scripts_that_each_fit_share_one_budget():
         read_script(script, budget=budget)
 
 
+@pytest.mark.slow
 def test_a_long_script_is_read():
     script = "\n" * 60_000 + "".join(f'export V{n}={n}\necho "$V{n}"\n' for n in range(900)) + "serve $V899"
     assert not is_compose(script)

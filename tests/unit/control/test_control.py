@@ -338,6 +338,7 @@ async def test_a_path_too_long_for_a_socket_is_said(tmp_path):
         await ControlServer(handlers_of(FakeNode()), tmp_path / ("x" * 120)).start()
 
 
+@pytest.mark.slow
 def test_generated_code_is_fresh():
     result = subprocess.run(
         [sys.executable, "proto/generate.py", "--check"], capture_output=True, text=True, timeout=60

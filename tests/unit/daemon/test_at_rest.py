@@ -31,6 +31,7 @@ from tests.support.mocks import mock_of
 from tests.support.waiting import PATIENCE_SECONDS
 
 
+@pytest.mark.slow
 def test_the_daemon_imports_nothing_large_that_it_does_not_use():
     code = "import sys, kvtierd.daemon, kvtierd.plugins; kvtierd.plugins.load_plugins(); print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
@@ -39,6 +40,7 @@ def test_the_daemon_imports_nothing_large_that_it_does_not_use():
     assert not {"numpy", "typer", "cryptography", "kvtierd.doctor.groups.cluster"}.intersection(loaded)
 
 
+@pytest.mark.slow
 def test_free_lists_are_emptied_regularly():
     code = """
 import asyncio, sys

@@ -74,6 +74,7 @@ async def test_new_old_faulty_and_dead_peers_are_told_apart(tmp_path):
         assert await network.heartbeat.ask_summaries(10) == {"b": NodeSummary(engines_ready=2), "c": None}
 
 
+@pytest.mark.slow
 async def test_hundreds_of_silent_peers_neither_delay_the_answer_nor_hide_the_one_that_lives():
     async def never(*_):
         await asyncio.Event().wait()

@@ -92,6 +92,7 @@ async def test_a_failing_step_holds_back_at_most_the_planned_stops(lab, name):
     assert await failing_tasks(lab) == []
 
 
+@pytest.mark.slow
 async def test_no_engine_leaves_service_while_supervision_fails(lab):
     end_fault = await break_step(lab, "supervisor")
     restart = ask_for_restart(lab)
@@ -101,6 +102,7 @@ async def test_no_engine_leaves_service_while_supervision_fails(lab):
     await lab.run_until(lambda: restart.state == "done")
 
 
+@pytest.mark.slow
 async def test_a_crashed_engine_starts_while_the_restarter_fails(lab):
     end_fault = await break_step(lab, "restarter")
     await crash_and_recover(lab)

@@ -136,6 +136,7 @@ async def test_http_1_0_needs_no_host():
         assert status_of(await ask(port, b"GET /metrics HTTP/1.0\r\n\r\n")) == 200
 
 
+@pytest.mark.slow
 async def test_slow_and_silent_clients_are_hung_up_on(monkeypatch):
     monkeypatch.setattr(http_server, "IDLE_SECONDS", 0.4)
     async with serving() as (_, url, port):
@@ -157,6 +158,7 @@ async def test_many_clients_neither_grow_nor_shut_out_a_scrape(monkeypatch):
         await until(lambda: not exporter._server._clients)
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_read_is_given_up(monkeypatch):
     monkeypatch.setattr(http_server, "IDLE_SECONDS", 0.3)
     async with serving() as (exporter, _, port):

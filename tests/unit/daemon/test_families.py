@@ -89,6 +89,7 @@ def test_an_engine_that_cannot_be_read_is_down():
     assert value(full(), "kvtierd_engine_up", engine="kvtier-engine-e0") == 1
 
 
+@pytest.mark.slow
 def test_cardinality_is_bounded_and_what_is_left_out_is_counted():
     state = full(
         units=tuple(unit(f"u{n}") for n in range(1000)),
@@ -145,6 +146,7 @@ def test_a_value_that_is_not_finite_is_unknown():
     assert not {"kvtierd_engine_ttft_p50_seconds", "kvtierd_engine_l1_used_ratio"} & names
 
 
+@pytest.mark.slow
 def test_a_label_of_any_text_reads_back():
     @FEW
     @given(HOSTILE)

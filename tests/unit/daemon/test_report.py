@@ -142,6 +142,7 @@ def test_the_pool_s_state_is_the_tier_s():
         assert (line.state, line.reason) == (shown, "why")
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.none() | st.integers(0, 10**9), st.none() | st.integers(0, 10**9)), max_size=5))
 def test_no_rate_is_ever_invented(counts):
     observations = [EngineObservation(l1_query_tokens=q, l1_hit_tokens=h) for q, h in counts]

@@ -1,6 +1,7 @@
 import dataclasses
 import json
 
+import pytest
 from hypothesis import given
 
 from kvtierd.base.events import Event
@@ -79,6 +80,7 @@ def at(seconds, rate=0.5):
     return snapshot(now_seconds=seconds, tiers=tiers)
 
 
+@pytest.mark.slow
 def test_the_history_takes_a_point_every_quarter_of_a_minute_for_an_hour():
     history = ChartSamples()
     for second in range(0, 7200, 2):

@@ -68,6 +68,7 @@ def bundle_of(host, **more):
     return asyncio.run(write_bundle(output, context, (CHECK,), client, **more))
 
 
+@pytest.mark.slow
 def test_no_planted_secret_is_in_it_and_what_helps_is(host):
     bundle = bundle_of(host)
     files = content(bundle.path)

@@ -45,6 +45,7 @@ def planned_refusals(file, capsys):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "code", "words"),
     [
@@ -77,6 +78,7 @@ async def test_a_broken_gateway_holds_up_neither_a_boot_nor_another_change(appli
     assert applier.node.settings.pool.evict_high == 80
 
 
+@pytest.mark.slow
 async def test_a_key_that_the_sandbox_hides_is_not_called_missing(applier, gateway, monkeypatch):
     await applier.reload(True)
     write_settings(applier.node.settings_file, more=gateway + 'api_key_file = "/var/tmp/unseen.key"\n')

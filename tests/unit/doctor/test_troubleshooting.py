@@ -5,9 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.mark.slow
 def test_the_page_shows_what_doctor_says():
     page = (ROOT / "docs/troubleshooting.md").read_text()
     shown = re.search(r"\$ \.venv/bin/kvtierctl (doctor [^\n]*)\n(.*?)```", page, re.DOTALL)

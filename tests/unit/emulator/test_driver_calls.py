@@ -36,6 +36,7 @@ def acl(built: EmulatedDriver) -> ctypes.CDLL:
     return ctypes.CDLL(str(built.library_dir / "libascendcl.so"))
 
 
+@pytest.mark.slow
 def test_a_device_is_a_number(acl: ctypes.CDLL) -> None:
     device = c_int32(-1)
     assert acl.aclrtSetDevice(3) == 0

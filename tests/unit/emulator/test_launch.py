@@ -85,6 +85,7 @@ def test_what_a_unit_sees(tmp_path: Path, ascend_home: Path) -> None:
     assert not shm_dir_for(root).exists()
 
 
+@pytest.mark.slow
 def test_one_root_is_shared_and_two_are_apart(tmp_path: Path, ascend_home: Path) -> None:
     roots = [tmp_path / "a", tmp_path / "b"]
     try:
@@ -203,6 +204,7 @@ def test_the_library_is_found_for_every_driver(tmp_path, ascend_home, cache_name
     assert done.stdout == f"Driver_Install_Path_Param={home}\n"
 
 
+@pytest.mark.slow
 def test_engines_of_two_hosts_can_give_their_sockets_one_name(tmp_path, ascend_home):
     listen = (
         "import socket, tempfile; socket.socket(socket.AF_UNIX).bind(tempfile.gettempdir() + '/' + 'n' * 40)"

@@ -9,6 +9,7 @@ import pytest
 from kvtierd.emulator import REDIRECT_LIBRARY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", ["-O0", "-O2 -D_FORTIFY_SOURCE=2", "-O2 -D_FORTIFY_SOURCE=2 -D_FILE_OFFSET_BITS=64"]
 )

@@ -114,6 +114,7 @@ def transcript(kind: type[Link], seed: int) -> list[Any]:
     return seen
 
 
+@pytest.mark.slow
 def test_batched_and_unbatched_give_the_same_bytes_and_state(monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(100):
         monkeypatch.setattr(accounting, "MAX_BATCH_FRAMES", 256 if seed % 4 else 3)

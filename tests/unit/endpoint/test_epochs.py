@@ -53,6 +53,7 @@ def test_what_was_seen_counts() -> None:
     assert epochs.with_seen_epoch(2**64 - 1).seen == MAX_EPOCH
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.booleans(), st.integers(1, 6), st.sampled_from([A, B, None])),

@@ -121,6 +121,7 @@ def test_a_delayed_reply_reaches_the_server(event):
     assert event(link)[0] == SendServer(reply)
 
 
+@pytest.mark.slow
 async def test_a_hold_opens_nothing_before_the_providers_have_registered(tmp_path):
     cluster = EndpointCluster(tmp_path, "a")
     try:
@@ -151,6 +152,7 @@ async def test_a_hold_opens_nothing_before_the_providers_have_registered(tmp_pat
         await cluster.close()
 
 
+@pytest.mark.slow
 async def test_a_peer_that_follows_before_the_successor_has_taken_over_is_not_refused(tmp_path):
     cluster = EndpointCluster(tmp_path, "abc")
     try:
@@ -210,6 +212,7 @@ async def move_to_b(cluster, client):
     return await cluster["c"].client()
 
 
+@pytest.mark.slow
 async def test_a_client_moves_over_a_connection_that_was_opened_before(three):
     await three.start()
     client = await three["c"].client()
@@ -222,6 +225,7 @@ async def test_a_client_moves_over_a_connection_that_was_opened_before(three):
     assert (await moved.ask(LAST)).sequence == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends", ["before", "after"])
 async def test_a_successor_that_restarts_is_dialled_as_usual(three, ends):
     await three.start()
@@ -235,6 +239,7 @@ async def test_a_successor_that_restarts_is_dialled_as_usual(three, ends):
     assert (await (await move_to_b(three, client)).ask(LAST)).sequence == 4
 
 
+@pytest.mark.slow
 async def test_a_host_opens_only_its_share_and_closes_what_it_does_not_use(three):
     peers = three["c"].config["peers"]
     peers += [{"name": f"more-{n}", "address": f"127.0.9.{n}:1"} for n in range(3, CLUSTER_HANDSHAKES // 2)]
@@ -250,6 +255,7 @@ async def test_a_host_opens_only_its_share_and_closes_what_it_does_not_use(three
     assert refused.value.stable_code == "endpoint.request"
 
 
+@pytest.mark.slow
 async def test_the_master_s_quarantine_makes_lookups_miss_on_all_nodes(three):
     await three.start()
     clients = [await three[name].client() for name in "ac"]

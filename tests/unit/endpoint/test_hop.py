@@ -18,6 +18,7 @@ NAMES = st.text("abcxyz019._-", max_size=63)
 EPOCHS = st.integers(0, 2**64 - 1)
 
 
+@pytest.mark.slow
 @given(st.sampled_from(Port), EPOCHS, NAMES, NAMES, EPOCHS, st.booleans(), st.booleans())
 def test_a_hello_comes_through(
     port: Port,

@@ -499,6 +499,7 @@ EVENTS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(EVENTS)
 def test_every_request_is_answered_exactly_once_within_a_second(events: list[tuple[str, int | None]]) -> None:
     """Whatever happens: each request that arrives gets one answer, here or carried to the next link."""

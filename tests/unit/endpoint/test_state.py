@@ -354,6 +354,7 @@ def test_the_next_endpoint_knows_which_clients_are_layerwise(tmp_path: Path) -> 
     ]
 
 
+@pytest.mark.slow
 async def test_a_slow_periodic_save_does_not_replace_the_last_one(tmp_path: Path, monkeypatch) -> None:
     """The last one has the answers that layer-wise callers wait for. Without them their calls end in an error."""
     state, after = make(), make()

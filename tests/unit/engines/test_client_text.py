@@ -115,6 +115,7 @@ def genuine_reports(lines, driver=None):
     return [each.report for each in batch.load_reports if each.origin is ReportOrigin.ENGINE]
 
 
+@pytest.mark.slow
 def test_exactly_the_real_reports_count(tmp_path):
     for seed in range(100):
         lines, real_reports = generated_log(seed, tmp_path)

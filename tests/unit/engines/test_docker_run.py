@@ -28,6 +28,7 @@ def run(program, env=None, mounts=(), **options):
     )
 
 
+@pytest.mark.slow
 def test_a_kill_for_lack_of_memory_is_named(docker):
     docker.container("c0ffee", ExitCode=137, OOMKilled=True)
     result = run(docker.path)
@@ -41,6 +42,7 @@ def test_without_docker_it_says_so_and_trying_again_cannot_help(tmp_path):
     assert "podman is not installed" in result.stderr
 
 
+@pytest.mark.slow
 def test_mounts_are_strict_and_the_command_stays_as_it_is(docker, tmp_path):
     run(docker.path, mounts=("/a,b:/c:ro",), directories=("/d",), model=str(tmp_path / "missing"))
     (create,) = docker.calls("create")
@@ -51,6 +53,7 @@ def test_mounts_are_strict_and_the_command_stays_as_it_is(docker, tmp_path):
     assert "missing" not in str(create)
 
 
+@pytest.mark.slow
 def test_search_paths_join_the_image_s_without_empty_entries(docker):
     docker.answer(
         "image", json.dumps([{"Id": "1", "Config": {"Env": ["PYTHONPATH=/image:", "PATH=/py:/usr/bin"]}}])

@@ -144,6 +144,7 @@ async def test_a_refusal_changes_nothing_and_is_an_event(node, engine):
     assert "Unauthorized" in event.message
 
 
+@pytest.mark.slow
 async def test_an_engine_that_restarts_meanwhile_is_not_called_detached(node, engine):
     async def restart_and_refuse():
         node.supervisor.change(ID, instance="2")

@@ -12,6 +12,8 @@ from kvtierd.node.stores.identities import IdentityStore, UnprovenLoad
 from kvtierd.plan.model import KeyPlan
 from tests.support.node_lab import make_node
 
+pytestmark = pytest.mark.slow
+
 UNIT = "kvtier-engine-e"
 
 

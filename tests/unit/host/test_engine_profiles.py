@@ -6,6 +6,8 @@ import hashlib
 import os
 import sys
 
+import pytest
+
 from kvtierd.host.ask_engine import scan_json_option_keys
 from kvtierd.host.software.engine_profiles import Installation, ask_engines
 from kvtierd.host.view import SystemRunner
@@ -39,6 +41,7 @@ async def test_an_engine_names_its_options_and_is_asked_once(tmp_path):
     assert engine.run.calls == 1
 
 
+@pytest.mark.slow
 async def test_one_that_cannot_be_asked_says_why_and_is_asked_again(tmp_path):
     cases = {
         ("-m", "no_such_module"): "No module named",
@@ -66,6 +69,7 @@ async def test_who_asks_often_leaves_one_that_failed_alone_for_a_while(tmp_path,
     assert broken.run.calls == 2
 
 
+@pytest.mark.slow
 async def test_an_image_is_asked_again_when_its_tag_names_another(tmp_path):
     images = [installed(image="engine:1", image_id=image_id) for image_id in ("a", "a", "b")]
     for image in images:
@@ -84,6 +88,7 @@ async def test_without_docker_the_daemon_s_answer_stands_in(tmp_path, monkeypatc
     assert away.run.calls == 0
 
 
+@pytest.mark.slow
 async def test_fingerprints_follow_an_edit_and_new_overlays(tmp_path):
     code = tmp_path / "engine" / "server.py"
     code.parent.mkdir()

@@ -61,6 +61,7 @@ async def test_all_three_scripts_are_read_in_a_clean_shell(cann, tmp_path, monke
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "reason"), [("sleep 60", "no answer within"), ("exit 3", "exit 3"), ("", "ASCEND_OPP_PATH")]
 )
@@ -99,6 +100,7 @@ async def ask_with_cann_home(cann, home, cache):
     return await asker(cann, Settings(engine=[*SETTINGS.engine, chosen])).probe_environments([], cache)
 
 
+@pytest.mark.slow
 async def test_only_the_engine_with_a_cann_home_gets_that_toolkit(cann, tmp_path):
     home = tmp_path / "own/cann-8.5.1"
     home.mkdir(parents=True)

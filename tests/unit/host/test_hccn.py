@@ -56,6 +56,7 @@ def test_the_ports_of_a_950():
     assert hccn.parse_ports("| a | b |\n| c | d |\n") == ()
 
 
+@pytest.mark.slow
 @given(st.text())
 def test_no_text_makes_them_raise(text):
     hccn.parse_conf(text)

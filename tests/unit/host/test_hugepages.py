@@ -282,6 +282,7 @@ def test_the_last_memory_of_the_host_is_not_taken(tmp_path: Path, state: Path) -
     assert "less than 2048 MiB" in report.describe()
 
 
+@pytest.mark.slow
 def test_per_node_with_one_node_short(tmp_path: Path, state: Path) -> None:
     kernel = FakeKernel(tmp_path / "root", nodes=2, capacity=100)
     kernel.admin_sets(60, node=1)

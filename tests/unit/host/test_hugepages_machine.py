@@ -7,6 +7,7 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -16,6 +17,8 @@ from kvtierd.host.hugepages.ledger import HugepageLedger, LedgerEntry
 from kvtierd.host.hugepages.manager import HugepageManager
 from kvtierd.plan.model import HugepagePlan
 from tests.support.fake_kernel import MIB2, FakeKernel
+
+pytestmark = pytest.mark.slow
 
 
 class Crash(BaseException):

@@ -88,6 +88,7 @@ async def test_no_npu_smi(tmp_path: Path) -> None:
     assert problems == (Mentions("NPU", "npu-smi info", "not installed"),)
 
 
+@pytest.mark.slow
 async def test_a_hung_npu_smi_costs_one_time_limit(tmp_path: Path) -> None:
     tool = tmp_path / "npu-smi"
     tool.write_text("#!/bin/sh\ntrap '' TERM\nsleep 600\n")

@@ -138,6 +138,7 @@ def test_list() -> None:
     assert npu_smi.parse_list("nonsense") == ()
 
 
+@pytest.mark.slow
 def test_a_flood_is_bounded() -> None:
     head = "| NPU Name | Health |\n+===+\n"
     report = npu_smi.parse_info(head + "".join(f"| {card} 910B3 | OK |\n" for card in range(5000)))
@@ -154,6 +155,7 @@ def test_garbage_never_raises(text: str) -> None:
     npu_smi.parse_list(text)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_damaged_tables_never_raise_or_repeat_a_device(data: st.DataObject) -> None:
     text = table(data.draw(st.sampled_from(["a2-910b3", "a3-wide-26", "950pr", "310p"])))

@@ -48,6 +48,7 @@ async def time_out_after_output(argv: list[str]) -> CommandResult:
     return result
 
 
+@pytest.mark.slow
 async def test_a_hung_program_is_killed_with_its_children(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     script = 'trap "" TERM; sleep 60 & echo $! > "$0"; echo started; wait'
@@ -62,6 +63,7 @@ async def test_a_hung_program_is_killed_with_its_children(tmp_path: Path) -> Non
     await until(lambda: not is_running(child))  # the kernel reaps it a moment later
 
 
+@pytest.mark.slow
 async def test_a_leftover_child_that_keeps_the_pipe_open_does_not_hang() -> None:
     script = "import subprocess; subprocess.Popen(['sleep', '30']); print('gone')"
     result = await time_out_after_output([sys.executable, "-c", script])

@@ -6,8 +6,12 @@ import shlex
 import shutil
 import subprocess
 
+import pytest
+
 from kvtierd.errors import KvtierError
 from kvtierd.importing.scripts import find_engines_in_files
+
+pytestmark = pytest.mark.slow
 
 SCRIPTS = 150
 # Arguments, directory and environment, with \1 between them.

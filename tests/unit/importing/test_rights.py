@@ -117,6 +117,7 @@ def engines_of(process, user):
         )[0]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path(SYSTEM_PYTHON).exists(), reason="needs an interpreter that every user can run")
 @pytest.mark.parametrize(
     ("script_owner", "code_owner", "uids"),

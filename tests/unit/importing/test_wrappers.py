@@ -417,5 +417,6 @@ def test_a_model_for_embedded_devices_is_no_embedding_model(imported, name, l3):
     assert table["args"].get("l3") == l3
 
 
+@pytest.mark.slow
 def test_a_long_script_that_does_not_expand_is_read(found):
     assert found("mkdir -p /logs\n" * 4000 + "vllm serve /m").where == "a.sh:4001"

@@ -151,6 +151,7 @@ def test_pool_stops_when_told_just_before_init_ends(start):
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_pool_stops_while_init_hangs(start) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "0", plan="init-hangs")
     await_line(process, "init device")
@@ -160,6 +161,7 @@ def test_pool_stops_while_init_hangs(start) -> None:  # type: ignore[no-untyped-
     assert "stop before" in errors
 
 
+@pytest.mark.slow
 def test_pool_gives_up_on_init(start) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "0", "--init-deadline", "0.2", plan="init-hangs")
     process.communicate(timeout=PATIENCE_SECONDS)
@@ -175,6 +177,7 @@ def test_pool_is_refused(start, plan: str) -> None:  # type: ignore[no-untyped-d
     assert "ready" not in output
 
 
+@pytest.mark.slow
 def test_pool_ends_although_close_hangs(start) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "0", "--close-deadline", "0.2", plan="close-hangs")
     await_line(process, "ready")
@@ -194,6 +197,7 @@ def test_purge_takes_no_rank_and_closes(start) -> None:  # type: ignore[no-untyp
     assert lines[4].startswith("kvtierd-purge done seconds=")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plan", "status"),
     [

@@ -77,6 +77,7 @@ def test_sglang_follows_links(tmp_path):
     assert check(tmp_path / "b") == (0, "sglang-meta", set())
 
 
+@pytest.mark.slow
 def test_a_memcache_file_needs_neither_settings_nor_plugins(tmp_path):
     (tmp_path / "a").write_text(LOCAL)
     code = "import sys, kvtierd.cli\ntry: kvtierd.cli.main()\nfinally: print(*sys.modules)"

@@ -288,6 +288,7 @@ def assert_clean(text: str) -> None:
         assert line.startswith("#") or ("#" not in line and " = " in line)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(meta_confs())
 def test_a_rendered_meta_conf_is_clean_and_reads_back(conf: MetaConf) -> None:
@@ -296,6 +297,7 @@ def test_a_rendered_meta_conf_is_clean_and_reads_back(conf: MetaConf) -> None:
     assert read_meta(text) == conf
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(local_confs())
 def test_a_rendered_local_conf_is_clean_and_reads_back(conf: LocalConf) -> None:
@@ -304,6 +306,7 @@ def test_a_rendered_local_conf_is_clean_and_reads_back(conf: LocalConf) -> None:
     assert read_local(text) == conf
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(meta_confs(), st.sampled_from(VERSIONS))
 def test_every_release_reads_back_but_for_keys_it_does_not_know(conf: MetaConf, version: str) -> None:
@@ -316,6 +319,7 @@ text_keys = [
 ]
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.sampled_from(text_keys), st.text(max_size=30))
 def test_no_extra_value_can_smuggle_in_another_line(name: str, value: str) -> None:

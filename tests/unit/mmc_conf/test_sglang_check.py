@@ -146,6 +146,7 @@ NAMES = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=2000)
 @given(
     st.one_of(

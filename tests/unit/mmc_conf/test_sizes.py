@@ -115,6 +115,7 @@ def test_alignment_follows_protocol_and_series(protocol: str, a3: bool, step: in
     assert alignment_bytes(protocol, a3=a3) == step
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.text(max_size=40))
 def test_any_text_is_a_size_or_a_value_error(text: str) -> None:

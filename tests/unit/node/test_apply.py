@@ -23,6 +23,8 @@ from tests.support.node_lab import (
 )
 from tests.unit.node.apply_lab import emulated_node, lower, meta_conf, on_disk, write_settings
 
+pytestmark = pytest.mark.slow
+
 HOLDER = AddedHolder(index=0, dram_bytes=8 << 20)
 
 

@@ -26,6 +26,8 @@ from tests.support.node_lab import event_messages, node_from_file
 from tests.support.nodes import merge, to_toml
 from tests.unit.cluster.certificates_lab import put, yesterday
 
+pytestmark = pytest.mark.slow
+
 HISTORY = {"changes.json", "good-settings.json", "endpoint-state.json"}
 OF_THE_HOST = {"disks.json", "tier.json", "identities.json", "cluster/master.json"}
 

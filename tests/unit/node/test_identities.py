@@ -96,6 +96,7 @@ async def test_a_copy_is_equal_whatever_its_path_times_links_and_other_files(sto
     )
 
 
+@pytest.mark.slow
 async def test_whatever_the_engine_loads_counts(store, model, tmp_path):
     seen = [await read(store, model), await read(store, model, write_model(tmp_path / "adapter"))]
     (model / "optional").mkdir()
@@ -158,6 +159,7 @@ async def test_the_longest_length_counts_unless_the_model_has_no_long_rope(store
     assert (short.options != long.options) is counts
 
 
+@pytest.mark.slow
 async def test_of_a_file_of_options_only_those_count_that_change_kv(store, model, tmp_path):
     async def identity(name, text):
         if text is not None:
@@ -203,6 +205,7 @@ async def test_fingerprints_outlast_the_daemon(store, tmp_path):
     assert await IdentityStore(tmp_path, pytest.fail).sample(keys, None) != first
 
 
+@pytest.mark.slow
 async def test_without_files_the_name_or_the_setting_counts(store, model):
     found = [
         await read(store, "Qwen/Qwen3"),
@@ -239,6 +242,7 @@ async def test_weights_that_cannot_be_read_share_nothing(store, model, monkeypat
     assert first != second
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root starts engines as other users")
 async def test_the_files_are_read_with_the_rights_of_the_engine(store):
     with tempfile.TemporaryDirectory() as public:

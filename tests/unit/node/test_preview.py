@@ -17,6 +17,8 @@ from tests.support.mentions import Mentions
 from tests.support.node_lab import event_messages, make_applier, unit_spec
 from tests.unit.node.apply_lab import emulated_node, write_settings
 
+pytestmark = pytest.mark.slow
+
 A, B = "kvtier-engine-a", "kvtier-engine-b"
 ENGINES = "".join(
     f'[[engine]]\nname = "{name}"\nplugin = "refengine"\nmodel = "/weights/{name}"\nport = {port}\n'

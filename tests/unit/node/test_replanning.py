@@ -74,6 +74,7 @@ def host(tmp_path, monkeypatch):
     return made
 
 
+@pytest.mark.slow
 async def test_growing_intervals_one_event_and_at_once_when_a_card_appears(host):
     await host.boot(NO_CARDS)
     await host.wait(95)
@@ -116,6 +117,7 @@ async def test_a_refused_reload_beside_a_good_plan_stays_refused(host):
     assert host.replanner.why_wait() is None
 
 
+@pytest.mark.slow
 async def test_starts_wait_for_the_cards_of_the_last_plan_but_not_for_ever(host):
     await host.boot(WHOLE)
     await host.boot(WHOLE.model_copy(update={"npus": WHOLE.npus[:7]}))

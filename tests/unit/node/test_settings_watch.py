@@ -32,6 +32,7 @@ async def test_an_edit_is_a_note_until_it_is_applied(watched):
     assert "conf check" in await note_after(more="no TOML")
 
 
+@pytest.mark.slow
 async def test_a_refusal_ends_when_the_edit_is_taken_back(watched):
     node, applier, note_after = watched
     await note_after(more="no TOML")
@@ -44,6 +45,7 @@ async def test_a_refusal_ends_when_the_edit_is_taken_back(watched):
     assert node.plan_problem
 
 
+@pytest.mark.slow
 async def test_new_settings_end_a_backoff(tmp_path, monkeypatch):
     node = emulated_node(tmp_path, monkeypatch)
     applier = make_applier(node)

@@ -11,6 +11,8 @@ from kvtierd.plan.changes.upgrade import upgrade_notes
 from tests.support.node_lab import make_applier, node_from_file
 from tests.unit.node.apply_lab import emulated_node, lower, write_settings
 
+pytestmark = pytest.mark.slow
+
 ENGINES = "".join(
     f'[[engine]]\nname = "{n}"\nplugin = "refengine"\nport = {p}\n' for n, p in (("a", 28113), ("b", 28114))
 )

@@ -142,6 +142,7 @@ class Writes:
                 self.unsafe.append(f"{event} in {real}: {above} is user {status.st_uid}'s")
 
 
+@pytest.mark.slow
 async def test_a_plan_of_other_users_units(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     python = interpreter(place)
     for name in ("ca", "cert", "key", "libssl.so.3", "libcrypto.so.3"):
@@ -217,6 +218,7 @@ def test_links_of_root_and_to_what_is_the_user_s_own_are_followed(place: Path, s
     assert LogFollower(place / "logs/memcache/mmc-meta.log", from_start=True).read() == b"a line\n"
 
 
+@pytest.mark.slow
 def test_files_of_an_engine_are_written_as_its_user(place: Path, settings: Settings) -> None:
     work = place / "state/engines/e"
     files = (

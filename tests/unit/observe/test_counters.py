@@ -149,6 +149,7 @@ def test_one_that_is_there_nearly_from_the_beginning_was_there_before():
     assert counters.total("fails") == 0
 
 
+@pytest.mark.slow
 def test_memory_is_bounded_by_points_and_names():
     counters = Counters((60, 300, 3600))
     for step in range(100_000):
@@ -170,6 +171,7 @@ def test_the_hour_is_known_when_looks_come_every_second():
     assert change.rate("n") == pytest.approx(2.0)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.integers(1, 1000), st.booleans()),
@@ -191,6 +193,7 @@ def test_whatever_restarts_come_the_sum_of_what_was_counted_is_kept(steps):
         assert counters.total("n") == expected
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(st.floats(), st.integers(), st.none(), st.text(max_size=3)), max_size=80))
 def test_whatever_comes_totals_never_fall_below_zero_and_stay_finite(values):
     counters = Counters((60,))

@@ -285,6 +285,7 @@ def test_memory_does_not_grow_with_the_file(log):
     assert peak < 8 * BLOCK_BYTES
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.randoms(use_true_random=False))
 def test_whatever_happens_in_between_every_line_comes_once(tmp_path_factory, rng: random.Random):

@@ -137,6 +137,7 @@ async def test_no_npu_smi_is_no_problem_and_is_not_asked_for_again_soon(tmp_path
     assert len(commands.asked) == asked
 
 
+@pytest.mark.slow
 async def test_a_real_hung_program_is_ended_within_its_time(tmp_path, monkeypatch):
     tool = tmp_path / "bin" / "npu-smi"
     tool.parent.mkdir()

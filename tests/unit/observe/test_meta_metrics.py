@@ -101,6 +101,7 @@ def test_media_and_problems_are_bounded():
     assert len(read.problems) <= 8
 
 
+@pytest.mark.slow
 @given(st.text(max_size=200), st.integers(0, len(EVICTING)))
 def test_whatever_stands_in_between_it_is_read_or_refused(noise, at):
     try:

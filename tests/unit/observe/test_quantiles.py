@@ -27,6 +27,7 @@ def test_counts_that_fall_count_as_the_highest_before():
     assert quantile({0.1: 10, 0.5: 4, math.inf: 10}, 0.5) == pytest.approx(0.05)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.floats(0, 1e6), st.integers(0, 1000), max_size=8), st.floats(0, 1), st.floats(0, 1))
 def test_it_is_within_the_bounds_and_grows_with_the_share(steps, one, two):
     bounds, total, buckets = sorted(steps), 0, {}

@@ -52,6 +52,7 @@ def test_a_wheel_without_its_own_text_is_refused_with_the_file_to_add(tmp_path, 
     assert str(caught.value) == Mentions(wheel.name, "packaging/licences/wheels/acme-1/LICENSE")
 
 
+@pytest.mark.slow
 def test_a_package_gets_the_added_texts_only_for_the_version_that_was_checked(tmp_path):
     checked = [write_wheel(tmp_path, distribution) for distribution in ADDED]
     stage.stage_distributions(tmp_path, checked, "x86_64")
@@ -62,6 +63,7 @@ def test_a_package_gets_the_added_texts_only_for_the_version_that_was_checked(tm
         stage.stage_distributions(tmp_path, [write_wheel(tmp_path, "memcache_hybrid-99")], "x86_64")
 
 
+@pytest.mark.slow
 def test_a_release_gets_the_added_texts_and_stops_at_a_wheel_without_any(tmp_path, monkeypatch):
     libraries = [write_wheel(tmp_path, distribution) for distribution in ADDED]
     out = tmp_path / "wheels"

@@ -54,6 +54,7 @@ def test_the_docstring_of_a_small_type_names_its_fields(kind: type) -> None:
     assert list_public_fields(kind).keys() - named - {"kind", "method"} == set()
 
 
+@pytest.mark.slow
 def test_the_fields_shown_are_those_of_the_models() -> None:
     models = [kind for kind in CLASSES if hasattr(kind, "model_fields")]
     assert len(models) > 20

@@ -10,6 +10,7 @@ ROOT = Path(__file__).parents[3]
 STEP = ROOT / "packaging/step.sh"
 
 
+@pytest.mark.slow
 def test_a_step_shows_signs_of_life_while_it_runs():
     script = "read; echo Collecting numpy; read; echo 'kvtierd: checking'"
     with subprocess.Popen(

@@ -301,6 +301,7 @@ ROUND_TRIPS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ROUND_TRIPS)
 def test_import_gives_the_same_engine_back(lab, case):
     settings, inventory = ROUND_TRIPS[case]

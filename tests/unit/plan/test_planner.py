@@ -84,6 +84,7 @@ def test_alignment_is_downward_and_said():
     assert "stay unused" in note.message
 
 
+@pytest.mark.slow
 @hypothesis_settings(max_examples=60, deadline=None)
 @given(
     dram=st.integers(1, 900 * GIB),
@@ -247,6 +248,7 @@ def test_our_own_units_ports_are_not_taken_by_somebody():
     assert plan(settings, inventory, owned_pids=frozenset({77})).refusals == ()
 
 
+@pytest.mark.slow
 @hypothesis_settings(max_examples=60, deadline=None)
 @given(st.lists(st.sampled_from([5000, 5001, 6000, 6001, 8000, 8001, 8113]), min_size=4, max_size=4))
 def test_no_accepted_plan_uses_a_port_twice(ports):

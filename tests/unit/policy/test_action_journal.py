@@ -99,6 +99,7 @@ def test_an_action_whose_process_ended_is_half_done_at_the_next_start(make):
     assert open_entries(make()) == []
 
 
+@pytest.mark.slow
 def test_it_is_bounded_and_what_is_under_way_stays(make):
     journal = make(kept_rows=100)
     first = journal.begin(proposal())
@@ -248,6 +249,7 @@ for i in range(10**9):
 """
 
 
+@pytest.mark.slow
 def test_kill_9_in_the_middle_loses_nothing_that_was_written_down(make):
     directory = make().path.parent
     for after in (40, 200, 333):

@@ -347,6 +347,7 @@ async def test_a_holder_that_is_out_of_time_is_undone_before_it_is_said(world: W
     assert world.actions.kept == NO_ADJUSTMENTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("written", "succeeds"), [({}, True), ({"deadline": "900s"}, False)])
 async def test_only_a_written_deadline_ends_the_start_of_a_holder(world, written, succeeds):
     world.executor.limit = action_time_limit(PolicySettings(**written))

@@ -96,6 +96,7 @@ class Model:
         raise AssertionError("the healing does not end")
 
 
+@pytest.mark.slow
 def test_healing_ends_and_leaves_no_wrong_block():
     assert [seed for seed in SEEDS if Model(seed).calls_wrong_blocks_healed()] == []
 

@@ -159,6 +159,7 @@ async def test_a_fault_in_an_action_reaches_it_too(
     )
 
 
+@pytest.mark.slow
 async def test_what_takes_longer_than_the_deadline_is_not_begun_twice(driver: ControllerDriver) -> None:
     driver.actions.hangs.add("l3")
     await driver.see(FAILING)
@@ -210,6 +211,7 @@ async def test_nothing_is_done_while_paused(driver: ControllerDriver) -> None:
     assert driver.actions.calls == [DONE]
 
 
+@pytest.mark.slow
 async def test_without_a_master_the_pool_is_left_alone(driver: ControllerDriver) -> None:
     everywhere = snapshot(engines=(engine("one", failed=50), engine("two", failed=50)))
     set_settings(

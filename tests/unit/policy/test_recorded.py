@@ -64,6 +64,7 @@ def test_a_line_that_is_no_snapshot_is_named_by_its_number(line):
         parse_snapshot_line(line, 1)
 
 
+@pytest.mark.slow
 def test_a_recording_tells_what_would_have_been_decided_and_when():
     found = simulate_policy(parse_recording(recording(1500)), policy())
     assert (found.snapshots, found.first_seconds, found.last_seconds) == (301, NOW, NOW + 1500)
@@ -77,6 +78,7 @@ def test_a_recording_tells_what_would_have_been_decided_and_when():
     assert found.kept_back["pool-small"]["the effect of the last growth is still being measured"] > 50
 
 
+@pytest.mark.slow
 def test_another_policy_decides_otherwise():
     lines = recording(1500)
     assert (

@@ -151,6 +151,7 @@ time.sleep(60)
 """
 
 
+@pytest.mark.slow
 async def test_links_rank_role_and_memory_of_real_processes_are_looked_at(tmp_path: Path) -> None:
     with socket.create_server(("127.0.21.3", 0)) as meta:
         port = meta.getsockname()[1]

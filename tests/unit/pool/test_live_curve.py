@@ -70,6 +70,7 @@ def test_it_agrees_with_size_trace_however_often_calls_are_repeated(ranks):
     assert curve.measured_hit_rate == pytest.approx(expected[8])
 
 
+@pytest.mark.slow
 def test_a_sample_bounds_the_memory_and_stays_within_its_error(monkeypatch):
     def run():
         site, rng = Site(2000), random.Random(3)
@@ -84,6 +85,7 @@ def test_a_sample_bounds_the_memory_and_stays_within_its_error(monkeypatch):
     assert sampled.by_factor == pytest.approx(exact.by_factor, abs=sampled.error)
 
 
+@pytest.mark.slow
 def test_it_waits_for_traffic_follows_it_and_fades():
     site = Site()
     assert site.ask(range(100)).reason == "little-traffic"
@@ -96,11 +98,13 @@ def test_it_waits_for_traffic_follows_it_and_fades():
     assert site.ask(after_seconds=3600).reason == "little-traffic"
 
 
+@pytest.mark.slow
 def test_only_what_eviction_leaves_counts():
     site = Site(evict_high_percent=70, evict_low_percent=60)
     assert rates(site.ask(range(600), 6)) == [0, 0, 0, 1]
 
 
+@pytest.mark.slow
 def test_blocks_stored_before_the_daemon_started_are_not_guessed_at():
     site = Site(1000)
     site.accesses(range(900))
@@ -123,6 +127,7 @@ def test_hits_of_an_ssd_are_not_those_of_dram():
     assert (rates(curve), curve.ssd, round(curve.measured_hit_rate)) == ([0, 0, 1, 1], True, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("counted", "reason"), [(300, ""), (600, "partial")])
 def test_traffic_that_no_node_delivers_stops_the_prediction(counted, reason):
     site = Site()
@@ -132,6 +137,7 @@ def test_traffic_that_no_node_delivers_stops_the_prediction(counted, reason):
     assert curve.reason == reason
 
 
+@pytest.mark.slow
 def test_a_late_report_is_applied_in_the_order_of_time():
     site = Site()
     for turn in range(8):

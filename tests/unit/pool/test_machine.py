@@ -348,6 +348,7 @@ LOOKS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(LOOKS, max_size=40))
 def test_whatever_happens_nothing_is_served_while_a_purge_is_due(looks):
     story = Story()

@@ -61,6 +61,7 @@ def rig(tmp_path, monkeypatch):
     return rig
 
 
+@pytest.mark.slow
 async def test_a_disk_that_is_missing_at_boot_is_off_until_apply(rig):
     rig.disk = Disk(name=NAME)
     await rig.boot()
@@ -99,6 +100,7 @@ async def test_every_start_needs_a_fresh_check(rig):
     assert rig.holder.disks == ()
 
 
+@pytest.mark.slow
 async def test_a_holder_stops_writing_to_a_disk_that_was_mounted(rig):
     await rig.boot()
     rig.node.supervisor.run(rig.node.plan.units)
@@ -121,6 +123,7 @@ async def test_a_holder_that_keeps_failing_loses_its_disks(rig, tier, apart_seco
     assert (not rig.holder.disks) == off
 
 
+@pytest.mark.slow
 async def test_a_master_without_disks_follows_those_of_the_cluster(rig):
     await rig.boot("")
     for totals, high in [({"flushed_bytes": 1}, 70), ({}, 70), ({"flushed_bytes": 0}, 90)]:

@@ -20,6 +20,8 @@ from tests.support.mentions import InOrder
 from tests.support.node_lab import make_applier, node_from_file
 from tests.unit.node.apply_lab import write_settings
 
+pytestmark = pytest.mark.slow
+
 META = "kvtier-meta-main"
 
 

@@ -21,6 +21,8 @@ from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, unit_spec
 from tests.support.scheduler_lab import SchedulerLab
 
+pytestmark = pytest.mark.slow
+
 UNIT = "kvtier-engine-e"
 RUNS = itertools.count(2)
 

@@ -71,6 +71,7 @@ async def test_it_loads_the_old_weights_under_their_keys_and_its_old_name(host, 
     assert spec.digest == old.spec.digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mount", "model"), [("", "{}/model"), ("{}:/in", "/in/model"), ("{}/model:/in:ro", "/in")]
 )

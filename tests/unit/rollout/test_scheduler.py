@@ -296,6 +296,7 @@ def play(make_host, seed):
     )
 
 
+@pytest.mark.slow
 def test_whatever_is_asked_a_group_keeps_an_engine_and_no_cause_restarts_twice(make_host):
     for seed in range(100):
         play(make_host, seed)

@@ -146,6 +146,7 @@ def keys_with_examples(model=Settings, table=""):
             yield table, name
 
 
+@pytest.mark.slow
 def test_every_example_in_a_hint_is_valid_for_its_key(check):
     for table, key in keys_with_examples():
         header = f"[[{table}]]\n" if table in {"engine", "cluster.peers"} else f"[{table}]\n"
@@ -180,6 +181,7 @@ PIECES = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None, derandomize=True)
 @given(st.sampled_from(["", ENGINE, ARGS, ENV]), st.lists(st.sampled_from(PIECES), max_size=12))
 def test_any_text_gives_settings_or_problems(check, above, pieces):

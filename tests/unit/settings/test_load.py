@@ -164,6 +164,7 @@ def test_the_error_lists_every_problem(tmp_path):
     assert raised.value.stable_code == "settings.invalid"
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=400))
 def test_no_bytes_whatever_make_it_raise(tmp_path_factory, data):

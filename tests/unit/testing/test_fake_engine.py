@@ -84,6 +84,7 @@ def test_scripted_trouble() -> None:
         assert ask(engine, "GET", "/nothing")[0] == 404
 
 
+@pytest.mark.slow
 def test_latency_and_a_frozen_engine_do_not_outlive_close() -> None:
     with FakeEngine(latency_seconds=0.1) as engine:
         started = time.monotonic()

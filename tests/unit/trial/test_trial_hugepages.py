@@ -67,6 +67,7 @@ def test_pages_in_use_go_back_later(kernel, trial):
     assert (trial.release(), kernel.total[MIB2, 0]) == (0, 0)
 
 
+@pytest.mark.slow
 def test_a_partial_grant_fails_and_goes_back(kernel, trial):
     kernel.capacity = 40
     with pytest.raises(HugepageError, match="40 of 500"):

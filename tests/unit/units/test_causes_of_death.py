@@ -323,6 +323,7 @@ def test_no_cut_leaves_a_part_of_a_secret(limit):
     assert "Zq" not in "".join(map(Redactor([secret]), shown))
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_processes_or_chains():
     def size_after(count):
         processes = [line for number in range(count) for line in logged(f"Worker{number}", "OSError: a")]

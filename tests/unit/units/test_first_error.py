@@ -30,6 +30,7 @@ def crash(*lines, driver=None):
     return first.crash
 
 
+@pytest.mark.slow
 def test_survived_errors_and_the_tracebacks_of_open_requests_are_not_it():
     error = "RuntimeError: ACL stream synchronize failed, error code:507035"
     lines = [f"{API}ValueError: the prompt is too long", SERVED, WORKER + error, SERVED, FATAL]

@@ -60,6 +60,7 @@ def test_without_a_lease_nothing_starts(tmp_path: Path, ago: float | None) -> No
     assert "no lease" in errors
 
 
+@pytest.mark.slow
 def test_it_runs_as_long_as_it_may_and_not_longer(tmp_path: Path) -> None:
     file = tmp_path / "lease"
     write_deadline(str(file), boottime_seconds() + 60)
@@ -75,6 +76,7 @@ def test_it_runs_as_long_as_it_may_and_not_longer(tmp_path: Path) -> None:
         assert 0 <= boottime_seconds() - until < LATE_SECONDS
 
 
+@pytest.mark.slow
 def test_it_needs_no_call_that_linux_4_19_or_condas_python_lacks(tmp_path: Path) -> None:
     file = tmp_path / "lease"
     write_deadline(str(file), boottime_seconds() + 60)
@@ -88,6 +90,7 @@ def test_it_needs_no_call_that_linux_4_19_or_condas_python_lacks(tmp_path: Path)
         assert process.wait(PATIENCE_SECONDS) == -signal.SIGKILL
 
 
+@pytest.mark.slow
 def test_a_lease_that_is_taken_back_ends_it_at_once(tmp_path: Path) -> None:
     file = tmp_path / "lease"
     write_deadline(str(file), boottime_seconds() + 60)
@@ -100,6 +103,7 @@ def test_a_lease_that_is_taken_back_ends_it_at_once(tmp_path: Path) -> None:
         assert boottime_seconds() - began < LATE_SECONDS
 
 
+@pytest.mark.slow
 def test_a_frozen_unit_is_killed_all_the_same(tmp_path: Path) -> None:
     file = tmp_path / "lease"
     write_deadline(str(file), boottime_seconds() + 60)
@@ -124,6 +128,7 @@ def test_the_guard_goes_with_its_unit_and_the_unit_s_status_is_its_own(tmp_path:
         wait_until(lambda: not is_running(guard), what="the guard ends")
 
 
+@pytest.mark.slow
 def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:
     file = tmp_path / "lease"
     write_deadline(str(file), boottime_seconds() + 60)

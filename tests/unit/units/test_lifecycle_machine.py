@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -21,6 +22,8 @@ from kvtierd.units.unit_state import (
     UnitState,
     UnitStatus,
 )
+
+pytestmark = pytest.mark.slow
 
 POLICY = RestartPolicy(
     first_seconds=1,

@@ -60,6 +60,7 @@ async def test_processor_time_and_memory_are_progress(monkeypatch: pytest.Monkey
     assert seen == [never, never, never, 30.0, 40.0, 40.0]
 
 
+@pytest.mark.slow
 def test_usage_counts_what_runs_below_a_process() -> None:
     child = "kept = b'x' * (1 << 26); print(flush=True); input()"
     code = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}])"
@@ -88,6 +89,7 @@ async def test_waiting_for_a_processor_is_progress(monkeypatch: pytest.MonkeyPat
     assert seen == [float("-inf"), float("-inf"), 30.0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_container_known", [True, False])
 async def test_the_work_of_a_silent_container_is_progress(monkeypatch, is_container_known):
     """The unit's own process is docker's client, which only waits."""

@@ -74,6 +74,7 @@ def test_a_new_run_starts_on_its_own_line(path: Path) -> None:
     assert written(path) == [b"no end\nnext\n"]
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=40).map(lambda b: b * 5000), max_size=8))
 @settings(max_examples=60, deadline=None)
 def test_no_line_is_longer_than_the_limit_and_nothing_is_lost(tmp_path_factory, chunks: list[bytes]) -> None:
@@ -196,6 +197,7 @@ SECRET = "kABCabcABC0123456789"
 OTHER = "kABCabcABC01234567890"
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.sampled_from([SECRET, OTHER, "kABC", "k", "\n", "x", SECRET[:-1], SECRET[1:]]), max_size=12),
     st.data(),

@@ -104,6 +104,7 @@ def test_memory_is_bounded():
     assert lines.chars == 4 * journal.KEPT_LINES
 
 
+@pytest.mark.slow
 async def test_a_journalctl_that_hangs_is_ended_in_time(journalctl):
     journalctl("exec sleep 300")
     begun = time.monotonic()

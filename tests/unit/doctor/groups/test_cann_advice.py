@@ -28,6 +28,7 @@ def check(root, settings=SETTINGS):
     return asyncio.run(check_ascend_home_path(context))
 
 
+@pytest.mark.slow
 def test_without_cann_the_advice_is_to_install_link_or_use_containers(root):
     for info in list(root.rglob("ascend_toolkit_install.info")):
         info.unlink()

@@ -64,6 +64,7 @@ def authority(tmp_path_factory):
     ), directory
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node", "days_left", "severity", "said"),
     [

@@ -127,6 +127,7 @@ def test_the_interpreter_of_a_bare_name_is_found_by_the_scripts_first_line(tmp_p
     assert "0.8.4" in outcome.found
 
 
+@pytest.mark.slow
 def test_a_pipe_in_place_of_the_program_is_unknown(tmp_path):
     (tmp_path / "usr/bin").mkdir(parents=True)
     os.mkfifo(tmp_path / "usr/bin/vllm")
@@ -241,6 +242,7 @@ class TestPort:
         outcome = look("port", tmp_path / "root", vllm("--port", "8113"), confs=[conf])
         assert outcome.severity == severity
 
+    @pytest.mark.slow
     def test_a_pipe_as_conf(self, tmp_path):
         os.mkfifo(tmp_path / "conf")
         assert look("port", tmp_path, vllm(), confs=[tmp_path / "conf"]).severity == "unknown"

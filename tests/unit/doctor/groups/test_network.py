@@ -75,6 +75,7 @@ class TestTheFile:
         outcome = cards("hccn-conf", tmp_path, conf=conf)
         assert (outcome.severity, outcome.found) == ("fail", text)
 
+    @pytest.mark.slow
     def test_a_pipe_in_its_place_costs_one_time_limit(self, tmp_path):
         written(tmp_path, SIGN)
         (tmp_path / "etc/hccn.conf").parent.mkdir(exist_ok=True)

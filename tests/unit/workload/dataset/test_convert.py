@@ -32,6 +32,7 @@ def questions(path):
     return [json.loads(line)["question"] for line in path.read_bytes().split(b"\n") if line]
 
 
+@pytest.mark.slow
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"])).filter(str.strip), min_size=1))
 def test_texts_are_written_as_pythons_json_writes_them(tmp_path_factory, texts):
     directory = tmp_path_factory.mktemp("d")

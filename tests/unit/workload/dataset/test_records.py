@@ -50,6 +50,7 @@ def test_the_same_records_come_out_of_every_packing(tmp_path, content):
     assert skips.total == 0
 
 
+@pytest.mark.slow
 def test_records_larger_than_a_chunk_and_split_over_chunks(tmp_path):
     big = [{"n": n, "text": "\\x" * (700_000 + n)} for n in range(4)]
     assert records(write(tmp_path, json.dumps(big).encode())) == big

@@ -57,6 +57,7 @@ def traces(draw: st.DrawFn) -> list[Request]:
     return made
 
 
+@pytest.mark.slow
 @given(requests=traces(), batch=st.integers(1, 30))
 def test_every_size_has_the_hits_of_a_real_lru_cache(requests: list[Request], batch: int) -> None:
     curve = curve_of(requests, batch=batch)
@@ -69,6 +70,7 @@ def test_every_size_has_the_hits_of_a_real_lru_cache(requests: list[Request], ba
     assert curve.error is None
 
 
+@pytest.mark.slow
 @given(
     entries=st.lists(st.tuples(st.integers(0, 40), st.integers(1, 9)), max_size=80),
 )
@@ -108,6 +110,7 @@ def popular(count: int) -> list[Request]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.1, 0.3])
 def test_a_sample_is_within_its_stated_error_of_the_whole(rate: float) -> None:
     requests = popular(8000)
@@ -122,6 +125,7 @@ def test_a_sample_is_within_its_stated_error_of_the_whole(rate: float) -> None:
     assert sampled.distinct_blocks == pytest.approx(whole.distinct_blocks, rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_trace_that_outgrows_memory_is_sampled_as_if_it_had_been_from_the_start() -> None:
     requests = popular(3000)
     grown = curve_of(requests, batch=100, max_references=8000)

@@ -65,6 +65,7 @@ def test_the_planner_makes_the_same_of_the_settings(
     assert made.pool.capacity_bytes * size.evict_high / 100 >= gigabytes * GB
 
 
+@pytest.mark.slow
 @given(
     kv_bytes=st.integers(1, 4000 * GB),
     cards=st.integers(1, 16),

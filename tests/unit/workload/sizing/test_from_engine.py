@@ -193,6 +193,7 @@ NOISE = st.text(
 )  # what follows "prompt:" is a client's, and is no figure
 
 
+@pytest.mark.slow
 @given(before=st.tuples(NOISE, NOISE), colour=st.booleans(), end=st.sampled_from(["", "\r", "\x1b[0m"]))
 def test_whatever_stands_in_front_changes_nothing(before: tuple[str, str], colour: bool, end: str) -> None:
     esc = "\x1b[0;36m(EngineCore_DP0 pid=3052)\x1b[0;0m " if colour else ""

@@ -67,6 +67,7 @@ def test_a_sampled_curve_says_its_error() -> None:
     assert rates.max_hit_rate == pytest.approx(2 / 3 * 200 / 201, abs=rates.error)
 
 
+@pytest.mark.slow
 def test_pictures(tmp_path: Path) -> None:
     rates = rates_of(loop(4000, 3, rate=0.5))
     write_hit_rate_plot(rates, tmp_path / "curve.png", title="a title")

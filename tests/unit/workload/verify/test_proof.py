@@ -297,6 +297,7 @@ async def test_a_dead_engine_is_an_error():
     assert caught.value.stable_code == "engine.no-answer"
 
 
+@pytest.mark.slow
 def test_prompts_repeat_by_seed_and_share_no_beginning():
     assert random_prompt(1, 500) == random_prompt(1, 500)
     assert len(random_prompt(1, 500)) == 500
