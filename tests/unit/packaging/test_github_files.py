@@ -11,9 +11,23 @@ ROOT = Path(__file__).parents[3]
 def test_the_workflows_only_call_what_runs_in_any_checkout():
     workflows = [yaml.safe_load(file.read_text()) for file in (ROOT / ".github/workflows").iterdir()]
     jobs = [job for workflow in workflows for job in workflow["jobs"].values()]
-    commands = {step["run"] for job in jobs for step in job["steps"] if "run" in step}
+    commands = {step["run"] for job in jobs for step in job.get("steps", ()) if "run" in step}
     preparations = {command for command in commands if command.startswith(("apt-get ", "git config "))}
-    assert commands - preparations == {".ci/run", ".ci/set-up check", "make check", "make release"}
+    assert commands - preparations == {
+        ".ci/run",
+        ".ci/set-up check",
+        "make test",
+        "make check",
+        "make release",
+    }
+
+
+def test_a_release_is_built_only_after_ci_has_passed():
+    release = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())
+    needed = release["jobs"][release["jobs"]["build"]["needs"]]
+    called = yaml.safe_load((ROOT / needed["uses"]).read_text())
+    assert "workflow_call" in called[True]
+    assert {"run": ".ci/run"} in called["jobs"]["checks"]["steps"]
 
 
 def test_make_check_runs_on_a_schedule():
