@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import signal
 import sys
 
 from tests.check.report import render_report
 from tests.check.requirements import ROOT, find_missing_packages
-from tests.check.runner import run_stages
+from tests.check.runner import interrupt_on_signals, run_stages
 from tests.check.stages import STAGES, Level, Stage
 
 
@@ -16,20 +15,18 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.check", description=__doc__)
     parser.add_argument("stages", nargs="*", type=parse_stage, metavar="STAGE")
     parser.add_argument("--level", choices=[level.name.lower() for level in Level], default="check")
+    parser.add_argument("--without", nargs="+", type=parse_stage, default=[], metavar="STAGE")
     parser.add_argument(
         "--missing-packages", action="store_true", help="only list Debian's packages to install"
     )
     options = parser.parse_args()
     named = list(dict.fromkeys(options.stages))
     stages = named or [stage for stage in STAGES if stage.level <= Level[options.level.upper()]]
+    stages = [stage for stage in stages if stage not in options.without]
     if options.missing_packages:
         print(*find_missing_packages(each for stage in stages for each in stage.requirements))
         return 0
-    # A stage has a session of its own, so it would outlive a runner that these signals simply ended.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.default_int_handler)
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
-        signal.signal(signal.SIGHUP, signal.default_int_handler)
+    interrupt_on_signals()
     results = run_stages(stages, ROOT / ".cache" / "check")
     print(f"\n{render_report(results)}")
     return 1 if any(result.list_failures() for result in results) else 0

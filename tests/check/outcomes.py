@@ -6,12 +6,18 @@ import dataclasses
 import json
 from pathlib import Path
 
+PROCESSOR_LACKS = "this processor lacks"  # begins the reason of such a skip
+
 
 @dataclasses.dataclass(frozen=True)
 class Outcome:
     test: str
     result: str  # passed, failed or skipped
     skip_reason: str = ""
+
+    @property
+    def needs_other_processor(self) -> bool:
+        return self.skip_reason.startswith(PROCESSOR_LACKS)
 
 
 def append_outcome(file: Path, outcome: Outcome) -> None:

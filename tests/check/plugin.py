@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from tests.check.outcomes import Outcome, append_outcome
+from tests.check.searches import SEARCH_NAMES
 from tests.check.stages import STAGES, find_stage
 from tests.check.suites import SUITE_MARKERS, find_suite
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    names = [stage.name for stage in STAGES]
+    names = [*(stage.name for stage in STAGES), *SEARCH_NAMES]
     parser.addoption("--stage", choices=names, help="run only the tests of this stage of make check")
     parser.addoption("--outcomes", type=Path, help="append each test's outcome to this file")
 
@@ -35,11 +36,14 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     # Real nodes mostly wait, so they start first and the unit tests use the processors meanwhile.
     items.sort(key=lambda item: item.get_closest_marker("main_path") is None)
-    if config.option.stage is None:
+    if config.option.stage in {None, *SEARCH_NAMES}:  # search_plugin.py chooses a search's tests
         return
     selected: list[pytest.Item] = []
     others: list[pytest.Item] = []
     for item in items:
+        if item.get_closest_marker("search"):
+            others.append(item)
+            continue
         stage = find_stage(_suite_of(item), marked_release=item.get_closest_marker("release") is not None)
         if stage is None:
             raise pytest.UsageError(f"{item.nodeid} belongs to no stage; see tests/README.md")

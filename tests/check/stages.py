@@ -30,6 +30,8 @@ class Stage:
         usual_minutes: On two cores with warm caches. The deadline follows from it.
         commands: Run in order, also after one has failed. ``python`` is the checkout's.
         suites: Whose tests the commands run. A release stage runs only those that no earlier stage does.
+        runs_beside: A stage that mostly waits. If both are run, this one takes the processor time that it leaves.
+            Nothing in this one may depend on real time.
     """
 
     name: str
@@ -38,6 +40,7 @@ class Stage:
     commands: tuple[str, ...]
     suites: tuple[str, ...] = ()
     requirements: tuple[Requirement, ...] = ()
+    runs_beside: str = ""
 
     @property
     def deadline_seconds(self) -> float:
@@ -68,8 +71,16 @@ RELEASES = (HISTORY, "git")
 GUEST = (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "systemd-nspawn", *RELEASES)
 PACKAGE_TOOLS = ("ip", "runc", "rpm", "rpmlint", "lintian", "debsig-verify", "gpg", "ar")
 
+BY_FILE = "--dist loadfile --no-loadscope-reorder"  # in the given order, so the longest files are named first
+CLUSTER_TESTS = f"tests/gateway tests/cluster tests/etcd tests/e2e --ignore {HOP_TESTS}"
+SYSTEMD_TESTS = "tests/systemd --ignore tests/systemd/guest"
+# They run alone too, since they bound the time that a request takes.
+TIMED_ENGINE_TESTS = [
+    f"tests/engines/test_{name}.py" for name in ("connectors", "vllm_cpu", "vllm_cpu_direct")
+]
+
 STAGES = (
-    Stage("lint", Level.CI, 2, ("make lint",)),
+    Stage("lint", Level.CI, 1, ("make lint",), runs_beside="demo"),
     Stage(
         "demo",
         Level.CI,
@@ -84,13 +95,14 @@ STAGES = (
         ("unit", "main_path"),
         (*RELEASES, "zsh", "mandoc", "systemd-analyze"),
     ),
-    Stage("simulations", Level.CI, 6, ("make test-slow",), ("slow",), RELEASES),
-    Stage("node", Level.CI, 11, ("make test-e2e",), ("e2e",), RELEASES),
+    Stage("slow", Level.CI, 5, ("make test-slow",), ("slow",), RELEASES),
+    Stage("node", Level.CI, 14, ("make test-e2e",), ("e2e",), RELEASES),
+    Stage("simulations", Level.CI, 14, ("make test-sim",), ("simulation",), RELEASES, runs_beside="node"),
     Stage(
         "monitoring",
         Level.CHECK,
         3,
-        ("pytest -n 2 --dist loadfile tests/observe",),
+        (f"pytest -n 2 {BY_FILE} tests/observe",),
         ("observe",),
         ("prometheus", "promtool", "chromium", "chromedriver"),
     ),
@@ -98,12 +110,17 @@ STAGES = (
         "cluster",
         Level.CHECK,
         20,
-        (
-            f"pytest -n 3 --dist loadfile tests/cluster tests/etcd tests/gateway tests/e2e --ignore {HOP_TESTS}",
-            f"pytest {HOP_TESTS}",
-        ),
+        (f"pytest -n 3 {BY_FILE} {CLUSTER_TESTS}", f"pytest {HOP_TESTS}"),
         ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),
+    ),
+    Stage(
+        "build",
+        Level.CHECK,
+        20,
+        ("make setup-packages", "python -m tests.support.packages"),
+        requirements=(GUEST_PYTHON, "git"),
+        runs_beside="cluster",
     ),
     Stage(
         "faults",
@@ -113,7 +130,14 @@ STAGES = (
         ("faults",),
         NAMESPACES,
     ),
-    Stage("systemd", Level.CHECK, 12, ("make test-systemd",), ("systemd",), GUEST),
+    Stage(
+        "systemd",
+        Level.CHECK,
+        6,
+        ("make setup-packages", f"pytest -n 3 {BY_FILE} {SYSTEMD_TESTS}"),
+        ("systemd",),
+        GUEST,
+    ),
     Stage(
         "engines",
         Level.CHECK,
@@ -126,48 +150,77 @@ STAGES = (
         ("engines",),
         ("g++",),
     ),
-    Stage("round-steps", Level.RELEASE, 20, ("python -m tests.round_steps",), (), RELEASES),
     Stage(
-        "long-simulations",
+        "cluster-release",
         Level.RELEASE,
-        75,
-        ("make sim", "make sim-mutants", "make sim-rollouts", "make sim-policy"),
-    ),
-    Stage("fault-search", Level.RELEASE, 70, ("make test-faults",), ("faults",), (*NAMESPACES, *RELEASES)),
-    Stage(
-        "cluster-matrix",
-        Level.RELEASE,
-        60,
-        ("python -m tests.support.etcd_lab", "make test-cluster"),
-        ("cluster",),
+        25,
+        (
+            "make setup-ansible",
+            "python -m tests.support.etcd_lab",
+            f"pytest -n 4 {BY_FILE} tests/gateway/test_recipes.py {CLUSTER_TESTS}",
+            f"pytest {HOP_TESTS}",
+        ),
+        ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),
     ),
     Stage(
-        "gateway-matrix", Level.RELEASE, 45, ("make test-gateway",), ("gateway",), (*NAMESPACES, *RELEASES)
-    ),
-    Stage(
-        "systemd-matrix",
+        "systemd-release",
         Level.RELEASE,
-        55,
-        ("make test-systemd",),
+        10,
+        ("make setup-packages", f"pytest -n 3 {BY_FILE} {SYSTEMD_TESTS}"),
         ("systemd",),
         (*GUEST, OUTSIDE_TMP, MICROMAMBA),
     ),
-    Stage("engines-matrix", Level.RELEASE, 55, ("make test-engines",), ("engines",), ("g++",)),
-    Stage("guide", Level.RELEASE, 60, ("make test-guide",), ("guide",)),
-    Stage("workload", Level.RELEASE, 20, ("make test-workload",), ("workload",)),
-    Stage("conf", Level.RELEASE, 10, ("make test-conf",), ("conf",), (AS_ROOT, "ip")),
-    Stage("memcache-versions", Level.RELEASE, 15, ("make test-memcache-versions",), ("versions",)),
-    Stage("ssd", Level.RELEASE, 15, ("make test-ssd",), ("ssd",), (AS_ROOT,)),
-    Stage("aisbench", Level.RELEASE, 10, ("make test-aisbench",), ("aisbench",)),
-    Stage("host", Level.RELEASE, 40, ("make test-host",), ("host",), GUEST),
+    Stage(
+        "host",
+        Level.RELEASE,
+        15,
+        (
+            "make setup-packages",
+            "python plugins/kvtierd-vllm/engine-env/setup_ascend.py",
+            f"pytest -n 3 {BY_FILE} tests/host",
+        ),
+        ("host",),
+        GUEST,
+    ),
     Stage(
         "packages",
         Level.RELEASE,
-        25,
-        ("make test-packages",),
+        10,
+        ("make setup-packages", f"pytest -n 2 {BY_FILE} tests/packaging"),
         ("packaging",),
         (AS_ROOT, GUEST_PYTHON, MICROMAMBA, "mmdebstrap", *PACKAGE_TOOLS),
+    ),
+    Stage(
+        "engines-release",
+        Level.RELEASE,
+        30,
+        (
+            "make setup-engines",
+            f"pytest {' '.join(TIMED_ENGINE_TESTS)}",
+            f"pytest -n 2 {BY_FILE} tests/engines --ignore {' --ignore '.join(TIMED_ENGINE_TESTS)}",
+        ),
+        ("engines",),
+        ("g++",),
+    ),
+    Stage(
+        "guide",
+        Level.RELEASE,
+        12,
+        ("make setup-engines", "pytest -n 2 --dist loadscope tests/guide"),
+        ("guide",),
+        ("g++",),
+    ),
+    Stage(
+        "memcache",
+        Level.RELEASE,
+        10,
+        (
+            "python tests/versions/wheels.py",
+            f"pytest -n 3 {BY_FILE} tests/versions tests/ssd tests/e2e/test_conf_real.py",
+        ),
+        ("versions", "ssd", "conf"),
+        (AS_ROOT, "ip"),
     ),
     Stage(
         "aarch64",
@@ -176,8 +229,15 @@ STAGES = (
         ("make test-aarch64",),
         ("aarch64",),
         (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "qemu-system-aarch64", "cpio"),
+        runs_beside="memcache",
     ),
-    Stage("endurance", Level.RELEASE, 65, ("make test-endurance",), (), NAMESPACES),
+    Stage(
+        "workload",
+        Level.RELEASE,
+        10,
+        (f"pytest -n 2 {BY_FILE} tests/e2e", "make test-aisbench"),
+        ("workload", "aisbench"),
+    ),
 )
 
 

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-SUITE_MARKERS = ("unit", "main_path", "slow", "e2e", "cluster", "workload", "conf")
+SUITE_MARKERS = ("unit", "main_path", "slow", "simulation", "e2e", "cluster", "workload", "conf")
 # The first match counts.
 SUITE_OF_PATH = {
     "tests/unit/": "unit",
     "tests/compat/": "unit",
     "tests/endurance/": "unit",  # the tests of its verdicts; the long run itself is a program
     "plugins/": "unit",
-    "tests/sim/": "slow",
-    "tests/rollouts/": "slow",
+    "tests/sim/": "simulation",
+    "tests/rollouts/": "simulation",
+    "tests/round_steps/": "simulation",
     "tests/e2e/": "e2e",
     "tests/cluster/": "cluster",
     "tests/etcd/": "cluster",

@@ -1,6 +1,5 @@
 """A node of a release and one of this checkout share a pool."""
 
-import itertools
 import sys
 
 import pytest
@@ -12,10 +11,16 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB", "0.4.0": "1TB", "0.5.0": "1TB"}
-CHECKED_CASE = (list(CEILINGS)[-1], "a")  # the last release, as the master
+# The release, and the master: on node a that is the release, and on b this checkout.
 CASES = [
-    pytest.param(*case, marks=() if case == CHECKED_CASE else pytest.mark.release)
-    for case in itertools.product(CEILINGS, "ab")
+    pytest.param("0.5.0", "a"),
+    pytest.param("0.5.0", "b", marks=pytest.mark.release),
+    pytest.param("0.4.0", "a", marks=pytest.mark.release),
+    pytest.param("0.4.0", "b", marks=pytest.mark.search),
+    pytest.param("0.3.0", "a", marks=pytest.mark.search),
+    pytest.param("0.3.0", "b", marks=pytest.mark.release),
+    pytest.param("0.2.0", "a", marks=pytest.mark.release),
+    pytest.param("0.2.0", "b", marks=pytest.mark.search),
 ]
 
 

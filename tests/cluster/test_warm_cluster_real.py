@@ -2,7 +2,7 @@
 
 The control is a pool without gate and purge, which must show a wrong key. A lost host has no control: killing a host's
 processes did not show that harm. The partition's control covers the change of master.
-Below the level of a release, tests/faults has these faults.
+The checks have each of these faults once, in tests/faults and tests/e2e/test_warm_pool_real.py.
 """
 
 import contextlib
@@ -111,6 +111,7 @@ def run_rounds(request, record_property):
     return run
 
 
+@pytest.mark.search
 @pytest.mark.parametrize(("lab", "fault"), FAULTS)
 def test_the_pool_keeps_its_blocks_and_none_is_wrong(run_rounds, lab, fault):
     wrong, kept = run_rounds(lab(fault), ROUNDS_OF_FAULT.get(fault, ROUNDS))
@@ -119,6 +120,7 @@ def test_the_pool_keeps_its_blocks_and_none_is_wrong(run_rounds, lab, fault):
     assert min(kept) > MIN_KEPT, kept
 
 
+@pytest.mark.search
 @pytest.mark.parametrize(("lab", "fault"), FAULTS_WITH_CONTROL)
 def test_control_a_key_has_wrong_bytes_without_gate_and_purge(run_rounds, lab, fault):
     wrong, _ = run_rounds(lab(fault, WITHOUT_PROTECTION), MAX_CONTROL_ROUNDS)

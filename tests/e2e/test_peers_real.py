@@ -18,6 +18,7 @@ import trustme
 
 from kvtierd.base.clock import boottime_seconds
 from tests.support.cluster_lab import Loopback
+from tests.support.rounds import once_and_repeated
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -173,10 +174,9 @@ def started(directory, names, **settings):
 
 LEASE_SECONDS = 3.0
 LEASE = {"mode": "lease", "lease": f"{LEASE_SECONDS:g}s"}
-ROUNDS = [1, pytest.param(2, marks=pytest.mark.release)]
 
 
-@pytest.mark.parametrize("rounds", ROUNDS)
+@once_and_repeated(2)
 def test_killed_masters_are_replaced_within_the_lease_and_three_seconds(tmp_path, rounds):
     with started(tmp_path, "abc", **LEASE) as cluster:
         master = cluster.master()
@@ -196,7 +196,7 @@ def test_killed_masters_are_replaced_within_the_lease_and_three_seconds(tmp_path
         cluster.assert_never_two()
 
 
-@pytest.mark.parametrize("rounds", ROUNDS)
+@once_and_repeated(2)
 def test_a_master_frozen_for_longer_than_its_lease_wakes_up_and_knows_that_it_is_none(tmp_path, rounds):
     with started(tmp_path, "abc", **LEASE) as cluster:
         for _ in range(rounds):

@@ -1,7 +1,4 @@
-"""Upstream's connectors on one node with a pool holder: right answers, ``verify``, and faults of the pool.
-
-ROUNDS in the environment says how often each planned action is repeated under load.
-"""
+"""Upstream's connectors on one node with a pool holder: right answers, ``verify``, and faults of the pool."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted, prom
 from tests.engines.connector_load import assert_long_prompts_come_right
 from tests.engines.reference_model import Reference
 
-ROUNDS = int(os.environ.get("ROUNDS") or 2)
+ROUNDS = int(os.environ.get("ROUNDS") or 5)  # of each planned action, in make search
 # The engines of each connector's conversations. bulk and async have the same keys.
 ROUTES = {
     "bulk": ("async", "bulk", "async"),
@@ -104,11 +101,16 @@ def test_plan_says_which_engine_a_crash_can_end(lab: ConnectorLab) -> None:
     assert [connector for connector in ROUTES if ENDS_THE_ENGINE in notes_of(lab[connector])] == ["layer"]
 
 
-@pytest.mark.parametrize("action", ACTIONS)
+@pytest.mark.parametrize(
+    ("action", "rounds"),
+    [
+        *((action, 1) for action in ACTIONS),
+        *(pytest.param(action, ROUNDS, marks=pytest.mark.search) for action in ACTIONS if action in PLANNED),
+    ],
+)
 def test_a_fault_under_load_costs_only_misses(
-    lab: ConnectorLab, routes: Routes, reference: Reference, action: str
+    lab: ConnectorLab, routes: Routes, reference: Reference, action: str, rounds: int
 ) -> None:
-    rounds = ROUNDS if action in PLANNED else 1
     trial = Trial(lab, routes)
     trial.under_load(action, rounds)
     assert_only_misses(lab, action, f"{rounds} x under load", trial.costs(reference))

@@ -1,10 +1,10 @@
 """Other models than the Llama, and pipeline stages: what the plan says of the pool is what the real engine does."""
 
 import uuid
-from pathlib import Path
 
 import pytest
 
+from tests.check.processor import needs_processor_flag
 from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted, prompt
 from tests.engines.connector_load import ask_right, stored_prompt, wait_for_whole_hit
 from tests.support.demo_node import kvtierctl
@@ -20,9 +20,7 @@ def test_mla_on_sglang(reference):
         stored_prompt(lab["mla"], reference)
 
 
-@pytest.mark.skipif(
-    "amx_bf16" not in Path("/proc/cpuinfo").read_text(), reason="vLLM has MLA only for CPUs with AMX"
-)
+@needs_processor_flag("amx_bf16", "vLLM has MLA only for CPUs with AMX")
 def test_mla_on_vllm_ascend(reference):
     with ConnectorLab([Wanted("mla", "async", kind="mla", settings={"args": {"dtype": "bfloat16"}})]) as lab:
         engine = lab["mla"]

@@ -156,9 +156,11 @@ def test_an_aborted_stream(lab, reference):
 
 def test_adapters_loaded_at_run_time_are_safe_only_as_the_plan_says(lab, reference):
     engine = lab["pool"]
-    if engine.connector == "sglang":
-        pytest.skip("SGLang gives each adapter that it loads a random id, and its plan has no such note")
-    assert len(lab.find_notes("engine.runtime-adapters")) == 1
+    notes = lab.find_notes("engine.runtime-adapters")
+    if engine.connector == "sglang":  # it gives each adapter that it loads a random id
+        assert notes == []
+        return
+    assert len(notes) == 1
     tokens = prompt(uuid.uuid4().hex)
 
     def is_right(name, adapter):

@@ -64,7 +64,12 @@ def restarts(lab: Cluster) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("name", "how"), [("a", signal.SIGKILL), ("b", signal.SIGKILL), ("b", signal.SIGSTOP)]
+    ("name", "how"),
+    [
+        ("a", signal.SIGKILL),
+        pytest.param("b", signal.SIGKILL, marks=pytest.mark.search),
+        ("b", signal.SIGSTOP),
+    ],
 )
 def test_it_serves_again_after_one_restart_of_each_part(lab: Cluster, name: str, how: signal.Signals) -> None:
     wanted, main = [count + 1 for count in restarts(lab)], psutil.Process(lab[name].pid("engine-ref"))

@@ -24,7 +24,7 @@ def test_a_kept_schedule_breaks_no_invariant(name):
     assert outcome.missed == 0, "a fault has missed its recovery, so the schedule has shown nothing"
 
 
-@pytest.mark.release
+@pytest.mark.search
 @pytest.mark.parametrize(
     ("name", "kind"),
     [("broken-replay", "wrong bytes"), ("open-copy", "wrong bytes"), ("lost-drain", "unreported outage")],

@@ -3,15 +3,17 @@
 import json
 import os
 import sys
+from pathlib import Path
 
 import pytest
 
+from tests.support.environments import CACHE
 from tests.support.releases import CHECKOUT
 
 PLAYBOOKS = CHECKOUT / "examples/ansible"
-ANSIBLE = os.environ.get("ANSIBLE_PLAYBOOK", "")
+ANSIBLE = os.environ.get("ANSIBLE_PLAYBOOK") or str(CACHE / "ansible/bin/ansible-playbook")
 
-needs_ansible = pytest.mark.skipif(not ANSIBLE, reason="needs ANSIBLE_PLAYBOOK, which make test-gateway sets")
+needs_ansible = pytest.mark.skipif(not Path(ANSIBLE).exists(), reason="needs Ansible: make setup-ansible")
 
 
 def ansible_environment(directory):

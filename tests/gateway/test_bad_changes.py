@@ -36,7 +36,13 @@ CAUSES = {
     "never-ready": "not ready",
     "truncated-weights": "cannot build the engine",
 }
-CHECKED_CASES = {("truncated-weights", "at-once")}  # the others are variants, for the release check
+# The checks have each cause once. make search has it in the other order.
+MARKS_OF_CHECKED_CASE = {
+    ("truncated-weights", "at-once"): (),
+    ("exits-at-once", "in-turn"): pytest.mark.release,
+    ("fails-late", "at-once"): pytest.mark.release,
+    ("never-ready", "in-turn"): pytest.mark.release,
+}
 EXITS_AT_ONCE = {"env": {"PYTHONMALLOC": "jemalloc"}}
 
 
@@ -194,7 +200,7 @@ class TestBehindAGateway:
     @pytest.mark.parametrize(
         ("kind", "order"),
         [
-            pytest.param(*case, marks=() if case in CHECKED_CASES else pytest.mark.release)
+            pytest.param(*case, marks=MARKS_OF_CHECKED_CASE.get(case, pytest.mark.search))
             for case in itertools.product(CAUSES, ("in-turn", "at-once"))
         ],
     )

@@ -152,7 +152,7 @@ def summary(answers: list[Answer]) -> str:
 
 
 @pytest.mark.parametrize(
-    ("replaced_names", "min_requests"), [("a", 0), pytest.param("abc", 10_000, marks=pytest.mark.release)]
+    ("replaced_names", "min_requests"), [("a", 0), pytest.param("abc", 10_000, marks=pytest.mark.search)]
 )
 def test_no_request_fails_while_everything_is_replaced(
     lab: GatewayCluster, min_requests: int, record_property: Callable[[str, object], None]

@@ -106,7 +106,7 @@ def test_it_refuses_what_the_manual_lists(gateway):
     assert gateway.engine.bodies == []
 
 
-@pytest.mark.release
+@pytest.mark.search
 @pytest.mark.timeout(3600)
 def test_it_always_starts(tmp_path):
     """STARTS=500 looks for a rare fault."""

@@ -31,7 +31,7 @@ def copy_fault(tmp_path_factory):
     return tmp_path_factory.mktemp("driver") / "copy-fault"
 
 
-@pytest.fixture(scope="module", params=SET_UPS)
+@pytest.fixture(scope="module", params=["endpoint", pytest.param("no endpoint", marks=pytest.mark.search)])
 def lab(request, copy_fault):
     engine = merge(RACING_ENGINE, LOGGED_PROMPTS)
     engine["env"]["KVTIERD_EMULATOR_COPY_FAULT"] = copy_fault

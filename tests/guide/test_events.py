@@ -5,7 +5,6 @@ The tests of a class share one lab, because its start takes longer than most of 
 
 import asyncio
 import dataclasses
-import os
 from typing import ClassVar
 
 import pytest
@@ -16,10 +15,11 @@ from tests.guide.guide_lab import GuideLab
 from tests.guide.outcomes import Outcome
 from tests.guide.traffic import EVICTING_POOL, RACING_ENGINE, Traffic
 from tests.support.nodes import merge
+from tests.support.rounds import once_and_repeated
 from tests.support.waiting import wait_until
 
-ROUNDS = int(os.environ.get("ROUNDS") or 20)
-FEW_ROUNDS = min(ROUNDS, 3)
+ROUNDS = 20
+FEW_ROUNDS = 3
 MAX_CONTROL_ROUNDS = 10
 LOADS_IGNORED = "engine.loads-ignored"
 # As in a set-up by hand, nothing heals.
@@ -126,8 +126,9 @@ class TestEndpoint:
         assert_harmless(trial.evict())
 
     @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour])
-    def test_no_load_fails(self, trial, event):
-        assert_no_load_fails(trial, event, ROUNDS)
+    @once_and_repeated(ROUNDS)
+    def test_no_load_fails(self, trial, event, rounds):
+        assert_no_load_fails(trial, event, rounds)
 
     def test_a_crash_gives_wrong_answers_until_it_is_healed(self, trial, lab):
         healed_before = lab.events("tier.healed")
@@ -158,10 +159,12 @@ class TestStall:
     set_up = "endpoint"
     lab_options: ClassVar = {"neighbour": False}
 
-    def test_loads_wait_and_answers_go_wrong_if_they_do_not(self, trial, lab):
-        assert_no_load_fails(trial, events.stall, ROUNDS)
+    @once_and_repeated(ROUNDS)
+    def test_loads_wait(self, trial, rounds):
+        assert_no_load_fails(trial, events.stall, rounds)
 
-        # The control.
+    def test_control_answers_go_wrong_if_they_do_not(self, trial, lab):
+        """It comes last, since it stops the daemon."""
         trial.set_up = "loads do not wait"
         rounds = 0
         with trial.traffic() as traffic:
@@ -194,8 +197,9 @@ class TestEndpointOnMemcache13:
     lab_options: ClassVar = {"memcache": "1.3.0"}
 
     @pytest.mark.parametrize("event", [events.resize_of_neighbour, events.switchover])
-    def test_no_load_fails(self, trial, event):
-        assert_no_load_fails(trial, event, ROUNDS)
+    @once_and_repeated(ROUNDS)
+    def test_no_load_fails(self, trial, event, rounds):
+        assert_no_load_fails(trial, event, rounds)
 
     def test_no_load_fails_while_the_vllms_restart_in_turn(self, trial):
         assert_no_load_fails(trial, events.resize_of_both_vllms, 1)
@@ -206,12 +210,14 @@ class TestGuard:
     lab_options: ClassVar = {"engine": merge(RACING_ENGINE, {"args": {"load-guard": True}})}
 
     @pytest.mark.parametrize("event", [events.kill_of_neighbour, events.kill_of_metaservice])
-    def test_a_crash_is_harmless(self, trial, event):
-        outcome = trial.repeat(event, FEW_ROUNDS, until=Traffic.had_failed_load)
+    @once_and_repeated(FEW_ROUNDS)
+    def test_a_crash_is_harmless(self, trial, event, rounds):
+        outcome = trial.repeat(event, rounds, until=Traffic.had_failed_load)
         assert outcome.a_load_failed
         assert_harmless(outcome)
 
 
+@pytest.mark.search
 class TestDirect:
     set_up = "no endpoint"
     settings: ClassVar = WITHOUT_ENDPOINT
@@ -229,6 +235,7 @@ class TestDirect:
         assert trial.provoke_wrong_answer(event).wrong
 
 
+@pytest.mark.search
 class TestDirectOnMemcache13:
     set_up = "no endpoint"
     settings: ClassVar = WITHOUT_ENDPOINT | {"pool": {"max_rank_dram": "2GiB"}}

@@ -88,7 +88,12 @@ def test_a_request_for_the_prompts_log_probabilities_is_right_on_each_host(lab, 
 
 
 @pytest.mark.parametrize(
-    ("name", "how"), [("a", signal.SIGKILL), ("b", signal.SIGKILL), ("b", signal.SIGSTOP)]
+    ("name", "how"),
+    [
+        ("a", signal.SIGKILL),
+        pytest.param("b", signal.SIGKILL, marks=pytest.mark.search),
+        ("b", signal.SIGSTOP),
+    ],
 )
 def test_it_recovers_from_a_lost_part_under_load(lab, ranks, reference, name, how):
     nodes = lab.cluster.nodes.values()

@@ -12,7 +12,7 @@ import pytest
 from tests.host.checkout_packages import repack
 from tests.host.npu_host import GUEST, NpuHost, can_lock_memory, npu_host
 from tests.support.guest import CannotBootError, image
-from tests.support.packages import build
+from tests.support.packages import checkout_release
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -30,10 +30,9 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
         image(GUEST)
     except CannotBootError as error:
         pytest.skip(f"no guest can be booted here: {error}")
-    named = os.environ.get("KVTIERD_TEST_DIST")
-    if named == "quick":
+    if os.environ.get("KVTIERD_TEST_DIST") == "quick":
         return repack(tmp_path_factory.mktemp("dist"))
-    return Path(named) if named else build(tmp_path_factory.mktemp("dist"), "--form", "deb", "--fast")
+    return checkout_release()
 
 
 @pytest.fixture

@@ -64,6 +64,7 @@ def test_the_engine_needs_canns_environment_and_the_driver(host):
     assert complaint(*DRIVER, IMAGE, "python3") == ""
 
 
+@pytest.mark.search
 def test_release_0_2_takes_every_card_and_its_engine_gets_none(boot):
     host = boot(dist=released("cd3b8ac"))
     host.start()

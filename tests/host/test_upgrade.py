@@ -28,7 +28,14 @@ def processes(host):
     return units, {name: container["State"]["Pid"] for name, container in host.containers().items()}
 
 
-@pytest.mark.parametrize("release", RELEASES)
+# The first and the last release, and the one whose fault with a spare card an upgrade must not correct.
+CHECKED_RELEASES = ("0.1.0", "0.3.0", list(RELEASES)[-1])
+
+
+@pytest.mark.parametrize(
+    "release",
+    [pytest.param(each, marks=() if each in CHECKED_RELEASES else pytest.mark.search) for each in RELEASES],
+)
 def test_an_upgrade_restarts_no_container(boot, dist, release):
     host = boot(dist=released(RELEASES[release]))
     before_0_3 = release in BEFORE_0_3

@@ -1,4 +1,4 @@
-"""Fixtures: the packages, built once a session, and a small Debian to install them into."""
+"""Fixtures: the packages, and a small Debian to install them into."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.debian import BUILD_SECONDS, CannotHaveError, Debian, build_packages, debian_image
+from tests.support.packages import checkout_release
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -17,13 +18,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session")
-def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What make release builds; KVTIERD_TEST_DIST names a directory with packages that are built already."""
-    if os.environ.get("KVTIERD_TEST_DIST"):
-        return Path(os.environ["KVTIERD_TEST_DIST"])
-    directory = tmp_path_factory.mktemp("dist")
-    build_packages(directory, "--complete")
-    return directory
+def dist() -> Path:
+    return checkout_release()
 
 
 @pytest.fixture(scope="session")

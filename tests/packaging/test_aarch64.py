@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -11,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.packaging.built import deb, needs
-from tests.support.debian import SUITE, CannotHaveError, Debian, build_packages, debian_image
+from tests.support.debian import SUITE, CannotHaveError, Debian, debian_image
 
 PACKAGES = "linux-image-arm64,dash,coreutils,mount,iproute2,gcc,libc6-dev,libstdc++6,zlib1g"
 RESULT_MARK = "the demo ended with"
@@ -36,7 +35,7 @@ QEMU = (
 
 
 @pytest.mark.timeout(7200)
-def test_the_demo_hits(tmp_path: Path) -> None:
+def test_the_demo_hits(dist: Path, tmp_path: Path) -> None:
     needs("qemu-system-aarch64", "qemu-system-arm")
     needs("cpio", "cpio")
     root, archive, console = tmp_path / "root", tmp_path / "root.cpio", tmp_path / "console"
@@ -45,9 +44,6 @@ def test_the_demo_hits(tmp_path: Path) -> None:
         Debian.unpack(debian_image(f"arm64-{SUITE}-1", PACKAGES, architecture="arm64"), root)
     except CannotHaveError as error:
         pytest.skip(str(error))
-    dist = Path(os.environ.get("KVTIERD_TEST_DIST") or tmp_path / "dist")
-    if not dist.exists():
-        build_packages(dist, "--arch", "aarch64", "--form", "deb", "--fast")
     for name in ("kvtierd", "kvtierd-plugin-refengine"):
         subprocess.run(["dpkg-deb", "--extract", deb(dist, name, "arm64"), root], check=True)
     shutil.rmtree(root / "lib/modules")  # the root is an initramfs, and needs no driver

@@ -54,6 +54,11 @@ def run_scripts(scripts, processes=1):
             child.close()
 
 
+def run_script(script):
+    (outcome,) = run_scripts([script])
+    return outcome
+
+
 class _Child:
     def __init__(self, script):
         parent = MEMORY_DIRECTORY if os.access(MEMORY_DIRECTORY, os.W_OK) else None
@@ -98,5 +103,5 @@ def shrink(outcome):
 
 
 def _if_it_fails(script, violation):
-    (outcome,) = run_scripts([script])
+    outcome = run_script(script)
     return outcome if violation in outcome.violations else None

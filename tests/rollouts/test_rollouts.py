@@ -1,12 +1,16 @@
 """Runs the transcripts and some fixed seeds, and shows that the judge can object."""
 
+import multiprocessing
 import subprocess
 import sys
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from tests.rollouts.mutants import MUTANTS
+from tests.rollouts.runner import run_script
+from tests.rollouts.scripts import Script, draw_script
 
 DIRECTORY = Path(__file__).parent
 TRANSCRIPTS = sorted(DIRECTORY.glob("transcripts/*.txt"))
@@ -15,23 +19,41 @@ SEEDS = range(10, 22)
 pytestmark = pytest.mark.timeout(600)
 
 
+@pytest.fixture(scope="module")
+def simulator():
+    """One process that imports the daemon for all runs. The order of its sets is that of the command line's."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as started:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONHASHSEED", "0")
+            started.submit(int).result()  # the first task starts the process
+        yield started
+
+
 def simulate(*arguments):
     command = [sys.executable, "-m", "tests.rollouts", "--verbose", *map(str, arguments)]
     return subprocess.run(command, cwd=DIRECTORY.parents[1], capture_output=True, text=True)
 
 
-def assert_holds(result):
-    assert result.returncode == 0, result.stdout + result.stderr
+def assert_holds(outcome):
+    assert outcome.violations == {}, "\n".join([*outcome.trace_lines, str(outcome.script)])
 
 
 @pytest.mark.parametrize("file", TRANSCRIPTS, ids=lambda file: file.stem)
-def test_transcript(file):
-    assert_holds(simulate("--script", file))
+def test_transcript(simulator, file):
+    assert_holds(simulator.submit(run_script, Script.parse(file.read_text(), file.stem)).result())
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_seed_breaks_no_invariant(seed):
-    assert_holds(simulate("--seed", seed))
+def test_a_seed_breaks_no_invariant(simulator, seed):
+    assert_holds(simulator.submit(run_script, draw_script(seed)).result())
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.rule)
+def test_its_transcript_notices_a_mutant(mutant):
+    result = simulate("--mutants", mutant.rule)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"noticed  {mutant.rule}:" in result.stdout
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.rule)

@@ -24,6 +24,7 @@ FIRST_RUN = {
 }
 
 
+@pytest.mark.search
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_simulation_catches(name):
     elections, how = hunt(name, seed=1, first_run=FIRST_RUN.get(name, 0))

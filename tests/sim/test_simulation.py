@@ -1,4 +1,4 @@
-"""The short form of ``make sim``: more than 20,000 elections, split so that workers can share them."""
+"""The short form of ``python -m tests.sim.run``: more than 20,000 elections, split so that workers can share them."""
 
 from __future__ import annotations
 
@@ -19,6 +19,14 @@ def test_there_is_never_more_than_one_master(part):
     result = simulate(A_TEST, seed=11, first=1000 * part)
     assert result.violations == [], line(result, 11)
     assert result.counts["elections"] == A_TEST
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("part", range(40))
+def test_nor_on_a_fresh_seed(part, fresh_seed):
+    result = simulate(A_TEST, fresh_seed, first=1000 * part)
+    result.add(VoterChanges(fresh_seed, part).run(A_TEST // 100))
+    assert result.violations == [], line(result, fresh_seed)
 
 
 def test_nor_while_the_voters_change():

@@ -107,8 +107,12 @@ def debian(name: str, packages: str, release: str = "") -> Path:
 
 
 def cached(name: str, fill: Callable[[Path], object]) -> Path:
-    """A directory in the user's cache, which ``fill`` fills once. Others who want it at that time wait for it."""
-    directory = platformdirs.user_cache_path("kvtierd") / name
+    """A directory in the user's cache, which ``fill`` fills once."""
+    return fill_once(platformdirs.user_cache_path("kvtierd") / name, fill)
+
+
+def fill_once(directory: Path, fill: Callable[[Path], object]) -> Path:
+    """Returns the directory, which ``fill`` fills if it is missing. Others who want it at that time wait for it."""
     if directory.exists():
         return directory
     directory.parent.mkdir(parents=True, exist_ok=True)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -15,12 +17,50 @@ from kvpack.contents import SETTINGS_FILE
 from kvpack.nfpm import Package, Release, build_package
 from kvpack.stage import X_Y
 
-from tests.support.guest import ROOT, cached
+from tests.support.debian import BUILD_SECONDS, build_packages
+from tests.support.guest import ROOT, cached, fill_once
 from tests.support.releases import RELEASES
 
 RELEASED_COMMITS = tuple(RELEASES.values())
 NEXT_VERSION, OTHER_VERSION = "99.0.0", "99.1.0"
 OTHER_SETTINGS = "# What this version says about its settings.\n"
+BUILDS = ROOT / ".cache" / "test-packages"
+NOT_PACKAGED = ("tests", "bench", "plugins/*/tests/*", ".ci", ".github", "Makefile", "CONTRIBUTING.md")
+
+
+def checkout_release() -> Path:
+    """What ``make release`` builds, or the directory that KVTIERD_TEST_DIST names."""
+    if named := os.environ.get("KVTIERD_TEST_DIST"):
+        return Path(named)
+    return _build_once("release", lambda out: build_packages(out, "--complete"))
+
+
+def next_version() -> Path:
+    """This machine's packages under a higher version, or the directory that KVTIERD_TEST_DIST_NEXT names."""
+    if named := os.environ.get("KVTIERD_TEST_DIST_NEXT"):
+        return Path(named)
+    return _build_once("next", lambda out: build(out, "--fast", "--package-version", NEXT_VERSION))
+
+
+def _build_once(kind: str, fill: Callable[[Path], object]) -> Path:
+    """Returns the build that all stages share until a packaged file changes. Removes earlier builds."""
+    digest = _digest_sources()
+    for earlier in BUILDS.glob("*"):
+        if earlier.name != digest:
+            shutil.rmtree(earlier, ignore_errors=True)
+    return fill_once(BUILDS / digest / kind, fill)
+
+
+def _digest_sources() -> str:
+    exclusions = [f":(exclude){pattern}" for pattern in NOT_PACKAGED]
+    list_files = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", *exclusions]
+    names = subprocess.check_output(list_files, cwd=ROOT, text=True).split("\0")
+    # The packages carry their own Python if micromamba is there.
+    digest = hashlib.sha256(repr((sys.version, shutil.which("micromamba"))).encode())
+    for name in sorted(names):
+        if (ROOT / name).is_file():
+            digest.update(name.encode() + hashlib.sha256((ROOT / name).read_bytes()).digest())
+    return digest.hexdigest()[:12]
 
 
 def build(out: Path, *arguments: str, source: Path = ROOT, python: str = sys.executable) -> Path:
@@ -34,7 +74,10 @@ def build(out: Path, *arguments: str, source: Path = ROOT, python: str = sys.exe
         os.uname().machine,
     ]
     subprocess.run(
-        [*command, *arguments], check=True, timeout=900, env={**os.environ, "PYTHONPATH": str(source)}
+        [*command, *arguments],
+        check=True,
+        timeout=BUILD_SECONDS,
+        env={**os.environ, "PYTHONPATH": str(source)},
     )
     return out
 
@@ -80,3 +123,8 @@ def with_other_settings(deb: Path, directory: Path, form: str) -> Path:
     return build_package(
         package, release, form, [root], ROOT / "packaging/scripts", directory / "work", directory
     )
+
+
+if __name__ == "__main__":
+    print(checkout_release())
+    print(next_version())

@@ -2,42 +2,21 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
 
-from tests.support.packages import NEXT_VERSION, build
+from tests.support.packages import checkout_release, next_version
 
 
 @pytest.fixture(scope="session")
-def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory with this version's packages; KVTIERD_TEST_DIST names one that is built already."""
-    named = os.environ.get("KVTIERD_TEST_DIST")
-    return Path(named) if named else build(tmp_path_factory.mktemp("dist"), "--fast", "--form", "deb")
+def dist() -> Path:
+    return checkout_release()
 
 
 @pytest.fixture(scope="session")
-def dists(dist: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """That one and one with a higher version's, which KVTIERD_TEST_DIST_NEXT may name."""
-    following = os.environ.get("KVTIERD_TEST_DIST_NEXT")
-    if following:
-        return dist, Path(following)
-    return dist, build(
-        tmp_path_factory.mktemp("next"), "--fast", "--form", "deb", "--package-version", NEXT_VERSION
-    )
-
-
-@pytest.fixture(scope="session")
-def rpm_dists(dists: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """The same two versions as .rpm files, which are built here unless the named directories have them."""
-    if all(any(directory.glob("kvtierd-[0-9]*.rpm")) for directory in dists):
-        return dists
-    this = build(tmp_path_factory.mktemp("dist"), "--fast", "--form", "rpm")
-    higher = build(
-        tmp_path_factory.mktemp("next"), "--fast", "--form", "rpm", "--package-version", NEXT_VERSION
-    )
-    return this, higher
+def dists(dist: Path) -> tuple[Path, Path]:
+    return dist, next_version()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -49,7 +49,7 @@ def readme() -> list[str]:
     return [line.replace("_amd64", f"_{DEB_ARCH[os.uname().machine]}") for line in lines]
 
 
-@pytest.fixture(scope="module", params=["v2", pytest.param("v1", marks=pytest.mark.release)])
+@pytest.fixture(scope="module", params=["v2", pytest.param("v1", marks=pytest.mark.search)])
 def guest(request: pytest.FixtureRequest) -> Iterator[Guest]:
     """``v1``: the hybrid control groups of older distributions."""
     try:

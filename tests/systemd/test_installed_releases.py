@@ -14,10 +14,15 @@ from tests.support.packages import released
 from tests.support.releases import RELEASES
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
-*OLDER, LATEST = RELEASES
+OLDEST, *BETWEEN, LATEST = RELEASES
+VERSIONS = [
+    pytest.param(OLDEST, marks=pytest.mark.release),
+    *(pytest.param(each, marks=pytest.mark.search) for each in BETWEEN),
+    LATEST,
+]
 
 
-@pytest.fixture(params=[*(pytest.param(each, marks=pytest.mark.release) for each in OLDER), LATEST])
+@pytest.fixture(params=VERSIONS)
 def host(request: pytest.FixtureRequest, dist: Path) -> Iterator[Host]:
     """Runs the released version, which is ``this`` here; ``next`` is the checkout's."""
     try:

@@ -70,8 +70,8 @@ def guest() -> Iterator[Guest]:
 
 
 @pytest.fixture(scope="module")
-def host(guest: Guest, rpm_dists: tuple[Path, Path]) -> RpmHost:
-    made = RpmHost(guest, rpm_dists, find=rpms)
+def host(guest: Guest, dists: tuple[Path, Path]) -> RpmHost:
+    made = RpmHost(guest, dists, find=rpms)
     made.prepare()
     (command,) = commands("rpm")
     said = made.type([command.replace("x86_64", os.uname().machine)], directory="/mnt/this/dist")

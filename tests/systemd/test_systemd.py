@@ -29,7 +29,7 @@ def root_file_system() -> None:
         pytest.skip(f"no systemd can be booted here: {error}")
 
 
-@pytest.fixture(params=["v2", "v1"])
+@pytest.fixture
 def guest(request: pytest.FixtureRequest) -> Iterator[Guest]:
     """``v1``: the hybrid control groups of older distributions."""
     try:
@@ -39,7 +39,15 @@ def guest(request: pytest.FixtureRequest) -> Iterator[Guest]:
         pytest.skip(f"no systemd can be booted here: {error}")
 
 
-@pytest.mark.parametrize("file", [SUITE, BACKEND, DAEMON, SANDBOX])
+@pytest.mark.parametrize(
+    ("guest", "file"),
+    [
+        *(("v2", file) for file in (SUITE, BACKEND, DAEMON, SANDBOX)),
+        ("v1", SUITE),
+        *(pytest.param("v1", file, marks=pytest.mark.search) for file in (BACKEND, DAEMON, SANDBOX)),
+    ],
+    indirect=["guest"],
+)
 def test_inside_a_booted_systemd(guest: Guest, file: str, request: pytest.FixtureRequest) -> None:
     version = guest.run("systemctl", "--version").stdout.split("(")[0].strip()
     command = [

@@ -1,4 +1,4 @@
-"""A selection of the scripted cases; ``make sim-policy`` runs them all."""
+"""A selection of the scripted cases; ``make search`` and ``python -m tests.sim.benefit.run`` run them all."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 
 from tests.sim.benefit.engine import Traffic, benefits, between, mean_ttft_seconds
-from tests.sim.benefit.run import outcome
+from tests.sim.benefit.run import CASES, ENGINES, outcome
 
 
 @pytest.mark.parametrize(
@@ -40,6 +40,13 @@ def test_the_verdict_needs_no_trial(case, engine):
 )
 def test_the_advised_trial_decides(case):
     assert outcome(case, "vllm", 0) == "right with L3 off"
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("case", CASES)
+def test_no_verdict_is_wrong_on_a_fresh_seed(case, fresh_seed):
+    outcomes = {engine: outcome(case, engine, fresh_seed) for engine in ENGINES}
+    assert not any(each.startswith("WRONG") for each in outcomes.values()), outcomes
 
 
 def test_slow_loads_that_shorten_the_queue_are_no_harm():

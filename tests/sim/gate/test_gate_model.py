@@ -133,6 +133,12 @@ def test_no_key_points_at_wrong_bytes_and_keys_outlive_faults():
     assert min(counts[name] for name in reached) > RUNS / 100, counts
 
 
+@pytest.mark.search
+def test_no_key_points_at_wrong_bytes_on_fresh_seeds(fresh_seed):
+    for seed in range(fresh_seed, fresh_seed + RUNS):
+        assert World(seed).run() is None, f"seed {seed}"
+
+
 def finds_wrong_bytes(seed, faults):
     try:
         return World(seed, faults).run()
@@ -140,6 +146,7 @@ def finds_wrong_bytes(seed, faults):
         return None
 
 
+@pytest.mark.search
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_model_notices_a_mutant(name, monkeypatch):
     method, old, new = MUTANTS[name]

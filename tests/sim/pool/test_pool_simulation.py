@@ -17,6 +17,14 @@ def test_what_is_promised_holds(scenario):
     assert result.problems == [], result.log
 
 
+@pytest.mark.search
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda s: s.name)
+def test_what_is_promised_holds_on_a_fresh_seed(scenario, fresh_seed):
+    result = play(scenario, fresh_seed)
+    assert result.problems == [], result.log
+
+
+@pytest.mark.search
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_simulation_catches(name):
     assert run_mutant(name), "nothing was noticed"

@@ -1,5 +1,6 @@
 """The runner of make check, with stages of its own and a real pytest."""
 
+import os
 import re
 
 import psutil
@@ -7,9 +8,10 @@ import pytest
 
 from tests.check import stages
 from tests.check.outcomes import Outcome
+from tests.check.processor import needs_processor_flag
 from tests.check.report import StageResult, render_report
 from tests.check.requirements import Condition
-from tests.check.runner import run_stages
+from tests.check.runner import BACKGROUND_NICENESS, run_stages
 from tests.check.stages import Level, Stage
 
 
@@ -21,6 +23,7 @@ def verdicts(results):
     return re.findall(r"^(\S+) +(ok|FAILED) ", render_report(results), re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_a_failed_command_runs_once_and_stops_nothing(tmp_path):
     failing = stage("first", "sh -c 'echo tried; false'", "echo next")
     results = run_stages([failing, stage("second", "true")], tmp_path)
@@ -91,6 +94,9 @@ def test_skips(): skip("needs nft")
 
 @mark.release
 def test_matrix(): pass
+
+@mark.search
+def test_rounds(): assert False
 """
 
 
@@ -98,7 +104,7 @@ def test_matrix(): pass
 def test_pytest_runs_and_reports_the_tests_of_each_stage(tmp_path):
     (tmp_path / "test_suite.py").write_text(SUITE)
     command = f"pytest -p tests.check.plugin -p no:cacheprovider -n 1 {tmp_path / 'test_suite.py'}"
-    results = run_stages([stage("cluster", command), stage("cluster-matrix", command)], tmp_path)
+    results = run_stages([stage("cluster", command), stage("cluster-release", command)], tmp_path)
     check, release = ({each.test.partition("::")[2]: each.result for each in r.outcomes} for r in results)
     assert check == {
         "test_passes": "passed",
@@ -108,3 +114,35 @@ def test_pytest_runs_and_reports_the_tests_of_each_stage(tmp_path):
     }
     assert release == {"test_matrix": "passed"}
     assert "skipped: needs nft" in results[0].list_failures()
+
+
+def test_a_test_for_another_processor_is_listed_and_fails_nothing():
+    mark = needs_processor_flag("no_such_flag", "its kernels need it")
+    assert mark.args == (True,)
+    outcomes = [Outcome("a", "passed"), Outcome("b", "skipped", mark.kwargs["reason"])]
+    result = StageResult(stage("some"), outcomes=outcomes)
+    assert result.list_failures() == []
+    assert "Not run:\n  b: this processor lacks no_such_flag: its kernels need it" in render_report([result])
+
+
+def test_a_stage_runs_beside_another_at_a_lower_priority(tmp_path):
+    """The first can end only once the second has begun."""
+    os.mkfifo(tmp_path / "pipe")
+    first = stage("first", f"timeout 60 cat {tmp_path}/pipe")
+    second = stage("second", f"timeout 60 sh -c 'nice >{tmp_path}/pipe'", runs_beside="first")
+    assert verdicts(run_stages([second, first], tmp_path)) == [
+        ("second", "ok"),
+        ("first", "ok"),
+        ("all", "ok"),
+    ]
+    assert int((tmp_path / "first.log").read_text()) == min(os.nice(0) + BACKGROUND_NICENESS, 19)
+
+
+def test_a_stage_without_its_companion_runs_by_itself(tmp_path):
+    run_stages([stage("second", "nice", runs_beside="first")], tmp_path)
+    assert int((tmp_path / "second.log").read_text()) == os.nice(0)
+
+
+def test_the_total_time_counts_stages_side_by_side_once(tmp_path):
+    results = [StageResult(stage(name), 10, end, log=tmp_path) for name, end in (("a", 70), ("b", 100))]
+    assert render_report(results).splitlines()[-1].endswith(" 1:30")

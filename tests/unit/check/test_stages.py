@@ -19,7 +19,7 @@ def pytest_commands(stage):
     """The stage's own commands, and those of its targets in the Makefile."""
     commands = list(stage.commands)
     makefile = (ROOT / "Makefile").read_text()
-    for target in re.findall(r"^make (\S+)$", "\n".join(stage.commands), re.MULTILINE):
+    for target in re.findall(r"^make (test\S*)$", "\n".join(stage.commands), re.MULTILINE):
         commands += re.search(rf"^{target}:.*\n((?:\t.*\n)*)", makefile, re.MULTILINE)[1].splitlines()
     return [command.partition("pytest ")[2] for command in commands if "pytest " in command]
 
@@ -31,12 +31,15 @@ def is_collected(file, command, testpaths):
     return is_named and not file.startswith(ignored)
 
 
+@pytest.mark.slow
 def test_every_test_file_is_collected_by_the_stages_of_its_tests(pytestconfig):
     testpaths = pytestconfig.getini("testpaths")
     lost = []
     for path in [*ROOT.glob("tests/**/test_*.py"), *ROOT.glob("plugins/*/tests/test_*.py")]:
         file = str(path.relative_to(ROOT))
         if file.startswith(GUEST_TESTS):
+            continue
+        if "pytestmark = [pytest.mark.search" in path.read_text():  # test_search.py sees to these
             continue
         markers = set(re.findall(r"pytest\.mark\.(\w+)", path.read_text()))
         for suite in {find_suite(file, []), *(find_suite(file, [marker]) for marker in markers)}:
@@ -53,11 +56,12 @@ def test_every_test_file_is_collected_by_the_stages_of_its_tests(pytestconfig):
     ("file", "markers", "stage"),
     [
         ("tests/unit/test_x.py", [], "test"),
-        ("tests/unit/test_x.py", ["slow"], "simulations"),
+        ("tests/unit/test_x.py", ["slow"], "slow"),
+        ("tests/sim/test_x.py", [], "simulations"),
         ("tests/gateway/test_x.py", [], "cluster"),
         ("tests/gateway/test_x.py", ["e2e"], "node"),
-        ("tests/gateway/test_x.py", ["release"], "gateway-matrix"),
-        ("tests/ssd/test_x.py", [], "ssd"),
+        ("tests/gateway/test_x.py", ["release"], "cluster-release"),
+        ("tests/ssd/test_x.py", [], "memcache"),
         ("tests/unit/test_x.py", ["release"], None),
         ("tests/new/test_x.py", [], None),
     ],
@@ -86,3 +90,11 @@ def test_the_readme_of_the_tests_names_every_stage():
 def test_the_levels_follow_each_other():
     assert [stage.level for stage in STAGES] == sorted(stage.level for stage in STAGES)
     assert {stage.level for stage in STAGES} == set(Level)
+
+
+def test_a_stage_runs_beside_one_of_its_own_level_that_runs_beside_none():
+    by_name = {stage.name: stage for stage in STAGES}
+    for stage in STAGES:
+        if stage.runs_beside:
+            other = by_name[stage.runs_beside]
+            assert (other.level, other.runs_beside) == (stage.level, ""), stage.name

@@ -1,6 +1,6 @@
 """What a user or a peer gets from the steps of the daemon's round, and from their order.
 
-``python -m tests.round_steps`` shows that each of these tests fails without its step.
+``tests/round_steps`` shows that each of these tests fails without its step.
 """
 
 import asyncio

@@ -6,12 +6,12 @@ import pytest
 
 from kvtierd.daemon.wiring import Wiring
 from tests.check.suites import find_suite
-from tests.round_steps.__main__ import Run, read_outcome, verdict
+from tests.round_steps.runs import Run, read_outcome, verdict
 from tests.round_steps.steps import NO_PLAN, TABLE, TEST_OF_STEP, without_step
 from tests.support.mocks import mock_of
 from tests.support.releases import CHECKOUT
 
-SUITES_OF_CI = {"unit", "main_path", "slow", "e2e"}
+SUITES_OF_CI = {"unit", "main_path", "slow", "simulation", "e2e"}
 SOURCE = (CHECKOUT / TABLE).read_text()
 
 
@@ -43,7 +43,7 @@ def test_the_table_names_only_tests_that_ci_runs():
         of_file = [node for node in assignments if ast.unparse(node.targets[0]) == "pytestmark"]
         markers = markers_in([*functions[0].decorator_list, *of_file])
         assert find_suite(test, markers) in SUITES_OF_CI, test
-        assert {"release", "root", "skip", "skipif", "xfail"}.isdisjoint(markers), test
+        assert {"release", "search", "root", "skip", "skipif", "xfail"}.isdisjoint(markers), test
 
 
 @pytest.mark.parametrize("step", ["history", "no-plan:history"])
@@ -64,6 +64,6 @@ def test_only_the_named_step_is_taken_out(step):
 def test_only_a_failure_of_a_test_that_otherwise_passes_counts(tmp_path, cases, is_noticed):
     report = tmp_path / "report.xml"
     report.write_text(f"<testsuite>{cases}</testsuite>")
-    mutated = Run(read_outcome(report)[0], 0.0, "", "")
+    mutated = Run(read_outcome(report), "")
     assert (verdict(mutated._replace(outcome="passed"), mutated) == "noticed") == is_noticed
     assert verdict(mutated._replace(outcome="failed"), mutated) != "noticed"
