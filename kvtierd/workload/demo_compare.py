@@ -23,7 +23,7 @@ from kvtierd.workload.report.write import Report, write_report
 
 DOCUMENTS: Final = 4
 WORDS: Final = 52  # about 330 bytes, which are the reference engine's tokens
-L1: Final = "4MiB"  # holds two documents
+L1: Final = "3MiB"  # holds two documents
 MAX_TOKENS: Final = 2
 KEPT_REPORTS: Final = 10
 
