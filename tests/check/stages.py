@@ -235,7 +235,7 @@ STAGES = (
         "workload",
         Level.RELEASE,
         10,
-        (f"pytest -n 2 {BY_FILE} tests/e2e", "make test-aisbench"),
+        ("pytest -n 4 --maxschedchunk 1 tests/e2e", "make test-aisbench"),
         ("workload", "aisbench"),
     ),
 )
