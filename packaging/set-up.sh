@@ -43,6 +43,12 @@ install_uv() {
     fi
 }
 
+# Beside the installation, which leaves a processor free.
+start_compiling() {
+    "$venv/bin/python" -m compileall -q kvtierd "${plugins[@]/%//src}" >&2 9<&- &
+    compiler=$!
+}
+
 install_all() {
     # It resolves nothing, since the lock names every library. An old pip would look for the newest release of one that
     # is required with an extra, such as coverage[toml], and then refuse it for want of a hash.
@@ -50,7 +56,7 @@ install_all() {
     packaging/step.sh "Installing the libraries" "${install[@]}" --require-hashes -r requirements.lock
     packaging/step.sh "Installing kvtierd and its plugins" \
         "${install[@]}" --no-build-isolation --editable=. "${plugins[@]/#/--editable=}"
-    packaging/step.sh "Compiling them" "$venv/bin/python" -m compileall -q -j 0 kvtierd "${plugins[@]/%//src}"
+    wait "$compiler"
     rm -f "$venv/.unfinished"
     touch "$venv/.ready"
 }
@@ -83,5 +89,6 @@ fi
 refuse_another_directory
 check_machine
 [[ -z $problem ]] || make_venv
+start_compiling
 install_uv
 install_all

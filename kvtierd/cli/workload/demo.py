@@ -162,6 +162,9 @@ def demo(
         say.begin_step("Starting MemCache's MetaService, a pool and the engine")
         # Entering the node starts its daemon. The node cleans up when the block is left, and when its start fails.
         with reword_errors(), _make_demo_node(say, engine, python, str(model or HUB_MODEL)) as node:
+            if comparison:
+                _import_plotting()
+            node.wait_ready()
             passes = _run_passes(node, _read_prompt_texts(prompts, length), say)
             reply = wait_for_settled_status(node) if as_json else None
             seconds = time.monotonic() - started
@@ -191,6 +194,13 @@ def demo(
         _print_conclusion(passes, engine, report)
 
 
+def _import_plotting() -> None:
+    """Loads the libraries for the comparison's plots while the node starts. The first time, that takes several seconds."""
+    from kvtierd.workload.report.plots import import_headless_pyplot
+
+    import_headless_pyplot()
+
+
 def _run_cache_comparison(node: DemoNode, say: _StepPrinter) -> Report:
     """Restarts and measures the engine without a cache, with L1, and with the pool; returns the written report."""
     from kvtierd.workload.demo_compare import run_demo_comparison
@@ -207,7 +217,7 @@ def _make_demo_node(say: Callable[[str], None], engine: str, python: Path | None
     """
     from kvtierd.workload.demo import LONG_TIMEOUT_ENGINE, READY_SECONDS, DemoNode, hub_environment
 
-    node = functools.partial(DemoNode, say, call_seconds=READY_SECONDS, reap=True, orderly=False)
+    node = functools.partial(DemoNode, say, call_seconds=READY_SECONDS, reap=True, wait=False, orderly=False)
     if engine == REFERENCE_ENGINE:
         return node(engine=LONG_TIMEOUT_ENGINE)
     hint = (

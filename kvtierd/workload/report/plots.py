@@ -58,7 +58,7 @@ class RunData(NamedTuple):
 
 def distribution_plot(runs: Sequence[RunData]) -> RenderedPlot:
     """Plots the cumulative distribution of TTFT, with one line per run. Failed requests are left out."""
-    pyplot = _import_headless_pyplot()
+    pyplot = import_headless_pyplot()
     lines = []
     with pyplot.rc_context(_STYLE):
         figure, axes = pyplot.subplots(figsize=(10, 4.2), layout="constrained")
@@ -91,7 +91,7 @@ def timeline_plot(
 
     ``event_seconds`` has, by a run's label, the named moments to mark in that run.
     """
-    pyplot = _import_headless_pyplot()
+    pyplot = import_headless_pyplot()
     with pyplot.rc_context(_STYLE):
         # At most three runs side by side, so that the text stays readable at the page's width.
         # A band is one row of runs, and takes two rows of the grid. ``runs`` must not be empty.
@@ -134,7 +134,7 @@ def timeline_plot(
 
 def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
     """Plots the runs' mean, p50 and p99 TTFT as bars, beside their hit rates stacked by tier."""
-    pyplot = _import_headless_pyplot()
+    pyplot = import_headless_pyplot()
     with pyplot.rc_context(_STYLE):
         figure, (left, right) = pyplot.subplots(
             1, 2, figsize=(max(10, 2.8 * len(runs)), 4.2), width_ratios=[7, 5], layout="constrained"
@@ -215,7 +215,7 @@ def _draw_hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
     )
 
 
-def _import_headless_pyplot() -> Any:
+def import_headless_pyplot() -> Any:
     """Switches matplotlib to the Agg backend and returns pyplot. Raises ``WorkloadError`` without matplotlib."""
     matplotlib = import_optional("matplotlib", PURPOSE)
     matplotlib.use("Agg")
@@ -232,7 +232,7 @@ def _render_figure(figure: Any, runs: Sequence[RunData], name: str, title: str) 
 
     ``runs`` only decide the notice. ``title`` is not drawn.
     """
-    pyplot = _import_headless_pyplot()
+    pyplot = import_headless_pyplot()
     try:
         with pyplot.rc_context(_STYLE):
             # In the picture itself, because a plot is often passed on without its report.
