@@ -53,7 +53,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _suite_of(item: pytest.Item) -> str | None:
-    return find_suite(item.nodeid, (marker.name for marker in item.iter_markers()))
+    suite = find_suite(item.nodeid, (marker.name for marker in item.iter_markers()))
+    # The first property test of a process takes seconds, whichever it is.
+    is_property_test = getattr(getattr(item, "obj", None), "is_hypothesis_test", False)
+    return "slow" if suite == "unit" and is_property_test else suite
 
 
 class OutcomeRecorder:

@@ -11,6 +11,8 @@ from kvtierd.plan.changes.upgrade import accept_pre_upgrade_digests
 from tests.compat import plan_as_stored
 from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES, unpack
 
+pytestmark = pytest.mark.slow
+
 PEERS = [{"name": "a", "address": "10.0.0.1"}, {"name": "b", "address": "10.0.0.2"}]
 TWO_NODES = {
     "node": {"name": "a", "nic": "eth0"},
@@ -64,7 +66,6 @@ def engines_of(plan):
     return [unit for unit in plan.units if unit.kind == "engine"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_neither_the_upgrade_nor_a_later_apply_restarts_or_moves_an_engine(version, stored, name):
     released = restore_plan(stored[name]["plan"])

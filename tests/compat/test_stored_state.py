@@ -24,7 +24,7 @@ from tests.support.demo_node import kvtierctl
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(120)]
 
 SHIM_STARTERS = {
     "d7d3cdf": "kvtierd.units.shim_start",
@@ -130,7 +130,6 @@ def node(request: pytest.FixtureRequest) -> Iterator[Upgraded]:
                 procfs.send_signal(left, signal.SIGKILL)
 
 
-@pytest.mark.slow
 def test_what_runs_is_taken_over(node: Upgraded) -> None:
     for unit_id, run in node.runs.items():
         unit = node.unit(unit_id)
@@ -184,7 +183,6 @@ async def test_the_endpoint_of_then_obeys(node: Upgraded) -> None:
         await control.close()
 
 
-@pytest.mark.slow
 def test_its_output_goes_on_and_it_can_be_stopped(node: Upgraded) -> None:
     begin = [line.text for line in node.client.logs(ENGINE, lines=50)]
     assert any("ready: model tiny" in line for line in begin)
@@ -197,7 +195,6 @@ def test_its_output_goes_on_and_it_can_be_stopped(node: Upgraded) -> None:
     assert not is_running(node.runs[ENGINE]["pid"])
 
 
-@pytest.mark.slow
 def test_a_node_of_0_2_0_with_a_gateway() -> None:
     upgraded = RealNode(wait=False)
     state = open_sample("cd3b8ac/node", upgraded.directory) / "state"

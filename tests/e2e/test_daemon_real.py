@@ -172,7 +172,6 @@ def test_stopped_by_the_operator_stays_stopped_over_a_restart_of_the_daemon(node
     assert units(node)["engine-ref"].state == "ready"
 
 
-@pytest.mark.main_path
 def test_apply_twice_changes_nothing_and_a_changed_setting_restarts_what_it_touches(node):
     assert "nothing changed" in kvtierctl(node, "apply")
     pids = {n: u.pid for n, u in units(node).items()}

@@ -69,6 +69,7 @@ def lab_with(*, working=ABILITIES, wrong=0, complaint="", capacity_bytes=100):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "kind"),
     [

@@ -50,6 +50,7 @@ def test_every_module_that_calls_itself_pure_is_in_the_contract():
     assert [name for name in pure if not name.startswith(covered)] == []
 
 
+@pytest.mark.slow
 def test_nothing_is_imported_from_a_test_file():
     imports = re.compile(r"^\s*(from|import) (tests\.[\w. ,]*)?\btest_\w+", re.MULTILINE)
     files = [file for top in ("tests", "plugins", "bench") for file in (ROOT / top).rglob("*.py")]

@@ -8,6 +8,7 @@ import pytest
 from bench.intervals import Estimate, mean_of, ratio_of
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "trim"), [(3, 0.0), (12, 0.0), (40, 0.1)])
 def test_an_interval_has_the_true_value_in_95_of_100_runs(count, trim):
     noise = random.Random(1)

@@ -49,6 +49,7 @@ def test_every_hook_is_documented_and_no_other() -> None:
     assert hookspecs.ENTRY_POINT_GROUP in PAGE
 
 
+@pytest.mark.slow
 def test_every_optional_member_is_one_that_kvtierd_looks_for() -> None:
     source = "".join(file.read_text() for file in (ROOT / "kvtierd").rglob("*.py"))
     documented = first_cells(section("Optional members"))

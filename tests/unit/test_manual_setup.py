@@ -53,6 +53,7 @@ def test_the_table_of_ports_has_every_port_with_its_default(tmp_path):
     assert {setting: list(map(int, re.findall(r"\d+", ports))) for ports, setting in rows} == defaults
 
 
+@pytest.mark.slow
 def test_the_quick_start_becomes_a_cluster_once_its_metaservice_leaves_the_container(tmp_path):
     file = tmp_path / "kvtierd.toml"
     text = first_settings("quickstart.md") + first_settings("cluster.md").partition("[pool]")[0]
@@ -63,6 +64,7 @@ def test_the_quick_start_becomes_a_cluster_once_its_metaservice_leaves_the_conta
     assert planned(file)["refusals"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node", "role", "kv_role"),
     [

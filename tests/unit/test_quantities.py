@@ -58,6 +58,7 @@ def test_exact_binary_sizes_survive_formatting(number, unit):
         assert parse_size(text) == size
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**60), st.integers(1, 2**40))
 def test_align_down_never_takes_more(value, step):
     aligned = align_down(value, step)

@@ -78,6 +78,7 @@ def test_every_module_start_in_the_source_has_a_safe_path():
     assert unsafe == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("-u",)])
 def test_a_module_starts_as_with_dash_m(tmp_path, flags):
     (tmp_path / "lib/engine").mkdir(parents=True)

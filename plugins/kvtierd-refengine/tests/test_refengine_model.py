@@ -84,6 +84,7 @@ def test_attention_is_causal_and_reaches_the_first_token() -> None:
     assert not np.allclose(before, after)  # the past does change the future
 
 
+@pytest.mark.slow
 def test_token_by_token_agrees_with_chunks() -> None:
     model = make_model()
     chunked = prefill(model, PROMPT, make_blocks(needed(len(PROMPT))))

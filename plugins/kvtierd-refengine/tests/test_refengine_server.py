@@ -314,6 +314,7 @@ async def test_reset_clears_l1_only() -> None:
         assert (await lab.post("/v1/completions", COMPLETION))[1]["usage"]["kvtier"]["l1_tokens"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codes", "hangs", "state"), [([-1] * 9, False, "failed"), ([], True, "hung")])
 async def test_serves_from_l1_when_the_pool_cannot_be_joined(
     codes: list[int], hangs: bool, state: str

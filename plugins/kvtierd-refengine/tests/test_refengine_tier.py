@@ -128,6 +128,7 @@ def test_a_block_evicted_between_lookup_and_get_is_no_fault(lab: Lab) -> None:
     assert not lab.tier.skipping
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("call", "code"), [("exists", -3014), ("get", -3000)])
 def test_an_unreachable_pool_is_skipped_and_tried_again(lab: Lab, call: str, code: int) -> None:
     lab.save()
@@ -271,6 +272,7 @@ def attach(store: FakeStore, deadline_seconds: float = PATIENCE_SECONDS) -> tupl
     return attachment, changes
 
 
+@pytest.mark.slow
 def test_a_failed_init_is_tried_again() -> None:
     store = FakeStore()
     store.open_codes = [-1, -3000]

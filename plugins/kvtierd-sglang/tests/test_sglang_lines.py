@@ -46,6 +46,7 @@ PREFIXES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(
     prefix=PREFIXES, body=st.sampled_from(sorted(BODIES)), end=st.sampled_from(["", "\r", "\n", "\x1b[0m"])
 )
@@ -60,6 +61,7 @@ def test_a_cut_line_gives_less_and_never_something_else() -> None:
                 assert value in (None, getattr(BODIES[body], name)), body[:cut]
 
 
+@pytest.mark.slow
 @given(st.text(max_size=200))
 def test_any_text_is_survived(text: str) -> None:
     read_line(text)

@@ -124,6 +124,7 @@ def test_nan_is_unknown() -> None:
     assert found.l1_used_ratio is None
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.sampled_from((RECORDED / "metrics-storage-hit.txt").read_text().splitlines()), max_size=90)
 )

@@ -54,6 +54,7 @@ def test_sizes(l2_bytes: int, ranks: int, model: str, version: str | None, per_r
     assert f"--hicache-size {per_rank_gb} " in note.message
 
 
+@pytest.mark.slow
 @given(
     l2_bytes=st.integers(1, 4 * 1024 * GIB),
     ranks=st.integers(1, 64),

@@ -167,6 +167,7 @@ def refs(*pairs: tuple[str, int]) -> list[BlockRef]:
 # --- without the engine's libraries ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_parts_need_neither_vllm_nor_torch() -> None:
     modules = [
         "guard",
@@ -559,6 +560,7 @@ def test_an_error_skips_the_tier(worker: Worker) -> None:
     assert worker.transfers.save(refs(("k1", 1))) == 1
 
 
+@pytest.mark.slow
 def test_a_hanging_get_ends_the_load_in_time_and_writes_to_no_block(worker: Worker) -> None:
     worker.cache.blocks = {1: content(1)}
     worker.save(*refs(("k1", 1)))
@@ -570,6 +572,7 @@ def test_a_hanging_get_ends_the_load_in_time_and_writes_to_no_block(worker: Work
     assert worker.cache.blocks[11] == content(7)
 
 
+@pytest.mark.slow
 def test_a_hanging_put_stores_what_was_there_when_it_was_saved(worker: Worker) -> None:
     worker.cache.blocks = {1: content(1)}
     worker.store.hang, worker.guard.limit_seconds = True, 0.15
@@ -592,6 +595,7 @@ def test_a_pool_that_takes_nothing_is_left_alone_for_a_moment_but_still_read(wor
     assert worker.load(*refs(("k1", 11))).failed_block_ids == frozenset()
 
 
+@pytest.mark.slow
 def test_every_lane_comes_back(worker: Worker) -> None:
     worker.store.hang, worker.guard.limit_seconds = True, 0.15
     worker.load(*refs(("k1", 11)))
@@ -778,6 +782,7 @@ def test_handlers_are_put_back_behind_the_body() -> None:
 SETUP = Path(__file__).resolve().parents[1] / "engine-env" / "setup.py"
 
 
+@pytest.mark.slow
 def test_the_set_up_says_what_is_wrong_and_exits_3(tmp_path: Path) -> None:
     (tmp_path / "busy").mkdir()
     (tmp_path / "busy" / "file").touch()

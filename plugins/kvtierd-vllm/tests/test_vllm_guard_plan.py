@@ -105,6 +105,7 @@ def test_what_it_cannot_cover_is_refused_and_not_recommended(args, changes, reas
     assert RECOMMENDED not in notes(launch(args, **changes))
 
 
+@pytest.mark.slow
 def test_the_copy_needs_nothing_of_kvtierd(tmp_path):
     made = launch(ON, work_dir=str(tmp_path), allows_patches=False)
     sync_files(made.files)

@@ -175,6 +175,7 @@ OPTIONAL: dict[str, dict[str, float]] = {
 }
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     st.lists(st.sampled_from(list(OPTIONAL)), min_size=1, unique=True),
@@ -243,6 +244,7 @@ noise = st.text(st.characters(exclude_characters="\n", exclude_categories=["Cs"]
 OPEN_ESCAPE = re.compile(r"\x1b(\[[0-?]*[ -/]*)?$")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SHAPES)
 @settings(deadline=None)
 @given(
@@ -266,6 +268,7 @@ def test_what_stands_around_a_record_changes_nothing(name: str, prefix: str, end
     assert read(f"{prefix}{line}{end}") == said
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.sampled_from(list(SHAPES)), st.data())
 def test_a_torn_line_says_less_but_never_something_else(name: str, data: st.DataObject) -> None:
@@ -299,6 +302,7 @@ def test_a_logged_prompt_is_not_taken_for_the_engine() -> None:
     assert DRIVER.read_line(line) is None
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.text())
 def test_any_text_is_read_without_failing(text: str) -> None:

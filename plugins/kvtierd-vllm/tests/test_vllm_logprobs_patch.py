@@ -48,6 +48,7 @@ def test_only_a_part_with_a_scheduler_must_load_it():
     assert not launch({"tensor-parallel-size": 4, "nnodes": 2}, **follower).patches
 
 
+@pytest.mark.slow
 def test_the_copy_is_found_without_kvtierd_and_survives_an_unknown_vllm(tmp_path):
     made = launch(work_dir=str(tmp_path))
     sync_files(made.files)

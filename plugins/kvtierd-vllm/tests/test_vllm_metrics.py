@@ -143,6 +143,7 @@ def test_what_is_no_scrape_is_an_error(text: str) -> None:
         read_metrics(text)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.text(alphabet='{}",\\= \n1.0aN', max_size=200))
 def test_garbage_ends_in_an_answer_or_a_value_error(tail: str) -> None:

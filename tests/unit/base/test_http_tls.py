@@ -68,6 +68,7 @@ async def test_the_right_node_is_asked_and_answers(tmp_path: Path) -> None:
         assert (await run_probe(probe, timeout_seconds=PATIENCE_SECONDS, has_logged=never)).ok
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong", ["another node", "another authority here", "a missing key"])
 async def test_whoever_is_not_right_is_not_talked_to(tmp_path: Path, wrong: str) -> None:
     certificates = Certificates(tmp_path)
@@ -86,6 +87,7 @@ async def test_whoever_is_not_right_is_not_talked_to(tmp_path: Path, wrong: str)
         assert caught.value.stable_code == "http.tls"
 
 
+@pytest.mark.slow
 async def test_a_connection_is_reused_while_it_is_open_and_only_with_its_certificates(tmp_path: Path) -> None:
     files = Certificates(tmp_path).issue("a")
     async with service(files) as url, kept_connections():

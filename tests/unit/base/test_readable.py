@@ -81,6 +81,7 @@ def logged(monkeypatch):
     structlog.configure(**before)
 
 
+@pytest.mark.slow
 def test_the_daemon_s_log_on_a_terminal_and_in_the_journal(logged):
     @FEW
     @given(HOSTILE)

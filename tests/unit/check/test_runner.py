@@ -32,6 +32,7 @@ def test_a_failed_command_runs_once_and_stops_nothing(tmp_path):
     assert 'make check STAGES="first"' in render_report(results)
 
 
+@pytest.mark.slow
 def test_a_missing_tool_is_a_failure_that_names_the_package_before_anything_runs(
     tmp_path, monkeypatch, capsys
 ):
@@ -125,6 +126,7 @@ def test_a_test_for_another_processor_is_listed_and_fails_nothing():
     assert "Not run:\n  b: this processor lacks no_such_flag: its kernels need it" in render_report([result])
 
 
+@pytest.mark.slow
 def test_a_stage_runs_beside_another_at_a_lower_priority(tmp_path):
     """The first can end only once the second has begun."""
     os.mkfifo(tmp_path / "pipe")
@@ -138,6 +140,7 @@ def test_a_stage_runs_beside_another_at_a_lower_priority(tmp_path):
     assert int((tmp_path / "first.log").read_text()) == min(os.nice(0) + BACKGROUND_NICENESS, 19)
 
 
+@pytest.mark.slow
 def test_a_stage_without_its_companion_runs_by_itself(tmp_path):
     run_stages([stage("second", "nice", runs_beside="first")], tmp_path)
     assert int((tmp_path / "second.log").read_text()) == os.nice(0)

@@ -39,6 +39,7 @@ def test_later_searches_make_up_for_one_that_took_too_long(tmp_path, monkeypatch
     assert commands == ["10.00 7", "7.00 7", "0.50 7"]
 
 
+@pytest.mark.slow
 def test_every_file_with_a_search_is_in_a_directory_that_one_collects():
     words = {word for each in SEARCHES for command in each.commands for word in command.split()}
     files = [file.relative_to(ROOT) for file in ROOT.glob("tests/**/test_*.py")]

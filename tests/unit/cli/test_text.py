@@ -92,6 +92,7 @@ def answering(text):
     return mock.patch.multiple(ControlClient, _call=reply, _stream=lambda *call: iter([reply(*call)]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", sorted(ASKING))
 def test_what_the_daemon_says(terminal, verb):
     @FEW
@@ -177,6 +178,7 @@ def test_what_does_not_come_from_the_daemon(terminal, what):
     check()
 
 
+@pytest.mark.slow
 def test_a_file_with_anything_in_it(terminal, tmp_path):
     @FEW
     @given(HOSTILE)
@@ -276,6 +278,7 @@ ALLOWED = {"Group", "RenderableType", "Padding", "Table", "Live", "box", "Progre
            "TimeRemainingColumn"}  # fmt: skip
 
 
+@pytest.mark.slow
 def test_verbs_print_only_through_the_functions_that_make_text_safe():
     wrong = []
     for file in Path(kvtierd.cli.__file__).parent.glob("*.py"):

@@ -88,6 +88,7 @@ def test_what_is_no_inventory(run, tmp_path, content):
     assert "Traceback" not in err
 
 
+@pytest.mark.slow
 def test_inventory_reads_back(run, tmp_path):
     code, out, _ = run("inventory", "--json")
     assert code == 0
@@ -97,6 +98,7 @@ def test_inventory_reads_back(run, tmp_path):
     assert json.loads(out)["emulated"] is True
 
 
+@pytest.mark.slow
 def test_plan_touches_nothing(run, tmp_path):
     settings = tmp_path / "s.toml"
     paths = "".join(f'{n} = "{tmp_path}/{n}"\n' for n in ("state", "runtime", "logs"))

@@ -73,6 +73,7 @@ def test_a_bundle_makes_a_node_and_has_no_key_of_the_ca(hosts, tmp_path):
     assert hosts.run("join", file, "-s", hosts.target)["saved"] == []
 
 
+@pytest.mark.slow
 def test_settings_with_secrets_stay_private(hosts, tmp_path):
     (tmp_path / "conf.d").mkdir()
     for name, mode in (("secrets.toml", 0o600), ("open.toml", 0o644)):
@@ -85,6 +86,7 @@ def test_settings_with_secrets_stay_private(hosts, tmp_path):
     assert [stat.S_IMODE(file.stat().st_mode) for file in files] == [0o600, 0o600, 0o644]
 
 
+@pytest.mark.slow
 def test_this_machines_engines_and_name_stay_out_of_the_other_bundles(hosts, tmp_path):
     (tmp_path / "conf.d").mkdir()
     engine = '[[engine]]\nname = "{}"\nplugin = "refengine"\nport = {}\n'
@@ -106,6 +108,7 @@ def test_a_directory_is_no_bundle(hosts):
     assert (error["code"], error["message"]) == ("bundle.unreadable", f"{hosts.ca} is a directory")
 
 
+@pytest.mark.slow
 def test_join_enables_and_starts_the_service(hosts, tmp_path, monkeypatch):
     program = tmp_path / "bin" / "systemctl"
     program.parent.mkdir()
@@ -136,6 +139,7 @@ def test_settings_of_the_hosts_own_are_replaced_only_by_force(hosts):
     assert hosts.run("join", hosts.bundle(), "--force", "-s", hosts.target)["saved"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -154,6 +158,7 @@ def test_settings_that_cannot_be_read_are_replaced_only_by_force(hosts, text):
     assert Path(saved).read_bytes() == text
 
 
+@pytest.mark.slow
 def test_a_drop_in_that_is_valid_only_with_the_bundle_needs_no_force(hosts):
     hosts.target.write_text('[pool]\ndram = "32GiB"\n')
     (hosts.etc / "conf.d/mode.toml").write_text('[cluster]\nmode = "lease"\n')
@@ -161,6 +166,7 @@ def test_a_drop_in_that_is_valid_only_with_the_bundle_needs_no_force(hosts):
     assert hosts.run("join", hosts.bundle(), "-s", hosts.target)["node"] == "a"
 
 
+@pytest.mark.slow
 def test_an_interrupted_join_can_be_repeated(hosts, tmp_path):
     (tmp_path / "conf.d").mkdir()
     (tmp_path / "conf.d/e.toml").write_text('[cluster]\n[[engine]]\nname = "e"\nplugin = "refengine"\n')
@@ -201,6 +207,7 @@ def test_the_old_key_and_certificates_are_kept_also_over_a_second_join(hosts):
     assert {stat.S_IMODE(path.stat().st_mode) for path in copies} == {0o600}
 
 
+@pytest.mark.slow
 def test_nothing_is_replaced_if_a_copy_cannot_be_kept(hosts):
     hosts.target.write_text('[pool]\ndram = "32GiB"\n')
     Path(f"{hosts.target}.before-join").mkdir()

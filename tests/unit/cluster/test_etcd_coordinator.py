@@ -297,6 +297,7 @@ async def test_a_node_that_is_not_fit_never_becomes_the_master(stage):
     assert await stage.until(lambda: stage.master() == "b") - before < 0.2
 
 
+@pytest.mark.slow
 @scene
 async def test_a_master_that_is_not_fit_any_more_stays_until_it_is_lost(stage):
     await stage.serving("a")

@@ -467,6 +467,7 @@ async def test_messages_that_no_kvtierd_would_send_are_counted_and_logged_once(s
     assert len(logs) == 1
 
 
+@pytest.mark.slow
 async def test_a_peer_that_calls_without_end_is_slowed_down_and_others_are_not(secure, monkeypatch):
     monkeypatch.setattr(module, "BURST_CALLS", 10.0)
     monkeypatch.setattr(module, "CALLS_PER_SECOND", 5.0)
@@ -703,6 +704,7 @@ def failed_handshakes(served):
     return served.refused.get(("(unknown)", "no-handshake"), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("greets", [True, False], ids=["as it is", "control"])
 async def test_a_link_that_connects_again_between_two_heartbeats(tmp_path, ca, greets):
     served = Served(tmp_path, ca, free_port(len(NAMES)))

@@ -111,6 +111,7 @@ async def test_a_crashed_engine_starts_while_the_restarter_fails(lab):
     await lab.run_until(lambda: restart.state == "done")
 
 
+@pytest.mark.slow
 async def test_a_failed_safeguard_keeps_no_frozen_or_crashed_unit_waiting(lab):
     await break_step(lab, "gateway")
     why_wait = lab.daemon.parts.scheduler.why_wait

@@ -279,6 +279,7 @@ def files(tmp_path):
     return ServerFiles(str(ca), *certificate(authority, tmp_path, "host-a")), authority, tmp_path
 
 
+@pytest.mark.slow
 async def test_mutual_tls(files):
     server_files, authority, folder = files
     exporter = Exporter(full, tls=server_files)

@@ -47,6 +47,7 @@ def test_before_the_first_snapshot_and_without_figures_it_is_null():
     assert bare["engines"][0]["ttft_p50_seconds"] is None
 
 
+@pytest.mark.slow
 def test_it_is_bounded():
     event = full().events[0]
     state = full(
@@ -102,6 +103,7 @@ def test_a_clock_that_goes_back_begins_it_anew():
     assert history.as_dict(6.0)["age_seconds"] == [1.0]
 
 
+@pytest.mark.slow
 def test_whatever_others_wrote_is_text_on_the_page():
     @FEW
     @given(HOSTILE)

@@ -87,11 +87,13 @@ def test_no_planted_secret_is_in_it_and_what_helps_is(host):
     assert not any("link.log" in name or "pipe.log" in name or "admin.key" in name for name in files)
 
 
+@pytest.mark.slow
 def test_an_engines_log_tag_is_left_out(host):
     (host / "logs/units/e.log").write_text("(Worker pid=7) [kv:0123456789ab] INFO hello\n")
     assert content(bundle_of(host).path)["logs/units/e.log"] == "(Worker pid=7) INFO hello\n"
 
 
+@pytest.mark.slow
 def test_of_a_unit_s_home_only_the_logs_are_in_it(host):
     for name in ("e/ascend/log/debug/plog/plog-1.log", "e.memfabric/ptracer_1.dat", "e/.cache/other.conf"):
         (host / "state/homes" / name).parent.mkdir(parents=True)
@@ -103,6 +105,7 @@ def test_of_a_unit_s_home_only_the_logs_are_in_it(host):
     }
 
 
+@pytest.mark.slow
 def test_a_file_name_that_is_not_utf_8_or_has_control_characters(host):
     (host / "logs/units" / os.fsdecode("日志".encode("gbk") + b"\n\x1b.log")).write_text("a line\n")
     files = content(bundle_of(host).path)
@@ -111,6 +114,7 @@ def test_a_file_name_that_is_not_utf_8_or_has_control_characters(host):
     assert f"  {name}\n" in files["MANIFEST.txt"]
 
 
+@pytest.mark.slow
 def test_no_key_of_the_gateway_is_in_it(host):
     (host / "conf.d/20.toml").write_text(
         '[gateway]\napi_key_file = "/clients"\ntls_cert_file = "/c.pem"\ntls_key_file = "/k.pem"\n'
@@ -130,6 +134,7 @@ def test_no_key_of_the_gateway_is_in_it(host):
     assert [name for name, text in files.items() if any(key in text for key in keys)] == []
 
 
+@pytest.mark.slow
 def test_it_is_private_and_its_manifest_says_what_is_not_there(host):
     bundle = bundle_of(host)
     assert stat.S_IMODE(bundle.path.stat().st_mode) == 0o600
@@ -146,6 +151,7 @@ def test_it_is_private_and_its_manifest_says_what_is_not_there(host):
     }
 
 
+@pytest.mark.slow
 def test_its_size_is_bounded_and_what_matters_most_comes_first(host):
     (host / "logs" / "units" / "e.log").write_text("x" * 300_000)
     bundle = bundle_of(host, max_bytes=100_000)
@@ -156,6 +162,7 @@ def test_its_size_is_bounded_and_what_matters_most_comes_first(host):
     assert "doctor.json" in content(bundle.path)
 
 
+@pytest.mark.slow
 def test_an_output_that_is_there_is_not_overwritten(host):
     (host / "b.tar.gz").write_text("mine")
     with pytest.raises(KvtierError) as caught:
@@ -164,6 +171,7 @@ def test_an_output_that_is_there_is_not_overwritten(host):
     assert (host / "b.tar.gz").read_text() == "mine"
 
 
+@pytest.mark.slow
 def test_of_a_long_file_the_end_from_a_whole_line_on(tmp_path):
     path = tmp_path / "long"
     path.write_bytes(b"".join(b"line %d \xff\n" % n for n in range(200_000)))

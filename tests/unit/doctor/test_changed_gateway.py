@@ -69,6 +69,7 @@ async def test_plan_dry_run_and_apply_refuse_alike(applier, gateway, capsys, mis
     assert (exit_code, Mentions(words) in messages) == (1, True)
 
 
+@pytest.mark.slow
 async def test_a_broken_gateway_holds_up_neither_a_boot_nor_another_change(applier, gateway):
     broken = gateway + 'api_key_file = "/no/api.key"\n'
     write_settings(applier.node.settings_file, more=broken)
@@ -88,6 +89,7 @@ async def test_a_key_that_the_sandbox_hides_is_not_called_missing(applier, gatew
     assert "kvtier-gateway-main" in (await applier.preview()).new_units
 
 
+@pytest.mark.slow
 async def test_a_key_that_the_sandbox_hides_spares_no_other_check(applier, gateway, monkeypatch):
     await applier.reload(True)
     mistakes = 'api_key_file = "/var/tmp/unseen.key"\npython = "/bin/false"\n'

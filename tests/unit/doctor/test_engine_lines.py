@@ -112,6 +112,7 @@ def test_hybrid_models_by_name(model, hybrid):
     assert line("vllm", "serve", model).hybrid is hybrid
 
 
+@pytest.mark.slow
 @given(st.lists(st.text(max_size=12), max_size=12))
 def test_no_words_make_it_raise(words):
     found = read_line(["vllm", "serve", *words], "it", "given")

@@ -9,6 +9,7 @@ BAD = {"note", "warn", "fail", "unknown"}
 RUN_CONTAINERS = {"docker.threads", "docker.memcache"}  # a recorded host runs none: see test_images.py
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", hosts.names())
 def test_doctor_finds_on_each_host_what_is_recorded(name):
     assert hosts.told(hosts.examined(name)) == hosts.expected(name)

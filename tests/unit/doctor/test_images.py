@@ -56,6 +56,7 @@ def image(tmp_path, monkeypatch):
     return DirectoryImage(tmp_path)
 
 
+@pytest.mark.slow
 async def test_a_thread_is_started_under_the_units_seccomp_profile(image):
     assert await image.examine(docker.check_threads) == ("ok", "a thread starts in vllm-memcache")
     image.forbids_threads = True

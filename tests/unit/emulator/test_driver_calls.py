@@ -46,6 +46,7 @@ def test_a_device_is_a_number(acl: ctypes.CDLL) -> None:
     assert acl.aclrtGetSocName() == b"Ascend910B3"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cards", "visible", "logical", "physical"),
     [

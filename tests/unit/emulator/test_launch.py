@@ -132,6 +132,7 @@ def test_relative_root_means_the_same_place(tmp_path: Path, ascend_home: Path) -
         cleanup(tmp_path / "r")
 
 
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize("prepared", [False, True], ids=["alone", "in a directory of root's"])
 def test_an_ordinary_user_gets_the_same(prepared: bool, ascend_home: Path) -> None:

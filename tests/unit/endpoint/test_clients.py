@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -24,6 +25,7 @@ def test_a_new_count_is_not_a_gap() -> None:
     assert not numbers.has_gaps
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 2**32), max_size=300))
 def test_hostile_numbers_stay_bounded(sequence: list[int]) -> None:
     numbers = SequenceTracker()

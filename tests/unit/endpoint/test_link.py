@@ -483,6 +483,7 @@ def test_a_client_that_goes_takes_its_server_link_along() -> None:
     assert link.on_client_data(b"x", 1.0) == []
 
 
+@pytest.mark.slow
 def test_a_flood_without_answers_is_noticed() -> None:
     link = make()
     link.on_client_data(b"".join(request(Opcode.IS_EXIST, n) for n in range(1, 16386)), 1.0)

@@ -80,6 +80,7 @@ async def _served(start: RetireServer, then: bytes) -> tuple[bytes, float]:
         return await asyncio.wait_for(done, PATIENCE_SECONDS), loop.time() - began
 
 
+@pytest.mark.slow
 def test_on_a_connection() -> None:
     start = RetireServer(b"", frozenset({(1, 7)}), NOTHING)
     got, took = asyncio.run(_served(start, asks(2)))

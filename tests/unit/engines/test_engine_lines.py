@@ -149,6 +149,7 @@ async def test_a_driver_that_lies_about_a_line_is_named(output):
     await observer.close()
 
 
+@pytest.mark.slow
 async def test_many_lines_are_read_in_order_and_all(output):
     observer = OutputObserver(output.follow)
     observer.watch({"e": ("one", Driver())})
@@ -167,6 +168,7 @@ def test_newer_figures_win_and_unknown_ones_do_not_erase():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("followed_late", [False, True])
 async def test_a_crash_that_began_before_the_reader_is_found_in_the_log(output, followed_late):
     log = ["EngineCore dead", "RuntimeError: the first", *["OSError: a request"] * 20_000, "server dead"]

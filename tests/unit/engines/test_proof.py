@@ -88,6 +88,7 @@ async def test_an_engine_that_answers_but_does_not_generate_is_not_ready(engine,
     assert why in told
 
 
+@pytest.mark.slow
 async def test_a_slow_first_token_is_waited_for_without_holding_anybody_up(engine, proof):
     engine.held = True
     assert "waits" in await proof.check(unit(engine), process())

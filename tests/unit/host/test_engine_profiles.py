@@ -30,6 +30,7 @@ def installed(source=SOURCE, **fields):
     return Installation("kvtierd-refengine", "0.1.0", sys.executable, source, Counting(), **fields)
 
 
+@pytest.mark.slow
 async def test_an_engine_names_its_options_and_is_asked_once(tmp_path):
     engine = installed()
     (profile,) = await ask_engines([engine], tmp_path)
@@ -78,6 +79,7 @@ async def test_an_image_is_asked_again_when_its_tag_names_another(tmp_path):
     assert [image.run.calls for image in images] == [1, 0, 1]
 
 
+@pytest.mark.slow
 async def test_without_docker_the_daemon_s_answer_stands_in(tmp_path, monkeypatch):
     monkeypatch.setattr("kvtierd.host.software.environments.SERVICE_CACHE", tmp_path)
     away = installed(image="engine:1", image_id="a", unreachable=True)

@@ -74,6 +74,7 @@ def test_nothing_but_a_name_and_a_number_is_written(name: str, address: str) -> 
     assert caught.value.stable_code == "hosts.name"
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=30), max_size=8).map(b"\n".join), st.integers(0, 255))
 def test_every_other_byte_stays(data: bytes, last: int) -> None:
     added = with_alias(data, NAME, f"10.0.0.{last}")

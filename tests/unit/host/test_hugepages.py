@@ -266,6 +266,7 @@ def test_the_deadline_ends_the_search(tmp_path: Path, state: Path) -> None:
     assert report.pools[0].reason.startswith("time was up")
 
 
+@pytest.mark.slow
 def test_big_reservations_grow_in_steps(tmp_path: Path, state: Path) -> None:
     kernel = FakeKernel(tmp_path / "root", capacity=200_000)
     assert manager(kernel, state).reserve(HugepagePlan(pages=133_120)).is_complete

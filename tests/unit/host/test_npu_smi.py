@@ -147,6 +147,7 @@ def test_a_flood_is_bounded() -> None:
     assert "only the first" in npu_smi.parse_info("\n" * 20_000).problems[0]
 
 
+@pytest.mark.slow
 @given(st.text(alphabet="|+=- /0123456789NPUChipNameHealthBus\n:.", max_size=400))
 def test_garbage_never_raises(text: str) -> None:
     npu_smi.parse_info(text)

@@ -75,6 +75,7 @@ def test_engines_with_memory_keep_their_size(run):
     assert "nothing is taken from big.conf" in output.notes
 
 
+@pytest.mark.slow
 def test_a_running_holder_is_found(tmp_path, monkeypatch):
     engine = (tmp_path / "vllm", ["serve", "/m", "--kv-transfer-config", STORE], {VARIABLE: "client.conf"})
     holder = (tmp_path / "keep.py", [], {VARIABLE: "big.conf"})

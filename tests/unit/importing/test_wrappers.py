@@ -373,6 +373,7 @@ def test_what_is_not_understood_stops_the_import(found, files, why):
     assert why in raised.value.why
 
 
+@pytest.mark.slow
 def test_a_running_wrapper_is_not_taken_for_its_engine(tmp_path):
     (tmp_path / "vllm").write_text("import sys; print(flush=True); sys.stdin.read()")
     (tmp_path / "launcher").write_text("import subprocess, sys; subprocess.run(sys.argv[1:])")

@@ -33,6 +33,7 @@ def test_recorded_stream_decodes_to_the_recorded_frames() -> None:
     assert all(frame.opcode in list(Opcode) for frame in frames)
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, len(STREAM) - 1), max_size=30))
 def test_any_split_gives_the_same_frames(cuts: list[int]) -> None:
     decoder, raws = FrameDecoder(), []
@@ -191,6 +192,7 @@ def test_a_lease_is_a_read_of_its_keys() -> None:
     assert framing.count_granted_keys(Opcode.BATCH_UPDATE_LEASE, answer, 2) == 2
 
 
+@pytest.mark.slow
 @given(st.sampled_from(sorted(framing.LOOKUP_OPCODES)), st.binary(max_size=80), st.integers(0, 100))
 def test_damaged_answers_never_raise(opcode: int, body: bytes, keys: int) -> None:
     raw = framing.encode_frame(opcode, 1, body)

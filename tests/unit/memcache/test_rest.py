@@ -112,6 +112,7 @@ async def test_nothing_listens(server: Server) -> None:
     assert caught.value.stable_code == "memcache.unreachable"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_seconds", [0.0, 0.02], ids=["silent", "a byte at a time"])
 async def test_the_deadline_covers_the_whole_call(server: Server, pause_seconds: float) -> None:
     server.answer = http(b"x" * 1000) if pause_seconds else b""

@@ -130,6 +130,7 @@ def test_meta_exit_status(start, plan: str, status: int) -> None:  # type: ignor
     assert process.returncode == status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_pool_closes_when_told_to_stop(start, number: signal.Signals) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "3")

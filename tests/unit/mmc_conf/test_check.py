@@ -335,6 +335,7 @@ def test_the_samples_in_the_wheel_are_fine() -> None:
     assert check_local((config / "mmc-local.conf").read_bytes(), "1.3.0") == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", [check_meta, check_local])
 def test_hostile_files_take_bounded_time_and_give_bounded_answers(check) -> None:  # type: ignore[no-untyped-def]
     hostile = [

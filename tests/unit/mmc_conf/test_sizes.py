@@ -90,6 +90,7 @@ def test_every_size_comes_back(size_bytes: int) -> None:
     assert parse_mmc_size(format_mmc_size(size_bytes)) == size_bytes
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     st.integers(0, TB), st.sampled_from(["host_shm", "host_tcp", "device_sdma", "DEVICE_RDMA"]), st.booleans()

@@ -75,6 +75,7 @@ def test_only_a_new_gateway_of_the_packages_gets_its_own_user(tmp_path, monkeypa
     assert inputs.make_toolchain(settings).gateway_user == (user if own_user else None)
 
 
+@pytest.mark.slow
 async def test_a_model_that_does_not_answer_is_named_and_keeps_its_last_answer(tmp_path, monkeypatch):
     monkeypatch.setattr("kvtierd.host.inventory.take_inventory", AsyncMock(return_value=BARE_HOST))
     config = tmp_path / "config.json"

@@ -43,6 +43,7 @@ async def taken_ports(tmp_path, monkeypatch, port, after_inventory):
     return [one.message for one in plan.refusals if one.code == "port.taken" and str(port) in one.message]
 
 
+@pytest.mark.slow
 async def test_a_listener_that_stays_is_a_conflict(tmp_path, monkeypatch, listener):
     process, port = listener
     (message,) = await taken_ports(tmp_path, monkeypatch, port, lambda inventory: inventory)

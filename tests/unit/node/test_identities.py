@@ -58,6 +58,7 @@ def unit(keys, *argv, **fields):
     return UnitSpec(id="kvtier-engine-e", kind="engine", name="e", argv=argv, kv_keys=keys, **fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("within", [0, TENSOR_BYTES // 2, TENSOR_BYTES - 1])
 def test_every_tensor_is_sampled_at_its_start_middle_and_end(model, within):
     seen = {fingerprint(model / SHARD)}
@@ -81,6 +82,7 @@ def test_a_small_file_of_another_format_is_read_whole(tmp_path, size, start):
     assert len(seen) == len(offsets) + 1
 
 
+@pytest.mark.slow
 async def test_a_copy_is_equal_whatever_its_path_times_links_and_other_files(store, model, tmp_path):
     copy = tmp_path / "snapshots" / "other name"
     copy.mkdir(parents=True)
@@ -139,6 +141,7 @@ def test_large_files_count_where_the_format_is_unknown(tmp_path):
     assert list(weight_samples.model_files(tmp_path)) == ["weights.unknown"]
 
 
+@pytest.mark.slow
 async def test_all_parts_of_a_split_gguf_count(store, tmp_path):
     first, second = (tmp_path / f"m-0000{number}-of-00002.gguf" for number in (1, 2))
     first.write_text("1")
@@ -194,6 +197,7 @@ def test_a_file_is_read_again_exactly_when_it_may_have_changed(model, monkeypatc
     assert weight_samples.stamp_and_fingerprint(file, known)[1] == fingerprint(file)
 
 
+@pytest.mark.slow
 async def test_fingerprints_outlast_the_daemon(store, tmp_path):
     keys = KeyPlan(weights=(os.__file__,))  # an old file
     first = await store.sample(keys, None)

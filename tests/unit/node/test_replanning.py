@@ -104,6 +104,7 @@ async def test_an_edit_is_not_taken_over(host, series):
     assert (host.node.plan.dies, host.node.plan.pool.budget_bytes) == (8, 64 * GIB)
 
 
+@pytest.mark.slow
 async def test_a_refused_reload_beside_a_good_plan_stays_refused(host):
     await host.boot(WHOLE)
     host.write("32GiB")

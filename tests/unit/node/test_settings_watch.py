@@ -23,6 +23,7 @@ async def watched(tmp_path, monkeypatch):
     return node, applier, note_after
 
 
+@pytest.mark.slow
 async def test_an_edit_is_a_note_until_it_is_applied(watched):
     _, applier, note_after = watched
     assert await note_after(more="# only a comment") == ""

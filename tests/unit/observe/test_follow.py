@@ -268,6 +268,7 @@ def test_what_is_no_regular_file_is_said_and_blocks_nobody(tmp_path):
     assert directory.problem
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_file(log):
     line = b"x" * 150 + b"\n"
     with log.path.open("wb") as file:

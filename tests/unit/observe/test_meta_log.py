@@ -88,6 +88,7 @@ def test_bytes_that_are_no_text_do_no_harm():
     assert sum(counts.errors.values()) == 1
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_whatever_stands_before_a_line_it_is_counted_once(noise):
     counts = MetaLogCounts()

@@ -111,6 +111,7 @@ async def test_a_metaservice_that_says_nonsense_is_named(host, clock, monkeypatc
         await observer.close()
 
 
+@pytest.mark.slow
 async def test_a_slow_loris_delays_nothing_and_is_asked_once_at_a_time(host, clock):
     meta = Meta()
     meta.stalled = True

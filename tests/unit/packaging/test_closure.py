@@ -44,6 +44,7 @@ def test_the_bundle_has_what_runs_and_nothing_for_developers():
     assert "memcache-hybrid" not in dependency_closure(["kvtierd"])
 
 
+@pytest.mark.slow
 def test_plugins_bring_only_what_kvtierd_lacks():
     base = dependency_closure(["kvtierd"], extras=frozenset({"memcache"}))
     assert dependency_closure(["kvtierd-vllm"]) - base == {"kvtierd-vllm"}

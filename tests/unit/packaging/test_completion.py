@@ -52,6 +52,7 @@ def test_bash_by_example(tmp_path, line, offers):
     assert bash_offers(tmp_path, line) == offers
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("zsh"), reason="zsh is not installed")
 def test_zsh_offers_verbs_and_options(tmp_path):
     (tmp_path / "_kvtierctl").write_text(completion.render_zsh_script())

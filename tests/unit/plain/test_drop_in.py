@@ -57,6 +57,7 @@ def test_no_rule_acts(name, settings, monkeypatch):
     assert Decider(settings.policy).limits.why_over_budget(proposal, NOW)
 
 
+@pytest.mark.slow
 def test_the_manual_names_each_automatic_restart_that_no_budget_holds_back():
     modules = set()
     for file in Path("kvtierd").rglob("*.py"):

@@ -37,6 +37,7 @@ def engine_of(plan):
     return next(unit for unit in plan.units if unit.kind == "engine")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plugin", "config", "note"),
     [
@@ -75,12 +76,14 @@ def test_the_verb_reads_the_file_also_with_a_recorded_inventory(plan, tmp_path, 
     assert "its port (8222) is overridden" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_engine_is_asked_under_the_name_in_its_file_also_while_that_is_broken(plan):
     for config in ("served-model-name: [x, y]", "served-model-name: ["):
         engine = engine_of(plan(VLLM, config, "args.keep-model-path = true"))
         assert (engine.talk.generation.body["model"], engine.setup.model) == ("x", "x")
 
 
+@pytest.mark.slow
 def test_a_name_that_looks_like_a_relative_path_leaves_the_engine_in_its_home(plan):
     named = engine_of(plan(VLLM, "", 'args.served-model-name = "./m"'))
     assert named.cwd == named.env["HOME"]

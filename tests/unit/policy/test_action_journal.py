@@ -117,6 +117,7 @@ def test_it_is_bounded_and_what_is_under_way_stays(make):
     assert journal.get(4000) is not None
 
 
+@pytest.mark.slow
 def test_half_done_ones_go_too_in_the_end(make):
     journal = make(kept_rows=10)
     journal.begin(proposal())
@@ -218,6 +219,7 @@ def test_a_directory_that_cannot_be_made_is_said(tmp_path, said):
     assert len(said) == 1
 
 
+@pytest.mark.slow
 def test_it_can_be_used_from_several_threads(make):
     journal = make()
 

@@ -251,6 +251,7 @@ async def test_the_next_daemon_knows_what_was_done(driver: ControllerDriver) -> 
     assert driver.controller.decider.limits.next_id == DETACH + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "content", [b"{", b"[]", b"\xff\xfe", b'{"version": 99}', b"[" * 100_000, b" " * (5 << 20)]
 )

@@ -59,6 +59,7 @@ def rates(curve):
     return pytest.approx(list(curve.by_factor.values()), abs=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_it_agrees_with_size_trace_however_often_calls_are_repeated(ranks):
     asked = random.Random(2).choices(range(1500), [1 / (n + 20) for n in range(1500)], k=2500)
@@ -120,6 +121,7 @@ def test_a_purge_empties_a_pool_of_any_size():
     assert rates(curve) == [0, 0, 0, 0]
 
 
+@pytest.mark.slow
 def test_hits_of_an_ssd_are_not_those_of_dram():
     site = Site(totals={"flushed_bytes": 1})
     site.blocks = 10_000
@@ -148,6 +150,7 @@ def test_a_late_report_is_applied_in_the_order_of_time():
     assert rates(curve) == [0, 0, 1, 1]
 
 
+@pytest.mark.slow
 def test_the_rate_recovers_from_a_burst():
     site = Site()
     site.model.add([], 10)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -203,6 +204,7 @@ anything = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(anything)
 def test_whatever_is_seen(what: ReconcileInput) -> None:
     found = reconcile(what)

@@ -75,6 +75,7 @@ async def test_a_disk_that_is_missing_at_boot_is_off_until_apply(rig):
     assert [kind for kind in event_kinds(rig.node) if kind.startswith("ssd")] == ["ssd.off", "ssd.on"]
 
 
+@pytest.mark.slow
 async def test_a_reload_that_adds_a_bad_disk_is_refused(rig):
     await rig.boot("")
     rig.disk = GOOD.model_copy(update={"ours": False})
@@ -83,6 +84,7 @@ async def test_a_reload_that_adds_a_bad_disk_is_refused(rig):
         await rig.applier.reload(True)
 
 
+@pytest.mark.slow
 async def test_every_start_needs_a_fresh_check(rig):
     await rig.boot()
     for outdate in (
@@ -109,6 +111,7 @@ async def test_a_holder_stops_writing_to_a_disk_that_was_mounted(rig):
     assert ([r.unit for r in rig.node.restarts.requests], rig.holder.disks) == ([HOLDER], ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tier", "apart_seconds", "off"), [("meta_up", 10, True), ("down", 10, False), ("meta_up", 2000, False)]
 )

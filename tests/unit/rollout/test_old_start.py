@@ -56,6 +56,7 @@ def value_of(spec, option):
     return spec.argv[spec.argv.index(option) + 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plugin", ["sglang", "vllm-ascend", "refengine"])
 async def test_it_loads_the_old_weights_under_their_keys_and_its_old_name(host, plugin):
     old = await host.revision(plugin=plugin)
@@ -93,6 +94,7 @@ async def test_a_container_gets_the_old_image_and_sees_the_old_weights(host, mou
         await host.old_spec(old)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plugin", ["sglang", "vllm-ascend"])
 @pytest.mark.parametrize(("name", "is_one_model"), [("chat", True), ("code", False)])
 async def test_copies_at_two_paths_are_one_model_by_their_served_name(host, plugin, name, is_one_model):
@@ -101,6 +103,7 @@ async def test_copies_at_two_paths_are_one_model_by_their_served_name(host, plug
     assert bool(first.services & second.services) == is_one_model
 
 
+@pytest.mark.slow
 async def test_overwritten_weights_are_gone(host):
     old = await host.revision()
     (host.old / "model.bin").write_text("trunc")
@@ -108,6 +111,7 @@ async def test_overwritten_weights_are_gone(host):
         await host.old_spec(old)
 
 
+@pytest.mark.slow
 async def test_removed_weights_are_gone_although_their_id_is_stated(host):
     old = await host.revision(weights_id="v1")
     host.switch()
@@ -116,6 +120,7 @@ async def test_removed_weights_are_gone_although_their_id_is_stated(host):
         await host.old_spec(old)
 
 
+@pytest.mark.slow
 async def test_weights_that_the_command_does_not_name_cannot_be_kept(host):
     old = await host.revision()
     spec = old.spec.model_copy(update={"argv": ("engine", "--served-model-name", str(host.link))})

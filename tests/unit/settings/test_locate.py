@@ -1,5 +1,6 @@
 import tomllib
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -52,6 +53,7 @@ def test_an_absent_key_is_shown_at_its_parent():
     assert line_of(lines, ("nowhere",)) is None
 
 
+@pytest.mark.slow
 @given(st.text(max_size=300))
 def test_any_text_is_survived(text):
     count = len(text.splitlines())

@@ -99,6 +99,7 @@ def test_its_quirks() -> None:
         assert [r.method for r in service.requests] == ["GET", "GET", "HEAD", "PUT"]
 
 
+@pytest.mark.slow
 async def test_one_that_hangs_and_one_that_is_gone() -> None:
     with FakeMetaService(keys=["a", "b"]) as service:
         client = MetaClient(service.url)

@@ -72,6 +72,7 @@ def swallow() -> None:
 continue_once: list[int] = []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", [backtrack, swallow, hang])
 def test_a_call_that_does_not_come_back_is_ended(call: Callable[[], object]) -> None:
     continue_once.clear()

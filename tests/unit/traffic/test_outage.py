@@ -93,6 +93,7 @@ def test_a_scanner_on_an_idle_node_is_no_outage(model):
     assert model.run(100, {"404": 20}) == ""
 
 
+@pytest.mark.slow
 def test_a_scanner_that_goes_on_when_the_clients_leave_at_a_change_is_no_outage():
     model = Model()
     rng = random.Random(2)

@@ -142,6 +142,7 @@ def test_a_sigterm_to_the_group_is_for_the_unit(tmp_path: Path) -> None:
         assert process.wait(PATIENCE_SECONDS) == -signal.SIGKILL, "the guard is still there"
 
 
+@pytest.mark.slow
 def test_systemd_is_fed_up_to_the_deadline_and_the_unit_knows_nothing_of_it(tmp_path: Path) -> None:
     file = tmp_path / "lease"
     deadline = boottime_seconds() + 60

@@ -109,6 +109,7 @@ async def test_http_endless_body_is_bounded(serve: Serve) -> None:
     assert not (await probe(await serve(answer), body_contains="ok")).ok
 
 
+@pytest.mark.slow
 async def test_a_silent_server_takes_the_limit_and_no_longer(serve: Serve) -> None:
     begun = time.monotonic()
     result = await probe(await serve(b""), timeout_seconds=0.2)

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import kvtierd
 
 ROOT = str(Path(kvtierd.__file__).parent.parent)
@@ -35,6 +37,7 @@ def test_the_keeper_imports_only_what_it_needs() -> None:
     assert not heavy & modules_of("kvtierd.units.shim.keeper")
 
 
+@pytest.mark.slow
 def test_both_phases_need_the_standard_library_only() -> None:
     for module in ("kvtierd.units.shim.keeper", "kvtierd.units.shim.start"):
         foreign = (

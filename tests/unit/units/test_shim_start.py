@@ -81,6 +81,7 @@ def test_a_shim_that_dies_says_why(request_of_a_start, tmp_path):
     assert answer["message"].endswith("ZeroDivisionError: division by zero")
 
 
+@pytest.mark.slow
 def test_a_unit_starts_where_there_are_no_subreapers(request_of_a_start, tmp_path):
     answer = answer_of_a_launcher(
         request_of_a_start,

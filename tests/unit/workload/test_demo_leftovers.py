@@ -58,5 +58,6 @@ def test_old_reports_go(tmp_path):
     assert kept[-2].name == "2019"
 
 
+@pytest.mark.slow
 def test_orphans_are_ended_and_reaped_but_not_a_child_that_the_shell_started():
     subprocess.run([sys.executable, "-c", ORPHANS], check=True)

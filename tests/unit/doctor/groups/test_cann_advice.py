@@ -44,6 +44,7 @@ def test_without_cann_the_advice_is_to_install_link_or_use_containers(root):
     assert check(root)[:2] == ("ok", "/usr/local/Ascend/cann")
 
 
+@pytest.mark.slow
 def test_with_cann_the_advice_is_to_remove_a_stale_override(root):
     outcome = check(root, SETTINGS + '\n[engine.env]\nASCEND_HOME_PATH = "/gone"\n')
     assert outcome.severity == "fail"

@@ -34,6 +34,7 @@ def test_one_piece():
     assert parse([STREAM]) == EVENTS
 
 
+@pytest.mark.slow
 @slow
 @given(CUTS)
 def test_cut_anywhere_gives_the_same_events(cuts):

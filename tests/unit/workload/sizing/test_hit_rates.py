@@ -58,6 +58,7 @@ def test_a_trace_without_repetition_has_a_flat_curve_and_one_without_blocks_is_r
     assert error.value.stable_code == "sizing.no-blocks"
 
 
+@pytest.mark.slow
 def test_a_sampled_curve_says_its_error() -> None:
     rates = rates_of(loop(4000, 3, rate=0.5))
     assert rates.error is not None

@@ -182,6 +182,7 @@ async def test_with_prefix_caching_off_l3_is_proved_alone(faults, code, details)
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faults", [(), ("no l1",)])
 async def test_an_engine_that_remembers_a_miss_is_asked_again_when_it_has_forgotten(faults, monkeypatch):
     assert (await run(Engine("remembers a miss", *faults))).fault.code == "not-prefetched"
@@ -202,6 +203,7 @@ async def test_a_prompt_that_is_too_long_is_fitted_to_the_engine(model):
     assert "--length" in proof.remarks[0]
 
 
+@pytest.mark.slow
 async def test_the_prompts_that_push_it_out_of_l1_are_fitted_too():
     assert (await run(Engine("small l1", limit=600), flush=None)).fault is None
 
