@@ -7,14 +7,13 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.workload.load.client import Dialect, OpenAiClient, RequestFailure
 from kvtierd.workload.load.http_stream import ServerOrigin
 
 T = TypeVar("T")
-_DIALECT: Final = Dialect(api="completions", ignore_eos=False, min_tokens=False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -28,19 +27,27 @@ class Completion:
 
 
 def complete(
-    host: str, port: int, *, model: str, prompt: str, max_tokens: int, timeout_seconds: float = 60.0
+    host: str,
+    port: int,
+    *,
+    model: str,
+    prompt: str,
+    max_tokens: int,
+    timeout_seconds: float = 60.0,
+    ignore_eos: bool = False,
 ) -> Completion:
     """Streams one completion at temperature 0.
 
     Raises:
         KvtierError: the server cannot be reached, answers with an error, or ends the stream in the middle.
     """
+    dialect = Dialect(api="completions", ignore_eos=ignore_eos, min_tokens=False)
     messages = [{"role": "user", "content": prompt}]
     answer = _run_with_client(
         host,
         port,
         lambda client: client.send_request(
-            _DIALECT, model, messages, max_tokens=max_tokens, timeout_seconds=timeout_seconds
+            dialect, model, messages, max_tokens=max_tokens, timeout_seconds=timeout_seconds
         ),
     )
     if answer.failure is not None:

@@ -297,6 +297,7 @@ def _send_prompts(
                 prompt=text,
                 max_tokens=MAX_TOKENS,
                 timeout_seconds=node.max_wait_seconds,
+                ignore_eos=True,  # after some texts, a model's first token ends the answer
             )
         )
     if all("kvtier" in a.usage for a in answers):
