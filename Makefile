@@ -47,7 +47,7 @@ else
 endif
 
 test: $(VENV)/.ready  ## the unit tests, and the main path with the real MemCache (two minutes)
-	$(BIN)/pytest -n 2 --dist worksteal tests/e2e/test_daemon_real.py tests/compat tests/unit tests/endurance tests/faults plugins/*/tests -m "unit or main_path" $(PYTEST_ARGS)
+	$(BIN)/pytest -n 2 --dist worksteal -p no:hypothesispytest tests/e2e/test_daemon_real.py tests/compat tests/unit tests/endurance tests/faults plugins/*/tests -m "unit or main_path" $(PYTEST_ARGS)
 
 lint: setup  ## ruff, mypy --strict, import contracts
 	$(BIN)/ruff check .

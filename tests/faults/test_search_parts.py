@@ -12,12 +12,11 @@ from tests.faults.schedule import TARGETS_OF_ACTION, WINDOWS, Schedule, Step, dr
 from tests.faults.search import Outcome
 from tests.faults.traffic import ABILITIES, LATEST_COPY_SECONDS
 
-pytestmark = pytest.mark.unit
+pytestmark = [pytest.mark.slow, pytest.mark.unit]
 SCHEDULES = [draw(seed) for seed in range(2000)]
 EPISODES = [episode for schedule in SCHEDULES for episode in schedule.episodes]
 
 
-@pytest.mark.slow
 def test_a_schedule_follows_from_its_seed_and_from_its_text():
     for seed, schedule in enumerate(SCHEDULES):
         assert draw(seed) == schedule == Schedule.parse(f"# a comment\n{schedule}\n")
@@ -69,7 +68,6 @@ def lab_with(*, working=ABILITIES, wrong=0, complaint="", capacity_bytes=100):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "kind"),
     [

@@ -164,6 +164,7 @@ SHOWN = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", SHOWN)
 def test_what_does_not_come_from_the_daemon(terminal, what):
     @FEW

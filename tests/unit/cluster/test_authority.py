@@ -32,7 +32,7 @@ peers = [{ name = "host-a", address = "10.0.0.1" }, { name = "host-b", address =
 
 
 FULL_KEY_BITS = certs.KEY_BITS
-pytestmark = pytest.mark.usefixtures("quick_keys")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_keys")]
 
 
 @pytest.fixture
@@ -77,7 +77,6 @@ def mode(file):
     return stat.S_IMODE(file.stat().st_mode)
 
 
-@pytest.mark.slow
 def test_keys_are_of_the_size_that_memcache_wants(tmp_path, monkeypatch):
     monkeypatch.setattr(certs, "KEY_BITS", FULL_KEY_BITS)
     made = certs.make_authority(tmp_path / "ca").issue("host-a", "prod")
@@ -312,7 +311,6 @@ def test_a_certificate_for_servers_only(ca, tmp_path, monkeypatch):
 # -- kvtierctl certs
 
 
-@pytest.mark.slow
 def test_certificates_for_all_peers(run, tmp_path):
     (tmp_path / "kvtierd.toml").write_text(SETTINGS)
     assert run("certs", "init", tmp_path / "ca")[0] == 0

@@ -37,6 +37,8 @@ from tests.support.waiting import PATIENCE_SECONDS, until
 from tests.unit.cluster.certificates_lab import CLUSTER, put, yesterday
 from tests.unit.cluster.peer_lab import free_port, settings
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("a", "b", "c")
 
 
@@ -395,7 +397,6 @@ def _channel_with(served, ca, trusted, **issue):
     return grpc.aio.secure_channel(f"127.0.77.1:{served.port}", credentials, options=options)
 
 
-@pytest.mark.slow
 async def test_good_callers_are_not_counted_as_failed_handshakes(secure):
     for _ in range(3):
         other = secure.link_of("b")
@@ -440,7 +441,6 @@ async def test_a_server_with_a_wrong_certificate_is_not_believed_and_logged_once
 # -- what is bounded
 
 
-@pytest.mark.slow
 async def test_a_message_that_is_too_large_is_refused_counted_and_logged_once(secure, monkeypatch):
     monkeypatch.setattr(module, "UNREAD_SECONDS", 0.3)
     caller = secure.caller("b", options=[("grpc.max_send_message_length", -1)])
@@ -467,7 +467,6 @@ async def test_messages_that_no_kvtierd_would_send_are_counted_and_logged_once(s
     assert len(logs) == 1
 
 
-@pytest.mark.slow
 async def test_a_peer_that_calls_without_end_is_slowed_down_and_others_are_not(secure, monkeypatch):
     monkeypatch.setattr(module, "BURST_CALLS", 10.0)
     monkeypatch.setattr(module, "CALLS_PER_SECOND", 5.0)
@@ -489,7 +488,6 @@ async def views_of(call, count):
         return [await call.read() for _ in range(count)]
 
 
-@pytest.mark.slow
 async def test_a_watcher_gets_what_there_is_each_change_and_signs_of_life(secure, monkeypatch):
     monkeypatch.setattr(module, "HEARTBEAT_SECONDS", 0.1)
     call = secure.caller("b").stub.WatchView(
@@ -567,7 +565,6 @@ async def test_a_watcher_that_goes_away_leaves_nothing_behind(secure):
     await until(lambda: not secure.network.server.streams)
 
 
-@pytest.mark.slow
 async def test_a_watcher_that_does_not_take_what_it_gets_is_dropped_others_go_on(secure, monkeypatch):
     monkeypatch.setattr(module, "SLOW_WATCHER_SECONDS", 0.5)
     small_window = [
@@ -680,7 +677,6 @@ async def test_a_peer_without_the_call_has_no_gateway_and_no_problem(tmp_path, m
         assert not link.problem
 
 
-@pytest.mark.slow
 async def test_an_idle_connection_whose_peer_has_vanished_is_closed(tmp_path, monkeypatch):
     quick = ("grpc.keepalive_time_ms", "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms")
     options = dict(module.SERVER_OPTIONS) | dict.fromkeys(quick, 300)
@@ -704,7 +700,6 @@ def failed_handshakes(served):
     return served.refused.get(("(unknown)", "no-handshake"), 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("greets", [True, False], ids=["as it is", "control"])
 async def test_a_link_that_connects_again_between_two_heartbeats(tmp_path, ca, greets):
     served = Served(tmp_path, ca, free_port(len(NAMES)))
@@ -723,7 +718,6 @@ async def test_a_link_that_connects_again_between_two_heartbeats(tmp_path, ca, g
         assert failed_handshakes(served) == (0 if greets else 1)
 
 
-@pytest.mark.slow
 async def test_the_probes_of_certs_install_and_voters_accept(secure):
     cluster = secure.settings("b")
     peer = cluster.peers[0]

@@ -13,6 +13,8 @@ from kvtierd.errors import ClusterError
 from tests.support.waiting import PATIENCE_SECONDS
 from tests.unit.cluster.certificates_lab import cluster_settings, put, yesterday
 
+pytestmark = pytest.mark.slow
+
 METHOD = "/test/Who"
 
 
@@ -155,7 +157,6 @@ async def test_a_server_of_another_cluster_of_the_same_authority(ca, tmp_path):
         assert await ask(node(put(tmp_path / "b", ca, "host-b")), port) == "UNAVAILABLE"
 
 
-@pytest.mark.slow
 async def test_certificates_from_elsewhere_have_plain_names_only(ca, tmp_path):
     def plain(name):
         return node(put(tmp_path / name, ca, name, names=(name, f"{name}.example.com")))
@@ -173,7 +174,6 @@ async def test_a_certificate_for_two_peers_must_say_which(ca, tmp_path):
         assert await ask(both, port, claimed="host-c") == "host-c"
 
 
-@pytest.mark.slow
 async def test_our_own_certificates_work(tmp_path, quick_keys):
     authority = certs.make_authority(tmp_path / "ca")
     nodes = {}
@@ -212,7 +212,6 @@ async def test_a_port_that_is_taken(server, ca, tmp_path):
     assert refused.value.stable_code == "cluster.listen"
 
 
-@pytest.mark.slow
 async def test_renewed_certificates_without_a_restart(ca, tmp_path, at_once):
     """The whole authority is changed while the server runs: first both are trusted, then only the new one."""
     new = trustme.CA()

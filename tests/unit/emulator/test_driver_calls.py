@@ -15,6 +15,8 @@ import pytest
 from kvtierd.emulator.build import EmulatedDriver, ensure_driver
 from tests.support.waiting import LONGEST_SECONDS
 
+pytestmark = pytest.mark.slow
+
 INVALID_PARAM = 107000
 INVALID_DEVICE = 107001
 DRV_INVALID_VALUE = 3
@@ -36,7 +38,6 @@ def acl(built: EmulatedDriver) -> ctypes.CDLL:
     return ctypes.CDLL(str(built.library_dir / "libascendcl.so"))
 
 
-@pytest.mark.slow
 def test_a_device_is_a_number(acl: ctypes.CDLL) -> None:
     device = c_int32(-1)
     assert acl.aclrtSetDevice(3) == 0
@@ -46,7 +47,6 @@ def test_a_device_is_a_number(acl: ctypes.CDLL) -> None:
     assert acl.aclrtGetSocName() == b"Ascend910B3"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cards", "visible", "logical", "physical"),
     [

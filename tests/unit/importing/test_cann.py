@@ -9,6 +9,8 @@ from kvtierd.plan.environment import usual_cann_env
 from kvtierd.settings import Settings
 from tests.support.imports import import_running, run_import, write_file
 
+pytestmark = pytest.mark.slow
+
 OWN = "/opt/hw/cann-8.5.1"
 SOURCE = f"source {OWN}/set_env.sh"
 SERVE = "vllm serve /m"

@@ -17,6 +17,8 @@ from kvtierd.node.planning.inputs import plan_for, read_inventory
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 
+pytestmark = pytest.mark.slow
+
 HOST = Path(__file__).parents[2] / "fixtures/inventory/a2-8cards.json"
 STORE = {
     "kv_connector": "AscendStoreConnector",
@@ -118,7 +120,6 @@ def test_the_plan_has_the_old_options_and_variables_but_for_the_listed_differenc
     assert listed.isdisjoint([*old, *env])
 
 
-@pytest.mark.slow
 def test_a_container_and_the_script_that_is_run_in_it(run, tmp_path):
     (tmp_path / "local.conf").write_text(
         "ock.mmc.local_service.dram.size = 3GB\nock.mmc.meta_service_url = tcp://127.0.0.1:5100\n"
@@ -187,7 +188,6 @@ def test_sglang_brings_its_pool_and_l2(run):
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["vllm serve /m", "sglang serve --model-path /m"])
 def test_secrets_go_into_private_files_and_nothing_is_overwritten(run, tmp_path, engine):
     output, script = (
@@ -276,7 +276,6 @@ def test_a_container_keeps_the_cards_that_its_engine_does_not_use(run, tmp_path)
     assert "--privileged" not in unit.argv
 
 
-@pytest.mark.slow
 def test_two_engines_of_one_container_get_neither_the_same_card_nor_privileges(run, tmp_path):
     result = run(*in_container_with_all_cards("4,5", "2,3"))
     higher, lower = tomllib.loads(result["settings"])["engine"]

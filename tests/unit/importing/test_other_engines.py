@@ -13,6 +13,8 @@ from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from tests.support.plan_lab import host
 
+pytestmark = pytest.mark.slow
+
 SGLANG = "python3 -m sglang.launch_server --model-path /m"
 EMBEDDING = "ASCEND_RT_VISIBLE_DEVICES=7 vllm serve /e --runner pooling --port 8170"
 MOONCAKE = {

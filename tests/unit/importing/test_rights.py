@@ -36,7 +36,10 @@ from kvtierd.settings import Settings, load_settings
 from kvtierd.settings.runtime_dir import record_validated
 from tests.unit.importing.second_user import acting_as
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act for a second user")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root can act for a second user"),
+]
 
 INVENTORIES = Path(__file__).parents[2] / "fixtures/inventory"
 RECORDED = ("--inventory", INVENTORIES / "a2-8cards.json")
@@ -117,7 +120,6 @@ def engines_of(process, user):
         )[0]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path(SYSTEM_PYTHON).exists(), reason="needs an interpreter that every user can run")
 @pytest.mark.parametrize(
     ("script_owner", "code_owner", "uids"),
@@ -143,7 +145,6 @@ def test_as_whom_the_code_of_a_search_path_runs(
     assert engine["env"] == {"PYTHONPATH": f"{place}/code"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", NAMED_FILES)
 def test_a_private_file_is_read_only_for_root_and_gives_private_settings(place, kvtierctl, kind):
     name, text, start = NAMED_FILES[kind]
@@ -187,7 +188,6 @@ def test_a_users_link_gives_that_user_no_secret(place, kvtierctl, monkeypatch, t
     assert any("key-4711" in file.read_text() for file in (place / "control").rglob("*") if file.is_file())
 
 
-@pytest.mark.slow
 def test_a_users_link_to_a_public_script_is_imported(place, kvtierctl):
     script = write(place / "serve.sh", "\ufeff# 启动\r\nvllm serve /m --port 4711\r")
     (engine,) = tables_of(kvtierctl("import", link_of(NOBODY, place, script), *RECORDED))["engine"]
@@ -226,7 +226,6 @@ def test_a_users_file_does_not_give_units_of_root(place, kvtierctl, start):
         assert ("not as root" in str(result["engines"][0]["remarks"])) == bool(user)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", ["vllm serve /m", "docker exec e vllm serve /m"])
 def test_a_users_container_does_not_become_roots_by_roots_script(place, kvtierctl, command):
     script = write(place / "serve.sh", command)
@@ -274,7 +273,6 @@ def test_the_user_in_a_container_also_runs_memcache_and_owns_the_key(place, kvti
     assert {Path(file).stat().st_uid for file in result["written"][1:]} == {1234}
 
 
-@pytest.mark.slow
 def test_a_file_that_names_a_third_user_or_that_anybody_can_change_is_refused(place, kvtierctl):
     def error_code(owner, mode):
         script = write(place / "serve.sh", "sudo -u daemon vllm serve /m", owner, mode)
@@ -383,7 +381,6 @@ async def test_a_link_in_a_container_does_not_lead_to_the_host(place):
     assert (await inspect_path("/link", with_text=True, root=str(root))).text == "its own\n"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("series", ["auto", "emulated"])
 @pytest.mark.parametrize("code", ['python = "PLACE/python3"', 'env = { PYTHONPATH = "PLACE" }'])
 def test_plan_warns_of_a_unit_of_root_whose_code_a_user_can_change(place, kvtierctl, series, code):

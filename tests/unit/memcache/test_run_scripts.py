@@ -16,6 +16,8 @@ import kvtierd.memcache
 from tests.support.mentions import Mentions
 from tests.support.waiting import PATIENCE_SECONDS
 
+pytestmark = pytest.mark.slow
+
 SCRIPTS = Path(kvtierd.memcache.__file__).parent
 NAMES = ("run_meta.py", "run_pool.py", "run_purge.py")
 STAND_IN = """
@@ -130,7 +132,6 @@ def test_meta_exit_status(start, plan: str, status: int) -> None:  # type: ignor
     assert process.returncode == status
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_pool_closes_when_told_to_stop(start, number: signal.Signals) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "3")
@@ -152,7 +153,6 @@ def test_pool_stops_when_told_just_before_init_ends(start):
     assert process.returncode == 0
 
 
-@pytest.mark.slow
 def test_pool_stops_while_init_hangs(start) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "0", plan="init-hangs")
     await_line(process, "init device")
@@ -162,7 +162,6 @@ def test_pool_stops_while_init_hangs(start) -> None:  # type: ignore[no-untyped-
     assert "stop before" in errors
 
 
-@pytest.mark.slow
 def test_pool_gives_up_on_init(start) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "0", "--init-deadline", "0.2", plan="init-hangs")
     process.communicate(timeout=PATIENCE_SECONDS)
@@ -178,7 +177,6 @@ def test_pool_is_refused(start, plan: str) -> None:  # type: ignore[no-untyped-d
     assert "ready" not in output
 
 
-@pytest.mark.slow
 def test_pool_ends_although_close_hangs(start) -> None:  # type: ignore[no-untyped-def]
     process = start("run_pool.py", "--device", "0", "--close-deadline", "0.2", plan="close-hangs")
     await_line(process, "ready")
@@ -198,7 +196,6 @@ def test_purge_takes_no_rank_and_closes(start) -> None:  # type: ignore[no-untyp
     assert lines[4].startswith("kvtierd-purge done seconds=")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plan", "status"),
     [

@@ -22,6 +22,8 @@ from kvtierd.settings import load_settings
 from tests.support.nodes import from_toml, merge, to_toml
 from tests.support.plan_lab import host
 
+pytestmark = pytest.mark.slow
+
 RECORDER = '#!/bin/bash\nprintf "%s\\0" "$@" END-OF-ARGUMENTS\nexec /usr/bin/env -0\n'
 AWKWARD = "a b'c\"d $HOME `echo e` $(echo f); * \\ !g\nh 名"
 ON_HOST = {"runner": None, "image": None}
@@ -158,7 +160,6 @@ def test_every_value_arrives_unchanged_in_a_container(lab):
     assert variables["PYTHONPATH"] == f"{path}:/of/the/image"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("runner", ["host", "docker"])
 def test_secrets_reach_the_engine_from_a_private_file(lab, runner):
     env = {"HF_TOKEN": "hush-one", "https_proxy": "http://me:hush-two@proxy.invalid", "COPY": "x hush-one"}
@@ -232,7 +233,6 @@ def test_engines_with_other_kv_keep_other_keys(lab, models, args, share_keys):
     assert (first == second) is share_keys
 
 
-@pytest.mark.slow
 def test_sglang_s_tag_depends_on_the_model(lab):
     tags = []
     for number, model in enumerate(("/legal/final", "/medical/final", "/legal/final")):
@@ -242,7 +242,6 @@ def test_sglang_s_tag_depends_on_the_model(lab):
     assert tags[0] == tags[2] != tags[1]
 
 
-@pytest.mark.slow
 def test_a_cluster_needs_consent_and_gets_one_metaservice(lab, monkeypatch):
     settings = example("cluster-gateway-a2")
     master, other, *_ = settings["cluster"]["peers"]
@@ -258,7 +257,6 @@ def test_a_cluster_needs_consent_and_gets_one_metaservice(lab, monkeypatch):
         assert [text.partition(":")[0] for text in result["left_out"]] == ["[cluster]", "[gateway]"]
 
 
-@pytest.mark.slow
 def test_what_has_no_plain_form_is_named(lab):
     engines = {"qwen3-sglang": {"l3_switch": True}, "other": {"plugin": "absent"}}
     pool = {"ssd": ["/dev/nvme9n1"], "placement": "standalone"}
@@ -305,7 +303,6 @@ ROUND_TRIPS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ROUND_TRIPS)
 def test_import_gives_the_same_engine_back(lab, case):
     settings, inventory = ROUND_TRIPS[case]

@@ -14,6 +14,8 @@ from kvtierd.workload.verify import proof as proof_module
 from kvtierd.workload.verify.engine_under_test import EngineUnderTest
 from kvtierd.workload.verify.proof import ProofOptions, random_prompt, verify_engine
 
+pytestmark = pytest.mark.slow
+
 BLOCK = 100
 TOO_LONG = "This is longer than the maximum context length."
 
@@ -182,7 +184,6 @@ async def test_with_prefix_caching_off_l3_is_proved_alone(faults, code, details)
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("faults", [(), ("no l1",)])
 async def test_an_engine_that_remembers_a_miss_is_asked_again_when_it_has_forgotten(faults, monkeypatch):
     assert (await run(Engine("remembers a miss", *faults))).fault.code == "not-prefetched"
@@ -203,7 +204,6 @@ async def test_a_prompt_that_is_too_long_is_fitted_to_the_engine(model):
     assert "--length" in proof.remarks[0]
 
 
-@pytest.mark.slow
 async def test_the_prompts_that_push_it_out_of_l1_are_fitted_too():
     assert (await run(Engine("small l1", limit=600), flush=None)).fault is None
 
@@ -299,7 +299,6 @@ async def test_a_dead_engine_is_an_error():
     assert caught.value.stable_code == "engine.no-answer"
 
 
-@pytest.mark.slow
 def test_prompts_repeat_by_seed_and_share_no_beginning():
     assert random_prompt(1, 500) == random_prompt(1, 500)
     assert len(random_prompt(1, 500)) == 500
