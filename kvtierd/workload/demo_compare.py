@@ -12,6 +12,7 @@ from typing import Final
 import platformdirs
 
 from kvtierd.errors import StateError
+from kvtierd.plugins import load_plugins
 from kvtierd.settings.sources import DROP_IN_DIRECTORY
 from kvtierd.workload.compare.sequence import Comparison, compare
 from kvtierd.workload.dataset.convert import ConvertOptions, convert
@@ -19,13 +20,20 @@ from kvtierd.workload.dataset.sample import write_sample
 from kvtierd.workload.demo import ENGINE, DemoNode, Say
 from kvtierd.workload.load.runner import LoadSettings
 from kvtierd.workload.load.start import RunRequest
+from kvtierd.workload.report.plots import import_headless_pyplot
 from kvtierd.workload.report.write import Report, write_report
 
 DOCUMENTS: Final = 4
-WORDS: Final = 52  # about 330 bytes, which are the reference engine's tokens
-L1: Final = "3MiB"  # holds two documents
+WORDS: Final = 36  # about 230 bytes, which are the reference engine's tokens
+L1: Final = "2MiB"  # holds two documents
 MAX_TOKENS: Final = 2
 KEPT_REPORTS: Final = 10
+
+
+def load_comparison_libraries() -> None:
+    """Imports the plugins and matplotlib. The first time, that takes several seconds."""
+    load_plugins()
+    import_headless_pyplot()
 
 
 def run_demo_comparison(node: DemoNode, say: Say) -> Report:

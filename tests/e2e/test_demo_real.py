@@ -62,7 +62,7 @@ def test_two_demos_at_once_both_pass_keep_their_reports_and_leave_no_process(tmp
 
 
 def test_it_says_what_the_pool_adds_and_ends_with_the_next_step(tmp_path):
-    """The prompts are those of make demo. After one of them the model would end its answer at once."""
+    """After one of these prompts, the model would end its answer at once."""
     demo = start_demo("--prompts", "3", "--length", "1000", XDG_CACHE_HOME=str(tmp_path))
     output, errors = demo.communicate()
     hit_rates = re.search(r"the pool took the hit rate from ([\d.]+)% to ([\d.]+)%", output)

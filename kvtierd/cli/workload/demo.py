@@ -163,7 +163,7 @@ def demo(
         # Entering the node starts its daemon. The node cleans up when the block is left, and when its start fails.
         with reword_errors(), _make_demo_node(say, engine, python, str(model or HUB_MODEL)) as node:
             if comparison:
-                _import_plotting()
+                _prepare_cache_comparison()  # while the node starts
             node.wait_ready()
             passes = _run_passes(node, _read_prompt_texts(prompts, length), say)
             reply = wait_for_settled_status(node) if as_json else None
@@ -194,11 +194,10 @@ def demo(
         _print_conclusion(passes, engine, report)
 
 
-def _import_plotting() -> None:
-    """Loads the libraries for the comparison's plots while the node starts. The first time, that takes several seconds."""
-    from kvtierd.workload.report.plots import import_headless_pyplot
+def _prepare_cache_comparison() -> None:
+    from kvtierd.workload.demo_compare import load_comparison_libraries
 
-    import_headless_pyplot()
+    load_comparison_libraries()
 
 
 def _run_cache_comparison(node: DemoNode, say: _StepPrinter) -> Report:
