@@ -24,7 +24,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-gain bench-load bench-engines bench-hangs lock lock-python clean
+.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-gain bench-load bench-engines bench-hangs lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -211,6 +211,9 @@ packages: $(VENV)/.packages-ready  ## .deb and .rpm for x86_64 and aarch64 into 
 release: $(VENV)/.packages-ready  ## those packages, wheels, the manual and checksums into a new dist/release/, for hosts without internet
 	rm -rf dist/release
 	$(call build_packages,--complete --out dist/release $(PACKAGES_ARGS))
+
+packages-for-tests: $(VENV)/.packages-ready  ## a release and a higher version into .cache/test-packages, unless they are up to date; the tests install them
+	PYTHONPATH=packaging $(BIN)/python -m tests.support.packages
 
 lint-workflows:  ## check .github/workflows with actionlint (needs micromamba, which fetches it)
 	test -x $(ACTIONLINT)/bin/actionlint || micromamba create --yes --quiet --prefix ./$(ACTIONLINT) --override-channels --channel conda-forge actionlint

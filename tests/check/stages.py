@@ -118,7 +118,7 @@ STAGES = (
         "build",
         Level.CHECK,
         20,
-        ("make setup-packages", "python -m tests.support.packages"),
+        ("make packages-for-tests",),
         requirements=(GUEST_PYTHON, "git"),
         runs_beside="cluster",
     ),
