@@ -31,7 +31,7 @@ make_venv() {
     mkdir -p "$venv"
     touch "$venv/.unfinished"
     rm -rf "${venv:?}"/{.ready,.compiled,.packages-ready,bin,include,lib,lib64,share,pyvenv.cfg}
-    packaging/step.sh "Making $venv with $python" "$python" -m venv "$venv"
+    packaging/step.sh "Making $venv with $python" "$python" -I packaging/make-venv.py "$venv"
 }
 
 # A mirror may lack it, or have no build for this machine.

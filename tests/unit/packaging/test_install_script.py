@@ -4,7 +4,6 @@ import contextlib
 import functools
 import hashlib
 import http.server
-import importlib.util
 import os
 import shutil
 import ssl
@@ -12,7 +11,6 @@ import subprocess
 import sys
 import sysconfig
 import threading
-import venv
 import zipfile
 from pathlib import Path
 
@@ -53,9 +51,10 @@ class User:
                 wheel.writestr(name, text)
         (self.wheels / "index.html").write_text(f'<a href="{WHEEL}">{WHEEL}</a>')
         self.lock(hashlib.sha256((self.wheels / WHEEL).read_bytes()).hexdigest())
-        venv.create(home / "env", symlinks=True)
+        subprocess.run(
+            [sys._base_executable, "-I", SCRIPT.with_name("make-venv.py"), home / "env"], check=True
+        )
         self.site = Path(sysconfig.get_path("purelib", "venv", {"base": home / "env"}))
-        (self.site / "pip").symlink_to(Path(importlib.util.find_spec("pip").origin).parent)
         self.uv = home / "env/bin/uv"
         self.uv.symlink_to(UV)
 
@@ -135,6 +134,10 @@ def test_pip_does_the_job_if_uv_is_missing_or_fails(user, program):
     elif program:
         user.uv.symlink_to(shutil.which(program))
     assert user.install("no-index = true", PIP_FIND_LINKS=str(user.wheels)) == "pip"
+
+
+def test_the_environment_has_a_pip_of_its_own(user):
+    assert str(user.site) in subprocess.check_output([user.home / "env/bin/pip", "--version"], text=True)
 
 
 def test_neither_installs_a_file_with_another_hash(user):

@@ -1,6 +1,6 @@
 """``make setup`` looks before it installs, and mends its environment.
 
-make, the scripts, the compiler and venv are real. Other Pythons are this one, disguised, and pip only takes notes.
+make, the shell scripts, the compiler and venv are real. Other Pythons are this one, disguised, and pip only takes notes.
 """
 
 import copy
@@ -34,7 +34,7 @@ COMPILER = shutil.which("cc") or shutil.which("gcc")
 DISGUISED_PYTHON = """
 import importlib.util, os, sys
 own_path, *arguments = sys.argv[1:]
-if arguments[:2] == ["-m", "venv"]:
+if arguments[:2] == ["-I", "packaging/make-venv.py"]:
     import pathlib, venv
     directory = pathlib.Path(arguments[2])
     venv.create(directory, symlinks=True)
