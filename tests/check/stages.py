@@ -71,8 +71,8 @@ RELEASES = (HISTORY, "git")
 GUEST = (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "systemd-nspawn", *RELEASES)
 PACKAGE_TOOLS = ("ip", "runc", "rpm", "rpmlint", "lintian", "debsig-verify", "gpg", "ar")
 
-BY_FILE = "--dist loadfile --no-loadscope-reorder"  # in the given order, so the longest files are named first
-CLUSTER_TESTS = f"tests/gateway tests/cluster tests/etcd tests/e2e --ignore {HOP_TESTS}"
+BY_FILE = "--dist loadfile"  # the tests of a file share nodes and guests
+CLUSTER_TESTS = f"tests/cluster tests/etcd tests/e2e --ignore {HOP_TESTS}"
 SYSTEMD_TESTS = "tests/systemd --ignore tests/systemd/guest"
 # They run alone too, since they bound the time that a request takes.
 TIMED_ENGINE_TESTS = [
@@ -110,7 +110,7 @@ STAGES = (
         "cluster",
         Level.CHECK,
         20,
-        (f"pytest -n 3 {BY_FILE} {CLUSTER_TESTS}", f"pytest {HOP_TESTS}"),
+        (f"pytest -n 3 {BY_FILE} tests/gateway {CLUSTER_TESTS}", f"pytest {HOP_TESTS}"),
         ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),
     ),
@@ -155,12 +155,20 @@ STAGES = (
         Level.RELEASE,
         25,
         (
-            "make setup-ansible",
             "python -m tests.support.etcd_lab",
-            f"pytest -n 4 {BY_FILE} tests/gateway/test_recipes.py {CLUSTER_TESTS}",
+            f"pytest -n 3 {BY_FILE} {CLUSTER_TESTS}",
             f"pytest {HOP_TESTS}",
         ),
-        ("cluster", "gateway"),
+        ("cluster",),
+        (*NAMESPACES, *RELEASES),
+    ),
+    # A test's clients keep most of a processor busy for as long as it lasts, so more at a time take longer in all.
+    Stage(
+        "gateway-release",
+        Level.RELEASE,
+        25,
+        ("make setup-ansible", f"pytest -n 2 {BY_FILE} tests/gateway"),
+        ("gateway",),
         (*NAMESPACES, *RELEASES),
     ),
     Stage(

@@ -17,7 +17,6 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]
 
-REQUESTS = 10_000
 MODELS = {"chat": "ref", "code": "other"}  # served name -> its engine on each node
 OTHER = {"plugin": "refengine", "model": "code", "args": {"preset": "tiny", "seed": 7}}
 
@@ -53,7 +52,10 @@ def replace_everything(lab):
 
 
 @pytest.mark.release
-def test_no_request_fails_or_reaches_the_wrong_model_while_everything_is_replaced(lab, record_property):
+@pytest.mark.parametrize("min_requests", [100, pytest.param(10_000, marks=pytest.mark.search)])
+def test_no_request_fails_or_reaches_the_wrong_model_while_everything_is_replaced(
+    lab, min_requests, record_property
+):
     expected = {
         model: reference_texts(f"http://{lab.addresses['a']}:{port}", model)
         for model, port in lab.direct.items()
@@ -65,7 +67,7 @@ def test_no_request_fails_or_reaches_the_wrong_model_while_everything_is_replace
     rounds = 0
     with contextlib.ExitStack() as stack:
         loads = [stack.enter_context(Load(lab.url, expected[m], pause_seconds=0.04, model=m)) for m in MODELS]
-        while sum(len(load.answers) for load in loads) < REQUESTS:
+        while sum(len(load.answers) for load in loads) < min_requests:
             replace_everything(lab)
             rounds += 1
     answers = [answer for load in loads for answer in load.answers]

@@ -60,7 +60,7 @@ def test_every_test_file_is_collected_by_the_stages_of_its_tests(pytestconfig):
         ("tests/sim/test_x.py", [], "simulations"),
         ("tests/gateway/test_x.py", [], "cluster"),
         ("tests/gateway/test_x.py", ["e2e"], "node"),
-        ("tests/gateway/test_x.py", ["release"], "cluster-release"),
+        ("tests/gateway/test_x.py", ["release"], "gateway-release"),
         ("tests/ssd/test_x.py", [], "memcache"),
         ("tests/unit/test_x.py", ["release"], None),
         ("tests/new/test_x.py", [], None),
