@@ -107,20 +107,20 @@ STAGES = (
         ("prometheus", "promtool", "chromium", "chromedriver"),
     ),
     Stage(
+        "build",
+        Level.CHECK,
+        8,
+        ("make packages-for-tests",),
+        requirements=(GUEST_PYTHON, "git"),
+        runs_beside="monitoring",
+    ),
+    Stage(
         "cluster",
         Level.CHECK,
         20,
         (f"pytest -n 3 {BY_FILE} tests/gateway {CLUSTER_TESTS}", f"pytest {HOP_TESTS}"),
         ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),
-    ),
-    Stage(
-        "build",
-        Level.CHECK,
-        20,
-        ("make packages-for-tests",),
-        requirements=(GUEST_PYTHON, "git"),
-        runs_beside="cluster",
     ),
     Stage(
         "faults",
