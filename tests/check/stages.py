@@ -225,7 +225,7 @@ STAGES = (
         10,
         (
             "python tests/versions/wheels.py",
-            f"pytest -n 3 {BY_FILE} tests/versions tests/ssd tests/e2e/test_conf_real.py",
+            "pytest -n 3 --dist loadgroup tests/ssd tests/e2e/test_conf_real.py tests/versions",
         ),
         ("versions", "ssd", "conf"),
         (AS_ROOT, "ip"),
