@@ -55,10 +55,10 @@ lint: setup  ## ruff, mypy --strict, import contracts
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-check: setup  ## all that a user relies on, with one table at the end; STAGES="NAME ..." runs only those (root, 90 to 110 minutes)
+check: setup  ## all that a user relies on, with one table at the end; STAGES="NAME ..." runs only those (root, about 100 minutes)
 	@$(BIN)/python -m tests.check $(STAGES)
 
-check-release: setup  ## the same, and every other kind of fault and real part once (root, 150 minutes)
+check-release: setup  ## the same, and every other kind of fault and real part once (root, about four hours)
 	@$(BIN)/python -m tests.check --level release $(STAGES)
 
 search: setup  ## fresh seeds, mutants, repeated rounds and endurance for MINUTES=30; SEED=S repeats a run, ONLY="NAME ..." chooses searches (root)
@@ -104,13 +104,13 @@ test-fast: setup  ## the quick unit tests only
 	$(BIN)/pytest -n 2 --dist worksteal -m unit $(PYTEST_ARGS)
 
 coverage: setup  ## which lines and branches the unit tests reach, as a table and as pages in .cache/coverage/html
-	$(BIN)/pytest -n 4 --dist worksteal -m "unit or slow" --cov --cov-report=term --cov-report=html $(PYTEST_ARGS)
+	$(BIN)/pytest -n 4 --dist worksteal -m "unit or slow and not cluster and not search" --cov --cov-report=term --cov-report=html $(PYTEST_ARGS)
 
-test-slow: setup  ## the slow unit tests
-	$(BIN)/pytest -n 4 --dist worksteal -m slow $(PYTEST_ARGS)
+test-slow: setup  ## the slow unit tests, and the transcripts of whole daemons
+	$(BIN)/pytest -n 3 --dist worksteal -m "slow and not cluster and not search" $(PYTEST_ARGS)
 
-test-sim: setup  ## the simulations, on fixed seeds
-	$(BIN)/pytest -n 2 --dist worksteal tests/rollouts tests/sim -m "simulation and not search" $(PYTEST_ARGS)
+test-sim: setup  ## the simulations of election, reuse gate and rules, on fixed seeds
+	$(BIN)/pytest -n 2 --dist worksteal tests/sim -m "not search" $(PYTEST_ARGS)
 
 test-e2e: setup  ## the other end-to-end tests, and short clusters
 	$(BIN)/pytest -n 3 --dist worksteal tests/e2e -m e2e $(PYTEST_ARGS)
@@ -119,7 +119,7 @@ test-e2e: setup  ## the other end-to-end tests, and short clusters
 ##@ Whole suites with their repeated rounds, one test at a time; a test that lacks a tool is skipped
 
 test-cluster: setup  ## whole clusters of real daemons and what each fault costs them, as a table (an hour; with root in network namespaces too)
-	$(BIN)/pytest -rs tests/e2e tests/etcd tests/cluster -m cluster $(PYTEST_ARGS)
+	$(BIN)/pytest -rs tests/e2e tests/etcd tests/cluster tests/compat -m cluster $(PYTEST_ARGS)
 
 test-faults: setup  ## the schedules that the fault search has found, and their controls (root, 8 GB of memory)
 	$(BIN)/pytest -rs tests/faults $(PYTEST_ARGS)

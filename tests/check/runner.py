@@ -22,8 +22,6 @@ POLL_SECONDS = 0.1
 INTERRUPTED = "interrupted"
 # A tenth of the others' share of a busy processor. With less, the time limits of the stage's tests would run out.
 BACKGROUND_NICENESS = 10
-# Three shares: all of pytest's workers are in one session, while each unit of their nodes has a session of its own.
-FOREGROUND_SESSION_NICENESS = -5
 
 
 def run_stages(stages: Sequence[Stage], directory: Path) -> list[StageResult]:
@@ -134,17 +132,10 @@ class _StageRun:
                     stdout=output,
                     stderr=output,
                     start_new_session=True,
-                    preexec_fn=self._set_priority,  # noqa: PLW1509 - there is no thread
+                    preexec_fn=_lower_priority if self._in_background else None,  # noqa: PLW1509 - there is no thread
                 )
             except OSError as error:
                 self._finish_command(f"cannot run {command}: {error}")
-
-    def _set_priority(self) -> None:
-        if self._in_background:
-            os.nice(BACKGROUND_NICENESS)
-            _set_session_niceness(BACKGROUND_NICENESS)
-        else:
-            _set_session_niceness(FOREGROUND_SESSION_NICENESS)
 
     def _finish_command(self, error: str) -> None:
         self._commands.popleft()
@@ -154,10 +145,11 @@ class _StageRun:
             self._errors.append(error)
 
 
-def _set_session_niceness(niceness: int) -> None:
-    """With autogroups, the kernel shares the processors out among sessions first. Only root may ask for more."""
+def _lower_priority() -> None:
+    os.nice(BACKGROUND_NICENESS)
+    # With autogroups, the kernel shares the processors out among sessions first, and each has a niceness of its own.
     with contextlib.suppress(OSError):
-        Path("/proc/self/autogroup").write_text(str(niceness))
+        Path("/proc/self/autogroup").write_text(str(BACKGROUND_NICENESS))
 
 
 def _interrupt(process: subprocess.Popen[bytes]) -> None:

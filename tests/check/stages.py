@@ -72,7 +72,7 @@ GUEST = (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "systemd-nspawn", *RELEASES)
 PACKAGE_TOOLS = ("ip", "runc", "rpm", "rpmlint", "lintian", "debsig-verify", "gpg", "ar")
 
 BY_FILE = "--dist loadfile"  # the tests of a file share nodes and guests
-CLUSTER_TESTS = f"tests/cluster tests/etcd tests/e2e --ignore {HOP_TESTS}"
+CLUSTER_TESTS = f"tests/cluster tests/etcd tests/compat/test_releases.py tests/e2e --ignore {HOP_TESTS}"
 SYSTEMD_TESTS = "tests/systemd --ignore tests/systemd/guest"
 # They run alone too, since they bound the time that a request takes.
 TIMED_ENGINE_TESTS = [
@@ -95,9 +95,9 @@ STAGES = (
         ("unit", "main_path"),
         (*RELEASES, "zsh", "mandoc", "systemd-analyze"),
     ),
-    Stage("slow", Level.CI, 5, ("make test-slow",), ("slow",), RELEASES),
-    Stage("node", Level.CI, 14, ("make test-e2e",), ("e2e",), RELEASES),
-    Stage("simulations", Level.CI, 14, ("make test-sim",), ("simulation",), RELEASES, runs_beside="node"),
+    Stage("slow", Level.CI, 11, ("make test-slow",), ("slow",), RELEASES),
+    Stage("node", Level.CI, 10, ("make test-e2e",), ("e2e",), RELEASES),
+    Stage("simulations", Level.CHECK, 4, ("make test-sim",), ("simulation",)),
     Stage(
         "monitoring",
         Level.CHECK,

@@ -12,7 +12,7 @@ SUITE_OF_PATH = {
     "tests/endurance/": "unit",  # the tests of its verdicts; the long run itself is a program
     "plugins/": "unit",
     "tests/sim/": "simulation",
-    "tests/rollouts/": "simulation",
+    "tests/rollouts/": "slow",
     "tests/round_steps/": "simulation",
     "tests/e2e/": "e2e",
     "tests/cluster/": "cluster",

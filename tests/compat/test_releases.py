@@ -15,6 +15,7 @@ from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(900)]
 
+*EARLIER_RELEASES, LATEST_RELEASE = RELEASES
 ENGINE = "kvtier-engine-ref"
 RESTART_ENDPOINT = "kvtierctl restart endpoint"
 VERBS = (
@@ -36,7 +37,9 @@ def form_of(pid):
     return process.cmdline(), process.environ(), process.cwd()
 
 
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize(
+    "version", [*(pytest.param(each, marks=pytest.mark.cluster) for each in EARLIER_RELEASES), LATEST_RELEASE]
+)
 def test_an_upgrade_restarts_nothing_and_the_old_client_works(node, version):
     applied = json.loads(node.kvtierctl_of(node.python, "apply --json"))
     assert (applied["stale_units"], applied["cached_blocks"]) == ([], "kept")
@@ -94,9 +97,10 @@ def test_verbs_end_on_a_node_as_they_did():
     assert unaccepted_changes({"exits on a node": exits_on_a_node(sys.executable)}) == []
 
 
+@pytest.mark.cluster
 def test_the_latest_release_does_what_its_record_says(tmp_path):
     """Shows that the situations are still those that were recorded. One release is enough for that."""
-    version = list(RELEASES)[-1]
+    version = LATEST_RELEASE
     require_mount_namespace(version)
     python = install(unpack(version, tmp_path / "release"), tmp_path / "environment")
     observed = {part: observe(python) for part, observe in PARTS.items()}

@@ -9,7 +9,7 @@ from tests.support.demo_node import ask, kvtierctl
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(240)]
 
 SETTINGS = {"pool": {"dram": "8MiB"}, "engine": {"ref": {"args": {"preset": "tiny", "l1": "640KiB"}}}}
 PROMPTS = [f"{n} " + "alpha beta " * 80 for n in range(10)]

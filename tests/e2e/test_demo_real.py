@@ -49,6 +49,7 @@ def start_demo(*options, **environment):
     )  # fmt: skip
 
 
+@pytest.mark.cluster
 def test_two_demos_at_once_both_pass_keep_their_reports_and_leave_no_process(tmp_path):
     demos = [start_demo("--json", XDG_CACHE_HOME=str(tmp_path)) for _ in range(2)]
     outputs = [demo.communicate() for demo in demos]

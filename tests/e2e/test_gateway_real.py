@@ -13,7 +13,7 @@ from tests.support.gateway_clients import Load, errors, reference_texts
 from tests.support.gateway_lab import GatewayNode, replace_gateway
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(300)]
 
 
 @pytest.fixture

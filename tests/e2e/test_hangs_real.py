@@ -10,7 +10,7 @@ from tests.support.demo_node import kvtierctl
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(300)]
 
 FAULT = """
 import os, sys, threading

@@ -78,16 +78,19 @@ def test_an_interrupted_demo_leaves_nothing_behind(short_directory, number):
     assert not [p for p in psutil.process_iter() if was_started_with(p, str(directory))]
 
 
-def test_the_demo_takes_a_few_lines_and_ends_with_its_result():
+def test_the_demo_takes_a_few_lines_and_ends_with_its_result_and_the_next_step():
     argv = [sys.executable, "-m", "kvtierd.cli", "demo", "--no-compare", "--prompts", "1", "--length", "600"]
     done = subprocess.run(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=150)
     lines = [line for line in done.stdout.splitlines() if not line.startswith("[")]  # signs of life
     assert done.returncode == 0, done.stdout
     assert [line.split()[1] for line in lines[:4]] == ["Starting", "Sending", "Restarting", "Killing"]
-    assert len(lines) <= 14
-    assert lines[-2].startswith("Result: after the restart 96.0%")  # nine whole blocks of 64 tokens
+    *report, blank, next_step = lines
+    assert len(report) <= 14
+    assert report[-2].startswith("Result: after the restart 96.0%")  # nine whole blocks of 64 tokens
+    assert (blank, next_step.split()[0]) == ("", "Next:")
 
 
+@pytest.mark.cluster
 def test_a_demo_whose_reader_goes_away_leaves_nothing_behind(short_directory):
     """``kvtierctl demo 2>&1 | head -3``."""
     environment = {**os.environ, "TMPDIR": str(short_directory)}

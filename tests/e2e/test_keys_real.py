@@ -9,7 +9,7 @@ from tests.e2e.model_files import write_model
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(180)]
 
 
 def engine(model):

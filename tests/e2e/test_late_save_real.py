@@ -12,7 +12,7 @@ from tests.support.demo_node import ask
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(180)]
 
 
 def purges(node: RealNode) -> list[str]:

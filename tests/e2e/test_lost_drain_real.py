@@ -10,7 +10,7 @@ from tests.support.demo_node import ask, endpoint_status
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(180)]
 
 
 def test_the_drain_of_a_killed_daemon_is_shown_and_ends_soon():

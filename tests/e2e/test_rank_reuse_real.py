@@ -19,7 +19,7 @@ from tests.e2e.real_endpoint import SIZE, Endpoint, await_roles
 from tests.support.real_tier import RawClient, RealTier, Unit
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real]
+pytestmark = [pytest.mark.cluster, pytest.mark.real]
 
 
 @pytest.mark.parametrize("together", [True, False], ids=["dies-with-the-metaservice", "dies-later"])

@@ -10,7 +10,7 @@ from kvtierd.memcache.framing import ANONYMOUS_HANDSHAKE, HANDSHAKE_ACCEPTED
 from tests.e2e.hop_lab import HopCluster
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real]
+pytestmark = [pytest.mark.cluster, pytest.mark.real]
 
 
 def test_memory_returns_to_its_level_after_many_tls_connections(tmp_path, driver):

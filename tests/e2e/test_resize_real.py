@@ -11,7 +11,7 @@ from tests.support.demo_node import ask, kvtierctl, units
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(300)]
 
 
 def set_dram(node, mib):

@@ -9,7 +9,7 @@ from tests.support.demo_node import kvtierctl
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real]
+pytestmark = [pytest.mark.cluster, pytest.mark.real]
 BEYOND_THE_DEFAULT_SECONDS = 13
 
 

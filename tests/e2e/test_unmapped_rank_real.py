@@ -13,7 +13,7 @@ from tests.support.nodes import RealNode
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(180)]
 
 COPY_FAILED = -2
 BATCH_KEYS = 32  # each goes to a provider at random, so some go to the newcomer

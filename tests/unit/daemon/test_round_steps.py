@@ -11,7 +11,7 @@ from tests.round_steps.steps import NO_PLAN, TABLE, TEST_OF_STEP, without_step
 from tests.support.mocks import mock_of
 from tests.support.releases import CHECKOUT
 
-SUITES_OF_CI = {"unit", "main_path", "slow", "simulation", "e2e"}
+SUITES_OF_CI = {"unit", "main_path", "slow", "e2e"}
 SOURCE = (CHECKOUT / TABLE).read_text()
 
 
