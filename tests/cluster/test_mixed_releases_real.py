@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB", "0.4.0": "1TB", "0.5.0": "1TB"}
 # The release, and the master: on node a that is the release, and on b this checkout.
+# Only 0.2.0 has the old ceilings, so the checks try it with both masters.
 CASES = [
     pytest.param("0.5.0", "a"),
     pytest.param("0.5.0", "b", marks=pytest.mark.release),
@@ -20,7 +21,7 @@ CASES = [
     pytest.param("0.3.0", "a", marks=pytest.mark.search),
     pytest.param("0.3.0", "b", marks=pytest.mark.release),
     pytest.param("0.2.0", "a", marks=pytest.mark.release),
-    pytest.param("0.2.0", "b", marks=pytest.mark.search),
+    pytest.param("0.2.0", "b", marks=pytest.mark.release),
 ]
 
 
