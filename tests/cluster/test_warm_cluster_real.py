@@ -7,7 +7,6 @@ The checks have each of these faults once, in tests/faults and tests/e2e/test_wa
 
 import contextlib
 import itertools
-import os
 import statistics
 
 import pytest
@@ -16,12 +15,13 @@ from tests.support import full_pool
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.full_pool import WITHOUT_PROTECTION, ReadBack, client_of, pool_node
 from tests.support.netns_lab import NetLab, why_not
+from tests.support.rounds import read_rounds
 
 # tests/faults/README.md shows medians of 99 % and more, and single rounds under 95 % only for a lost host.
 # If one round in 20 falls short by chance, the median of 5 rounds does so in one run of 860.
 # If one in 10 does, the median of 9 does so in one run of 1,100.
 MIN_MEDIAN_KEPT = 0.95
-ROUNDS = int(os.environ.get("ROUNDS") or 5)
+ROUNDS = read_rounds(default=5)
 ROUNDS_OF_A_LOST_HOST = max(ROUNDS, 9)
 MIN_KEPT = 0.5  # in every round, since the median would hide a rare loss of the whole pool
 MAX_CONTROL_ROUNDS = 40  # harm that shows in one round of 5 is missed in one run of 7,500

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterator
 
 import pytest
@@ -20,8 +19,9 @@ from tests.engines.connector_faults import (
 from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted, prompt
 from tests.engines.connector_load import assert_long_prompts_come_right
 from tests.engines.reference_model import Reference
+from tests.support.rounds import read_rounds
 
-ROUNDS = int(os.environ.get("ROUNDS") or 5)  # of each planned action, in make search
+ROUNDS = read_rounds(default=5)  # of each planned action, in make search
 # The engines of each connector's conversations. bulk and async have the same keys.
 ROUTES = {
     "bulk": ("async", "bulk", "async"),
