@@ -225,7 +225,9 @@ STAGES = (
         10,
         (
             "python tests/versions/wheels.py",
-            "pytest -n 3 --dist loadgroup tests/ssd tests/e2e/test_conf_real.py tests/versions",
+            # The SSD tests of a class share a node, in their order. Those of older MemCaches share nothing.
+            "pytest -n 3 --dist loadscope tests/ssd tests/e2e/test_conf_real.py",
+            "pytest -n 3 tests/versions",
         ),
         ("versions", "ssd", "conf"),
         (AS_ROOT, "ip"),

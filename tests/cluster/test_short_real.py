@@ -15,7 +15,6 @@ pytestmark = [
     pytest.mark.real,
     pytest.mark.e2e,
     pytest.mark.timeout(300),
-    pytest.mark.xdist_group("cluster"),
 ]
 
 

@@ -37,7 +37,7 @@ from tests.e2e.conf_lab import (
 )
 from tests.e2e.conf_lab import oracle as oracle  # noqa: PLC0414 - a fixture
 
-pytestmark = [pytest.mark.conf, pytest.mark.real, pytest.mark.xdist_group("conf")]
+pytestmark = [pytest.mark.conf, pytest.mark.real]
 
 SEED = int(os.environ.get("SEED") or 1)
 GENERATED = {"meta": 80, "local": 70, "sglang-meta": 25, "sglang-storage": 25}

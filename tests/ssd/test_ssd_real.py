@@ -161,7 +161,6 @@ def ssd(started):
         print(f"{event.at:.1f} {event.kind} {event.unit} {event.message}")
 
 
-@pytest.mark.xdist_group("one-disk")
 class TestOneDisk:
     """One node for all of these, since UBS IO is slow to start. Each leaves it with a working SSD."""
 
