@@ -69,7 +69,7 @@ class IdentityController:
         self._check_at_seconds = 0.0
         # By unit and version, the id of its weights at the last read.
         self._on_disk: dict[tuple[str, int], str] = {}
-        self._restarted: dict[str, str | None] = {}  # unit -> the last instance that was asked to restart
+        self._restart_requests: dict[str, Restart] = {}  # by unit, the last one
         self._checks: dict[str, Job] = {}
 
     def problems(self) -> list[str]:
@@ -206,12 +206,21 @@ class IdentityController:
         if node.supervisor.instance(spec.id) != instance:
             return
         # Checks go on while a request waits in the queue, but each run is asked to restart only once.
-        if self._restarted.get(spec.id) == instance:
+        if self._has_asked_for_restart(spec.id, instance):
             return
         restart = self._needed_restart(spec, weights_changed=weights_changed)
         if restart is not None:
-            self._restarted[spec.id] = instance
-            node.queue_restart(restart)
+            self._restart_requests[spec.id] = node.queue_restart(restart)
+
+    def _has_asked_for_restart(self, unit: str, instance: str | None) -> bool:
+        """Returns whether this run's restart has been requested.
+
+        A dropped request does not count. Another component's may have replaced it, and then been withdrawn.
+        """
+        request = self._restart_requests.get(unit)
+        if request is None or request.before is None or request.state == "dropped":
+            return False
+        return request.before.instance == instance
 
     def _needed_restart(self, spec: UnitSpec, *, weights_changed: bool) -> Restart | None:
         """Returns the restart that gives the engine the right keys, or ``None`` if it needs none.

@@ -68,12 +68,15 @@ class Partners:
         for unit in units:
             self.supervisor.show(unit, state, run=object())
 
+    async def check_keys(self):
+        self.keeper.run_round(self.node.plan)
+        await asyncio.gather(*(job.wait() for job in self.keeper._checks.values()))
+
     async def settle(self):
         """Carries out the restarts that cannot wait until none is asked for, and returns them."""
         restarted = []
         for _ in range(6):
-            self.keeper.run_round(self.node.plan)
-            await asyncio.gather(*(job.wait() for job in self.keeper._checks.values()))
+            await self.check_keys()
             urgent = [r for r in self.node.restarts.requests if r.is_pending and r.urgent]
             due = [restart.unit for restart in urgent]
             for restart in urgent:
@@ -105,6 +108,21 @@ async def test_new_weights_restart_nobody_until_a_partner_starts_with_them(lab):
     assert lab.identities[P] == lab.identities[D] != old == lab.identities[OTHER]
     await lab.start(OTHER)
     assert len(set(lab.identities.values())) == 1
+
+
+@pytest.mark.parametrize(("outcome", "restarted"), [("dropped", [D]), ("failed", [])])
+async def test_a_dropped_restart_for_the_keys_is_asked_for_again_and_a_failed_one_is_not(
+    lab, outcome, restarted
+):
+    await lab.start(P, D)
+    lab.write("new", P, D)
+    await lab.check_keys()
+    await lab.start(P)
+    await lab.check_keys()
+    (restart,) = [each for each in lab.node.restarts.pending() if each.unit == D]
+    restart.mark_ended(outcome, "")
+    assert [unit for unit in await lab.settle() if unit == D] == restarted
+    assert (lab.identities[P] == lab.identities[D]) == bool(restarted)
 
 
 async def test_unequal_copies_get_keys_that_no_whole_model_has(lab):

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kvtierd.cluster.leadership import PoolRank
+from kvtierd.node.restart_queue import Restart
 from kvtierd.pool.client_recovery import MetaServiceState, PoolClient
 from kvtierd.pool.clients.find import find_clients
 from kvtierd.pool.clients.watch import ClientWatcher
@@ -86,6 +87,21 @@ async def test_an_overdue_engine_is_restarted_within_the_budget_and_no_help_is_s
         assert not SchedulerLab(node).step()
         await watcher.sample(node.plan, META, at)
     assert event_kinds(node) == ["cluster.roll-no-help"]
+
+
+async def test_only_the_request_for_an_overdue_client_is_withdrawn_when_it_is_back(tmp_path, family):
+    node, link = node_with(tmp_path, "engine-e", family[0], row(family[1], back=False))
+    watcher = ClientWatcher(node, link, None)
+    for at in (0, 30, 31):
+        await watcher.sample(node.plan, META, at)
+    (for_the_link,) = node.restarts.pending()
+    link.status = EndpointStatus(clients=[row(family[1])])
+    await watcher.sample(node.plan, META, 32)
+    assert for_the_link.state == "dropped"
+
+    for_the_keys = node.queue_restart(Restart("engine-e", "recovery", "its partner has other keys"))
+    await watcher.sample(node.plan, META, 33)
+    assert node.restarts.pending() == [for_the_keys]
 
 
 async def test_a_new_daemon_knows_that_all_were_back(tmp_path, family):
