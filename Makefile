@@ -55,10 +55,10 @@ lint: setup  ## ruff, mypy --strict, import contracts
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-check: setup  ## all that a user relies on, with one table at the end; STAGES="NAME ..." runs only those (root, about 100 minutes)
+check: setup  ## all that a user relies on, with one table at the end; STAGES="NAME ..." runs only those (root, about two hours)
 	@$(BIN)/python -m tests.check $(STAGES)
 
-check-release: setup  ## the same, and every other kind of fault and real part once (root, about four hours)
+check-release: setup  ## the same, and every other kind of fault and real part once (root, about five hours)
 	@$(BIN)/python -m tests.check --level release $(STAGES)
 
 search: setup  ## fresh seeds, mutants, repeated rounds and endurance for MINUTES=30; SEED=S repeats a run, ONLY="NAME ..." chooses searches (root)

@@ -95,13 +95,13 @@ STAGES = (
         ("unit", "main_path"),
         (*RELEASES, "zsh", "mandoc", "systemd-analyze"),
     ),
-    Stage("slow", Level.CI, 11, ("make test-slow",), ("slow",), RELEASES),
-    Stage("node", Level.CI, 10, ("make test-e2e",), ("e2e",), RELEASES),
+    Stage("slow", Level.CI, 12, ("make test-slow",), ("slow",), RELEASES),
+    Stage("node", Level.CI, 12, ("make test-e2e",), ("e2e",), RELEASES),
     Stage("simulations", Level.CHECK, 4, ("make test-sim",), ("simulation",)),
     Stage(
         "monitoring",
         Level.CHECK,
-        3,
+        2,
         (f"pytest -n 2 {BY_FILE} tests/observe",),
         ("observe",),
         ("prometheus", "promtool", "chromium", "chromedriver"),
@@ -109,7 +109,7 @@ STAGES = (
     Stage(
         "build",
         Level.CHECK,
-        8,
+        13,
         ("make packages-for-tests",),
         requirements=(GUEST_PYTHON, "git"),
         runs_beside="monitoring",
@@ -117,7 +117,7 @@ STAGES = (
     Stage(
         "cluster",
         Level.CHECK,
-        20,
+        42,
         (f"pytest -n 3 {BY_FILE} tests/gateway {CLUSTER_TESTS}", f"pytest {HOP_TESTS}"),
         ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),
@@ -125,7 +125,7 @@ STAGES = (
     Stage(
         "faults",
         Level.CHECK,
-        11,
+        16,
         ("pytest tests/faults", f"python -m tests.faults --seed {FAULT_SEEDS}"),
         ("faults",),
         NAMESPACES,
@@ -133,7 +133,7 @@ STAGES = (
     Stage(
         "systemd",
         Level.CHECK,
-        6,
+        7,
         ("make setup-packages", f"pytest -n 3 {BY_FILE} {SYSTEMD_TESTS}"),
         ("systemd",),
         GUEST,
@@ -182,7 +182,7 @@ STAGES = (
     Stage(
         "host",
         Level.RELEASE,
-        15,
+        17,
         (
             "make setup-packages",
             "python plugins/kvtierd-vllm/engine-env/setup_ascend.py",
@@ -194,7 +194,7 @@ STAGES = (
     Stage(
         "packages",
         Level.RELEASE,
-        10,
+        17,
         ("make setup-packages", f"pytest -n 2 {BY_FILE} tests/packaging"),
         ("packaging",),
         (AS_ROOT, GUEST_PYTHON, MICROMAMBA, "mmdebstrap", *PACKAGE_TOOLS),
@@ -222,7 +222,7 @@ STAGES = (
     Stage(
         "memcache",
         Level.RELEASE,
-        10,
+        15,
         (
             "python tests/versions/wheels.py",
             # The SSD tests of a class share a node, in their order. Those of older MemCaches share nothing.
