@@ -235,7 +235,7 @@ STAGES = (
     Stage(
         "aarch64",
         Level.RELEASE,
-        15,
+        22,
         ("make test-aarch64",),
         ("aarch64",),
         (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "qemu-system-aarch64", "cpio"),
