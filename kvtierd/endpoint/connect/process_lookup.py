@@ -101,8 +101,15 @@ def find_socket_owner(inode: int, known_pids: Iterable[int] = ()) -> int | None:
             if os.readlink(f"/proc/{pid}/fd/{number}") == wanted:  # noqa: PTH115
                 if (pid, number) not in _recent_sockets:
                     _recent_sockets.appendleft((pid, number))
-                return pid
+                # A known process may have ended, and its id gone to a thread, which shows its own process's sockets.
+                return _find_process_of_thread(pid)
     return None
+
+
+def _find_process_of_thread(thread_id: int) -> int:
+    """Returns the pid of the process that has the thread. Raises ``OSError`` if the thread has ended."""
+    status = Path(f"/proc/{thread_id}/status").read_text(errors="replace")
+    return int(status.partition("\nTgid:")[2].split()[0])
 
 
 def _candidate_descriptors(known_pids: list[int]) -> Iterator[tuple[int, int]]:

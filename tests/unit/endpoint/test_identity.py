@@ -4,6 +4,8 @@ import os
 import socket
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 from kvtierd.endpoint.clients import ProcessIdentity
 from kvtierd.endpoint.connect import process_lookup
@@ -41,6 +43,18 @@ def test_a_reconnected_client_is_found_without_reading_all_its_descriptors(monke
                 process_lookup.find_socket_owner(os.fstat(number).st_ino, [os.getppid(), os.getpid()])
                 == os.getpid()
             )
+
+
+def test_a_client_keeps_its_identity_when_one_of_its_threads_has_the_id_of_an_ended_client():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+        ThreadPoolExecutor(1) as threads,
+    ):
+        thread_id = threads.submit(threading.get_native_id).result()
+        known_pids = [thread_id, os.getpid()]
+        found, _ = process_lookup.find_client(client.getsockname(), server.getsockname(), known_pids)
+    assert found == process_lookup.identify_process(os.getpid())
 
 
 def test_a_stranger_is_known_by_its_address_alone() -> None:
