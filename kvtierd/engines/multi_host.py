@@ -257,8 +257,8 @@ class MultiHostEngines:
                 requesters[name] = run.asks
         pending = self._pending_restart(view)
         if pending is not None:
-            if not requesters and pending.state == "waiting":
-                pending.mark_ended("dropped", "no part asks for it any more")
+            if not requesters:
+                pending.drop_if_waiting("no part asks for it any more")
             return
         if not requesters:
             return

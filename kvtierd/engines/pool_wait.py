@@ -316,10 +316,9 @@ class PoolWait:
         ``head`` is the node of a remote head, or "". With a ``head``, the restart is urgent and does not drain.
         """
         last_request = self._waits[view.id].restart
-        # A restart that has begun is left to finish.
         if not wanted:
-            if last_request and last_request.state == "waiting":
-                last_request.mark_ended("dropped", "the pool's state has changed")
+            if last_request is not None:
+                last_request.drop_if_waiting("the pool's state has changed")
             return
         if (
             last_request

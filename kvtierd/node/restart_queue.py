@@ -110,6 +110,11 @@ class Restart:
         self.waits_for = None
         self.detail = detail
 
+    def drop_if_waiting(self, why: str) -> None:
+        """Marks the request as dropped, unless the restart has begun or ended."""
+        if self.state == "waiting":
+            self.mark_ended("dropped", why)
+
     def describe(self) -> str:
         """Describes the request in one line: who asked, why, for what kind of restart, and how far it has come."""
         manner = "with a drain first" if self.drain else "without a drain"

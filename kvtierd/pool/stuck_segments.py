@@ -37,8 +37,8 @@ class StuckSegments:
         request = self._request
         if not stuck:
             self._reason = ""
-            if request is not None and request.state == "waiting":
-                request.mark_ended("dropped", "the memory has been dropped")
+            if request is not None:
+                request.drop_if_waiting("the memory has been dropped")
             return
         self._reason = f"the MetaService still counts the memory of the lost rank {join_names(stuck)}"
         if request is None or not request.is_pending:

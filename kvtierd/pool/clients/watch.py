@@ -163,8 +163,8 @@ class ClientWatcher:
         last_request = self._restart_requests.get(unit)
         if client is None or why is None or not (self._pool.recovery.meta.open or client.holder):
             # Only this class's own request: others ask in the name of "recovery" too, such as for wrong keys.
-            if last_request is not None and last_request.state == "waiting":
-                last_request.mark_ended("dropped", "it is not overdue any more")
+            if last_request is not None:
+                last_request.drop_if_waiting("it is not overdue any more")
         elif last_request is None or not last_request.is_pending:
             # No budget defers a holder without memory, which serves nobody, nor a client that follows by restart.
             budgeted = client.follows and not client.holder
