@@ -121,12 +121,15 @@ def test_it_starts_without_a_metaservice_joins_later_and_bears_a_hang_and_a_deat
     until_the_pool_has(engine, 1, 120)
 
     meta.signal(signal.SIGSTOP)
-    took = []
-    for number in range(4):
+    took, waited = [], []
+    for seed in (1, 21, 1, 23):
         engine.flush_local()
-        took.append(engine.ask(1 if number % 2 == 0 else 20 + number).seconds)
+        queued_before = engine.queued_seconds()
+        took.append(engine.ask(seed).seconds)
+        waited.append(engine.queued_seconds() - queued_before)
     assert max(took) < cold + MAX_ADDED_SECONDS, took
-    assert sum(took[1:]) < 3 * cold + 0.5, "only the first request waits"
+    # By vLLM's own count, since the time of a prefill varies by as much as a wait would add.
+    assert sum(waited[1:]) < 0.5 < waited[0], f"only the first request waits: {waited}"
     meta.signal(signal.SIGCONT)
     until_the_pool_has(engine, 1, 60)
 

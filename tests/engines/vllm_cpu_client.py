@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import http.client
 import json
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -123,6 +124,12 @@ class Client:
         assert seen.l1_hit_tokens is not None
         assert seen.l3_hit_tokens is not None
         return seen.l1_hit_tokens, seen.l3_hit_tokens
+
+    def queued_seconds(self) -> float:
+        """How long all finished requests have waited for the scheduler, which includes their lookups in the pool."""
+        metrics = self._request("GET", "/metrics").read().decode()
+        (total,) = re.findall(r"^vllm:request_queue_time_seconds_sum\S* (\S+)$", metrics, re.MULTILINE)
+        return float(total)
 
     def hits_of(self, question: Callable[[], Answer]) -> tuple[Answer, int, int]:
         """The answer, and how many of its prompt's tokens came from the engine's cache and from the pool."""
