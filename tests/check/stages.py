@@ -74,10 +74,6 @@ PACKAGE_TOOLS = ("ip", "runc", "rpm", "rpmlint", "lintian", "debsig-verify", "gp
 BY_FILE = "--dist loadfile"  # the tests of a file share nodes and guests
 CLUSTER_TESTS = f"tests/cluster tests/etcd tests/compat/test_releases.py tests/e2e --ignore {HOP_TESTS}"
 SYSTEMD_TESTS = "tests/systemd --ignore tests/systemd/guest"
-# They run alone too, since they bound the time that a request takes.
-TIMED_ENGINE_TESTS = [
-    f"tests/engines/test_{name}.py" for name in ("connectors", "vllm_cpu", "vllm_cpu_direct")
-]
 
 STAGES = (
     Stage("lint", Level.CI, 1, ("make lint",), runs_beside="demo"),
@@ -141,13 +137,13 @@ STAGES = (
     Stage(
         "engines",
         Level.CHECK,
-        6,
+        3,
         (
             "python plugins/kvtierd-vllm/engine-env/setup_ascend.py",
             "python plugins/kvtierd-sglang/engine-env/setup.py",
             "pytest tests/engines",
         ),
-        ("engines",),
+        ("engines", "timed_engines"),
         ("g++",),
     ),
     Stage(
@@ -166,7 +162,7 @@ STAGES = (
     Stage(
         "gateway-release",
         Level.RELEASE,
-        25,
+        30,
         ("make setup-ansible", f"pytest -n 2 {BY_FILE} tests/gateway"),
         ("gateway",),
         (*NAMESPACES, *RELEASES),
@@ -199,15 +195,20 @@ STAGES = (
         ("packaging",),
         (AS_ROOT, GUEST_PYTHON, MICROMAMBA, "mmdebstrap", *PACKAGE_TOOLS),
     ),
+    # One test at a time, since they bound the time that a request takes.
+    Stage(
+        "engines-timed",
+        Level.RELEASE,
+        18,
+        ("make setup-engines", "pytest tests/engines"),
+        ("timed_engines",),
+        ("g++",),
+    ),
     Stage(
         "engines-release",
         Level.RELEASE,
-        30,
-        (
-            "make setup-engines",
-            f"pytest {' '.join(TIMED_ENGINE_TESTS)}",
-            f"pytest -n 2 {BY_FILE} tests/engines --ignore {' --ignore '.join(TIMED_ENGINE_TESTS)}",
-        ),
+        32,
+        ("make setup-engines", f"pytest -n 2 {BY_FILE} tests/engines"),
         ("engines",),
         ("g++",),
     ),
