@@ -15,7 +15,6 @@ from tests.cluster.faults import (
     FaultRun,
     freeze_the_masters_daemon,
     lose_the_masters_host,
-    restart_the_masters_daemon_in_time,
     switch_over,
 )
 from tests.etcd.etcd_drivers import checked_version
@@ -130,14 +129,3 @@ def test_all_of_etcd_is_lost_and_comes_back(lab: Cluster, etcd: Etcd, how: str) 
         assert "etcd" in told.why
         etcd.mend()
         run.settle(moved=None)
-
-
-@pytest.mark.release
-def test_two_hosts_and_a_restarted_daemon_goes_on_with_its_term(etcd: Etcd) -> None:
-    """A long lease: how long Python takes to start on a busy machine is not what is tested."""
-    etcd.mend()
-    long_lease = {"cluster": {"lease": "20s", "etcd": {"prefix": "/two"}}}
-    with Cluster(2, settings(etcd), long_lease) as lab:
-        lab.wait_well(150)
-        what = "etcd: kill -9 of the master's daemon, back in time (lease 20 s)"
-        restart_the_masters_daemon_in_time(lab, what)

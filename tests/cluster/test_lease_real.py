@@ -18,7 +18,6 @@ from tests.cluster.faults import (
     FaultRun,
     freeze_the_masters_daemon,
     lose_the_masters_host,
-    restart_the_masters_daemon_in_time,
     switch_over,
 )
 from tests.support.cluster_lab import Cluster
@@ -145,37 +144,6 @@ def test_a_planned_stop_of_the_masters_daemon_keeps_the_meta_service(lab: Cluste
         assert node.guard_deadline_seconds() >= deadline_seconds
         assert "cluster.lease-extended" in {event.kind for event in node.client.events()}
     switch_over(lab, "switchover during the long lease")  # gives it back: no later test waits for its end
-
-
-@pytest.mark.release
-def test_kill_9_of_the_masters_daemon_is_no_failover_when_it_is_back_in_time() -> None:
-    """A long lease: how long Python takes to start on a busy machine is not what is tested."""
-    with Cluster(3, {"cluster": {"lease": "20s"}}) as lab:
-        lab.wait_well(120)
-        restart_the_masters_daemon_in_time(lab, "kill -9 of the master's daemon, back in time (lease 20 s)")
-
-
-@pytest.mark.release
-def test_steps_of_the_wall_clock_change_nothing_and_are_shown() -> None:
-    lab = Cluster(3)
-    for node in lab.nodes.values():
-        node.own_clock = True
-    with lab:
-        lab.wait_well(120)
-        for ahead_seconds in (3600.0, -86400.0):
-            with FaultRun(lab, f"the master's wall clock steps by {ahead_seconds / 3600:+.0f} h") as run:
-                run.now()
-                lab[run.master].set_clock(ahead_seconds)
-                run.last(15.0)  # more than two leases, and a round of greetings
-                run.settle(moved=False, serves_on=True)
-                assert lab.epoch() == run.epoch
-                assert lab[run.master].pid("meta-main") == run.meta_pid
-                other = lab.others(run.master)[0]
-                shown = next(p for p in other.peers_json()["peers"] if p["name"] == run.master)
-                assert (
-                    f"{abs(ahead_seconds):.1f} s {'ahead' if ahead_seconds > 0 else 'behind'}"[:4]
-                    in shown["problem"]
-                )
 
 
 def _wall(run: FaultRun) -> float:

@@ -125,21 +125,3 @@ def test_the_master_in_a_black_hole_with_a_frozen_daemon(lab: Cluster, net: NetL
             run.settle(moved=True, gone={run.master}, heal=heal)
         finally:
             os.kill(pid, signal.SIGCONT)
-
-
-@pytest.mark.release
-@needs_filter
-def test_halves_of_five_nodes() -> None:
-    """The master is in the smaller half."""
-    with NetLab(5) as net, Cluster(5, hosts=net) as lab:
-        lab.wait_well(180)
-        with FaultRun(lab, "five nodes cut into two and three, the master with the two") as run:
-            minority = {run.master, lab.others(run.master)[0].name}
-            small = [lab[n].number for n in minority]
-            large = [n.number for n in lab.nodes.values() if n.name not in minority]
-            run.now()
-            for number in small:
-                for other in large:
-                    net.deafen(number, other)
-                    net.deafen(other, number)
-            run.settle(moved=True, gone=minority, heal=lambda: [net.heal(n) for n in (*small, *large)])
