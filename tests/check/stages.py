@@ -149,7 +149,7 @@ STAGES = (
     Stage(
         "cluster-release",
         Level.RELEASE,
-        25,
+        30,
         (
             "python -m tests.support.etcd_lab",
             f"pytest -n 3 {BY_FILE} {CLUSTER_TESTS}",
