@@ -13,7 +13,7 @@ from tests.support.cluster_lab import Cluster
 from tests.support.etcd_lab import Etcd, found
 from tests.support.netns_lab import NetLab, why_no_filter, why_not
 
-pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(300)]
 WHY_NO_PARTITIONS = why_not() or why_no_filter()
 
 
@@ -65,6 +65,7 @@ def test_steps_of_the_wall_clock_change_nothing_and_are_shown() -> None:
 
 
 @pytest.mark.root
+@pytest.mark.timeout(400)
 @pytest.mark.skipif(WHY_NO_PARTITIONS is not None, reason=WHY_NO_PARTITIONS or "")
 def test_halves_of_five_nodes() -> None:
     """The master is in the smaller half."""
