@@ -215,7 +215,7 @@ STAGES = (
     Stage(
         "guide",
         Level.RELEASE,
-        12,
+        21,
         ("make setup-engines", "pytest -n 2 --dist loadscope tests/guide"),
         ("guide",),
         ("g++",),
