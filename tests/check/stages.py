@@ -121,7 +121,7 @@ STAGES = (
     Stage(
         "faults",
         Level.CHECK,
-        16,
+        14,
         ("pytest tests/faults", f"python -m tests.faults --seed {FAULT_SEEDS}"),
         ("faults",),
         NAMESPACES,
@@ -245,7 +245,7 @@ STAGES = (
     Stage(
         "workload",
         Level.RELEASE,
-        10,
+        13,
         ("pytest -n 4 --maxschedchunk 1 tests/e2e", "make test-aisbench"),
         ("workload", "aisbench"),
     ),
