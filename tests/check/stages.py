@@ -113,7 +113,7 @@ STAGES = (
     Stage(
         "cluster",
         Level.CHECK,
-        42,
+        38,
         (f"pytest -n 3 {BY_FILE} tests/gateway {CLUSTER_TESTS}", f"pytest {HOP_TESTS}"),
         ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),
@@ -190,7 +190,7 @@ STAGES = (
     Stage(
         "packages",
         Level.RELEASE,
-        17,
+        14,
         ("make setup-packages", f"pytest -n 2 {BY_FILE} tests/packaging"),
         ("packaging",),
         (AS_ROOT, GUEST_PYTHON, MICROMAMBA, "mmdebstrap", *PACKAGE_TOOLS),
@@ -199,7 +199,7 @@ STAGES = (
     Stage(
         "engines-timed",
         Level.RELEASE,
-        18,
+        17,
         ("make setup-engines", "pytest tests/engines"),
         ("timed_engines",),
         ("g++",),
