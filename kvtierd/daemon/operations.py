@@ -101,11 +101,12 @@ class UnitOperations:
             # The other nodes would wait for ever for their parts to be emptied.
             why = "nothing shows that its parts on other hosts are empty"
             raise UnitError("it cannot be flushed", why=why, code="engine.not-flushed")
-        await flush_caches(
-            spec.talk,
-            lambda call: call_engine(spec, call, timeout_seconds=FLUSH_SECONDS),
-            lambda: self._scraper.observe_now(unit_id),
-        )
+        async with self._node.supervisor.hold_probes(unit_id):
+            await flush_caches(
+                spec.talk,
+                lambda call: call_engine(spec, call, timeout_seconds=FLUSH_SECONDS),
+                lambda: self._scraper.observe_now(unit_id),
+            )
 
     async def stop(self, unit_id: str, *, persist: bool = True) -> None:
         """Drops the unit's restarts and requests its stop. A MetaService is quiesced first.

@@ -16,7 +16,8 @@ async def flush_caches(talk: EngineTalk, ask: Ask, observe: Observe) -> None:
     """Empties the L1 and L2 of a drained engine through its HTTP API.
 
     A running request keeps its blocks, and vLLM then flushes nothing but still answers with status 200. So a flush
-    counts only if the engine was idle from before it until after it.
+    counts only if the engine was idle from before it until after it. A probe would count as a request, so call this
+    inside ``Supervisor.hold_probes``.
 
     Raises:
         UnitError: the caches may not be empty.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
@@ -372,6 +372,23 @@ class Supervisor:
         """Ignores a started unit's probe results for ``seconds``, because the unit is known to be busy."""
         if unit_id in self._units:
             self._units[unit_id].excused_until = self._clock() + seconds
+
+    @contextlib.asynccontextmanager
+    async def hold_probes(self, unit_id: str) -> AsyncIterator[None]:
+        """Waits for the unit's probe in flight, and starts no other inside the block, which needs a deadline.
+
+        A probe can be work for an engine: SGLang's ``/health`` generates a token.
+        Raises ``UnitError`` if the plan has no such unit.
+        """
+        managed = self._require_planned_unit(unit_id)
+        managed.probe_holds += 1  # before the wait, or the next probe could start as this one ends
+        try:
+            if managed.probing is not None:
+                await asyncio.wait([managed.probing])
+            yield
+        finally:
+            managed.probe_holds -= 1
+            self._wake.set()
 
     def has_problem(self, unit_id: str, source: str) -> bool:
         """Returns whether the unit has a problem from this source."""

@@ -6,13 +6,15 @@ import uuid
 import pytest
 
 from kvtierd.base.secrets.files import read_secret
-from tests.engines.connector_lab import POLL_SECONDS, READY_SECONDS, ConnectorLab, Wanted, prompt
+from tests.engines.connector_lab import POLL_SECONDS, ConnectorLab, Wanted, prompt
 from tests.engines.connector_load import ask_right, stored_prompt
 from tests.support.demo_node import kvtierctl
 from tests.support.environments import make_model
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
+
+HEALING_SECONDS = 180
 
 
 def test_the_engine_leaves_the_pool_and_the_other_is_healed_once(reference):
@@ -23,7 +25,7 @@ def test_the_engine_leaves_the_pool_and_the_other_is_healed_once(reference):
         key = read_secret(updated.planned.talk.l3_detach[0].bearer_file)
         old_prompt = stored_prompt(other, reference)
         new_prompt = prompt(uuid.uuid4().hex)
-        pid = updated.unit.pid
+        pids = (updated.unit.pid, other.unit.pid)
 
         def is_right(engine, model, tokens):
             answer = engine.ask(tokens)
@@ -54,16 +56,13 @@ def test_the_engine_leaves_the_pool_and_the_other_is_healed_once(reference):
 
         lab.node.configure({"policy": {"dry_run": False}})
         kvtierctl(lab.node, "reload")
-        wait_until(is_settled, READY_SECONDS, lab.node.describe, POLL_SECONDS)
+        wait_until(is_settled, HEALING_SECONDS, lab.node.describe, POLL_SECONDS)
 
         assert is_right(updated, new_model, old_prompt)
         assert is_right(other, other.model, new_prompt)
         ask_right(other, reference, new_prompt)
         stored_prompt(other, reference)  # the pool serves again
         assert "were replaced" in lab.node.kvtierctl("l3", "attach", "updated").stderr
-        assert (updated.unit.pid, count_events("engine.weights-changed"), count_events("tier.healed")) == (
-            pid,
-            1,
-            1,
-        )
+        assert (count_events("engine.weights-changed"), count_events("tier.healed")) == (1, 1)
+        assert (updated.unit.pid, other.unit.pid) == pids, "a flush is enough for both"
         print(lab.node.kvtierctl("status").stdout)

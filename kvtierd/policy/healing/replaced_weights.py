@@ -139,9 +139,9 @@ class ReplacedWeights:
             await self._l3.switch(unit, on=False, wait_seconds=IDLE_WAIT_SECONDS, by=WEIGHTS_GUARD)
         # Until then it may have loaded blocks of the old weights.
         send = functools.partial(call_engine, spec, timeout_seconds=CALL_SECONDS)
-        await flush_caches(
-            spec.talk or EngineTalk(), send, functools.partial(self._scraper.observe_now, unit)
-        )
+        observe = functools.partial(self._scraper.observe_now, unit)
+        async with self._node.supervisor.hold_probes(unit):
+            await flush_caches(spec.talk or EngineTalk(), send, observe)
         if self.runs.get(unit) == run:
             self.runs = {**self.runs, unit: run.model_copy(update={"is_flushed": True})}
 

@@ -58,6 +58,7 @@ class ManagedUnit:
     probe: ProbeResult | None = None
     probed_instance: str | None = None
     next_probe_at: float = 0.0
+    probe_holds: int = 0  # see ``Supervisor.hold_probes``
     failure: ActionFailure | None = None
     restart_requested: str | None = None
     start_requested: bool = False

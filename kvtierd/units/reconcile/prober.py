@@ -66,13 +66,13 @@ class Prober:
             managed.next_probe_at = self._clock()
         if not self._has_checks(managed.spec_to_probe()):
             managed.set_probe(OK)
-        elif managed.probing is None and self._clock() >= managed.next_probe_at:
+        elif _may_probe(managed) and self._clock() >= managed.next_probe_at:
             # ``ManagedUnit`` clears ``probing`` once the task is done. Until then no other probe starts.
             managed.probing = spawn(f"probe {managed.spec.id}", self._probe(managed, process))
 
     def next_due(self, managed: ManagedUnit) -> float | None:
         """Returns when the next probe is due, or ``None`` if none is scheduled."""
-        waits = managed.running and managed.probing is None and managed.status.state in _PROBED_STATES
+        waits = managed.running and _may_probe(managed) and managed.status.state in _PROBED_STATES
         return managed.next_probe_at if waits and self._has_checks(managed.spec_to_probe()) else None
 
     def _has_checks(self, spec: UnitSpec) -> bool:
@@ -150,6 +150,11 @@ class Prober:
         if starting:
             return now + interval_seconds
         return next_tick(now, max(interval_seconds, STEADY_PROBE_SECONDS))
+
+
+def _may_probe(managed: ManagedUnit) -> bool:
+    """Returns whether no probe of the unit is in flight and its probes are not held."""
+    return managed.probing is None and not managed.probe_holds
 
 
 async def _run_check(

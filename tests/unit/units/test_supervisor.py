@@ -976,3 +976,30 @@ async def test_a_start_that_waits_for_its_weights_is_cancelled_without_a_failure
         assert (await view_after_steps(hung.model_copy(update={"kv_keys": None}))).pid
     assert {event.severity for event in events} <= {"info"}
     await supervisor.close()
+
+
+async def test_a_hold_waits_for_the_probe_in_flight_and_lets_no_other_start(make_world):
+    probes = []
+    may_answer = asyncio.Event()
+
+    async def check(unit, _process):
+        probes.append(unit.id)
+        await may_answer.wait()
+
+    world = make_world(extra_checks={"engine": check})
+    world.plan = [spec()]
+    await world.steps()
+    assert len(probes) == 1
+
+    async with contextlib.AsyncExitStack() as stack:
+        hold = asyncio.create_task(stack.enter_async_context(world.supervisor.hold_probes("kvtier-engine-a")))
+        await world.steps()
+        assert not hold.done()
+        may_answer.set()
+        await hold
+        await world.steps(10, after=1)
+        assert len(probes) == 1
+        assert world.view().state is UnitState.READY
+
+    await world.steps()
+    assert len(probes) == 2
