@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from kvtierd.daemon import status
 from kvtierd.daemon.component_table import CloseStage, Component, Topic
 from kvtierd.daemon.wiring import Wiring
+from kvtierd.engines.hazards import describe_running_hazards
 from kvtierd.engines.patches import describe_missing_patches
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
@@ -146,7 +147,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             step=parts.engines.run_round,
             topic=Topic.ENGINES,
             problems=parts.engines.problems,
-            notes=lambda: describe_missing_patches(node),
+            notes=lambda: [*describe_running_hazards(node), *describe_missing_patches(node)],
             close=parts.engines.close,
             close_stage=CloseStage.WATCHES,
         ),

@@ -19,6 +19,7 @@ from kvtierd.plan.model import (
     FailedLoad,
     FileSpec,
     Handover,
+    Hazard,
     HttpCall,
     Note,
     PoolPlan,
@@ -222,6 +223,7 @@ class EngineLaunch(Record):
             MetaService instead of missing. If it ``ignores`` the failure, kvtierd empties the caches afterwards.
         pool_support: What the pool can do for its model. If it uses the pool, ``plan`` and ``verify`` tell the operator.
         patches: Those among ``files`` that this node's part of the engine must load.
+        hazards: Options that can harm this engine, also if ``argv`` lacks them: an earlier release may have set them.
         readiness, restart, stop: When it counts as ready, how it is restarted, and how it is stopped.
         notes, refusals: What ``kvtierctl plan`` tells the operator. The plan is not applied while there is a refusal.
     """
@@ -244,6 +246,7 @@ class EngineLaunch(Record):
     refusals: tuple[Refusal, ...] = ()
     pool_support: PoolSupport = PoolSupport()
     patches: tuple[EnginePatch, ...] = ()
+    hazards: tuple[Hazard, ...] = ()
 
 
 class EmbeddingApi(Record):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Sequence
 from typing import Any, Final, Literal, Self
 
 from pydantic import Field, model_validator
@@ -267,6 +268,24 @@ class EnginePatch(Record):
     harm: str
 
 
+class Hazard(Record):
+    """An option that can harm one engine. ``plan`` warns if the launch has it, and ``status`` if the running one does.
+
+    Attributes:
+        argv_text: What a word of the command line contains if the option is on.
+        harm: What can happen then.
+        remedy: What the operator can change in the settings.
+    """
+
+    argv_text: str = Field(min_length=1)
+    harm: str
+    remedy: str
+
+    def is_in(self, argv: Sequence[str]) -> bool:
+        """Returns whether this command line has the option."""
+        return any(self.argv_text in word for word in argv)
+
+
 class UnitSpec(Record):
     """A supervised process, complete: nothing else is needed to start it.
 
@@ -315,6 +334,7 @@ class UnitSpec(Record):
     on_failed_load: FailedLoad = Field(default="unknown", exclude_if=lambda value: value == "unknown")
     pool_support: PoolSupport = Field(default=PoolSupport(), exclude_if=lambda value: value == PoolSupport())
     patches: tuple[EnginePatch, ...] = Field(default=(), exclude_if=lambda value: not value)
+    hazards: tuple[Hazard, ...] = Field(default=(), exclude_if=lambda value: not value)
     planned_digest: str = Field(default="", exclude=True)  # the digest before IDENTITY_MARK was filled in
     guard_file: str | None = (
         None  # holds the deadline after which the unit is killed, even if the daemon is down
@@ -600,6 +620,7 @@ _NEW_FIELDS: Final[dict[str, Any]] = {
             "on_failed_load": True,
             "pool_support": True,
             "patches": True,
+            "hazards": True,
             "talk": {"names_from_file"},
         }
     },

@@ -113,11 +113,12 @@ class EngineClient:
     port: int
     headers: dict[str, str] = dataclasses.field(default_factory=dict)
     fields: dict[str, Any] = dataclasses.field(default_factory=dict)
+    timeout_seconds: float = REQUEST_SECONDS
 
     def request(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
     ) -> bytes:
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=REQUEST_SECONDS)
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=self.timeout_seconds)
         try:
             with contextlib.closing(connection):
                 text = None if body is None else json.dumps(body)
@@ -180,6 +181,14 @@ class Engine(EngineClient):
         self.ranks = wanted.ranks
         self.hooks = node.directory / "hooks" / wanted.name  # see in_engine/lab_hooks.py
         self.hooks.mkdir(parents=True)
+
+    @contextlib.contextmanager
+    def hold_next_lookup(self) -> Iterator[None]:
+        """Keeps the engine's next lookup in the pool from beginning until the block is left."""
+        (self.hooks / "batch_is_exist").touch()
+        yield
+        wait_until((self.hooks / "paused").exists, 60, f"{self.name} begins a lookup")
+        (self.hooks / "paused").unlink()
 
     def failed_loads(self) -> int:
         return self.wait_for_sample()["failed_loads"] or 0

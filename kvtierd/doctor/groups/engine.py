@@ -213,7 +213,7 @@ async def check_pipeline_parallelism(context: CheckContext) -> Outcome:
     why="With kv_load_failure_policy = recompute, a failed synchronous load is followed by garbled text under vLLM's asynchronous"
     " scheduling (vLLM issue 49250, vllm-ascend issue 12522). Models with hybrid attention do not support recompute at all,"
     " and a MultiConnector reads the policy from the outermost connector only.",
-    fix='"load_async": true for the store, or "kv_load_failure_policy": "fail" on the outermost connector',
+    fix='"kv_load_failure_policy": "fail" on the outermost connector',
 )
 async def check_failure_policy(context: CheckContext) -> Outcome:
     """``kv_load_failure_policy`` is on the outermost connector and safe to use.

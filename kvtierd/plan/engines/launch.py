@@ -146,6 +146,9 @@ def plan_engine(
     note_config_file_problems(engine, context, launch.argv, remarks)
     for note in launch.notes:
         remarks.note(note.code, f"engine {engine.name}: {note.message}")
+    for hazard in launch.hazards:
+        if hazard.is_in(launch.argv):
+            remarks.note("engine.hazard", f"engine {engine.name}: {hazard.harm}; {hazard.remedy}")
     if launch.clients != 0:
         _note_pool_support(engine.name, launch.pool_support, remarks)
     for refusal in launch.refusals:
@@ -348,6 +351,7 @@ def engine_unit(
         on_failed_load=launch.on_failed_load,
         pool_support=launch.pool_support,
         patches=launch.patches,
+        hazards=launch.hazards,
         l2_bytes=engine.l2,
         # A container has limits of its own; those of docker's client would not reach it.
         resources=resources if engine.runner == "host" else NO_RESOURCES,

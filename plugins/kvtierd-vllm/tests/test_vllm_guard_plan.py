@@ -58,11 +58,13 @@ def test_it_is_off_and_recommended_until_the_operator_decides():
     assert refused(launch({"load-guard": ["on"]})) == ["engine.bad-argument"]
 
 
-def test_it_is_left_out_where_upstream_recomputes():
-    args = {"kv-transfer": {"hybrid": False}}
+@pytest.mark.parametrize("is_hybrid", [False, True])
+def test_it_is_left_out_where_upstream_reports_failed_loads(is_hybrid):
+    args = {"kv-transfer": {"hybrid": is_hybrid}}
     made = launch(ON | args, version="0.23.0", fingerprints=OTHER_CODE)
-    assert notes(made) == ["engine.load-guard-left-out"]
-    assert made.model_copy(update={"notes": ()}) == launch(args, version="0.23.0", fingerprints=OTHER_CODE)
+    unguarded = launch(args, version="0.23.0", fingerprints=OTHER_CODE)
+    assert notes(made) == ["engine.load-guard-left-out", *notes(unguarded)]
+    assert made.model_copy(update={"notes": unguarded.notes}) == unguarded
 
 
 def test_an_engine_without_the_pool_needs_none():
@@ -75,11 +77,6 @@ def test_an_engine_without_the_pool_needs_none():
         *(({}, {"fingerprints": PUBLISHED | {file: "0" * 64}}, file) for file in KNOWN_CODE),
         ({}, {"fingerprints": {}}, "could not be asked"),
         ({}, {"fingerprints": OTHER_CODE, "version": "0.18.0"}, "does not know"),
-        (
-            {"kv-transfer": {"hybrid": True}},
-            {"fingerprints": OTHER_CODE, "version": "0.23.0"},
-            "does not know",
-        ),
         ({}, {"model": "/data/gpt-oss-20b"}, "hybrid"),
         ({"kv-transfer": SPLIT}, {"role": "prefill"}, "prefill"),
         ({"kv-transfer": {"use_layerwise": True}}, {}, "use_layerwise"),

@@ -135,3 +135,88 @@ def test_the_plan_of_0_13_says_that_the_pool_must_be_emptied():
     notes = {note.code: note.message for note in launch(version="0.13.0").notes}
     assert "wrong answer" in notes[FAILS]
     assert "kvtierctl purge" in notes[POISONS]
+
+
+PREFILL = {"role": "prefill"}
+SIDES = {"prefill": {"tp_size": 2}, "decode": {"tp_size": 2}}
+MTP = {"speculative-config": {"method": "deepseek_mtp", "num_speculative_tokens": 1}}
+BALANCE = {"additional-config": {"enable_balance_scheduling": True}}
+HANGING = [
+    PREFILL | {"version": "0.23.0"},
+    PREFILL | {"version": "0.23.0.post1"},
+    {"version": "0.23.0", "args": BALANCE},
+    {"version": "0.23.0", "args": {"additional_config": '{"SLO_limits_for_dynamic_batch": 18}'}},
+    {"version": "0.23.0", "env": {"VLLM_ASCEND_BALANCE_SCHEDULING": "1"}},
+    {"version": "0.23.0", "file_args": {"scheduler-cls": "my.Scheduler"}},
+    {
+        "version": "0.26.0rc1",
+        "args": {"additional-config.scheduler_config.profiling_chunk_config.enabled": "true"},
+    },
+    {"version": "0.30.0", "args": MTP},
+    {"version": "0.30.0", "args": {"speculative-config.model": "/data/draft"}},
+]
+
+
+def launch_with_role(options, more):
+    return launch(options | SIDES if "role" in more else options, **more)
+
+
+def has_async_loads(made):
+    return '"load_async":true' in " ".join(made.argv)
+
+
+@pytest.mark.parametrize("more", HANGING)
+def test_load_async_is_left_out_where_it_can_hang_the_engine(more):
+    made = launch_with_role({}, more)
+
+    assert not has_async_loads(made)
+    assert (refused(made), made.on_failed_load) == ([], "ignores")
+    assert not any(hazard.is_in(made.argv) for hazard in made.hazards)
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        PREFILL | {"version": "0.26.0rc1"},
+        PREFILL | {"version": "0.30.0"},
+        {"version": "0.30.0", "args": BALANCE},
+        {"version": "0.23.0", "args": {"additional-config": {"enable_balance_scheduling": False}}},
+        {"version": "0.23.0", "env": {"VLLM_ASCEND_BALANCE_SCHEDULING": "0"}},
+        {"version": "0.30.0", "args": {"speculative-config": {"method": "ngram"}}},
+        {"version": "0.35.0rc1", "args": MTP},
+    ],
+)
+def test_load_async_stays_elsewhere(more):
+    made = launch_with_role({}, more)
+
+    assert has_async_loads(made)
+    assert (made.on_failed_load, made.hazards) == ("recomputes", ())
+
+
+@pytest.mark.parametrize("more", [*HANGING, {"version": "0.13.0"}])
+def test_an_operators_own_load_async_stays_and_is_a_hazard(more):
+    made = launch_with_role({"load_async": True}, more)
+
+    (hazard,) = made.hazards
+    assert hazard.is_in(made.argv)
+    assert refused(made) == []
+
+
+@pytest.mark.parametrize("more", HANGING)
+@pytest.mark.parametrize("options", [{}, {"load_async": False}, {"kv_load_failure_policy": "recompute"}])
+def test_no_note_advises_load_async_where_it_can_hang_the_engine(more, options):
+    notes = launch_with_role(options, more).notes
+
+    assert notes
+    assert not any("load_async = true" in note.message for note in notes)
+
+
+def test_the_advice_for_speculative_decoding_works():
+    advice = next(note.message for note in launch(args=MTP).notes if note.code == POISONS)
+
+    assert "async-scheduling = false" in advice
+    assert launch(args=MTP | IN_ORDER).on_failed_load == "recomputes"
+
+
+def test_a_wanted_load_guard_does_not_keep_such_an_engine_from_starting():
+    assert refused(launch(SIDES, version="0.23.0", args={"load-guard": True}, **PREFILL)) == []

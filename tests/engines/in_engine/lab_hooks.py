@@ -8,7 +8,7 @@ The test creates one of these files in ``$LAB_HOOKS``:
 - ``fail-transfer``: SGLang's next handover fails, and the file is removed. With ``fail-transfers`` all do.
 
 The engine creates ``saved-RANK`` after each save, and ``scheduled-ahead`` when vLLM schedules a request's next step
-before it has the token of the previous one.
+before it has the token of the previous one. ``scheduler`` has the classes of vLLM's scheduler.
 """
 
 import functools
@@ -73,6 +73,8 @@ def watch_scheduler(module):
     update = module.Scheduler._update_after_schedule
 
     def watched_update(scheduler, step):
+        if not (HOOKS / "scheduler").exists():
+            (HOOKS / "scheduler").write_text(str(type(scheduler).__mro__))
         if any(scheduler.requests[name].num_output_placeholders for name in step.num_scheduled_tokens):
             (HOOKS / "scheduled-ahead").touch()
         update(scheduler, step)

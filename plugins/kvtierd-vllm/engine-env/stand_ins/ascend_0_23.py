@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 
+import ascend_scheduler
 import cpu_worker
 import several_ranks
 
@@ -14,6 +15,7 @@ def register() -> None:
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.v1.worker.gpu_model_runner import GPUModelRunner as Runner
 
+    ascend_scheduler.register()
     KVConnectorFactory.register_connector(
         "AscendStoreConnector", f"{STORE}.ascend_store_connector", "AscendStoreConnector"
     )

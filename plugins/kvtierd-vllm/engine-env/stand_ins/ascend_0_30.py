@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import functools
-import importlib.util
-import sys
-import types
+import importlib
 from typing import Any
 
+import ascend_scheduler
 import several_ranks
 from cpu_worker import with_device_memory
 
@@ -18,19 +17,14 @@ def register() -> None:
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.v1.worker import utils
 
-    _skip_package_init("vllm_ascend.spec_decode")  # it imports the NPU's kernels
+    ascend_scheduler.skip_package_init("vllm_ascend.spec_decode")  # it imports the NPU's kernels
+    ascend_scheduler.register()
     KVConnectorFactory.register_connector(
         "AscendStoreConnector", f"{STORE}.ascend_store_connector", "AscendStoreConnector"
     )
     utils.allocate_kv_cache = with_device_memory(utils.allocate_kv_cache)
     _announce_attention()
     several_ranks.register()
-
-
-def _skip_package_init(name: str) -> None:
-    package = types.ModuleType(name)
-    package.__path__ = list(importlib.util.find_spec(name).submodule_search_locations)
-    sys.modules[name] = package
 
 
 def _announce_attention() -> None:

@@ -1,6 +1,6 @@
-"""A vLLM plugin that gives vLLM on a CPU the AscendStoreConnector of vllm-ascend, and nothing else of it.
+"""A vLLM plugin that gives vLLM on a CPU the AscendStoreConnector and the scheduler of vllm-ascend, and nothing else of it.
 
-The connector is upstream's, unchanged. What vllm-ascend's worker does for it on an NPU is done here by the module of the
+Both are upstream's, unchanged. What vllm-ascend's worker does for them on an NPU is done here by the module of the
 installed version, such as ``ascend_0_13``.
 """
 

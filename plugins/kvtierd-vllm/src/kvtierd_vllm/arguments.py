@@ -45,6 +45,33 @@ def options_in_effect(context: EngineContext) -> dict[str, Any]:
     return context.file_args | with_canonical_names(context.args)
 
 
+def read_table(args_by_name: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Returns the entries of an option that is written as a table, as JSON or with dots; nested keys have dots.
+
+    A value that is no JSON object gives no entries. The planner reports that.
+    """
+    table = args_by_name.get(name)
+    if isinstance(table, str):
+        try:
+            table = json.loads(table)
+        except (ValueError, RecursionError):
+            table = None
+    dotted = {
+        key.partition(".")[2]: value for key, value in args_by_name.items() if key.startswith(f"{name}.")
+    }
+    return _flatten_table({**table, **dotted} if isinstance(table, Mapping) else dotted)
+
+
+def _flatten_table(table: Mapping[str, Any]) -> dict[str, Any]:
+    entries = {}
+    for key, value in table.items():
+        if isinstance(value, Mapping):
+            entries |= {f"{key}.{inner}": item for inner, item in _flatten_table(value).items()}
+        else:
+            entries[key] = value
+    return entries
+
+
 def read_count(
     args_by_name: Mapping[str, Any], name: str, remarks: Remarks, default: int = 1, *, minimum: int = 1
 ) -> int:

@@ -11,6 +11,7 @@ from kvtierd.plugin_api import (
     EngineCommand,
     EngineContext,
     EngineLaunch,
+    Hazard,
     HttpCall,
     ImportedEngine,
     ProfileSource,
@@ -55,6 +56,7 @@ from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF, judge_engine, judge_m
 from kvtierd_vllm.patch_plan import patch_directory, patch_files, plan_patch
 from kvtierd_vllm.pool_faults import (
     failed_load_outcome,
+    find_hazards,
     layerwise_conf_file,
     note_faults,
     note_skipped_saves,
@@ -161,6 +163,7 @@ class VllmAscendDriver(VllmServer):
         files = [conf] if conf else []
         env = _build_env(context, form, placement, conf.path if conf else context.local_conf_path)
         on_failed_load = failed_load_outcome(context, args_by_name, options)
+        hazards: tuple[Hazard, ...] = ()
         if (
             transfer is not None
             and uses_pool_itself
@@ -172,6 +175,7 @@ class VllmAscendDriver(VllmServer):
             on_failed_load = "recomputes"
         elif uses_pool_itself:
             note_faults(context, args_by_name, options, remarks)
+            hazards = () if options.use_layerwise else find_hazards(context)
         patch = plan_patch(context, remarks) if uses_pool_itself else None
         if patch is not None:
             files += patch_files(context)
@@ -220,6 +224,7 @@ class VllmAscendDriver(VllmServer):
             serves_http=not placement.headless,
             clients=workers if uses_pool_itself else 0,
             on_failed_load=on_failed_load,
+            hazards=hazards,
             pool_support=support,
             patches=(patch,) if patch is not None and placement.has_scheduler else (),
             kv_inputs=ascend_kv_inputs(context, options) if separates_keys else None,

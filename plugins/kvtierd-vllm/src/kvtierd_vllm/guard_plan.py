@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from importlib import resources
 from typing import Any, Final, NamedTuple
 
 from kvtierd.plugin_api import EngineContext, FileSpec, Remarks
 from kvtierd_vllm.load_guard.known_code import KNOWN_RELEASES, unknown_files
-from kvtierd_vllm.pool_faults import failed_load_outcome, has_v1_runner, is_hybrid
+from kvtierd_vllm.pool_faults import has_v1_runner, is_hybrid, reports_failed_loads
+from kvtierd_vllm.schedulers import find_other_scheduler
 from kvtierd_vllm.transfer import OPTIONS_KEY, KvTransferConfig, TransferOptions
 
 GUARD_KEY: Final = "load-guard"
@@ -22,9 +22,6 @@ _SOURCES: Final = {
     for file in resources.files(_PACKAGE).iterdir()
     if file.name.endswith(".py")
 }
-# Keys of additional-config that replace vLLM's scheduler, each with the value that does not.
-_SCHEDULER_KEYS: Final = {"recompute_scheduler_enable": False, "SLO_limits_for_dynamic_batch": -1}
-_BALANCE_SCHEDULING: Final = "VLLM_ASCEND_BALANCE_SCHEDULING"
 
 
 class _GuardObstacle(NamedTuple):
@@ -38,7 +35,7 @@ def decide_load_guard(
     """Returns whether an engine with the pool gets the load guard: only if its args ask for it and it can work.
 
     If the args are silent and the guard can work, a note recommends it. A wanted guard that cannot work adds a refusal,
-    or only a note if the engine recomputes failed loads by itself. ``options`` are from ``with_safe_loads``.
+    or only a note for a version that reports failed loads by itself. ``options`` are from ``with_safe_loads``.
     """
     wanted = args_by_name.get(GUARD_KEY)
     if wanted is False:
@@ -57,12 +54,12 @@ def decide_load_guard(
         return False
     if obstacle is None:
         return True
-    if failed_load_outcome(context, args_by_name, options) == "recomputes":
+    if reports_failed_loads(context):
         remarks.note(
             "engine.load-guard-left-out",
-            f"the load guard is left out: vllm-ascend {context.version} computes failed loads again by itself",
+            f"the load guard is left out: it is for {KNOWN_RELEASES}, not for {context.version}",
         )
-    else:
+    else:  # without the guard, it would answer wrongly after a failed load
         remarks.refuse(
             "engine.load-guard",
             f"the load guard {obstacle.reason}",
@@ -135,29 +132,12 @@ def _find_settings_obstacle(
         f"args.{OPTIONS_KEY}.kv_connector_module_path": options.kv_connector_module_path,
         f"args.{OPTIONS_KEY}.backend": getattr(options, "backend", "memcache") != "memcache",
         "args.kv-offloading-size": args_by_name.get("kv-offloading-size"),  # vLLM then replaces the connector
-        "args.scheduler-cls": args_by_name.get("scheduler-cls"),
-        f"env.{_BALANCE_SCHEDULING}": context.env.get(_BALANCE_SCHEDULING, "0") != "0",
         "env.VLLM_USE_V2_MODEL_RUNNER": not has_v1_runner(context),
     }
     # Ray starts workers where the guard's files are not.
     for name in ("distributed-executor-backend", "data-parallel-backend"):
         is_set[f'args.{name} = "ray"'] = args_by_name.get(name) == "ray"
-    for key, default in _SCHEDULER_KEYS.items():
-        is_set[f"args.additional-config.{key}"] = _additional_config_value(args_by_name, key) not in (
-            None,
-            default,
-        )
+    if other_scheduler := find_other_scheduler(args_by_name, context.env):
+        is_set[other_scheduler] = True
     uncovered = [setting for setting, value in is_set.items() if value]
     return _GuardObstacle(f"does not cover {', '.join(uncovered)}", "leave that out") if uncovered else None
-
-
-def _additional_config_value(args_by_name: Mapping[str, Any], key: str) -> object:
-    """Returns an entry of additional-config, written as a table, as JSON or with a dot; ``None`` if absent."""
-    table = args_by_name.get("additional-config")
-    if isinstance(table, str):
-        try:
-            table = json.loads(table)
-        except ValueError:
-            table = None  # the planner checks the option's value
-    value = table.get(key) if isinstance(table, Mapping) else None
-    return args_by_name.get(f"additional-config.{key}", value)

@@ -6,7 +6,6 @@ is missing or damaged starts all the same.
 
 from __future__ import annotations
 
-import re
 from importlib import resources
 from typing import Final
 
@@ -14,6 +13,7 @@ from kvtierd.plugin_api import EngineContext, EnginePatch, FileSpec, Remarks
 from kvtierd_vllm.arguments import options_in_effect
 from kvtierd_vllm.forms import parse_major_minor
 from kvtierd_vllm.logprobs_patch import MARKER_NAME
+from kvtierd_vllm.schedulers import find_other_scheduler
 
 PLUGIN_NAME: Final = "kvtierd_logprobs_patch"
 _HARM: Final = (
@@ -21,9 +21,6 @@ _HARM: Final = (
 )
 # From this version on, vLLM's scheduler has the condition. The schedulers that vllm-ascend puts in its place do not.
 _MENDED_SINCE: Final = (0, 32)
-_OTHER_SCHEDULER: Final = re.compile(
-    r"scheduler-cls|recompute_scheduler|balance_scheduling|dyntra_lb", re.IGNORECASE
-)
 # Read at import, for the reason that ``guard_plan`` gives.
 _SOURCE: Final = resources.files("kvtierd_vllm").joinpath("logprobs_patch.py").read_text(encoding="utf-8")
 
@@ -63,12 +60,10 @@ def patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
 
 
 def _may_have_logprobs_fault(context: EngineContext) -> bool:
-    """Returns whether the engine's version is unknown or has the fault, or its scheduler may be replaced.
+    """Returns whether the engine's version is unknown or has the fault, or its scheduler is replaced.
 
     The patch does no harm to an engine without the fault.
     """
     version = parse_major_minor(context.version or "")
-    may_replace_scheduler = (
-        _OTHER_SCHEDULER.search(f"{options_in_effect(context)} {list(context.env)}") is not None
-    )
-    return version is None or version < _MENDED_SINCE or may_replace_scheduler
+    has_other_scheduler = bool(find_other_scheduler(options_in_effect(context), context.env))
+    return version is None or version < _MENDED_SINCE or has_other_scheduler

@@ -2,7 +2,8 @@
 
 A load fails when its blocks go between lookup and load. What follows depends on how the engine loads:
 
-- An asynchronous load ends before the request computes anything, so vLLM can compute the missing blocks.
+- An asynchronous load ends before the request computes anything, so vLLM can compute the missing blocks. Some
+  schedulers deadlock on such loads; see ``schedulers``.
 - A synchronous or layer-wise load fails within a forward pass. vLLM repeats that pass wrongly under asynchronous
   scheduling and with the V2 model runner (vLLM issue 49250). Asynchronous scheduling has also begun the prompt's next
   chunk by then, which the connector saves.
@@ -22,10 +23,13 @@ from kvtierd.plugin_api import (
     EngineContext,
     FailedLoad,
     FileSpec,
+    Hazard,
     Remarks,
     render_local,
 )
+from kvtierd_vllm.arguments import options_in_effect
 from kvtierd_vllm.forms import choose_form, parse_major_minor, predates_connector
+from kvtierd_vllm.schedulers import describe_deadlock
 from kvtierd_vllm.transfer import OPTIONS_KEY, TransferOptions
 
 RECONNECT_KEYS: Final = {"ock.mmc.client.retry_milliseconds": "30000"}
@@ -53,8 +57,8 @@ def with_safe_loads(
     """Returns the options with safe values for ``load_async`` and ``kv_load_failure_policy`` where they are unset.
 
     The policy becomes "recompute" where that is known to give right answers, and otherwise, as on a decode engine,
-    "fail". Version 0.13 and releases without the connector get neither value. Refuses a policy that this version or
-    model cannot follow.
+    "fail". ``load_async`` stays unset where it can hang the engine. Version 0.13 and releases without the connector
+    get neither value. Refuses a policy that this version or model cannot follow.
     """
     if predates_connector(context.version):
         return options  # its vLLM would exit on a failure policy
@@ -77,12 +81,13 @@ def with_safe_loads(
     # A decode engine that recomputed would hide a broken hand-over behind slow answers.
     can_recompute = (
         is_hybrid(context, options) is False
-        and _engine_version(context) >= _REPORTS_FAILED_LOADS
+        and reports_failed_loads(context)
         and context.role != "decode"
         and wanted != "fail"
     )
     # Options that this driver does not know may need synchronous loads.
-    if can_recompute and options.load_async is None and not (options.use_layerwise or options.model_extra):
+    may_need_synchronous = options.use_layerwise or options.model_extra or _describe_deadlock(context)
+    if can_recompute and options.load_async is None and not may_need_synchronous:
         options = options.model_copy(update={"load_async": True})
     # This must follow the update above, because _can_recompute_correctly reads load_async.
     recomputes = can_recompute and all(
@@ -92,6 +97,23 @@ def with_safe_loads(
     return options.model_copy(
         update={"kv_load_failure_policy": wanted or ("recompute" if recomputes else "fail")}
     )
+
+
+def reports_failed_loads(context: EngineContext) -> bool:
+    """Returns whether the engine's version is known to tell vLLM of a failed load."""
+    return _engine_version(context) >= _REPORTS_FAILED_LOADS
+
+
+def find_hazards(context: EngineContext) -> tuple[Hazard, ...]:
+    """Returns ``load_async`` as a hazard if it can hang this engine without the guard, whether it is on or not."""
+    deadlock = _describe_deadlock(context)
+    if not deadlock:
+        return ()
+    return (Hazard(argv_text='"load_async":true', harm=deadlock, remedy=f"remove {OPTIONS_KEY}.load_async"),)
+
+
+def _describe_deadlock(context: EngineContext) -> str:
+    return describe_deadlock(context.version, context.role, options_in_effect(context), context.env)
 
 
 def _operator_store_options(options: TransferOptions) -> list[TransferOptions]:
@@ -154,14 +176,15 @@ def note_skipped_saves(context: EngineContext, options: TransferOptions, remarks
     loads_in_step = not options.load_async and not options.use_layerwise
     if not loads_in_step or context.role == "decode" or _engine_version(context) < _SKIPS_SAVES_AFTER_HIT:
         return
-    is_tested = is_hybrid(context, options) is False
-    remarks.note(
-        "engine.no-save-after-hit",
+    message = (
         f"with synchronous loads, {_format_package_version(context)} may not store what follows a hit,"
-        " so a growing dialogue hits only on"
-        f" its first turn. {OPTIONS_KEY}.load_async = true stores every turn"
-        + ("" if is_tested else ", but its failed loads are tested only for models with full attention"),
+        " so a growing dialogue hits only on its first turn"
     )
+    if not _describe_deadlock(context):
+        message += f". {OPTIONS_KEY}.load_async = true stores every turn"
+        if is_hybrid(context, options) is not False:
+            message += ", but its failed loads are tested only for models with full attention"
+    remarks.note("engine.no-save-after-hit", message)
 
 
 def _find_harms(
@@ -208,11 +231,12 @@ def _harm_to_request(
         advice = f"; to recompute it, {remedy}" if remedy else ""
         return _LoadHarm("fails-request", _LOAD_FAULTS, f"a request fails {_WHEN_LOADS_FAIL}{advice}")
     if not _can_recompute_correctly(context, args_by_name, options):
+        remedy = _safe_load_advice(context, options)
         return _LoadHarm(
             "ignores",
             "engine.recompute-risk",
             "vLLM garbles the text when it recomputes a synchronous load under asynchronous scheduling or with the V2"
-            f" model runner (vLLM issue 49250); write {OPTIONS_KEY}.load_async = true or async-scheduling = false",
+            f" model runner (vLLM issue 49250); {remedy}",
         )
     if hybrid is not False:
         return _LoadHarm(
@@ -247,9 +271,26 @@ def _harm_to_pool(
         context, args_by_name, options
     )
     if saves_with_load or saves_next_chunk:
-        advice = "asynchronous loads avoid that, and so does async-scheduling = false from 0.30 on"
-        return _LoadHarm("ignores", code, f"{message}; {advice}")
+        return _LoadHarm("ignores", code, f"{message}; {_avoid_wrong_saves_advice(context, options)}")
     return None
+
+
+def _avoid_wrong_saves_advice(context: EngineContext, options: TransferOptions) -> str:
+    """Returns what keeps the engine from saving wrong blocks, or why kvtierd has not set that."""
+    deadlock = _describe_deadlock(context)
+    needs_async_loads = _engine_version(context) < _SAVES_AFTER_LOADS
+    if needs_async_loads and deadlock:
+        return f"kvtierd does that when it sees the failed load. Its loads stay synchronous: {deadlock}"
+    if needs_async_loads and options.use_layerwise:
+        return "kvtierd does that when it sees the failed load"
+    return f"to avoid that, {_safe_load_advice(context, options)}"
+
+
+def _safe_load_advice(context: EngineContext, options: TransferOptions) -> str:
+    """Returns the setting with which vLLM repeats a failed load rightly, and the engine does not hang."""
+    if options.use_layerwise or _describe_deadlock(context):
+        return "write async-scheduling = false and keep the V1 model runner"
+    return f"write {OPTIONS_KEY}.load_async = true"
 
 
 def _may_ignore_failed_loads(context: EngineContext, options: TransferOptions) -> bool:
@@ -303,10 +344,9 @@ def _recompute_advice(context: EngineContext, options: TransferOptions) -> str:
         steps.append("write the engine's version")
     if hybrid is None:
         steps.append(f"write {OPTIONS_KEY}.hybrid = false if all layers of the model have full attention")
-    if options.use_layerwise:
-        steps.append("write async-scheduling = false and keep the V1 model runner")
-    elif options.load_async is False or options.model_extra:
-        steps.append(f"write {OPTIONS_KEY}.load_async = true")
+    needs_other_loads = options.use_layerwise or options.load_async is False or options.model_extra
+    if needs_other_loads or _describe_deadlock(context):
+        steps.append(_safe_load_advice(context, options))
     return " and ".join(steps) or "leave kv_load_failure_policy out"
 
 

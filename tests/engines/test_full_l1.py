@@ -1,0 +1,72 @@
+"""Bursts of hits on a full L1: with the options that kvtierd adds, and beside that without them. tests/guide has 0.13."""
+
+import dataclasses
+import uuid
+
+import pytest
+
+from tests.engines.burst import L1_BLOCKS, assert_bursts_are_answered, send_burst, store_dialogues
+from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, EngineClient, RequestError, Wanted, prompt
+from tests.support.nodes import merge
+
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1800)]
+
+SMALL_L1 = {"args": {"num-gpu-blocks-override": L1_BLOCKS, "max-model-len": 2048}}
+# The idle connector is in the place of Mooncake's, so nothing is handed over.
+IDLE = {"kv_connector": "IdleConnector", "kv_connector_module_path": "idle_connector"}
+PREFILL = merge(SMALL_L1, {"role": "prefill", "args": {"kv-transfer": IDLE}})
+AS_BY_HAND = merge(
+    SMALL_L1, {"args": {"kv-transfer": {"load_async": False, "kv_load_failure_policy": "fail"}}}
+)
+AS_IN_0_5_0 = merge(PREFILL, {"args": {"kv-transfer": {"load_async": True}}})
+SMALL_SGLANG = {"args": {"max-total-tokens": L1_BLOCKS * BLOCK_TOKENS, "context-length": 2048}}
+PATIENCE_SECONDS = 20
+
+
+def has_async_loads(engine):
+    return '"load_async":true' in " ".join(engine.planned.argv)
+
+
+@pytest.fixture(scope="module")
+def lab():
+    wanted = [
+        Wanted("v023", "v023", settings=SMALL_L1),
+        Wanted("v023-by-hand", "v023", settings=AS_BY_HAND),
+        Wanted("v023-prefill", "v023", settings=PREFILL),
+        Wanted("control", "v023", settings=AS_IN_0_5_0),
+        Wanted("v030", "async", settings=SMALL_L1),
+        Wanted("v030-by-hand", "async", settings=AS_BY_HAND),
+        Wanted("sglang", "sglang", settings=SMALL_SGLANG),
+    ]
+    with ConnectorLab(wanted) as started:
+        yield started
+
+
+@pytest.mark.parametrize("name", ["v023", "v023-by-hand", "v023-prefill", "v030", "v030-by-hand", "sglang"])
+def test_every_request_gets_the_right_answer(lab, reference, name):
+    engine = lab[name]
+    assert has_async_loads(engine) == (name in {"v023", "v030"})
+
+    assert_bursts_are_answered(engine, reference, engine.hold_next_lookup)
+
+    assert engine.unit.restarts == 0
+    if engine.connector != "sglang":
+        assert "vllm_ascend." in (engine.hooks / "scheduler").read_text()
+
+
+def test_control_a_prefill_engine_of_0_23_hangs_with_load_async(lab, reference):
+    engine = lab["control"]
+    (warning,) = lab.find_notes("engine.hazard")
+    (note,) = [note for note in lab.node.status().notes if "can hang" in note]
+    assert "engine control" in warning
+    assert "engine-control" in note
+    client = EngineClient(engine.name, engine.connector, engine.model, engine.port)
+    dialogues = store_dialogues(client, reference)
+    impatient = dataclasses.replace(client, timeout_seconds=PATIENCE_SECONDS)
+
+    prompts = [prompt(dialogue, 10) for dialogue in dialogues]
+    answers = send_burst(impatient, prompts, engine.hold_next_lookup)
+
+    assert None in answers
+    with pytest.raises(RequestError, match="timed out"):  # although the clients have left
+        impatient.ask(prompt(uuid.uuid4().hex))
