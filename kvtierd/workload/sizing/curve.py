@@ -322,6 +322,19 @@ def _splitmix64(values: Hashes) -> Hashes:
     return mixed
 
 
+def join_into_blocks(ids: Hashes, id_tokens: int, lengths: Ints, block_tokens: int) -> Hashes:
+    """Returns an id for each block, from ids that stand for fewer tokens than a block has.
+
+    A block is told by all ids up to the one with its last token. ``lengths`` has each request's number of blocks, and
+    ``ids`` has just the ids that cover these blocks.
+    """
+    id_counts = -(-lengths * block_tokens // id_tokens)
+    first_ids = np.repeat(np.cumsum(id_counts) - id_counts, lengths)
+    first_blocks = np.repeat(np.cumsum(lengths) - lengths, lengths)
+    last_tokens = (np.arange(1, len(first_blocks) + 1) - first_blocks) * block_tokens - 1
+    return _prefix_hashes(ids, id_counts)[first_ids + last_tokens // id_tokens]
+
+
 def _prefix_hashes(ids: Hashes, lengths: Ints) -> Hashes:
     """Returns, for each block, a hash over that block and all earlier blocks of the same request."""
     starts = np.repeat(np.cumsum(lengths) - lengths, lengths)

@@ -43,7 +43,7 @@ _ID_BYTES: Final = 8
 class TraceFacts:
     """Statistics and notes about a trace, shown with its curve.
 
-    ``block_tokens`` is that of the trace, which for one with block ids need not be the one that was asked for.
+    ``block_tokens`` is the engine's, unless the trace's block ids stand for more tokens than that.
     """
 
     form: Form
@@ -113,22 +113,22 @@ def _add_trace_requests(trace: BlockTrace, facts: TraceFacts, reader: RequestRea
 
     Raises ``WorkloadError`` if no block size fits, or the trace has only lengths and no sessions.
     """
-    given_tokens = facts.block_tokens
-    id_tokens = reader.detect_block_tokens(facts.block_tokens)
+    engine_tokens = facts.block_tokens
+    id_tokens = reader.detect_block_tokens(engine_tokens)
     if id_tokens is None:
         raise WorkloadError(
-            f"the trace's blocks are not of {given_tokens} tokens, nor of another usual size",
+            f"the trace's blocks are not of {engine_tokens} tokens, nor of another usual size",
             why="input_length divided by the number of hash_ids gives none of them",
             hint="name the tokens of one block id with --block-size",
             code="sizing.block-size",
         )
-    if id_tokens != given_tokens:
-        facts.block_tokens = id_tokens
+    facts.block_tokens = max(engine_tokens, id_tokens)
+    if engine_tokens % id_tokens:
         facts.notes.append(
-            f"the trace's block ids stand for {id_tokens} tokens each, not {given_tokens}:"
-            f" the curve is in blocks of {id_tokens}"
+            f"the trace shows what prompts share only in steps of {id_tokens} tokens,"
+            f" so the engine's blocks of {engine_tokens} may hit more than is counted"
         )
-    batch = _BlockHasher(trace, facts, _ID_BYTES)
+    batch = _BlockHasher(trace, facts, _ID_BYTES, id_tokens)
     tokens = 0
     has_sessions = False
     requests = _count_backwards(reader.trace_requests(id_tokens), facts)
@@ -155,7 +155,7 @@ def _add_conversations(
 
     Without ``encode``, a byte counts as a token.
     """
-    batch = _BlockHasher(trace, facts, facts.block_tokens * _TOKEN_BYTES)
+    batch = _BlockHasher(trace, facts, facts.block_tokens * _TOKEN_BYTES, facts.block_tokens)
     conversations = _count_backwards(reader.conversations(), facts)
     for prompt in _interleave((_tokenize_prompts(c, encode, facts) for c in conversations), concurrent):
         batch.add(prompt, len(prompt) // _TOKEN_BYTES)
@@ -248,17 +248,21 @@ def _pack_integers(typecode: Literal["I", "Q"], numbers: Iterable[int]) -> bytes
 
 
 class _BlockHasher:
-    """Collects requests and hashes their blocks, of ``block_bytes`` each, many at a time. End with ``flush``."""
+    """Collects requests and hashes their blocks, many at a time. End with ``flush``.
 
-    def __init__(self, trace: BlockTrace, facts: TraceFacts, block_bytes: int) -> None:
+    A request's content comes in pieces of ``piece_bytes``, which stand for ``piece_tokens`` each: a block or less.
+    """
+
+    def __init__(self, trace: BlockTrace, facts: TraceFacts, piece_bytes: int, piece_tokens: int) -> None:
         import numpy as np  # optional; read_trace has checked that it is installed
 
         self._trace = trace
         self._facts = facts
-        self._block_bytes = block_bytes
-        # Multilinear hashing: each 32-bit word of a block has a fixed, random 64-bit factor.
-        # That is 8 bytes of factors for every 4 of the block.
-        self._factors = np.frombuffer(hashlib.shake_128().digest(2 * block_bytes), "<u8")
+        self._piece_bytes = piece_bytes
+        self._piece_tokens = piece_tokens
+        # Multilinear hashing: each 32-bit word of a piece has a fixed, random 64-bit factor.
+        # That is 8 bytes of factors for every 4 of the piece.
+        self._factors = np.frombuffer(hashlib.shake_128().digest(2 * piece_bytes), "<u8")
         self._content = bytearray()
         self._lengths: list[int] = []
         self._countable: list[int] = []
@@ -271,11 +275,12 @@ class _BlockHasher:
         """
         facts = self._facts
         size = facts.block_tokens
-        whole_blocks = min(len(content) // self._block_bytes, tokens // size)
+        whole_blocks = min(len(content) // self._piece_bytes * self._piece_tokens, tokens) // size
+        pieces = -(-whole_blocks * size // self._piece_tokens)
         facts.requests += 1
         if not whole_blocks:
             facts.short_requests += 1
-        self._content += content[: whole_blocks * self._block_bytes]
+        self._content += content[: pieces * self._piece_bytes]
         self._lengths.append(whole_blocks)
         self._countable.append(min(whole_blocks, (tokens - 1) // size) if tokens else 0)
         self._tokens += tokens
@@ -288,8 +293,12 @@ class _BlockHasher:
             return
         import numpy as np  # optional; read_trace has checked that it is installed
 
+        from kvtierd.workload.sizing.curve import join_into_blocks  # imports numpy
+
         ids = np.frombuffer(self._content, np.uint32).reshape(-1, len(self._factors)) @ self._factors
         lengths = np.array(self._lengths, np.int64)
+        if self._piece_tokens < self._facts.block_tokens:
+            ids = join_into_blocks(ids, self._piece_tokens, lengths, self._facts.block_tokens)
         countable = np.array(self._countable, np.int64)
         self._trace.add(ids, lengths, countable, self._tokens)
         self._content = bytearray()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import random
 from pathlib import Path
 from typing import Any
 
@@ -100,6 +101,42 @@ def test_a_mooncake_trace_says_its_block_size_and_its_partial_blocks_are_not_cac
     assert facts.backwards == 1
     as_asked = lines(tmp_path / "128.jsonl", {"timestamp": 0, "input_length": 300, "hash_ids": [1, 2, 3]})
     assert read(as_asked, block_tokens=128)[1].block_tokens == 128
+
+
+def with_ids(tokens: int, *ids: int) -> dict[str, Any]:
+    return {"timestamp": 0, "input_length": tokens, "output_length": 1, "hash_ids": ids}
+
+
+@pytest.mark.parametrize(
+    ("block_tokens", "hit_tokens", "is_exact"),
+    [(512, 2560, True), (1024, 2048, True), (768, 2304, False), (1400, 1400, False), (8192, 0, True)],
+)
+def test_hits_are_counted_in_the_engines_larger_blocks(
+    tmp_path: Path, block_tokens: int, hit_tokens: int, is_exact: bool
+) -> None:
+    records = [with_ids(4096, 1, 2, 3, 4, 5, *own) for own in ((10, 11, 12), (20, 21, 22))]
+    curve, facts = read(lines(tmp_path / "trace.jsonl", *records), block_tokens)
+    assert (facts.block_tokens, curve.max_hits * block_tokens) == (block_tokens, hit_tokens)
+    assert facts.notes == ([] if is_exact else [Mentions("512 tokens", str(block_tokens))])
+
+
+@pytest.mark.parametrize("block_tokens", [528, 784, 1024, 2500])
+def test_larger_blocks_agree_with_a_plain_count(tmp_path: Path, block_tokens: int) -> None:
+    """An id may come again behind another prefix, and a partial last block may have none."""
+    rng = random.Random(block_tokens)
+    records = []
+    seen: set[tuple[int, tuple[int, ...]]] = set()
+    hits = 0
+    for _ in range(200):
+        tokens = rng.randrange(513, 6000)
+        ids = tuple(rng.choices((1, 2), k=tokens // 512 + (tokens % 512 > 0 and rng.random() < 0.5)))
+        records.append(with_ids(tokens, *ids))
+        for end in range(block_tokens, min(tokens, 512 * len(ids)) + 1, block_tokens):
+            block = (end, ids[: (end - 1) // 512 + 1])
+            hits += block in seen and end < tokens
+            seen.add(block)
+    curve, _ = read(lines(tmp_path / "trace.jsonl", *records), block_tokens)
+    assert (curve.max_hits, curve.distinct_blocks) == (hits, len(seen))
 
 
 def test_no_request_of_a_trace_is_lost_behind_the_first_ones(tmp_path: Path) -> None:
