@@ -52,6 +52,40 @@ def test_canns_own_words_stand_for_an_exception_that_says_nothing():
     assert "cancelled" not in found.cause
 
 
+OPERATOR_FAILED = "RuntimeError: call aclnnCombine failed, error code is 561002"
+TOO_SMALL = "The window has 64 MB, but 96 MB are needed; raise HCCL_BUFFSIZE"
+PLACE = "[FUNC:CheckWindow][FILE:combine.cc][LINE:7]"
+HEADING = "TraceBack (most recent call last):"
+
+
+@pytest.mark.parametrize("prefix", [WORKER, ""])
+@pytest.mark.parametrize("exception", [[OPERATOR_FAILED], []])
+def test_newer_cann_has_the_cause_under_its_traceback(prefix, exception):
+    report = [
+        *exception,
+        "[PID: 9] 2026-01-02-03:04:05.006.007 Execution_Error(EZ1008): No tiling for Combine.",
+        HEADING,
+        "a line of another thread",
+        f"        {TOO_SMALL}.{PLACE}",
+        f"        Giving up.{PLACE}",
+    ]
+    cause = crash(*(prefix + line for line in report), FATAL).cause
+    assert f"CANN: Execution_Error(EZ1008): No tiling for Combine: {TOO_SMALL}" in cause
+    assert "Giving up" not in cause
+    assert "FUNC" not in cause
+
+
+@pytest.mark.parametrize("message", [f"EZ9999: {TOO_SMALL}.{PLACE}", "EL0004: No memory is left"])
+def test_older_cann_has_the_cause_in_its_message(message):
+    report = [OPERATOR_FAILED, message, f"        {HEADING}", f"        Giving up.{PLACE}"]
+    assert crash(*(WORKER + line for line in report), FATAL).cause == f"{OPERATOR_FAILED}; CANN: {message}"
+
+
+def test_a_traceback_like_canns_is_no_report_by_itself():
+    lines = ["ValueError: bad input", HEADING, f"{TOO_SMALL}{PLACE}"]
+    assert crash(*(WORKER + line for line in lines), FATAL) == ("ValueError: bad input", False)
+
+
 def test_a_killed_worker_is_the_cause_and_not_the_executor_that_misses_it():
     died = "Worker proc VllmWorker-1 died unexpectedly (exit code: -9), shutting down executor"
     assert crash(f"{CORE}{died}.", FATAL, f"{CORE}RuntimeError: Executor failed.", *REQUEST).cause == died
