@@ -39,8 +39,8 @@ _ASSUMED_TO_SUCCEED: Final = frozenset(
 # What follows these and "&&" is meant to run only sometimes.
 _TEST_PROGRAMS: Final = frozenset({"[", "test", "grep", "pgrep", "which", "type", "command"})
 _LOST_OPTION: Final = re.compile(r"--?[A-Za-z]|\{\s*\"")
-SourcedFiles = Callable[[str, str], tuple[str, int] | None]
-"""For the name after ``source`` and the directory: the file's text and first line, or ``None`` if it is not read."""
+SourcedFiles = Callable[[str, str], tuple[str, int, tree.ScriptLocation] | None]
+"""For the name after ``source`` and the directory: the file's text, first line and location; ``None`` if not read."""
 
 
 class BlockKind(enum.Enum):
@@ -99,6 +99,7 @@ def read_script(
     *,
     arguments: Sequence[str] | None = None,
     directory: str = "",
+    location: tree.ScriptLocation = tree.NOWHERE,
     budget: ExpansionBudget | None = None,
     sourced: SourcedFiles = lambda _name, _directory: None,
 ) -> Script:
@@ -112,7 +113,7 @@ def read_script(
         raise ValueError(f"it has more than {MAX_SCRIPT_CHARS:,} characters")
     budget = budget or ExpansionBudget()
     budget.spend(first_line, steps=len(env) // 4)
-    parser = ScriptParser(re.sub(r"\r\n?", "\n", text), first_line, budget)
+    parser = ScriptParser(re.sub(r"\r\n?", "\n", text), first_line, budget, location)
     follower = _ScriptSimulator(budget, sourced)
     follower.simulate(parser.parse(), ShellState.at_start(env, arguments, directory), _CommandContext())
     unreached = [
@@ -512,9 +513,15 @@ class _ScriptSimulator:
         return outcome
 
     def _simulate_source(
-        self, text: str, first_line: int, arguments: list[str], state: ShellState, place: _CommandContext
+        self,
+        text: str,
+        first_line: int,
+        location: tree.ScriptLocation,
+        arguments: list[str],
+        state: ShellState,
+        place: _CommandContext,
     ) -> CommandOutcome:
-        body = ScriptParser(re.sub(r"\r\n?", "\n", text), first_line, self._budget).parse()
+        body = ScriptParser(re.sub(r"\r\n?", "\n", text), first_line, self._budget, location).parse()
         jumps_before = len(self._jumps)
         inside = state.with_array(ARGUMENTS, arguments) if arguments else state
         at_end = self.simulate(body, inside, place._replace(in_sourced_file=True))

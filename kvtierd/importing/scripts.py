@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from kvtierd.command_lines.bash.tree import NOWHERE, ScriptLocation
 from kvtierd.command_lines.budget import ExpansionBudget
 from kvtierd.command_lines.compose import is_compose, read_compose
 from kvtierd.command_lines.docker import CLIENT_PROGRAMS, DockerLine, read_docker_line
@@ -34,6 +35,7 @@ from kvtierd.importing.invocation import Invocation
 from kvtierd.importing.plain_scripts import find_script_directory, strip_fixed_identity
 from kvtierd.importing.pool import is_local_conf
 from kvtierd.importing.script_arguments import ARGUMENTS_HINT, arguments_error, may_need_arguments
+from kvtierd.importing.script_locations import DIRECTORY_OF_STREAMS, locate_script
 from kvtierd.importing.service_files import file_or_template, has_unit_text, is_drop_in, is_unit
 from kvtierd.importing.services import read_service
 from kvtierd.importing.setup_commands import (
@@ -60,7 +62,6 @@ _PLACEHOLDER: Final = re.compile(r"\bx{1,3}\.x{1,3}\.|^x{3,}\d*$|/path/to/|<[\w 
 _KNOWN_AT_START: Final = re.compile(r"\$\{?(\w*PATH|LD_PRELOAD|(ASCEND|ATB)_\w+)(:?-)?\}?")
 _API_KEY_OR_DEVICES_VARIABLE: Final = re.compile(r"\w*API_KEY|ASCEND_RT_VISIBLE_DEVICES")
 _COMMAND_IN_VARIABLE: Final = re.compile(r'((exec|eval|nohup) )?"?\$[{\w]')
-_DIRECTORY_OF_STREAMS: Final = re.compile(r"/dev|/dev/fd|/proc/\w+/fd")  # as in /dev/stdin
 _SHEBANG: Final = re.compile(rf"#!.*\b{SHELL.pattern}\b")
 
 
@@ -483,7 +484,10 @@ class _EngineSearch:
                 file = Path(path)
                 self._files.add(file, text)
         if file is not None:
-            self._follow_script_file(_with_incremented_depth(command), file, arguments)
+            is_found_on_path = "/" not in name and not SHELL.fullmatch(command.program)
+            self._follow_script_file(
+                _with_incremented_depth(command), file, arguments, "" if is_found_on_path else name
+            )
         elif is_script:
             self.dead_ends.append(f"{command.where} starts {as_written(name)}, which was not given")
             self._record_unfollowed_command(
@@ -491,26 +495,39 @@ class _EngineSearch:
             )
         return bool(file or is_script)
 
-    def _follow_script_file(self, command: Invocation, file: Path, arguments: Sequence[str] | None) -> None:
+    def _follow_script_file(
+        self, command: Invocation, file: Path, arguments: Sequence[str] | None, name: str = ""
+    ) -> None:
+        """Follows the script in ``file``. ``name`` is the path by which the command starts it, if it has one."""
         self._open_files.append(file)
+        location = locate_script(command, file, name)
         command = dataclasses.replace(command.with_source(file), where=f"{file}:1")
-        self._follow_script_text(command, self._files.texts[file], self._files.first_line(file), arguments)
+        self._follow_script_text(
+            command, self._files.texts[file], self._files.first_line(file), arguments, location
+        )
         self._open_files.pop()
 
     def _follow_script_text(
-        self, command: Invocation, text: str, first_line: int, arguments: Sequence[str] | None
+        self,
+        command: Invocation,
+        text: str,
+        first_line: int,
+        arguments: Sequence[str] | None,
+        location: ScriptLocation = NOWHERE,
     ) -> None:
         """Evaluates a script's text, with the given files that it sources, and follows each of its commands."""
         sourced_files: dict[Path, str] = {}
 
-        def load_sourced(name: str, directory: str) -> tuple[str, int] | None:
-            """Returns the text and first line number of the given file to source, and notes its use; else ``None``."""
-            file = self._find_given_file(dataclasses.replace(command, directory=directory), name)
+        def load_sourced(name: str, directory: str) -> tuple[str, int, ScriptLocation] | None:
+            """Returns the text, first line and location of the given file to source, and notes its use; else ``None``."""
+            caller = dataclasses.replace(command, directory=directory)
+            file = self._find_given_file(caller, name)
             # CANN's set_env.sh is not meant by a given file that happens to have its name.
             if file is None or TOOLKIT_SCRIPT.search(name) or LIBRARY_SCRIPT.search(name):
                 return None
             sourced_files[file] = posixpath.join(directory, name)
-            return self._files.texts[file], self._files.first_line(file)
+            sourced_location = locate_script(caller, file, name, location.started)
+            return self._files.texts[file], self._files.first_line(file), sourced_location
 
         script = read_script(
             text,
@@ -518,6 +535,7 @@ class _EngineSearch:
             command.env,
             arguments=arguments,
             directory=command.directory,
+            location=location,
             budget=self._budget,
             sourced=load_sourced,
         )
@@ -625,7 +643,7 @@ class _EngineSearch:
         if not is_compose(self._files.texts.get(command.file, "")):
             return command.directory
         directory = command.file.absolute().parent
-        return "" if _DIRECTORY_OF_STREAMS.fullmatch(str(directory)) else str(directory.resolve())
+        return "" if DIRECTORY_OF_STREAMS.fullmatch(str(directory)) else str(directory.resolve())
 
     def _follow_docker_run(self, command: Invocation, written: DockerLine) -> None:
         """Records the container by name and follows its command; notes the container if that starts no engine."""

@@ -9,10 +9,12 @@ from typing import Final, NamedTuple
 
 from kvtierd.command_lines.bash import tree
 from kvtierd.command_lines.bash.arithmetic import assigned_names, evaluate_arithmetic
+from kvtierd.command_lines.bash.own_directory import find_printed_path
 from kvtierd.command_lines.bash.state import (
     ARGUMENTS,
     DEFAULT_IFS,
     EXPORT_ALL,
+    SCRIPT_PATH,
     ExpandedAssignment,
     ShellState,
 )
@@ -31,6 +33,7 @@ from kvtierd.command_lines.unknown_parts import (
 _IS_PATTERN: Final = "is a pattern that the shell expands"
 # *.jinja, /dev/davinci*, /dev/davinci[0-3]. Other words with these characters, such as [1,2,4], match no file.
 _FILE_PATTERN: Final = re.compile(r"[\w.][\w.-]*+\*|\*|[^/\"]*+/.*\*|[./].*[?\[]")
+_NAMES_SCRIPT: Final = re.compile(r"\$\{?(0|BASH_SOURCE)")
 _MARK_STEPS: Final = 3
 
 
@@ -175,10 +178,33 @@ class WordExpander:
                         _PieceOrigin.QUOTED if part.quoted else _PieceOrigin.EXPANDED,
                     )
                 ]
+            elif isinstance(part, tree.OutputPart):
+                pieces = [self._expand_output(part)]
             else:
                 pieces = self._expand_variable(part)
             self.budget.spend(line, steps=len(pieces) or 1, chars=sum(len(piece.text) for piece in pieces))
             yield from pieces
+
+    def _expand_output(self, part: tree.OutputPart) -> _WordPiece:
+        """Returns the path that the commands print, and records it as assumed if it comes from the script's own path.
+
+        Returns a mark for any other output. ``$0`` and ``BASH_SOURCE`` have a value only here: the caller may have
+        spelt them in any way, which does not change the directory that they lead to.
+        """
+        self.budget.spend(part.line, steps=len(part.commands), chars=self.state.size + len(part.written))
+        state = self.state.with_text(SCRIPT_PATH, part.location.started or part.mark)
+        state = state.with_array("BASH_SOURCE", [part.location.current or part.mark])
+        assumed: list[UnknownPart] = []
+        path = find_printed_path(part, state, WordExpander(state, self.budget, assumed).expand_words)
+        if not path:
+            return _WordPiece(part.mark, _PieceOrigin.QUOTED if part.quoted else _PieceOrigin.LITERAL)
+        self.budget.spend(part.line, steps=path.count("/"))
+        self._assumed += assumed
+        is_outermost = not self.state.get_text(SCRIPT_PATH)
+        if is_outermost and _NAMES_SCRIPT.search(part.written):
+            why = f"is taken to be {path}; if this script is a copy, correct the paths that come from it"
+            self._assumed.append(UnknownPart(part.line, part.written, why))
+        return _WordPiece(path, _PieceOrigin.QUOTED if part.quoted else _PieceOrigin.EXPANDED)
 
     def _expand_variable(self, part: tree.VariablePart) -> list[_WordPiece]:
         """Returns the pieces of ``$NAME`` or ``${...}``, or a mark if unknown; records the defaults that it assumes."""
@@ -240,6 +266,8 @@ class WordExpander:
     def _selected_items(self, part: tree.VariablePart) -> Sequence[str] | None:
         """Returns the items that the name and subscript stand for; ``None`` if the file does not set the variable."""
         is_position = part.name.isdigit()
+        if part.name == "0" and (script_path := self.state.get_text(SCRIPT_PATH)):
+            return [script_path]
         if part.name in {"?", "$", "!", "-"} or (is_position and int(part.name) == 0):
             return [self._make_mark(part.line, part.written, "is known only when the script runs")]
         items = self.state.get(part.name if part.name.isidentifier() else ARGUMENTS).items

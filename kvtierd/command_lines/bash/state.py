@@ -16,6 +16,7 @@ from kvtierd.command_lines.unknown_parts import NOT_SET, UnknownPart, UnknownWor
 
 # These are kept like variables, under names that no script can assign to.
 ARGUMENTS: Final = "@"
+SCRIPT_PATH: Final = "the path of the script"
 DIRECTORY: Final = "the directory"
 DIRECTORY_STACK: Final = "the stack of directories"
 EXPORT_ALL: Final = "set -a"

@@ -39,8 +39,14 @@ class ScriptParser(WordParser):
         simple_commands: All simple commands parsed so far, in the order of the text.
     """
 
-    def __init__(self, text: str, first_line: int, budget: ExpansionBudget) -> None:
-        super().__init__(text, first_line, budget)
+    def __init__(
+        self,
+        text: str,
+        first_line: int,
+        budget: ExpansionBudget,
+        location: tree.ScriptLocation = tree.NOWHERE,
+    ) -> None:
+        super().__init__(text, first_line, budget, location)
         self.simple_commands: list[tree.SimpleCommand] = []
         # The last line of each document that begins in the next line, and the list that gets its lines.
         self._here_document_ends: list[tuple[str, list[str]]] = []
@@ -53,12 +59,20 @@ class ScriptParser(WordParser):
             script.commands += self._parse_command_list().commands
         return script
 
-    def _skip_commands(self) -> None:
-        """Moves to the bracket that closes ``$(``, without adding the commands in between to ``simple_commands``."""
+    def _parse_inner_commands(self) -> list[tree.ShellNode]:
+        """Parses up to the bracket that closes ``$(``, without adding the commands to ``simple_commands``."""
         outer_commands = self.simple_commands
         self.simple_commands = []
-        self._parse_command_list()
+        inner = self._parse_command_list()
         self.simple_commands = outer_commands
+        return inner.commands
+
+    def _parse_backticks(self, text: str, line: int) -> list[tree.ShellNode]:
+        unescaped = re.sub(r"\\([\\`$])", r"\1", text)
+        try:
+            return ScriptParser(unescaped, line, self._budget, self._location).parse().commands
+        except ValueError:  # its output stays unknown, and a budget that is used up fails the next step too
+            return []
 
     def _skip_empty_lines(self) -> None:
         """Moves past blanks, comments and line ends, and collects the lines of pending here-documents."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 
 class LiteralPart(NamedTuple):
@@ -34,7 +35,36 @@ class ArithmeticPart(NamedTuple):
     expression: tuple[WordPart, ...]
 
 
-WordPart = LiteralPart | VariablePart | ArithmeticPart
+@dataclasses.dataclass(frozen=True, slots=True)
+class ScriptLocation:
+    """Where a script lies. Each path is absolute, or "" if it is not known.
+
+    Attributes:
+        started: The script that the shell runs, which is ``$0``.
+        current: That script or a file that it sources, which is ``BASH_SOURCE``.
+        follow_links: Returns a path without its symbolic links.
+    """
+
+    started: str = ""
+    current: str = ""
+    follow_links: Callable[[str], str] = lambda _path: ""
+
+
+NOWHERE: Final = ScriptLocation()
+
+
+class OutputPart(NamedTuple):
+    """``$(commands)``, or the same in backticks. ``mark`` stands for it if its output is not known."""
+
+    line: int
+    written: str
+    quoted: bool
+    commands: Sequence[ShellNode]
+    location: ScriptLocation
+    mark: str
+
+
+WordPart = LiteralPart | VariablePart | ArithmeticPart | OutputPart
 
 
 class ShellWord(NamedTuple):

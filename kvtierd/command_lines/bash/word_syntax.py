@@ -6,7 +6,16 @@ import abc
 import re
 from typing import Final
 
-from kvtierd.command_lines.bash.tree import ArithmeticPart, LiteralPart, ShellWord, VariablePart, WordPart
+from kvtierd.command_lines.bash.tree import (
+    ArithmeticPart,
+    LiteralPart,
+    OutputPart,
+    ScriptLocation,
+    ShellNode,
+    ShellWord,
+    VariablePart,
+    WordPart,
+)
 from kvtierd.command_lines.budget import ExpansionBudget
 from kvtierd.command_lines.unknown_parts import NOT_READ, UnknownPart
 
@@ -35,16 +44,21 @@ _BROKEN_CONTINUATION: Final = re.compile(r"\\(?:[ \t]*#[^\n]*|[ \t]+)(?:\n|\Z)")
 class WordParser(abc.ABC):
     """Reads a text from left to right. Each method moves past what it has read, or raises ``ValueError``."""
 
-    def __init__(self, text: str, first_line: int, budget: ExpansionBudget) -> None:
+    def __init__(self, text: str, first_line: int, budget: ExpansionBudget, location: ScriptLocation) -> None:
         self._text = text
         self._position = 0  # the index of the next character; it never moves back
         self._budget = budget
+        self._location = location
         self._counted_line = first_line
         self._counted_to = 0
 
     @abc.abstractmethod
-    def _skip_commands(self) -> None:
-        """Moves to the bracket that closes ``$(``."""
+    def _parse_inner_commands(self) -> list[ShellNode]:
+        """Parses up to the bracket that closes ``$(``."""
+
+    @abc.abstractmethod
+    def _parse_backticks(self, text: str, line: int) -> list[ShellNode]:
+        """Returns the commands of a text that stood in backticks; none if it cannot be parsed."""
 
     @property
     def _line_number(self) -> int:
@@ -182,7 +196,7 @@ class WordParser(abc.ABC):
         return "" if character == "\n" else character
 
     def _parse_expansion(self, *, quoted: bool) -> WordPart:
-        """Parses a variable, arithmetic or a command substitution (which becomes a mark), or else one character."""
+        """Parses a variable, arithmetic or a command substitution, or else one character."""
         line = self._line_number
         start = self._position
         if variable := self._take(_BARE_VARIABLE):
@@ -194,18 +208,20 @@ class WordParser(abc.ABC):
         if self._take_text("$["):
             return LiteralPart(UnknownPart(line, "$[", NOT_READ).to_mark(), quoted)
         if self._is_next("`"):
-            self._take_quoted(_BACKTICKS)
+            commands = self._parse_backticks(self._take_quoted(_BACKTICKS)[0][1:-1], line)
         elif self._is_next("$(", "<(", ">("):
             self._position += 2
-            self._skip_commands()
+            commands = self._parse_inner_commands()
             if not self._take_text(")"):
                 raise ValueError(f"the $( of line {line} is not closed")
         else:
             self._position += 1
             return LiteralPart(self._text[start], quoted)
-        return LiteralPart(
-            UnknownPart(line, self._text[start : self._position], _IS_OUTPUT).to_mark(), quoted
-        )
+        written = self._text[start : self._position]
+        mark = UnknownPart(line, written, _IS_OUTPUT).to_mark()
+        if written.startswith(("<", ">")):  # the name of a pipe
+            return LiteralPart(mark, quoted)
+        return OutputPart(line, written, quoted, commands, self._location, mark)
 
     def _parse_braced_variable(self, *, quoted: bool) -> WordPart:
         """Parses ``${...}``. An unsupported form becomes the mark of an unknown part."""
