@@ -30,8 +30,8 @@ def import_engines(
         list[Path] | None,
         typer.Argument(
             metavar="[FILE]...",
-            help="Start scripts, systemd units, docker run lines, compose files, or a pool holder's mmc-local.conf;"
-            " default: what runs.",
+            help="Start scripts, systemd units, docker run lines, compose files, mmc-meta.conf, or a pool holder's"
+            " mmc-local.conf; default: what runs.",
         ),
     ] = None,
     script_arguments: Annotated[
@@ -130,10 +130,10 @@ def _find_and_convert_engines(
             return True
 
     node: dict[str, Any] = {}
-    meta_conf = ""
     remarks: list[str] = []
     if files:
         engines = find_engines_in_files(files, is_engine_command, argument_lists)
+        meta_conf = engines[0].given_meta_conf
     else:
         engines, node, meta_conf = _find_running_engines(is_engine_command, remarks)
     if inventory is None:

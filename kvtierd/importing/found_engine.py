@@ -34,10 +34,11 @@ class FoundEngine:
         disable_command: The shell command that keeps its systemd service from starting it again.
         script_directory: Where ``plan --scripts`` has written its script; "" for any other engine.
         process_ids: The uid, gid and groups of its process.
-        files_read: The files of this host that ``read_engine_file`` has read for it; copies share the list.
+        files_read: The files of this host that were read for it, besides ``sources``; copies share the list.
         sourced_cann: The home of the toolkit whose set_env.sh its script has sourced; several if a condition chooses.
         possible_holders: The commands or processes that name a mmc-local.conf and are no engines.
         given_confs: The text of each mmc-local.conf among the given files.
+        given_meta_conf: The text of the mmc-meta.conf among them.
     """
 
     where: str
@@ -59,6 +60,7 @@ class FoundEngine:
     sourced_cann: tuple[str, ...] = ()
     possible_holders: tuple[FoundEngine, ...] = dataclasses.field(default=(), compare=False)
     given_confs: Mapping[Path, str] = dataclasses.field(default_factory=dict)
+    given_meta_conf: str = ""
 
 
 def read_referenced_file(path: str | Path, named_by: Path) -> str | None:

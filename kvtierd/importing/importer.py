@@ -68,7 +68,7 @@ def import_engines(
         take_inventory: Asks the host, also about the images and interpreters that the settings name.
         secret_directory: Where the files with secrets will be.
         node: The settings of ``[node]``.
-        meta_conf: The text of the running MetaService's file.
+        meta_conf: The text of the old MetaService's file.
         keep_store: Engines with another store than MemCache keep it. One that cannot use the pool always does.
 
     Raises:

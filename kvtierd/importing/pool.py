@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+from kvtierd.mmc_conf.detect import detect_kind
 from kvtierd.mmc_conf.keyspec import FileKind
 from kvtierd.mmc_conf.lookup import find_key_spec
 from kvtierd.mmc_conf.parse import parse_conf
@@ -57,9 +58,20 @@ def parse_conf_values(text: str) -> dict[str, str]:
 
 def is_local_conf(text: str) -> bool:
     """Returns whether the text is a mmc-local.conf with a DRAM size. A script that writes such a file is not."""
+    return _begins_with_conf_key(text) and DRAM_SIZE in parse_conf_values(text)
+
+
+def is_meta_conf(text: str, name: str) -> bool:
+    """Returns whether the text is a mmc-meta.conf. Its keys decide, and the file's name only if they fit both files."""
+    return (
+        _begins_with_conf_key(text) and not is_local_conf(text) and detect_kind(text.encode(), name) == "meta"
+    )
+
+
+def _begins_with_conf_key(text: str) -> bool:
     lines = map(str.strip, text.splitlines())
     first = next((line for line in lines if line and not line.startswith("#")), "")
-    return first.startswith(("ock.", "ubsio.")) and DRAM_SIZE in parse_conf_values(text)
+    return first.startswith(("ock.", "ubsio."))
 
 
 def convert_pool_confs(

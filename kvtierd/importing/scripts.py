@@ -31,9 +31,10 @@ from kvtierd.importing.found_engine import (
     unknown_input_error,
 )
 from kvtierd.importing.given_files import GivenFiles
+from kvtierd.importing.given_meta_conf import with_given_meta_conf
 from kvtierd.importing.invocation import Invocation
 from kvtierd.importing.plain_scripts import find_script_directory, strip_fixed_identity
-from kvtierd.importing.pool import is_local_conf
+from kvtierd.importing.pool import is_local_conf, is_meta_conf
 from kvtierd.importing.script_arguments import ARGUMENTS_HINT, arguments_error, may_need_arguments
 from kvtierd.importing.script_locations import DIRECTORY_OF_STREAMS, locate_script
 from kvtierd.importing.service_files import file_or_template, has_unit_text, is_drop_in, is_unit
@@ -80,7 +81,8 @@ def find_engines_in_files(
     """
     files = GivenFiles(paths)
     confs = {path: files.texts[path] for path in files.paths if is_local_conf(files.texts[path])}
-    start_files = [path for path in files.paths if path not in confs]
+    meta_confs = {path: text for path, text in files.texts.items() if is_meta_conf(text, path.name)}
+    start_files = [path for path in files.paths if path not in confs and path not in meta_confs]
     outermost = start_files
     search = _EngineSearch(files, starts_engine, argument_lists).read_files(outermost)
     if argument_lists:
@@ -146,14 +148,15 @@ def find_engines_in_files(
     engines[-1] = dataclasses.replace(
         engines[-1], remarks=(*engines[-1].remarks, *search.dead_ends[:5], *unused)
     )
-    return engines
+    return with_given_meta_conf(engines, meta_confs)
 
 
 def _check_takes_arguments(files: GivenFiles, started: Collection[Path]) -> None:
     """Raises ``KvtierError`` (``import.arguments``) if the first file is no script, or another file starts it."""
     first = files.paths[0]
     text = files.texts[first]
-    if is_drop_in(first, text) or is_unit(first, text) or is_compose(text) or is_local_conf(text):
+    is_conf = is_local_conf(text) or is_meta_conf(text, first.name)
+    if is_drop_in(first, text) or is_unit(first, text) or is_compose(text) or is_conf:
         raise arguments_error(f"it is for the first file, and {first} is not a script")
     if first in started:
         raise arguments_error(f"it is for the first file, but another given file starts or sources {first}")
