@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -310,19 +311,37 @@ def _next_step_lines(result: ImportResult, written: Sequence[str]) -> Iterator[s
         secrets = any(engine.secret_files or engine.secrets for engine in result.engines)
         yield f"Next: add --output {DEFAULT_OUTPUT}{', which also writes the secrets to files' if secrets else ''}."
         return
+    yield "Next: keep what starts the old engine until verify has passed; docs/recipes.md#go-back is the way back."
+    # These come first, since stopping a unit can remove its container.
+    yield from _keep_container_lines(result)
     others = ", its container and its MetaService" if result.tables["pool"] else " and its container"
     if commands := sorted({engine.found.disable_command for engine in result.engines} - {""}):
-        yield "Next: disable the old unit, or systemd starts its engine again and it takes the cards:"
+        yield "Disable the old unit, or systemd starts its engine again and it takes the cards:"
         yield from (f"  {command}" for command in commands)
         yield f"Stop what is left of the old engine{others}. Then:"
     else:
-        yield f"Next: stop the old engine{others}, and disable any unit that starts them. Then:"
+        yield f"Stop the old engine{others}, and disable any unit that starts them. Then:"
     if any(is_pool_user(engine, result.plan) for engine in result.engines):
         yield "  kvtierctl trial"
     yield "  systemctl enable --now kvtierd"
     for engine in result.engines:
         option = "--yes" if is_pool_user(engine, result.plan) else "--answer-only"
         yield f"  kvtierctl verify {engine.table['name']} {option} --wait"
+
+
+def _keep_container_lines(result: ImportResult) -> Iterator[str]:
+    """Yields the commands with which each old container outlasts its stop, and stays stopped."""
+    client = result.tables["node"].get("container_client", "docker")
+    engine_by_container = {
+        shlex.quote(engine.found.container.value("name") or "CONTAINER"): engine.table["name"]
+        for engine in result.engines
+        if engine.found.container
+    }
+    if engine_by_container:
+        yield "Do not remove the old container. Before you stop it:"
+    for container, engine_name in engine_by_container.items():
+        yield f"  {client} commit {container} before-kvtierd:{engine_name}   # if --rm or a unit would remove it"
+        yield f"  {client} update --restart=no {container}   # if it has a restart policy"
 
 
 def _format_differences(differences: Sequence[Difference]) -> Iterator[str]:

@@ -24,10 +24,15 @@ _SHARED_DEVICE: Final = re.compile(r"/dev/(davinci_manager|devmm_svm|hisi_hdc)")
 _IGNORED_OPTION: Final = re.compile(
     r"[ditq]+(=\w+)?|detach|interactive|tty|quiet|init|env|env-file|entrypoint|network|publish"
 )
-# kvtierd names, logs and removes the container itself, and docker refuses the others on the host's network.
+# kvtierd names, logs, restarts and removes the container itself, and docker refuses the others on the host's network.
 _DROPPED_OPTION: Final = re.compile(
-    r"name|rmi?|replace|cidfile|workdir|log-driver|log-opt|a|attach|sig-proxy"
+    r"name|rmi?|restart|replace|cidfile|workdir|log-driver|log-opt|a|attach|sig-proxy"
     r"|[ditPq]+(=\w+)?|publish-all|expose|link|ip6?|net(work)?-alias|mac-address"
+)
+
+_STARTS_FROM_IMAGE: Final = (
+    "it starts from the image, without what was installed or edited inside the old container; to keep that, run"
+    " docker commit CONTAINER NEW_IMAGE, and write that image wherever the settings name the old one"
 )
 
 _RELATIVE_SOURCES: Final = {
@@ -44,6 +49,7 @@ def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
     """
     settings: dict[str, Any] = {"runner": "docker", "image": line.image}
     lists: dict[str, list[str]] = {"mounts": [], "extra_devices": [], "docker_args": []}
+    remarks.append(_STARTS_FROM_IMAGE)
     dropped = []
     for name, value in line.options:
         if name in _SETTING_BY_OPTION:
@@ -56,10 +62,6 @@ def container_settings(line: DockerLine, remarks: list[str]) -> dict[str, Any]:
         elif name in {"volume", "mount"}:
             _add_mount(name, value, lists)
             dropped += _dropped_mount_options(name, value)
-        elif name == "restart":
-            remarks.append(
-                "docker restarts the old container by itself: remove it, or it takes the cards at the next boot"
-            )
         elif name == "compose-key":
             remarks.append(f"the compose key {value} is left out")
         elif not _IGNORED_OPTION.fullmatch(name):

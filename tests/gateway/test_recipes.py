@@ -135,6 +135,10 @@ def test_move_in_and_write_scripts_to_leave_again():
         assert engine_pid
         assert node.pid("engine-qwen3") == engine_pid
 
+        engine = psutil.Process(engine_pid)
+        lab.follow("go-back")
+        assert (node.alive, engine.is_running()) == (False, False)
+
 
 def test_move_in_and_keep_mooncake():
     """tests/unit/importing/test_other_engines.py checks the command that a real engine would get."""

@@ -18,6 +18,7 @@ from tests.support.installed import debs
 MOVING_IN, PAGE, _ = re.split(
     "\n## (?:From a clean host|Without an NPU)", (ROOT / "docs/quickstart.md").read_text()
 )
+GOING_BACK = (ROOT / "docs/recipes.md").read_text().partition("\n## Go back\n")[2].partition("\n## ")[0]
 # All that differs from the page. Memlock needs no change here: see stand_ins/runc.
 SUBSTITUTIONS = {
     # Downloads: the guest has no network. Its packages were built outside, and pip finds wheels in the image.
@@ -98,7 +99,7 @@ def test_from_a_fresh_host_to_a_hit_and_again_after_a_reboot(boot, dist, client)
     assert_hit(host, follow(host, page.partition("\n## 4. ")[2]))
 
 
-def test_an_engine_that_was_started_by_hand_moves_in(boot):
+def test_an_engine_that_was_started_by_hand_moves_in_and_goes_back(boot):
     host = boot()
     driver = " ".join(
         f"-v {path}:{path}" for path in ("/usr/local/Ascend/driver/lib64", "/etc/ascend_install.info")
@@ -108,26 +109,31 @@ def test_an_engine_that_was_started_by_hand_moves_in(boot):
     cards = " ".join(f"--device /dev/{name}" for name in devices)
     serve = "export OWN=1 ASCEND_RT_VISIBLE_DEVICES=2;"
     serve += f" vllm serve {MODEL} --served-model-name qwen3 --host 0.0.0.0 --port 8113 --max-model-len 8192"
-    host.shell(
-        f"docker run -d --name old --net=host --shm-size=1g {cards} {driver} -v /data:/data {IMAGE} bash -c '{serve}'"
-    )
+    options = f"--restart=always --net=host --shm-size=1g {cards} {driver} -v /data:/data"
+    host.shell(f"docker run -d --name my-engine {options} {IMAGE} bash -c '{serve}'")
 
     def serves():
-        assert host.run("docker", "ps", "--quiet"), host.call("docker", "logs", "old")
+        assert host.run("docker", "ps", "--quiet"), host.call("docker", "logs", "my-engine")
         return host.call("curl", "-fsS", "http://127.0.0.1:8113/health").returncode == 0
 
     host.until(serves)
+    host.run("docker", "exec", "my-engine", "touch", "/opt/installed-inside")
     # The guest has no RDMA, no hugepages and little memory.
     guest = 'dram = "256MiB"\nprotocol = "host_shm"\nhost_reserve = "1GiB"\nhost_free = "256MiB"'
     host.write("/etc/kvtierd/conf.d/the-guest.toml", f"[pool]\n{guest}\n")
-    importing, _, starting = MOVING_IN.partition("Stop the old engine")
+    importing, _, starting = MOVING_IN.partition("**Keep the old container")
 
     imported = host.call("bash", "-c", re.search(r"# (kvtierctl import.*)", importing)[1])
-    (written,) = tomllib.loads(host.path("/etc/kvtierd/conf.d/imported.toml").read_text())["engine"]
+    settings = host.path("/etc/kvtierd/conf.d/imported.toml")
+    (written,) = tomllib.loads(settings.read_text())["engine"]
     assert written["env"] == {"OWN": "1"}, imported.stdout
-    host.run("docker", "rm", "--force", "old")
+    # As import's note says for a container that was changed inside. The page's next command makes this image.
+    settings.write_text(settings.read_text().replace(IMAGE, "before-kvtierd:qwen3"))
     printed = follow(host, starting)
 
+    host.run("docker", "exec", "kvtier-engine-qwen3", "test", "-e", "/opt/installed-inside")
+    old = host.containers()["my-engine"]
+    assert (old["State"]["Running"], old["HostConfig"]["RestartPolicy"]["Name"]) == (False, "no")
     assert "REFUSED: engine" not in imported.stdout
     row = re.search(
         r"emptied: from L3 +([\d,]+) +0 +- +([\d,]+)", printed["kvtierctl verify qwen3 --yes --wait"]
@@ -139,3 +145,10 @@ def test_an_engine_that_was_started_by_hand_moves_in(boot):
     assert (host.cards.in_use(), list(host.cards.owners())) == ([2], list(range(8)))
     host.run("systemctl", "is-active", "kvtierd-hugepages")  # which has asked npu-smi from its own sandbox
     assert host.json("status")["problems"] == []
+
+    follow(host, GOING_BACK)
+    assert host.call("systemctl", "is-enabled", "kvtierd").stdout.strip() == "disabled"
+    host.run("docker", "start", "my-engine")
+    host.until(serves)
+    assert host.run("docker", "ps", "--format={{.Names}}").split() == ["my-engine"]
+    host.run("docker", "exec", "my-engine", "test", "-e", "/opt/installed-inside")

@@ -5,15 +5,17 @@ from pathlib import Path
 import pytest
 
 from kvtierd.cli import main
+from tests.support.mentions import InOrder
 
 HOST = Path(__file__).parents[2] / "fixtures/inventory/a2-8cards.json"
+RUN = "docker run --name box --net=host --device /dev/davinci0"
 
 
 @pytest.mark.parametrize(
     ("cards", "writes", "step"),
     [
         (2, False, "add --output"),
-        (2, True, "stop the old engine"),
+        (2, True, "keep what starts the old engine until verify has passed"),
         (16, False, "correct what is REFUSED"),
         (16, True, "correct what is REFUSED"),
     ],
@@ -26,3 +28,49 @@ def test_the_old_engine_is_stopped_only_for_settings_that_plan(tmp_path, capsys,
         main(["import", str(script), "--inventory", str(HOST), *output])
     (line,) = (line for line in capsys.readouterr().out.splitlines() if "Next:" in line)
     assert line.startswith(f"# Next: {step}")
+
+
+def import_file(file: Path, text: str, capsys: pytest.CaptureFixture[str]) -> tuple[str, str]:
+    """Returns what import prints before and after "Next:" for a file with this text, which it must accept."""
+    file.write_text(text)
+    with pytest.raises(SystemExit) as ended:
+        main(["import", str(file), "--inventory", str(HOST), "--output", str(file.with_name("out.toml"))])
+    notes, _, steps = capsys.readouterr().out.partition("Next:")
+    assert not ended.value.code, notes
+    return notes, steps
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("rm.sh", f"{RUN} --rm vllm-memcache vllm serve /m"),
+        ("restart.sh", f"{RUN} --restart=always vllm-memcache vllm serve /m"),
+        (
+            "exec.sh",
+            f"{RUN} -itd vllm-memcache bash\ndocker exec box pip install x\ndocker exec box vllm serve /m",
+        ),
+    ],
+)
+def test_a_container_is_kept_and_its_changes_are_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, text: str
+) -> None:
+    notes, steps = import_file(tmp_path / name, text, capsys)
+    assert notes.count("docker commit") == 1
+    assert "remove it" not in notes
+    assert "restart" not in (tmp_path / "out.toml").read_text()
+    assert steps == InOrder("docker commit box", "docker update --restart=no box", "Stop", "kvtierctl verify")
+
+
+def test_a_container_is_saved_before_its_unit_stops_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    unit = f"[Service]\nExecStart=/usr/bin/{RUN} --rm vllm-memcache vllm serve /m\n"
+    _, steps = import_file(tmp_path / "llm.service", unit, capsys)
+    assert steps == InOrder("docker commit box", "systemctl disable --now llm.service")
+
+
+def test_an_engine_on_the_host_gets_no_advice_on_docker(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    notes, steps = import_file(tmp_path / "serve.sh", "vllm serve /m", capsys)
+    assert "docker" not in notes.replace(str(tmp_path), "") + steps
