@@ -73,7 +73,7 @@ _KNOWN_ERRORS: Final = (
         r"No module named 'mem(cache|fabric)_hybrid'",
         "memcache.missing",
         "MemCache is not installed in this image or interpreter",
-        "run pip install memcache-hybrid there, with the version of the pool's other members",
+        "run pip install memcache-hybrid memfabric-hybrid there, both with the versions of the pool's other members",
     ),
     _KnownError(
         r"check driver version failed, read version is empty",

@@ -71,3 +71,12 @@ def _nearest_known_version(match: re.Match[str] | None) -> MmcVersion:
         return KNOWN_VERSIONS[-1]
     wanted = (int(match[1]), int(match[2]), 0)
     return KNOWN_VERSIONS[0] if wanted < KNOWN_VERSIONS[0] else KNOWN_VERSIONS[-1]
+
+
+def format_pip_requirements(version: str) -> str:
+    """Returns the shell words with which pip installs this MemCache, and a MemFabric of the same minor version.
+
+    Before 1.3, MemCache sets no upper bound, so pip alone would take the newest MemFabric.
+    """
+    minor_version = ".".join(version.split(".")[:2])
+    return f"memcache-hybrid=={version} 'memfabric-hybrid=={minor_version}.*'"

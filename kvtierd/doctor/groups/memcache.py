@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 from urllib.parse import urlsplit
-
-from packaging.specifiers import SpecifierSet
 
 from kvtierd.base.wording import pluralize
 from kvtierd.checks import (
@@ -38,7 +35,6 @@ from kvtierd.doctor.host_files import (
     stat_file,
     strip_recording_root,
 )
-from kvtierd.doctor.known_issues import parse_lenient_version
 from kvtierd.doctor.memcache_files import (
     ConfFile,
     check_file,
@@ -57,6 +53,7 @@ from kvtierd.mmc_conf.rules import DRAM_SIZE, META_URL, METRICS_URL
 from kvtierd.mmc_conf.sizes import parse_mmc_size
 from kvtierd.mmc_conf.urls import MmcUrl, UrlError, parse_url
 from kvtierd.mmc_conf.values import LOG_PATH
+from kvtierd.mmc_conf.versions import format_pip_requirements
 from kvtierd.node.planning.inputs import interpreter_users
 from kvtierd.plan.environment import WITHOUT_TORCH_NPU
 from kvtierd.plan.inventory import Inventory, MemcacheInstall
@@ -69,7 +66,6 @@ MEMCACHE_LOG_DIRECTORY = "/var/log/memcache_hybrid"
 MEMFABRIC_LOG_DIRECTORY = "/var/log/memfabric_hybrid"
 TLS_CONF_PREFIX = "ock.mmc.tls"
 MIN_KEY_BITS = 3072
-_PRINT_REQUIREMENTS = "import sys, importlib.metadata as m; print(*m.requires(sys.argv[1]) or (), sep='\\n')"
 _META_WORDS = re.compile(
     r"\bMetaService\.main\b|mmc_meta_service$|start_meta_service(?:\.py)?$|[/.]run_meta(?:\.py)?$"
 )
@@ -80,70 +76,32 @@ _META_WORDS = re.compile(
     title="MemCache packages",
     why="The two are built together. With mismatched versions the MetaService may start and the first engine that joins fails,"
     " or crashes in native code.",
-    fix="PYTHON -m pip install memcache-hybrid==VERSION on every node; pip picks a matching memfabric-hybrid",
+    fix="PYTHON -m pip install memcache-hybrid==X.Y.Z 'memfabric-hybrid==X.Y.*' on every node",
 )
 async def check_wheels(context: CheckContext) -> Outcome:
-    """memfabric-hybrid is in the version range that the installed memcache-hybrid requires.
+    """memcache-hybrid and memfabric-hybrid have the same minor version.
 
-    Fails otherwise, and for an unusable installation; ``_check_install`` has the cases that give only a note. Does not
-    apply without an installation.
+    Warns otherwise. An unusable installation fails, or gives a note without settings. Does not apply without an
+    installation.
     """
     installs = (await context.inventory()).memcache
     if not installs:
         return absent("no interpreter on this host is known to have MemCache")
-    outcomes = await asyncio.gather(*(_check_install(context, install) for install in installs))
     good = ", ".join(dict.fromkeys(f"{i.memcache_version} in {i.python or i.home}" for i in installs))
-    return worst(outcomes, good)
+    return worst([_check_install(context, install) for install in installs], good)
 
 
-async def _check_install(context: CheckContext, install: MemcacheInstall) -> Outcome:
-    """Fails if the installation is unusable, or its MemFabric version does not suit its MemCache.
-
-    Without settings, an unusable installation gives only a note. If the required range is unknown, equal versions pass
-    and the same minor version gives a note.
-    """
+def _check_install(context: CheckContext, install: MemcacheInstall) -> Outcome:
     if install.problem:
         return (note if context.settings is None else fail)(install.problem)
-    detail = (
-        f"{install.python or install.home}: memcache-hybrid {install.memcache_version},"
-        f" memfabric-hybrid {install.memfabric_version}"
-    )
-    cache, fabric = (
-        parse_lenient_version(v or "") for v in (install.memcache_version, install.memfabric_version)
-    )
-    allowed = await _memfabric_range(context, install.python) if install.python else None
-    wanted = allowed or f"=={install.memcache_version}"
-    fix = f"install MemFabric's run package {install.memcache_version}"
-    if install.python:
-        fix = f"{install.python} -m pip install 'memfabric-hybrid{wanted}'"
-    if allowed and fabric:
-        fits = allowed.contains(fabric, prereleases=True)
-        return ok(detail) if fits else fail(f"{detail}, which must be {allowed}", fix)
-    if install.memcache_version == install.memfabric_version:
+    cache = install.memcache_version or ""
+    fabric = install.memfabric_version or ""
+    detail = f"{install.python or install.home}: memcache-hybrid {cache}, memfabric-hybrid {fabric}"
+    if cache.split(".")[:2] == fabric.split(".")[:2]:
         return ok(detail)
-    if cache and fabric and cache.release[:2] == fabric.release[:2]:
-        return note(f"{detail}: the same minor version, and the required range is not known", fix)
-    return fail(detail, fix)
-
-
-async def _memfabric_range(context: CheckContext, python: str) -> SpecifierSet | None:
-    """Asks the interpreter which MemFabric versions its MemCache unconditionally requires; ``None`` if unknown."""
-    # Imported late: the daemon loads this module and never runs this check.
-    from packaging.requirements import InvalidRequirement, Requirement
-    from packaging.utils import canonicalize_name
-
-    users = interpreter_users(context.settings) if context.settings is not None else {}
-    result = await context.run(
-        python, "-I", "-c", _PRINT_REQUIREMENTS, "memcache_hybrid", user=users.get(python)
-    )
-    for line in result.stdout.splitlines():
-        try:
-            required = Requirement(line)
-        except InvalidRequirement:
-            continue
-        if canonicalize_name(required.name) == "memfabric-hybrid" and required.marker is None:
-            return required.specifier
-    return None
+    if install.python:
+        return warn(detail, f"{install.python} -m pip install {format_pip_requirements(cache)}")
+    return warn(detail, f"install MemFabric's run package {cache}")
 
 
 @GROUP.check(

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from pydantic import Field
 
 from kvtierd.host.view import HostView
+from kvtierd.mmc_conf.versions import format_pip_requirements
 from kvtierd.plan.inventory import MemcacheInstall, Record
 
 DEFAULT_BINARY_HOME = "/usr/local/memcache_hybrid/latest"
@@ -212,11 +213,12 @@ def _wheel_problem(
     ``python_version`` only shapes the text: an unsupported version alone is no problem.
     """
     missing = [name for name in ("memcache_hybrid", "memfabric_hybrid") if name not in versions]
+    installed = versions.get("memcache_hybrid")
+    requirements = format_pip_requirements(installed) if installed else "memcache-hybrid memfabric-hybrid"
     if missing:
-        pip_names = " ".join(name.replace("_", "-") for name in missing)
         text = (
             f"{' and '.join(missing)} not installed in {python} (Python {python_version}); "
-            f"run: {python} -m pip install {pip_names}"
+            f"run: {python} -m pip install {requirements}"
         )
         if not re.match(r"3\.1[0-3]\.", python_version):
             text += " (there are wheels for CPython 3.10 to 3.13 only)"
@@ -224,7 +226,7 @@ def _wheel_problem(
     if not any(directory.endswith("memcache_hybrid/lib") for directory in dirs):
         return (
             f"memcache_hybrid {versions['memcache_hybrid']} in {python} has no library directory; "
-            f"run: {python} -m pip install --force-reinstall memcache-hybrid"
+            f"run: {python} -m pip install --force-reinstall {requirements}"
         )
     return None
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from kvtierd.mmc_conf.versions import format_pip_requirements
 from kvtierd.plan.engines.context import engine_install
 from kvtierd.plan.memcache.minimums import ALLOCATING_DRIVER, MIN_DRIVER, predates_allocating_driver
 from kvtierd.plan.model import NodePlan, Note, Refusal
@@ -112,7 +113,7 @@ def _find_unequal_versions(plan: NodePlan, node: NodeContext) -> Iterator[_Faili
         if not version or not meta_version or version.split(".")[:2] == meta_version.split(".")[:2]:
             continue
         is_sure = (version, meta_version) == ("1.2.0", "1.3.0") and _are_versions_certain(node, engine)
-        pip = f"{install.python} -m pip install memcache-hybrid=={meta_version}"
+        pip = f"{install.python} -m pip install {format_pip_requirements(meta_version)}"
         place = engine.image or install.python or ""
         refusal = Refusal(
             code=UNEQUAL_VERSIONS,

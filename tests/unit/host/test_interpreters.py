@@ -87,12 +87,17 @@ async def test_a_missing_wheel_names_the_interpreter_and_the_command(tmp_path: P
     assert "/opt/py/bin/python3 -m pip install memcache-hybrid" in problem
 
 
+async def test_a_missing_memfabric_is_to_match_the_installed_memcache(tmp_path: Path) -> None:
+    distribution(tmp_path, "memcache_hybrid", "1.2.0")
+    assert (await probe(tmp_path))[3] == Mentions("memcache-hybrid==1.2.0 'memfabric-hybrid==1.2.*'")
+
+
 async def test_metadata_without_libraries(tmp_path: Path) -> None:
     distribution(tmp_path, "memcache_hybrid", "1.3.0")
     distribution(tmp_path, "memfabric_hybrid", "1.3.0")
     problem = (await probe(tmp_path))[3]
     assert problem is not None
-    assert "no library directory" in problem
+    assert problem == Mentions("no library directory", "--force-reinstall memcache-hybrid==1.3.0")
 
 
 async def test_no_such_interpreter() -> None:

@@ -68,6 +68,11 @@ def test_the_move_of_a_1_2_0_image_to_the_packages_metaservice_is_refused():
     }
 
 
+def test_the_advice_for_an_older_metaservice_holds_memfabric_back_too() -> None:
+    made = plan(configured(engine=[engine(**IMAGE)]), machine(memcache="1.2.1"))
+    assert notes(made)[UNEQUAL_VERSIONS] == Mentions("memcache-hybrid==1.2.1 'memfabric-hybrid==1.2.*'")
+
+
 @pytest.mark.parametrize(
     ("version", "fields", "sections"),
     [

@@ -1,18 +1,15 @@
 """MemCache deployed by hand: a standalone pool process, the lock file, package versions."""
 
-import asyncio
-import sys
-from importlib.metadata import version
+from pathlib import Path
 
 import pytest
 
-from kvtierd.checks import CheckContext
 from kvtierd.doctor.groups import memcache
-from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import MemcacheInstall
 from tests.support.mentions import Mentions
-from tests.unit.doctor.fake_host import examined, host, npus, said, written
+from tests.unit.doctor.fake_host import examined, host, npus, written
 from tests.unit.doctor.groups.small_host import SmallHost
+from tests.versions.wheels import RELEASES
 
 
 @pytest.mark.parametrize(
@@ -53,29 +50,13 @@ def installed(python, cache, fabric):
     return host(memcache=(install,))
 
 
-@pytest.mark.parametrize(
-    ("requires", "fabric", "severity"),
-    [
-        ("numpy\nmemfabric_hybrid<1.4.0,>=1.3.0", "1.3.2rc1", "ok"),
-        ("memfabric-hybrid (>=1.2.0)", "1.2.0", "ok"),
-        ("memfabric_hybrid<1.4.0,>=1.3.0", "1.4.0", "fail"),
-        ("memfabric_hybrid>=1.3.1", "1.3.0", "fail"),
-        ("", "1.3.0", "ok"),
-        ("", "1.3.1", "note"),
-        ("", "1.2.0", "fail"),
-    ],
-)
-def test_memfabric_is_judged_by_the_required_range(tmp_path, requires, fabric, severity):
-    answer = said("/p", "-I", "-c", memcache._PRINT_REQUIREMENTS, "memcache_hybrid", stdout=requires)
-    outcome = examined(
-        "memcache.wheels", tmp_path, inventory=installed("/p", "1.3.0", fabric), commands=[answer]
-    )
-    assert outcome.severity == severity
+@pytest.mark.parametrize(("cache", "fabric"), [*RELEASES.items(), ("1.3.0", "1.3.2rc1")])
+def test_a_tested_pair_and_another_patch_of_memfabric_pass(tmp_path: Path, cache: str, fabric: str) -> None:
+    assert examined("memcache.wheels", tmp_path, inventory=installed("/p", cache, fabric)).severity == "ok"
 
 
-def test_the_real_package_states_its_range():
-    async def inventory():
-        return installed(sys.executable, version("memcache_hybrid"), "0.1")
-
-    outcome = asyncio.run(memcache.check_wheels(CheckContext(HostView(), inventory=inventory)))
-    assert (outcome.severity, outcome.fix) == ("fail", Mentions(">="))
+@pytest.mark.parametrize("fabric", ["1.1.6", "1.5.0"])
+def test_unequal_minor_versions_warn_and_the_fix_names_both_packages(tmp_path: Path, fabric: str) -> None:
+    outcome = examined("memcache.wheels", tmp_path, inventory=installed("/p", "1.2.0", fabric))
+    assert outcome.severity == "warn"
+    assert outcome.fix == "/p -m pip install memcache-hybrid==1.2.0 'memfabric-hybrid==1.2.*'"

@@ -166,7 +166,7 @@ def test_a_hung_import_is_unknown_and_a_broken_one_fails(host):
     probe = f'{{"python": "3.11.1", "versions": {versions}, "dirs": ["/s/memcache_hybrid/lib"]}}'
     settings = '[node]\nseries = "emulated"\n'
     host.command(python, "-I", "-c", "x" * 61, out="KVTIERD-PROBE " + probe % "1.2.0" + "\n")
-    assert host.find("memcache.wheels", settings=settings).severity == "fail"
+    assert host.find("memcache.wheels", settings=settings).severity == "warn"
     host.command(python, "-I", "-c", "x" * 61, out="KVTIERD-PROBE " + probe % "1.3.0" + "\n")
     assert host.find("memcache.wheels", settings=settings).severity == "ok"
     host.command(python, "-I", "-c", "import memcache_hybrid", timed_out=True)
