@@ -188,12 +188,12 @@ async def check_memcache_minimums(context: CheckContext) -> Outcome:
     fix=INSTALL_CANN,
     unless=why_no_npus,
 )
-def check_cann(context: CheckContext) -> Outcome:
-    """CANN for this architecture is installed, unless all units run in containers or have a ``cann_home``.
+async def check_cann(context: CheckContext) -> Outcome:
+    """CANN for this architecture is installed, unless all engines and pool holders have a container or a ``cann_home``.
 
     Fails otherwise, or only warns without settings. Notes the problems of a CANN that was found.
     """
-    ascend = find_ascend(context.view)
+    ascend = await context.look("ascend.cann", lambda: find_ascend(context.view))
     cann_problems = "; ".join(problem for problem in ascend.problems if "CANN" in problem)
     home = ascend.install.cann_home
     version = ascend.install.cann_version
@@ -203,14 +203,14 @@ def check_cann(context: CheckContext) -> Outcome:
     detail = cann_problems or "no CANN toolkit was found"
     if settings is None:
         return warn(detail)
-    runners = {settings.meta.runner, *(engine.runner for engine in settings.engine)}
-    if runners == {"docker"}:
-        return ok("none on the host: MemCache and engines run in containers")
-    pool_needs_it = settings.has_pool and settings.meta.runner == "host"
-    chosen_homes = [engine.cann_home for engine in settings.engine if engine.runner == "host"]
-    if chosen_homes and all(chosen_homes) and not pool_needs_it:
-        return ok("none in the usual places: each engine on the host has a cann_home")
-    return fail(detail)
+    if not all(engine.cann_home for engine in settings.engine if engine.runner == "host"):
+        return fail(detail)
+    if settings.has_pool and settings.meta.runner == "host":
+        # The MetaService loads nothing of CANN, but a pool holder does.
+        plan = await context.plan()
+        if plan is None or plan.pool.placement == "standalone":
+            return fail(detail)
+    return ok("none in the usual places, and no unit needs one there")
 
 
 @GROUP.check(

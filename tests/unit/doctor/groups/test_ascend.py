@@ -1,10 +1,12 @@
 """Driver, firmware, CANN and the cards, where the fixture hosts have no case."""
 
 import os
+from pathlib import Path
 
 import pytest
 
 from kvtierd.plan.inventory import NpuProcess
+from kvtierd.plan.model import PoolPlan
 from tests.support.mentions import Mentions
 from tests.unit.doctor.fake_host import DRIVER, GIB, engine, examined, host, npus, planned, said, written
 
@@ -93,6 +95,20 @@ def test_missing_cann_is_a_failure_only_where_something_on_the_host_needs_it(tmp
     own = {"engine": [{"name": "e", "plugin": "vllm-ascend", "cann_home": "/opt/cann"}]}
     assert examined("ascend.cann", tmp_path, settings=boxed | own).severity == "ok"
     assert examined("ascend.cann", tmp_path, settings=settings | own).severity == "fail"
+
+
+@pytest.mark.parametrize(
+    ("placement", "engine_runner", "severity"),
+    [("engine", "docker", "ok"), ("standalone", "docker", "fail"), ("engine", "host", "fail")],
+)
+def test_the_metaservice_alone_needs_no_cann_on_the_host(
+    tmp_path: Path, placement: str, engine_runner: str, severity: str
+) -> None:
+    written(tmp_path, {INFO: GOOD_INFO, DRIVER: GOOD_DRIVER})
+    runner = {"runner": "docker", "image": "i"} if engine_runner == "docker" else {}
+    settings = {"pool": {"dram": "8GiB"}, "engine": [{"name": "e", "plugin": "vllm-ascend", **runner}]}
+    plan = planned().model_copy(update={"pool": PoolPlan(protocol="device_rdma", placement=placement)})
+    assert examined("ascend.cann", tmp_path, settings=settings, plan=plan).severity == severity
 
 
 @pytest.mark.parametrize("what", ["pipe", "directory", "binary", "huge"])
