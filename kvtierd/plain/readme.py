@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from kvtierd import __version__
+from kvtierd.base.extras import PACKAGE_PREFIX
 from kvtierd.plain.commands import PlainCommand, PlainNode, list_optional_mounts
 from kvtierd.plan.engines.identity import KEYS_MAY_CLASH
 from kvtierd.plan.model import HttpProbe, LogProbe, UnitSpec
@@ -123,6 +124,11 @@ def _list_script_notes(command: PlainCommand, node: PlainNode) -> Iterator[str]:
         yield "names its model by a link, so that another model whose path ends alike gets other keys."
     if unit.user and unit.devices and command.container is None:
         yield f"gets the limits of the user {unit.user}; set memlock to unlimited in limits.conf."
+    if command.argv[0].startswith(f"{PACKAGE_PREFIX}/"):
+        yield (
+            "runs the Python and MemCache of kvtierd's package. Before you remove that, set python, or runner and"
+            " image, under [meta], and write the scripts again."
+        )
     if any(path.endswith(".py") for path in unit.files):
         yield f"loads code that is not upstream's from engines/{unit.name}/, as your settings ask."
     elif any("kvtierd_" in word.replace(node.directory, "") for word in command.argv):

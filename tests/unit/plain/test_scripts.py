@@ -397,3 +397,10 @@ def test_the_guide_s_single_host_differs_only_as_listed(lab, version):
     if version:  # the guide's own
         options = {name.partition(".")[0] for name in listed["engine-qwen3.sh"] if name.startswith("--")}
         assert options == {"--additional-config", "--host"}
+
+
+@pytest.mark.parametrize(("prefix", "is_named"), [("/usr/lib/kvtierd", True), ("/opt/memcache", False)])
+def test_a_script_that_needs_kvtierds_package_is_named(lab: ScriptLab, prefix: str, is_named: bool) -> None:
+    meta = ON_HOST | {"python": f"{prefix}/bin/python", "version": "1.3.0"}
+    lab.write(example("single-host-a2", {"meta": meta}))
+    assert ("meta.sh runs the Python and MemCache of kvtierd's package" in lab.read("README.md")) == is_named
