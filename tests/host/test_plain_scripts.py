@@ -9,7 +9,7 @@ from tests.host.engine_image import IMAGE, JEMALLOC
 from tests.host.npu_host import POOL
 from tests.support.guest import ROOT
 
-(SETTINGS,) = re.findall(r"(?s)```toml\n(.*?)```", (ROOT / "docs/quickstart.md").read_text())
+SETTINGS, _FOR_A3 = re.findall(r"(?s)```toml\n(.*?)```", (ROOT / "docs/quickstart.md").read_text())
 ENGINE_URL = "http://127.0.0.1:8113"
 
 
@@ -51,6 +51,7 @@ def test_the_scripts_serve_a_hit_after_kvtierd_is_removed(boot, placement):
     host.write("/etc/kvtierd/kvtierd.toml", SETTINGS)
     # The guest has no RDMA, no hugepages and little memory. A holder shares the engine's card.
     guest = f'{POOL}placement = "{placement}"\n[meta]\nprivileged = {json.dumps(has_holder)}\n'
+    guest += 'runner = "docker"\nimage = "vllm-memcache"\n'  # the package's MemCache goes with the package
     if has_holder:
         guest += '[[engine]]\nname = "qwen3"\nprivileged = true\nipc = "host"\n'
     host.write("/etc/kvtierd/conf.d/the-guest.toml", guest)

@@ -24,7 +24,7 @@ SUBSTITUTIONS = {
     # Downloads: the guest has no network. Its packages were built outside, and pip finds wheels in the image.
     "apt install make git curl python3-venv gcc libc6-dev": "true",
     "make packages\n# apt": "cp -r /mnt/dist dist\n# apt",
-    "quay.io/ascend/vllm-ascend:v0.23.0": UPSTREAM_IMAGE,
+    "quay.io/ascend/vllm-ascend:v0.30.0": UPSTREAM_IMAGE,
     # Protocol: the emulated driver has no RDMA.
     "[pool]\n": '[pool]\nprotocol = "host_shm"\n',
     # Hugepages: the guest cannot reserve any, and has little memory.
@@ -53,10 +53,10 @@ def follow(host, text):
     """Does what the blocks of the text say, and returns what each command printed."""
     printed = {}
     for kind, block in re.findall(r"(?s)```(\w+)\n(.*?)```", text):
+        if block.startswith(("# dnf", "[meta]")):  # the guest is a Debian, and an A2
+            continue
         if kind == "toml":
             host.write("/etc/kvtierd/kvtierd.toml", block)
-            continue
-        if block.startswith("# dnf"):  # the guest is a Debian
             continue
         for line in block.splitlines():
             command = line.removeprefix("# ")
@@ -93,6 +93,7 @@ def test_from_a_fresh_host_to_a_hit_and_again_after_a_reboot(boot, dist, client)
     printed = follow(host, page)
     assert printed["kvtierctl trial"].count("1 block written and read back") == 2
     assert host.json("plan")["memcache_version"] == "1.3.0"
+    assert "kvtier-meta-main" not in host.containers(client)  # the MetaService is the package's
     assert_hit(host, printed)
     host.guest.reboot()
     until_all_is_well(host)

@@ -1,5 +1,6 @@
 """The manual's links resolve, its kvtierctl commands exist, and the quick start's settings give a plan."""
 
+import json
 import re
 import shutil
 import subprocess
@@ -119,7 +120,9 @@ def test_the_readme_lists_every_page():
 
 @pytest.mark.parametrize("host", ["a2-2cards", "a2-8cards"])
 def test_the_quick_start_plans_on_a2(host, tmp_path):
-    (block,) = (t.content for t in tokens((ROOT / "docs/quickstart.md").read_text()) if t.info == "toml")
+    block, _for_a3 = (
+        t.content for t in tokens((ROOT / "docs/quickstart.md").read_text()) if t.info == "toml"
+    )
     settings = tmp_path / "kvtierd.toml"
     settings.write_text(block)
     inventory = ROOT / f"tests/fixtures/inventory/{host}.json"
@@ -127,6 +130,22 @@ def test_the_quick_start_plans_on_a2(host, tmp_path):
     assert done.exit_code == 0, done.output
     for word in ("vllm-memcache", "/dev/davinci0", "AscendStoreConnector", "VLLM_SERVER_DEV_MODE"):
         assert word in done.output
+
+
+def test_the_quick_start_plans_on_a3_with_its_holder_in_the_image(tmp_path: Path) -> None:
+    blocks = [t.content for t in tokens((ROOT / "docs/quickstart.md").read_text()) if t.info == "toml"]
+    settings = tmp_path / "kvtierd.toml"
+    settings.write_text("".join(blocks))
+    inventory = tmp_path / "a3.json"
+    recorded = (ROOT / "tests/fixtures/inventory/a3-16dies.json").read_text()
+    inventory.write_text(
+        recorded.replace("vllm-memcache-a3", "vllm-memcache")
+    )  # the page's name for that image
+    options = ["--settings", str(settings), "--inventory", str(inventory)]
+    done = CliRunner().invoke(app, ["plan", "--json", *options])
+    assert done.exit_code == 0, done.output
+    (holder,) = (unit for unit in json.loads(done.stdout)["units"] if unit["kind"] == "pool")
+    assert "vllm-memcache" in holder["argv"]
 
 
 @pytest.mark.parametrize(("name", "command"), [("peers", "peers"), ("status-cluster", "status --cluster")])

@@ -54,14 +54,14 @@ def test_the_table_of_ports_has_every_port_with_its_default(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_quick_start_becomes_a_cluster_once_its_metaservice_leaves_the_container(tmp_path):
+def test_the_quick_start_becomes_a_cluster_unless_its_metaservice_is_in_a_container(tmp_path):
     file = tmp_path / "kvtierd.toml"
     text = first_settings("quickstart.md") + first_settings("cluster.md").partition("[pool]")[0]
     file.write_text(text)
-    assert [refusal["code"] for refusal in planned(file)["refusals"]] == ["cluster.guard-container"]
-
-    file.write_text(re.sub(r"(\[meta\].*\n)runner = .*\nimage = .*\n", r"\1", text))
     assert planned(file)["refusals"] == []
+
+    file.write_text(f'{text}[meta]\nrunner = "docker"\nimage = "vllm-memcache"\n')
+    assert [refusal["code"] for refusal in planned(file)["refusals"]] == ["cluster.guard-container"]
 
 
 @pytest.mark.slow
