@@ -24,7 +24,7 @@ from kvtierd.workload.dataset.times import TimeUnit, detect_time_unit
 
 _PROBED_RECORDS: Final = 200  # tell the block size and the time unit
 _MIN_AGREEMENT: Final = 0.9
-_USUAL_BLOCK_TOKENS: Final = (512, 128, 16, 64, 256, 1024, 32, 2048)  # the first that fits is taken
+_USUAL_BLOCK_TOKENS: Final = (512, 128, 16, 64, 256, 1024, 32, 2048)  # of equal fits, the first is taken
 _FIRST_GENERATED_ID: Final = -(2**62)  # far from the ids of any trace
 _TRACE_FORMS: Final = ("mooncake", "lengths")
 
@@ -95,15 +95,15 @@ class RequestReader:
             raise self.empty_error()
 
     def detect_block_tokens(self, preferred: int) -> int | None:
-        """Returns the tokens per hash id that fit the trace's lengths: ``preferred``, a usual size, or ``None``.
+        """Returns the tokens per hash id that best fit the trace's lengths: ``preferred``, a usual size, or ``None``.
 
         Only the first ``_PROBED_RECORDS`` count. If these have no ids, ``preferred`` fits.
         """
         parsed = (parse_trace_request(record, "ms", Skips(), "") for record in self._probed)
         requests = [r for r in parsed if r and r.hash_ids and r.input_tokens]
-        return next(
-            (size for size in (preferred, *_USUAL_BLOCK_TOKENS) if _matches_block_size(requests, size)), None
-        )
+        fitting = {size: _count_fitting(requests, size) for size in (preferred, *_USUAL_BLOCK_TOKENS)}
+        best = max(fitting, key=lambda size: fitting[size])
+        return best if fitting[best] >= _MIN_AGREEMENT * len(requests) else None
 
     def trace_requests(self, block_tokens: int) -> Iterator[TraceRequest]:
         """Yields the requests, each with its whole prompt. Blocks without an id get a unique id.
@@ -162,13 +162,12 @@ class RequestReader:
                 self._skips.add("no question, conversations or messages", where)
 
 
-def _matches_block_size(requests: Sequence[TraceRequest], size: int) -> bool:
-    """Returns whether nearly all requests have one id per block of ``size`` tokens; True for no requests.
+def _count_fitting(requests: Sequence[TraceRequest], size: int) -> int:
+    """Returns how many requests have one id per block of ``size`` tokens.
 
     A partial last block may have an id or not.
     """
-    good = sum(r.input_tokens // size <= len(r.hash_ids) <= -(-r.input_tokens // size) for r in requests)
-    return good >= _MIN_AGREEMENT * len(requests)
+    return sum(r.input_tokens // size <= len(r.hash_ids) <= -(-r.input_tokens // size) for r in requests)
 
 
 def _is_incremental_turn(earlier: TraceRequest, turn: TraceRequest, block_tokens: int) -> bool:
