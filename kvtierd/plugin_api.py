@@ -58,7 +58,7 @@ from kvtierd.plan.engine import (
     read_samples,
 )
 from kvtierd.plan.engine_start import StartFacts
-from kvtierd.plan.environment import MAX_HASH_SEED, SEARCH_PATHS, is_hash_seed, merge_env
+from kvtierd.plan.environment import MAX_HASH_SEED, SEARCH_PATHS, check_hash_seed, is_hash_seed, merge_env
 from kvtierd.plan.gateway import (
     GatewayContext,
     GatewayDriver,
@@ -156,6 +156,7 @@ __all__ = [
     "Worker",
     "WorkerState",
     "absent",
+    "check_hash_seed",
     "check_sglang_storage",
     "detect_series",
     "fail",

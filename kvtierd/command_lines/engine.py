@@ -13,18 +13,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvtierd.command_lines.docker import DockerLine
+from kvtierd.plan.engine_profile import STORE_CONNECTORS
 from kvtierd.plan.model_cache import ModelCache
 
 KV_TRANSFER_OPTION: Final = "kv-transfer-config"
-STORE_CONNECTORS: Final = frozenset(
-    {
-        "AscendStoreConnector",
-        "GuardedAscendStoreConnector",
-        "MooncakeConnectorStoreV1",
-        "MooncakeStoreConnectorV1",
-    }
-)
-"""The names that vllm-ascend's pool connector has had in different releases."""
 
 _CLI_MODULES: Final = (
     "vllm.entrypoints.cli.main",
@@ -58,6 +50,7 @@ class EngineLine:
         container: The container it runs in, "" for the host: unix sockets are not shared between them.
         docker: The ``docker run`` in front of a command given to doctor.
         hybrid_by_config: Whether the model's config.json has several kinds of KV; ``None`` if it does not tell.
+        cache_by_config: The same in detail. Read ``model_cache``.
     """
 
     who: str
@@ -73,6 +66,7 @@ class EngineLine:
     container: str = ""
     docker: DockerLine | None = None
     hybrid_by_config: bool | None = None
+    cache_by_config: ModelCache | None = None
 
     def number(self, name: str, default: int) -> int:
         """Returns an option as a whole number; ``default`` if it is absent or no number (which the engine refuses)."""
@@ -85,11 +79,16 @@ class EngineLine:
         return self.number("port", 8000 if self.kind == "vllm" else 30000)
 
     @property
+    def model_cache(self) -> ModelCache:
+        """What the model's layers cache: by its config.json, or else by its name."""
+        return self.cache_by_config or ModelCache.from_name(self.model)
+
+    @property
     def hybrid(self) -> bool:
         """Whether the model has several kinds of KV: by its config.json, else by its name."""
         if self.hybrid_by_config is not None:
             return self.hybrid_by_config
-        return bool(ModelCache.from_name(self.model).is_hybrid)
+        return bool(self.model_cache.is_hybrid)
 
     @property
     def transfer(self) -> Mapping[str, Any] | None:

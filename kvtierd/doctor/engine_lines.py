@@ -71,7 +71,7 @@ async def _load_engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
 
 
 async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLine:
-    """Returns the line with ``hybrid_by_config`` set, if its model is a directory with a readable config.json."""
+    """Returns the line with ``cache_by_config`` set, if its model is a directory with a readable config.json."""
     if not line.model.startswith("/"):
         return line
     path = f"{line.model}/config.json"
@@ -82,7 +82,10 @@ async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLin
             config = (await inspect_path(path, with_text=True, seconds=_PROBE_SECONDS)).text
         except HostError:
             return line  # the inventory names the path, and the other engines are still checked
-    return dataclasses.replace(line, hybrid_by_config=read_model_cache(config).is_hybrid if config else None)
+    cache = read_model_cache(config or "")
+    if cache.kind == "unknown":
+        return line
+    return dataclasses.replace(line, hybrid_by_config=cache.is_hybrid, cache_by_config=cache)
 
 
 async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:

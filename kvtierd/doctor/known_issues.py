@@ -168,7 +168,7 @@ def evaluate_conditions(settings: Settings | None) -> dict[str, bool]:
         ),
         "multi-host": len(settings.cluster.nodes) > 1,
         "prefill-decode": any(engine.role != "both" for engine in settings.engine),
-        "recompute": any("recompute" in text for text in options),
+        "recompute": any('"recompute"' in text for text in options),
         "direct": settings.meta.endpoint == "direct",
         "ssd": bool(settings.pool.ssd)
         or settings.meta.local_conf.get("ock.mmc.local_service.storage.enabled", "").lower() == "true",

@@ -17,8 +17,11 @@ def read_model_cache(config_json: str) -> ModelCache:
         config = json.loads(config_json)
         if not isinstance(config, dict):
             return ModelCache()
-        if str(config.get("model_type")).startswith("deepseek_v4"):
-            return ModelCache(kind="compressed", family="deepseek_v4")
+        model_type = str(config.get("model_type"))
+        if model_type.startswith(
+            "deepseek_v4"
+        ):  # also its successors, which a driver tells apart by the family
+            return ModelCache(kind="compressed", family=model_type)
         return describe_cache(TextModel(config))
     return ModelCache()
 

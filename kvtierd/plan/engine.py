@@ -224,6 +224,8 @@ class EngineLaunch(Record):
         pool_support: What the pool can do for its model. If it uses the pool, ``plan`` and ``verify`` tell the operator.
         patches: Those among ``files`` that this node's part of the engine must load.
         hazards: Options that can harm this engine, also if ``argv`` lacks them: an earlier release may have set them.
+        cost_of_model_name: What the engine loses because ``model`` is a hub's name and no directory, as a clause. It
+            goes into the plan's one note on such a model.
         readiness, restart, stop: When it counts as ready, how it is restarted, and how it is stopped.
         notes, refusals: What ``kvtierctl plan`` tells the operator. The plan is not applied while there is a refusal.
     """
@@ -247,6 +249,7 @@ class EngineLaunch(Record):
     pool_support: PoolSupport = PoolSupport()
     patches: tuple[EnginePatch, ...] = ()
     hazards: tuple[Hazard, ...] = ()
+    cost_of_model_name: str = ""
 
 
 class EmbeddingApi(Record):

@@ -6,7 +6,7 @@ import difflib
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from pydantic import Field
 
@@ -22,6 +22,15 @@ _FORM_NAMES: dict[str, str] = {
     "object": "a JSON object",
     "list": "a JSON list",
 }
+STORE_CONNECTORS: Final = frozenset(
+    {
+        "AscendStoreConnector",
+        "GuardedAscendStoreConnector",
+        "MooncakeConnectorStoreV1",
+        "MooncakeStoreConnectorV1",
+    }
+)
+"""The names that vllm-ascend's pool connector has had in different releases."""
 
 
 class EngineOption(Record):
@@ -138,8 +147,16 @@ def argument_problems(
 ) -> Iterator[ArgumentProblem]:
     """Yields the problems in ``words``, a command line from its first option on; none with an empty profile.
 
-    An option's values are checked only if ``is_known`` accepts them all.
+    An option's values are checked only if ``is_known`` accepts them all. Only the engine's own answer makes a problem
+    fatal: a recording lacks what another build or a plugin of the engine adds.
     """
+    for problem in _find_argument_problems(words, profile, is_known):
+        yield problem._replace(fatal=False) if profile.recorded else problem
+
+
+def _find_argument_problems(
+    words: Sequence[str], profile: EngineProfile, is_known: Callable[[str], bool]
+) -> Iterator[ArgumentProblem]:
     if not profile.options:
         return
     options_by_name = {name: option for option in profile.options for name in option.names}
@@ -267,7 +284,8 @@ def _json_key_problems(table: str, value: str, profile: EngineProfile) -> Iterat
                         f"{table}: {profile.package} {profile.version} refuses {key}: {keys.refused[key]}"
                     )
                 elif key not in keys.keys:
-                    near = difflib.get_close_matches(key, keys.keys, n=1)
+                    # The keys are all words found in the source, so something is always a little alike.
+                    near = difflib.get_close_matches(key, keys.keys, n=1, cutoff=0.8)
                     hint = f"did you mean {near[0]}?" if near else "remove it"
                     yield ArgumentProblem(
                         f"{table}: {profile.package} {profile.version} knows no {key}",
@@ -277,12 +295,16 @@ def _json_key_problems(table: str, value: str, profile: EngineProfile) -> Iterat
 
 
 def _find_json_objects(value: Any, inner: str) -> Iterator[dict[str, Any]]:
-    """Yields the object itself, or with ``inner`` every nested object under that key."""
+    """Yields the object itself, or with ``inner`` every nested object under that key.
+
+    The options of a connector other than the pool's are skipped: its code may be in any package.
+    """
     if isinstance(value, dict):
         if not inner:
             yield value
             return
-        if isinstance(value.get(inner), dict):
+        is_other_connector = "kv_connector" in value and str(value["kv_connector"]) not in STORE_CONNECTORS
+        if isinstance(value.get(inner), dict) and not is_other_connector:
             yield value[inner]
         for part in value.values():
             yield from _find_json_objects(part, inner)

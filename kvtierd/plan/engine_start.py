@@ -23,6 +23,7 @@ class StartFacts:
         hybrid: What shows that the cache of a request is not proportional to its tokens.
         condition: Any other limit of "memory divided by tokens", as a sentence.
         cache_kind, kv_heads: The kind of the model's cache, as in ``ModelCache``, and its key-value heads; MLA has one.
+        family: The model's ``model_type``, if the line shows it exactly.
         head_cards: The cards over which the heads are spread. State it only if the pool keeps a repeated head once.
     """
 
@@ -38,6 +39,7 @@ class StartFacts:
     cache_kind: CacheKind | None = None
     kv_heads: int | None = None
     head_cards: int | None = None
+    family: str | None = None
 
     def updated(self, later: StartFacts) -> StartFacts:
         """Returns a copy in which each field that ``later`` knows has the value from ``later``."""

@@ -10,6 +10,7 @@ from kvtierd.plan.docker import IMAGE_ASCEND, IMAGE_PYTHON
 from kvtierd.plan.hardware import series_env
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
 from kvtierd.plan.model import Series
+from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.runner.toolchain import UNIT_PATH, Toolchain
 from kvtierd.settings import EngineSettings, MetaSettings, Settings
 
@@ -42,6 +43,23 @@ def merge_env(*parts: Mapping[str, str]) -> dict[str, str]:
 def is_hash_seed(text: str) -> bool:
     """Returns whether Python takes this as a fixed PYTHONHASHSEED (not ``random``)."""
     return re.fullmatch(r"[0-9]{1,10}", text) is not None and int(text) <= MAX_HASH_SEED
+
+
+def is_random_seed(text: str) -> bool:
+    """Returns whether Python starts with this PYTHONHASHSEED, and chooses another seed in each process."""
+    return text in {"", "random"}
+
+
+def check_hash_seed(seed: str, remarks: Remarks) -> None:
+    """Adds a note for a random PYTHONHASHSEED, and a refusal for one with which Python does not start."""
+    advice = f"leave it out (kvtierd sets 0), or give all engines one number up to {MAX_HASH_SEED}"
+    if is_random_seed(seed):
+        remarks.note(
+            "engine.hash-seed",
+            f"with PYTHONHASHSEED = {seed!r}, it may share no blocks with other engines; {advice}",
+        )
+    elif not is_hash_seed(seed):
+        remarks.refuse("engine.hash-seed", f"Python does not start with PYTHONHASHSEED = {seed!r}", advice)
 
 
 def is_same_version(written: str, installed: str) -> bool:

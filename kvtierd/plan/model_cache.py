@@ -55,8 +55,9 @@ class ModelCache(Record):
 
     Attributes:
         kind: ``full``: all layers attend to all tokens, as with MLA too. ``window``: some see only the last tokens.
-            ``recurrent``: some keep a state instead, as in Qwen3.5. ``compressed``: DeepSeek-V4.
-        family: The ``model_type`` of its text model; empty if only the name is known.
+            ``recurrent``: some keep a state instead, as in Qwen3.5. ``compressed``: DeepSeek-V4 and V4.1.
+        family: The ``model_type`` of its text model. It is empty if only the name is known, which is a reason for
+            caution, but for no refusal and no figure.
         sizes: For ``recurrent``, if config.json has them.
     """
 

@@ -6,7 +6,6 @@ import asyncio
 import collections
 import contextlib
 import itertools
-import json
 import os
 import shutil
 import signal
@@ -47,15 +46,6 @@ _PORTS = PortClaims()
 def free_ports(count: int) -> list[int]:
     """Claims and returns unused ports, avoiding ports that any process has claimed lately and may not have bound."""
     return [_PORTS.take() for _ in range(count)]
-
-
-def hub_environment() -> str:
-    """Returns the caller's ``HF_*`` variables, except tokens, as TOML lines for an engine's settings."""
-    return "".join(
-        f"env.{name} = {json.dumps(value)}\n"
-        for name, value in sorted(os.environ.items())
-        if name.startswith("HF_") and "TOKEN" not in name
-    )
 
 
 class DemoNode:

@@ -56,6 +56,7 @@ class Engine(NamedTuple):
         base: The engine that it is a plugin of. It has that one's options.
         entry_points: How that one finds it.
         built: Files that only its build writes.
+        widened: Options to which it adds choices only on its own platform. A recording, made on a CPU, leaves theirs out.
     """
 
     profiles: Path
@@ -64,6 +65,7 @@ class Engine(NamedTuple):
     base: str = ""
     entry_points: str = ""
     built: Mapping[str, str] = {}
+    widened: tuple[str, ...] = ()
 
 
 _VLLM: Final = HERE.parent / "kvtierd-vllm/src/kvtierd_vllm/profiles"
@@ -77,6 +79,7 @@ ENGINES: Final = {
         entry_points="[vllm.platform_plugins]\nascend = vllm_ascend:register\n"
         "[torch.backends]\ntorch_npu = torch_npu:_autoload\n",
         built={"vllm_ascend/_build_info.py": "__device_type__ = 'A2'\n"},
+        widened=("--kv-cache-dtype",),
     ),
     "sglang": Engine(
         HERE.parent / "kvtierd-sglang/src/kvtierd_sglang/profiles", ("-m", "sglang.launch_server")
@@ -99,8 +102,10 @@ def recorded(package: str) -> dict[Version, Path]:
     return dict(sorted((Version(file.stem.removeprefix(f"{package}-")), file) for file in files))
 
 
-def source(package: str, version: Version, scratch: Path) -> Path:
-    """The Python files of a package, from the index."""
+def source(
+    package: str, version: Version, scratch: Path, suffixes: tuple[str, ...] = (".py", ".json")
+) -> Path:
+    """The files of a package, from the index. Of a source package, only those with these suffixes."""
     place = scratch / f"{package}-{version}"
     backend = scratch / "setuptools"
     backend.mkdir(exist_ok=True)
@@ -129,7 +134,7 @@ def source(package: str, version: Version, scratch: Path) -> Path:
         # Without extractall: Debian 12's Python lacks the filter that keeps it to the directory.
         for member in sources:
             target = (place / member.name).resolve()
-            is_wanted = member.isfile() and member.name.endswith((".py", ".json"))
+            is_wanted = member.isfile() and member.name.endswith(suffixes)
             if (
                 is_wanted
                 and target.is_relative_to(place.resolve())
@@ -256,6 +261,9 @@ def main() -> None:
         package, _, version = word.partition("==")
         answer = record(python, package, Version(version))
         answer["options"].sort(key=lambda option: option["names"])
+        for option in answer["options"]:
+            if option["names"][0] in ENGINES[package].widened:
+                option.pop("choices", None)
         earlier = [file for release, file in recorded(package).items() if release < Version(version)]
         file = ENGINES[package].profiles / f"{package}-{version}.json"
         file.write_text(json.dumps(answer, sort_keys=True, separators=(",", ":")) + "\n", encoding="utf-8")

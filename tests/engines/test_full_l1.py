@@ -16,7 +16,11 @@ SMALL_L1 = {"args": {"num-gpu-blocks-override": L1_BLOCKS, "max-model-len": 2048
 IDLE = {"kv_connector": "IdleConnector", "kv_connector_module_path": "idle_connector"}
 PREFILL = merge(SMALL_L1, {"role": "prefill", "args": {"kv-transfer": IDLE}})
 AS_BY_HAND = merge(
-    SMALL_L1, {"args": {"kv-transfer": {"load_async": False, "kv_load_failure_policy": "fail"}}}
+    SMALL_L1,
+    {
+        "args": {"kv-transfer": {"load_async": False, "kv_load_failure_policy": "fail"}},
+        "env": {"VLLM_PLUGINS": "ascend_on_cpu"},  # which keeps the logprobs patch out
+    },
 )
 AS_IN_0_5_0 = merge(PREFILL, {"args": {"kv-transfer": {"load_async": True}}})
 SMALL_SGLANG = {"args": {"max-total-tokens": L1_BLOCKS * BLOCK_TOKENS, "context-length": 2048}}

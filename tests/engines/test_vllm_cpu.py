@@ -8,13 +8,13 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import os
 import random
 import signal
 import statistics
 import subprocess
 import sys
 import time
-import tomllib
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,7 +23,7 @@ from typing import Any
 import psutil
 import pytest
 
-from kvtierd.workload.demo import ENGINE, hub_environment
+from kvtierd.workload.demo import ENGINE
 from tests.engines.vllm_cpu_client import (
     ARGS,
     BLOCK,
@@ -58,7 +58,8 @@ def node() -> Iterator[RealNode]:
         "python": python_of(VLLM_CPU),
         "model": MODEL,
         "args": ARGS | {"num-gpu-blocks-override": L1_BLOCKS},
-        "env": ENV | tomllib.loads(hub_environment()).get("env", {}),
+        "env": ENV
+        | {name: os.environ[name] for name in os.environ if name.startswith("HF_") and "TOKEN" not in name},
     }
     with RealNode(
         {"pool": {"dram": "1GiB"}, "engine": {ENGINE: engine}}, ready_seconds=READY_SECONDS

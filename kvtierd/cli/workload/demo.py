@@ -213,8 +213,10 @@ def _make_demo_node(say: Callable[[str], None], engine: str, python: Path | None
 
     Raises:
         UsageError: a real engine needs an interpreter, and one for Ascend an environment that was made for a CPU.
+        KvtierError: the model cannot be downloaded.
     """
-    from kvtierd.workload.demo import LONG_TIMEOUT_ENGINE, READY_SECONDS, DemoNode, hub_environment
+    from kvtierd.workload.demo import LONG_TIMEOUT_ENGINE, READY_SECONDS, DemoNode
+    from kvtierd.workload.demo_model import fetch_model
 
     node = functools.partial(DemoNode, say, call_seconds=READY_SECONDS, reap=True, wait=False, orderly=False)
     if engine == REFERENCE_ENGINE:
@@ -224,8 +226,6 @@ def _make_demo_node(say: Callable[[str], None], engine: str, python: Path | None
     )
     if python is None:
         raise UsageError(f"demo --engine-kind {engine} needs an environment's --python", hint=hint)
-    place = Path(model).absolute() if Path(model).is_dir() else model
-    lines = f'model = "{place}"\n{hub_environment()}'
     node = functools.partial(node, engine_name=engine, ready_seconds=SLOW_READY_SECONDS)
     if engine in {"vllm-ascend", "sglang"}:
         # The interpreter is ENV/bin/python. It is not resolved, since it may be a link that leads out of ENV.
@@ -233,13 +233,13 @@ def _make_demo_node(say: Callable[[str], None], engine: str, python: Path | None
         cpu_settings = file.read_text(encoding="utf-8") if file.is_file() else ""
         if f'plugin = "{engine}"' not in cpu_settings:
             raise UsageError(f"{python} is not of an environment that runs {engine} on a CPU", hint=hint)
-        return node(
-            engine=cpu_settings + lines, protocol="device_sdma", pool="1GiB"
-        )  # as on an A3: whole GiB
-    lines += f'plugin = "{engine}"\npython = "{python.absolute()}"\n'
-    # Without AVX-512 a CPU computes bfloat16 ten times slower, and compiling takes minutes.
-    lines += 'args = { dtype = "float32", enforce-eager = true }\n'
-    return node(engine=lines)
+        node = functools.partial(node, protocol="device_sdma", pool="1GiB")  # as on an A3: whole GiB
+    else:
+        cpu_settings = f'plugin = "{engine}"\npython = "{python.absolute()}"\n'
+        # Without AVX-512 a CPU computes bfloat16 ten times slower, and compiling takes minutes.
+        cpu_settings += 'args = { dtype = "float32", enforce-eager = true }\n'
+    say(f"fetching {model}")
+    return node(engine=f'{cpu_settings}model = "{fetch_model(python, model)}"\n')
 
 
 def _read_prompt_texts(count: int, length: int) -> list[str]:

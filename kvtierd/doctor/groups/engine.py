@@ -125,7 +125,7 @@ async def check_command_line(context: CheckContext) -> Outcome:
 async def check_options(context: CheckContext) -> Outcome:
     """The engine's version accepts every option given after ``--``.
 
-    Fails for a fatal problem if the option list is for that version, and warns of other problems. Unknown without an
+    Fails for what the installed engine itself rejects, and warns of other problems. Unknown without an
     option list. Does not apply without a given engine.
     """
     line = next((line for line in await engine_lines(context) if line.source == "given"), None)
@@ -146,8 +146,7 @@ async def check_options(context: CheckContext) -> Outcome:
     outcomes = []
     for problem in argument_problems(line.words, profile, is_known=lambda value: "$" not in value):
         text = f"{problem.text}; {problem.hint}" if problem.hint else problem.text
-        is_fatal = problem.fatal and profile.applies_to(version)
-        outcomes.append(fail(text) if is_fatal else warn(text))
+        outcomes.append(fail(text) if problem.fatal else warn(text))
     return worst(outcomes, f"{package} {profile.version} accepts all options")
 
 
@@ -195,9 +194,9 @@ def _describe_versions(line: EngineLine) -> str:
 @GROUP.check(
     "pipeline",
     title="Pipeline parallelism",
-    why="In older versions, vllm-ascend's memcache back end counts ranks without pipeline stages: stages overwrite each"
-    " other's blocks or the engine exits during initialisation (vllm-ascend issue 13418).",
-    fix="use tensor or data parallelism (--pipeline-parallel-size 1), or a newer vllm-ascend",
+    why="Before 0.23, vllm-ascend's memcache back end counts ranks without pipeline stages: stages overwrite each"
+    " other's blocks or the engine exits during initialisation (vllm-ascend issues 12762 and 13418).",
+    fix="use tensor or data parallelism (--pipeline-parallel-size 1), or vllm-ascend 0.23 or later",
 )
 async def check_pipeline_parallelism(context: CheckContext) -> Outcome:
     """The vLLM given after ``--`` has one pipeline stage, or a version that takes more with MemCache.
@@ -211,8 +210,8 @@ async def check_pipeline_parallelism(context: CheckContext) -> Outcome:
     "failure-policy",
     title="KV load failure policy",
     why="With kv_load_failure_policy = recompute, a failed synchronous load is followed by garbled text under vLLM's asynchronous"
-    " scheduling (vLLM issue 49250, vllm-ascend issue 12522). Models with hybrid attention do not support recompute at all,"
-    " and a MultiConnector reads the policy from the outermost connector only.",
+    " scheduling (vLLM issue 49250, vllm-ascend issue 12522). Models with recurrent layers do not start with it,"
+    " and a MultiConnector reads the policy from the outermost connector only. With load_async, some schedulers hang.",
     fix='"kv_load_failure_policy": "fail" on the outermost connector',
 )
 async def check_failure_policy(context: CheckContext) -> Outcome:
@@ -306,7 +305,7 @@ async def check_lookup_port(context: CheckContext) -> Outcome:
     "reuse",
     title="Prefix reuse",
     why="KV is cached in whole blocks and a prompt's last token is always computed, so hitting k blocks takes k"
-    " blocks plus one token. Hybrid models have blocks of about 2,000 tokens: shorter prompts never hit.",
+    " blocks plus one token. Some hybrid models have blocks of thousands of tokens: shorter prompts never hit.",
     fix="keep prefix caching on, and measure with prompts of several blocks plus one token, as kvtierctl verify does",
 )
 async def check_prefix_reuse(context: CheckContext) -> Outcome:
@@ -320,7 +319,7 @@ async def check_prefix_reuse(context: CheckContext) -> Outcome:
         block = line.number("block-size", 0) or line.number("page-size", 0)
         outcomes.append(ok(f"{line.who}: blocks of {block or 'the default size'}"))
         if line.hybrid:
-            limit = "nothing below a block of about 2,000 tokens is reused"
+            limit = "its blocks may be much larger, and nothing below a block is reused"
             outcomes.append(note(f"{line.who}: {line.model} is hybrid: {limit}"))
     return _combine_outcomes(outcomes, NO_ENGINE_REASON)
 

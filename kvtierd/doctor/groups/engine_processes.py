@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 from kvtierd.base.wording import pluralize
 from kvtierd.checks import CheckContext, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.command_lines.engine import EngineLine
@@ -17,7 +15,7 @@ from kvtierd.doctor.processes import (
     group_by_server,
     host_processes,
 )
-from kvtierd.plan.environment import is_hash_seed
+from kvtierd.plan.environment import is_hash_seed, is_random_seed
 
 __all__ = ["GROUP"]
 
@@ -35,8 +33,8 @@ _FIX = "PYTHONHASHSEED=0 in the environment in which each engine is started, on 
 async def check_hash_seed(context: CheckContext) -> Outcome:
     """Planned and given engines have the same fixed seed.
 
-    Fails for an invalid seed or different seeds. A vLLM without a seed gives a warning if planned, and a note if given.
-    Engines without a pool are left out.
+    Fails for a seed with which Python does not start, and warns of a random seed or different seeds. A vLLM without a
+    seed gives a warning if planned, and a note if given. Engines without a pool are left out.
     """
     units = {f"engine {unit.name}": unit for unit in await planned_engines(context) if unit.uses_pool}
     lines = []
@@ -50,19 +48,15 @@ async def check_hash_seed(context: CheckContext) -> Outcome:
     outcomes = [
         outcome for line in lines if (outcome := _find_seed_problem(line, ids.get(line.who))) is not None
     ]
-    seeds = Counter(line.env[SEED_VARIABLE] for line in lines if SEED_VARIABLE in line.env)
+    seeds = {line.env[SEED_VARIABLE] for line in lines if SEED_VARIABLE in line.env}
     if len(seeds) > 1:
         detail = ", ".join(f"{line.who}: {line.env.get(SEED_VARIABLE, 'none')}" for line in lines)
-        usual = max(seeds, key=lambda seed: (is_hash_seed(seed), seeds[seed], seed == "0"))
-        others = [
-            ids[line.who] for line in lines if line.who in ids and line.env.get(SEED_VARIABLE, usual) != usual
-        ]
-        outcomes.append(fail(f"different seeds: {detail}", units=others))
+        outcomes.append(warn(f"different seeds: {detail}"))
     return worst(outcomes, f"{', '.join(sorted(seeds)) or 'not needed'} ({len(lines)} engines)")
 
 
 def _find_seed_problem(line: EngineLine, unit_id: str | None) -> Outcome | None:
-    """Returns a failure for an invalid PYTHONHASHSEED, a warning or note if a vLLM has none, else ``None``.
+    """Returns a failure for an invalid PYTHONHASHSEED, a warning or note for a random one or none, else ``None``.
 
     ``unit_id`` only names the unit that a failure blocks.
     """
@@ -73,9 +67,11 @@ def _find_seed_problem(line: EngineLine, unit_id: str | None) -> Outcome | None:
         # A shell's export is not in the command line: the processes show it.
         detail = f"{line.who}: {SEED_VARIABLE} is not in its environment"
         return note(detail) if line.source == "given" else warn(detail)
+    if is_random_seed(seed):
+        return warn(f"{line.who}: {SEED_VARIABLE} is {seed!r}, so each process chooses its own")
     if not is_hash_seed(seed):
         return fail(
-            f"{line.who}: {SEED_VARIABLE} is {seed!r}, which Python takes as random for each process or refuses",
+            f"{line.who}: Python does not start with {SEED_VARIABLE} = {seed!r}",
             units=[unit_id] if unit_id else [],
         )
     return None
@@ -91,7 +87,7 @@ def _find_seed_problem(line: EngineLine, unit_id: str | None) -> Outcome | None:
 async def check_running_seed(context: CheckContext) -> Outcome:
     """Running vLLM servers and workers have the same fixed seed.
 
-    Fails for an invalid seed or different seeds, and warns if no process has a seed. Unknown if no environment can be
+    Warns of a random seed, of different seeds, and if no process has a seed. Unknown if no environment can be
     read. Does not apply if no vLLM runs.
     """
     processes = [p for p in engine_processes(await host_processes(context)) if "sglang" not in p.command]
@@ -108,9 +104,9 @@ async def check_running_seed(context: CheckContext) -> Outcome:
         f"{seed or 'none'}: {_summarize_processes(users)}" for seed, users in sorted(seeds.items())
     )
     if any(seed and not is_hash_seed(seed) for seed in seeds):
-        return fail(detail)
+        return warn(detail)
     if len(seeds) > 1:
-        return fail(f"different seeds: {detail}")
+        return warn(f"different seeds: {detail}")
     if "" in seeds:
         return warn(f"{SEED_VARIABLE} is not set ({pluralize(len(processes), 'process')})")
     return ok(f"{next(iter(seeds))} ({pluralize(len(processes), 'process')})")

@@ -7,11 +7,13 @@ import json
 from pathlib import PurePosixPath
 
 from kvtierd.plan.engine import EngineLaunch
+from kvtierd.plan.engines.hub_names import describe_named_weights
 from kvtierd.plan.model import IDENTITY_MARK, KeyPlan
 from kvtierd.plan.remarks import Remarks
 from kvtierd.settings import EngineSettings
 
 KEYS_MAY_CLASH = "engine.keys-may-clash"
+_RISK = "it may get the blocks of other weights and answer wrongly"
 
 
 def short_hash(*values: object) -> str:
@@ -30,12 +32,16 @@ def plan_identity(
     inputs = launch.kv_inputs
     stated = engine.weights_id or ""
     launch_text = " ".join((*launch.argv, *launch.env.values()))
-    risk = f"engine {engine.name}: it may get the blocks of other weights and answer wrongly, since"
+    name_costs = [launch.cost_of_model_name] if launch.cost_of_model_name else []
     if inputs is None and launch.clients != 0:
-        remarks.note(
-            KEYS_MAY_CLASH,
-            f"{risk} its driver cannot identify {engine.model!r}; give other weights another pool",
-        )
+        if name_costs:
+            remarks.note(KEYS_MAY_CLASH, describe_named_weights(engine, engine.model, [_RISK, *name_costs]))
+        else:
+            remarks.note(
+                KEYS_MAY_CLASH,
+                f"engine {engine.name}: {_RISK}, since its driver cannot identify {engine.model!r};"
+                " give other weights another pool",
+            )
         return KeyPlan(stated=stated)
     if inputs is None or not inputs.weights:
         return None
@@ -44,10 +50,9 @@ def plan_identity(
     if not has_identity_in_keys and not hands_kv_over:
         return None
     names = [name for name in inputs.weights if not name.startswith("/")]
-    if names and not stated:
-        remarks.note(
-            KEYS_MAY_CLASH, f"{risk} {names[0]!r} is only a name; write an absolute path, or weights_id"
-        )
+    if names and (name_costs or not stated):
+        costs = name_costs if stated else [_RISK, *name_costs]
+        remarks.note(KEYS_MAY_CLASH, describe_named_weights(engine, names[0], costs))
     weights, options = _identity_inputs(engine, inputs.weights, inputs.options)
     version_1 = _identity_inputs(engine, *inputs.version_1) if inputs.version_1 else None
     return KeyPlan(

@@ -142,7 +142,7 @@ def plan_engine(
     except Exception as error:  # noqa: BLE001 - a plugin may raise anything
         note_driver_fault(engine, error, remarks)
         return None
-    _check_arguments(engine.name, launch.argv, context.profile, context.version, remarks)
+    _check_arguments(engine.name, launch.argv, context.profile, remarks)
     note_config_file_problems(engine, context, launch.argv, remarks)
     for note in launch.notes:
         remarks.note(note.code, f"engine {engine.name}: {note.message}")
@@ -198,18 +198,12 @@ def note_driver_fault(engine: EngineSettings, error: Exception, remarks: Remarks
     )
 
 
-def _check_arguments(
-    name: str, argv: tuple[str, ...], profile: EngineProfile, version: str | None, remarks: Remarks
-) -> None:
-    """Adds a refusal for each argument that the engine would reject.
-
-    A problem that is not fatal, or that was found with the profile of another version, is only a note.
-    """
+def _check_arguments(name: str, argv: tuple[str, ...], profile: EngineProfile, remarks: Remarks) -> None:
+    """Adds a refusal for each argument that the installed engine would reject, and a note for other problems."""
     first_option = next((at for at, word in enumerate(argv) if word.startswith("--")), len(argv))
-    same_version = profile.applies_to(version)
     for problem in argument_problems(argv[first_option:], profile):
         message = f"engine {name}: {problem.text}"
-        if problem.fatal and same_version:
+        if problem.fatal:
             remarks.refuse(ARGUMENTS, message, problem.hint)
         else:
             remarks.note(ARGUMENTS, f"{message}; {problem.hint}" if problem.hint else message)

@@ -235,15 +235,15 @@ def _choose_block_tokens(given: int | None, result: Estimate) -> int:
     Adds a note or a disagreement about the log's block size to ``result``.
     """
     logged = next((figure.block_tokens for figure in result.figures if figure.source == "log"), None)
-    if logged and given is None:
-        result.notes.append(f"the engine's block size is {logged:,}, as the log says")
-    elif logged and given != logged:
-        result.disagreements.append(
-            f"the log's block size is {logged:,}, but hits are counted with --block-size {given}"
-        )
     # A hybrid model's block size wins, since its bytes per token were computed for that size.
     hybrid = next((figure.block_tokens for figure in result.figures if figure.state_bytes), None)
     unit_of_hits = next((figure.hit_tokens for figure in result.figures if figure.hit_tokens), None)
+    if logged and given is None and unit_of_hits in {None, logged}:
+        result.notes.append(f"the engine's block size is {logged:,}, as the log says")
+    elif logged and given not in {None, logged}:
+        result.disagreements.append(
+            f"the log's block size is {logged:,}, but hits are counted with --block-size {given}"
+        )
     return hybrid or unit_of_hits or given or logged or DEFAULT_BLOCK_TOKENS
 
 

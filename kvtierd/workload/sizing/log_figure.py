@@ -96,7 +96,7 @@ class LogFigureCalculator:
             stages=self._facts.stages,
             block_tokens=self._facts.block_tokens,
             # Only an engine that can use the pool states ``head_cards``.
-            model=ModelCache(kind=self._facts.cache_kind or "unknown")
+            model=ModelCache(kind=self._facts.cache_kind or "unknown", family=self._facts.family or "")
             if self._facts.head_cards
             else ModelCache(),
         )

@@ -16,6 +16,7 @@ from kvtierd.hookspecs import ENTRY_POINT_GROUP
 from kvtierd.plan.engine import IDENTITY_MARK
 from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import HttpProbe, LogProbe
+from kvtierd.plan.model_cache import ModelCache
 from kvtierd.workload.compare.modes import modes_for
 
 DRIVER = SglangDriver()
@@ -132,10 +133,10 @@ def test_prefill_has_all_tiers_and_decode_only_l1() -> None:
     assert not [argument for argument in decode.argv if "hicache" in argument or "hierarchical" in argument]
     assert (decode.clients, decode.files) == (0, ())
     assert "engine.decode-tiers" in codes(decode.notes)
-    refused = DRIVER.launch(
+    sized = DRIVER.launch(
         context(role="decode", l2_bytes=GIB, env={"ASCEND_MF_STORE_URL": "tcp://10.0.0.1:1"})
     )
-    assert codes(refused.refusals) == ["engine.decode-tiers"]
+    assert (sized.refusals, "--hicache-size" in sized.argv) == ((), False)
 
 
 def test_deepseek_v4_is_not_sized() -> None:
@@ -144,7 +145,12 @@ def test_deepseek_v4_is_not_sized() -> None:
     assert launch.refusals == ()
     assert value_of(launch.argv, "--hicache-ratio") == "3"
     assert "--hicache-size" not in launch.argv
-    (refusal,) = DRIVER.launch(context(model=model, l2_bytes=100 * GIB)).refusals
+    by_name = DRIVER.launch(context(model=model, l2_bytes=100 * GIB))
+    assert (by_name.refusals, "engine.l2-unsupported" in codes(by_name.notes)) == ((), True)
+    by_file = ModelCache(kind="compressed", family="deepseek_v4")
+    (refusal,) = DRIVER.launch(
+        context(model="/data/model", cache_by_config=by_file, l2_bytes=100 * GIB)
+    ).refusals
     assert refusal.code == "engine.l2-unsupported"
     assert "hicache-ratio" in refusal.hint
 
@@ -182,15 +188,14 @@ def test_values_from_toml_become_arguments() -> None:
         ({"disable_radix": True, "l2": "on"}, "engine.l1-off", "L1"),
         ({"port": 1}, "engine.arg-ours", "port"),
         ({"model": "x"}, "engine.arg-ours", "model"),
-        ({"enable-metrics": True}, "engine.arg-ours", "enable-metrics"),
+        ({"enable-metrics": False}, "engine.arg-ours", "enable-metrics"),
         ({"hicache-size": 150}, "engine.arg-ours", "per rank"),
         ({"hicache-siz": 150}, "engine.arg-ours", "per rank"),
         ({"hicache-storage-backend": "file"}, "engine.arg-ours", "l3"),
         ({"admin-api-key": "s"}, "engine.arg-ours", "l3_switch = true"),
         ({"--tp-size": 2}, "engine.arg-unknown", "tp-size"),
-        ({"hicache-storage-backend-extra-config": "{}"}, "engine.arg-value", "prefetch_threshold"),
+        ({"hicache-storage-backend-extra-config": "@file"}, "engine.arg-value", "prefetch_threshold"),
         ({"hicache-storage-backend-extra-config": {"dram_size": "1GB"}}, "conf.extra-conflict", "dram_size"),
-        ({"hicache-storage-backend-extra-config": {"nonsense": 1}}, "conf.unknown-key", "nonsense"),
         (
             {"hicache-storage-backend-extra-config": {"prefetch_threshold": "1"}},
             "conf.wrong-type",
@@ -304,8 +309,28 @@ def test_environment() -> None:
     assert "HF_HUB_OFFLINE" not in DRIVER.launch(context()).env
 
 
-@pytest.mark.parametrize("seed", ["random", "", "-1", "4294967296", "٣"])
-def test_a_random_hash_seed_is_refused(seed: str) -> None:
+@pytest.mark.parametrize(
+    ("args", "word", "note"),
+    [
+        ({"enable-metrics": True}, "--enable-metrics", None),
+        (
+            {"hicache-storage-backend-extra-config": '{"prefetch_threshold": 7}'},
+            '"prefetch_threshold": 7',
+            None,
+        ),
+        ({"hicache-storage-backend-extra-config": {"nonsense": 1}}, "npu_memcache", "conf.unknown-key"),
+        ({"l2": "off"}, "--tp-size", "engine.no-pool"),
+    ],
+)
+def test_what_runs_by_hand_is_not_refused(args, word, note):
+    launch = DRIVER.launch(context(args={"tp-size": 2, **args}))
+    assert launch.refusals == ()
+    assert " ".join(launch.argv).count(word) == 1
+    assert note is None or note in codes(launch.notes)
+
+
+@pytest.mark.parametrize("seed", ["-1", "4294967296", "٣"])
+def test_a_hash_seed_that_python_rejects_is_refused(seed: str) -> None:
     assert codes(DRIVER.launch(context(env={"PYTHONHASHSEED": seed})).refusals) == ["engine.hash-seed"]
 
 
@@ -314,9 +339,10 @@ def test_a_hash_seed_of_the_operators_own_is_kept() -> None:
     assert (launch.env["PYTHONHASHSEED"], launch.refusals) == ("7", ())
 
 
-def test_a_second_source_of_memcache_keys_is_refused() -> None:
+def test_a_second_source_of_memcache_keys_is_warned_of() -> None:
     env = {"SGLANG_HICACHE_MEMCACHE_CONFIG_PATH": "/x.json"}
-    assert codes(DRIVER.launch(context(env=env)).refusals) == ["engine.env-ours"]
+    launch = DRIVER.launch(context(env=env))
+    assert (launch.refusals, "engine.env-ours" in codes(launch.notes)) == ((), True)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kvtierd_sglang.flags import SglangOptions, read_options
-from kvtierd_sglang.sizing import GB, count_ranks, is_hybrid, size_l2
+from kvtierd_sglang.sizing import GB, count_ranks, size_l2
 from sglang_contexts import GIB, context, pool
 
 from kvtierd.plugin_api import version_of
@@ -66,7 +66,7 @@ def test_never_more_than_the_budget(l2_bytes: int, ranks: int, version: str | No
     if size.per_rank_gb is None:
         assert [refusal.code for refusal in size.refusals] == ["engine.l2-too-small"]
         return
-    copies = 2 if is_hybrid(model) and version != "0.5.23" else 1
+    copies = 2 if model == "gpt-oss-120b" and version != "0.5.23" else 1
     taken = size.per_rank_gb * GB * ranks * copies
     assert taken <= l2_bytes < taken + GB * ranks * copies
 
@@ -86,7 +86,7 @@ def test_without_a_budget_it_is_said_that_nothing_bounds_l2() -> None:
     assert [n.code for n in size_l2(context(), options({}), 8).notes] == ["engine.l2-unbounded"]
     assert size_l2(context(), options({"hicache-ratio": 2}), 8).notes == ()
     twice = size_l2(context(l2_bytes=GIB), options({"hicache-ratio": 2}), 1)
-    assert [refusal.code for refusal in twice.refusals] == ["engine.l2-twice"]
+    assert (twice.per_rank_gb, twice.refusals, twice.notes[0].code) == (1, (), "engine.l2-twice")
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from vllm_contexts import TWO_NODES, context, noted, option, refused, transfer
 
 from kvtierd import hookspecs
 from kvtierd.plan.engine import Remarks
+from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import HttpProbe, PoolPlan
 
 DRIVER = VllmAscendDriver()
@@ -99,8 +100,13 @@ def test_values(value: Any, argv: tuple[str, ...]) -> None:
     assert remarks.refusals == []
 
 
-@pytest.mark.parametrize("value", ["", [], {}, None, {"a": object()}, object()])
-def test_values_that_say_nothing_are_refused(value: Any) -> None:
+@pytest.mark.parametrize(("value", "word"), [("", ""), ([], "[]"), ({}, "{}")])
+def test_empty_values_are_passed_on(value, word):
+    assert render_args({"x-y": value}, Remarks()) == ("--x-y", word)
+
+
+@pytest.mark.parametrize("value", [None, {"a": object()}, object()])
+def test_values_without_a_form_on_a_command_line_are_refused(value: Any) -> None:
     remarks = Remarks()
     assert render_args({"x-y": value}, remarks) == ()
     assert [r.code for r in remarks.refusals] == ["engine.bad-argument"]
@@ -196,9 +202,9 @@ def test_the_connector_s_options_are_typed_and_named() -> None:
         "load_async": True,
         "consumer_is_to_put": False,
     }
-    wrong = with_transfer({"load_asinc": True})
-    assert refused(wrong) == ["engine.kv-transfer"]
-    assert wrong.refusals[0].hint == "did you mean load_async?"
+    misspelt = with_transfer({"load_asinc": True})
+    (problem,) = argument_problems(misspelt.argv, context().profile)
+    assert (refused(misspelt), problem.fatal, problem.hint) == ([], False, "did you mean load_async?")
     assert refused(with_transfer({"load_async": "yes"})) == ["engine.kv-transfer"]
     assert refused(launch(args={"tensor-parallel-size": 2, "kv-transfer": "x"})) == ["engine.kv-transfer"]
 
@@ -208,7 +214,6 @@ def test_what_the_engine_knows_is_passed_on() -> None:
     made = with_transfer(table, version="0.35.0rc1")
     assert refused(made) == []
     assert transfer(made)["kv_connector_extra_config"].items() >= table.items()
-    assert refused(with_transfer({"store_tp_size": 2})) == ["engine.kv-transfer"]
 
 
 def test_renamed_options_of_decode_engines() -> None:
@@ -252,26 +257,17 @@ def test_decode_engines_open_the_pool_where_the_driver_can(
     assert made.clients == (2 if opens else 0)
     assert ("engine.decode-pool" in noted(made)) != opens
     asked = with_transfer({**SIDES, "save_decode_cache": True}, **changes)
-    assert refused(asked) == ([] if opens or version != "0.35.0rc1" else ["engine.decode-pool"])
+    assert (refused(asked), "engine.decode-pool" in noted(asked)) == ([], not opens)
 
 
-def test_recompute_is_warned_of_and_refused_for_hybrid_models() -> None:
+def test_recompute_is_warned_of_or_left_out_where_it_does_not_work() -> None:
     made = with_transfer({"kv_load_failure_policy": "recompute"}, version="0.22.1rc1")
     assert transfer(made)["kv_load_failure_policy"] == "recompute"
     assert refused(made) == []
     assert "wrong answer" in made.notes[0].message
-    for model in ("/w/DeepSeek-V4", "Qwen3.5-35B", "qwen3-next-80b"):
-        hybrid = with_transfer({"kv_load_failure_policy": "recompute"}, model=model)
-        assert refused(hybrid) == ["engine.recompute-hybrid"]
-    said = with_transfer({"kv_load_failure_policy": "recompute", "hybrid": True})
-    assert refused(said) == ["engine.recompute-hybrid"]
-    not_hybrid = with_transfer(
-        {"kv_load_failure_policy": "recompute", "hybrid": False}, model="DeepSeek-V4-distilled"
-    )
-    assert refused(not_hybrid) == []
-    assert refused(with_transfer({"kv_load_failure_policy": "recompute"}, version="0.13.0")) == [
-        "engine.kv-transfer"
-    ]
+    useless = with_transfer({"kv_load_failure_policy": "recompute"}, version="0.13.0")
+    assert (refused(useless), noted(useless)) == ([], ["engine.option-dropped"])
+    assert "kv_load_failure_policy" not in transfer(useless)
 
 
 def test_a_role_needs_the_split_of_both_sides() -> None:
@@ -290,7 +286,7 @@ def test_a_role_needs_the_split_of_both_sides() -> None:
         },
     }
     assert list(made.extra_ports.values()) == [30000]
-    assert refused(with_transfer({"kv_port": 30000})) == ["engine.kv-transfer"]
+    assert noted(with_transfer({"kv_port": 30000})) == ["engine.option-dropped"]
 
 
 def test_prefill_and_decode_on_several_hosts_use_their_links() -> None:
@@ -301,25 +297,33 @@ def test_prefill_and_decode_on_several_hosts_use_their_links() -> None:
     assert "HCCL_IF_IP" not in with_transfer(sides, role="prefill").env
 
 
-def test_layerwise_needs_piecewise_graphs() -> None:
-    table = {"use_layerwise": True}
-    assert refused(with_args(kv_transfer=table)) == ["engine.layerwise-graphs"]
-    full = {"cudagraph_mode": "FULL_DECODE_ONLY"}
-    assert refused(with_args(kv_transfer=table, compilation_config=full)) == ["engine.layerwise-graphs"]
-    cut = {"cudagraph_mode": "PIECEWISE"}
-    assert refused(with_args(kv_transfer=table, compilation_config=cut)) == []
-    assert refused(with_args(kv_transfer=table, enforce_eager=True)) == []
+@pytest.mark.parametrize(
+    ("version", "args", "codes"),
+    [
+        ("0.13.0", {"compilation-config": {"cudagraph_mode": "FULL"}}, ["engine.layerwise-graphs"]),
+        ("0.13.0", {"compilation-config": {"cudagraph_mode": "FULL"}, "enforce-eager": True}, []),
+        ("0.13.0", {"compilation-config": {"cudagraph_mode": "FULL_DECODE_ONLY"}}, []),
+        ("0.13.0", {}, []),
+        ("0.30.0", {"compilation-config": {"cudagraph_mode": "FULL"}}, []),
+        ("0.30.0", {}, []),
+    ],
+)
+def test_layerwise_is_refused_only_where_graphs_would_skip_its_loads(version, args, codes):
+    args = {"tensor-parallel-size": 2, "kv-transfer": {"use_layerwise": True}, **args}
+    assert refused(launch(args=args, version=version)) == codes
 
 
 # -- devices and hosts
 
 
-def test_pipeline_parallelism_works_over_the_pool_since_0_35() -> None:
+def test_pipeline_parallelism_works_over_the_pool_since_0_23() -> None:
     args = {"tensor-parallel-size": 1, "pipeline-parallel-size": 2}
-    assert refused(launch(args=args)) == ["engine.pipeline-parallel"]
-    assert refused(launch(args={**args, "l3": "off"})) == []
-    made = launch(args=args, version="0.35.0rc1")
-    assert (refused(made), made.clients) == ([], 2)
+    assert refused(launch(args=args, version="0.18.0")) == ["engine.pipeline-parallel"]
+    assert refused(launch(args={**args, "l3": "off"}, version="0.18.0")) == []
+    for version in ("0.23.0", "0.30.0", None):
+        made = launch(args=args, version=version)
+        assert (refused(made), made.clients) == ([], 2)
+        assert ("engine.pipeline-parallel" in noted(made)) == (version is None)
 
 
 def test_a3_has_the_pool_in_a_process_of_its_own_since_0_35() -> None:
@@ -412,8 +416,14 @@ def test_without_a_split_every_node_runs_an_engine_of_its_own() -> None:
 # -- environment
 
 
-@pytest.mark.parametrize("seed", ["random", "", "-1", "0x1", "4294967296", "١"])
-def test_a_hash_seed_that_others_cannot_have_is_refused(seed: str) -> None:
+@pytest.mark.parametrize("seed", ["random", ""])
+def test_a_random_hash_seed_is_warned_of(seed):
+    made = launch(env={"PYTHONHASHSEED": seed})
+    assert (refused(made), noted(made)) == ([], ["engine.hash-seed"])
+
+
+@pytest.mark.parametrize("seed", ["-1", "0x1", "4294967296", "١"])
+def test_a_hash_seed_that_python_rejects_is_refused(seed: str) -> None:
     made = launch(env={"PYTHONHASHSEED": seed})
     assert refused(made) == ["engine.hash-seed"]
 

@@ -111,7 +111,7 @@ def test_refusals_and_notes() -> None:
     ]
     assert refused(DRIVER.launch(cpu_context(args={"kv-transfer": 3}))) == ["engine.kv-transfer"]
     assert refused(DRIVER.launch(cpu_context(args={"port": 1}))) == ["engine.owned-argument"]
-    assert refused(DRIVER.launch(cpu_context(env={"PYTHONHASHSEED": "random"}))) == ["engine.hash-seed"]
+    assert refused(DRIVER.launch(cpu_context(env={"PYTHONHASHSEED": "none"}))) == ["engine.hash-seed"]
     assert noted(DRIVER.launch(cpu_context(version=None))) == ["engine.version-unknown"]
     assert noted(DRIVER.launch(cpu_context(version="0.37.0"))) == ["engine.version-unknown"]
     assert noted(DRIVER.launch(cpu_context(version="0.36.0+cpu"))) == []

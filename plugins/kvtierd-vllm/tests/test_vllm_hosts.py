@@ -79,6 +79,6 @@ def test_a_named_connector_also_runs_without_the_pool():
     )
 
 
-@pytest.mark.parametrize(("version", "codes"), [("0.99.0", []), ("0.23.0", ["engine.kv-transfer"])])
-def test_an_unknown_option_of_the_store_is_refused_only_for_a_known_version(version, codes):
-    assert refused(launch(version=version, args=TP | {"kv-transfer": {"of_next_year": 1}})) == codes
+@pytest.mark.parametrize("version", ["0.99.0", "0.23.0"])
+def test_an_unknown_option_of_the_store_is_not_refused(version):
+    assert refused(launch(version=version, args=TP | {"kv-transfer": {"of_next_year": 1}})) == []

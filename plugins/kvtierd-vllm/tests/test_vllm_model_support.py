@@ -10,6 +10,7 @@ from kvtierd.models.cache import read_model_cache
 from tests.support.model_configs import QWEN_3_5_27B, QWEN_3_5_35B
 
 MANAGER_ON = "--no-disable-hybrid-kv-cache-manager"
+LLAMA = {"model_type": "llama", "num_hidden_layers": 4}
 RAY = {"tensor-parallel-size": 4, "distributed-executor-backend": "ray"}
 
 
@@ -32,6 +33,7 @@ def launch(args=None, config=None, **changes):
         (QWEN_3_5_27B, None, {}, None),
         ({"model_type": "deepseek_v4"}, "0.23.0", {}, 4096),
         ({"model_type": "deepseek_v4"}, "0.23.0", {"block-size": 128}, 16384),
+        ({"model_type": "deepseek_v41"}, "0.30.0", {"block-size": 128}, None),
         ({"model_type": "qwen3", "num_hidden_layers": 4}, "0.23.0", {}, None),
     ],
 )
@@ -56,11 +58,45 @@ def test_recurrent_layers_need_the_hybrid_manager(model, version, has_pool, sets
     assert ("engine.no-pool" not in noted(made), refused(made)) == (has_pool, [])
 
 
+def test_a_name_gives_no_block_size():
+    assert launch(model="/w/DeepSeek-V4-Flash").pool_support.block_tokens is None
+
+
+@pytest.mark.parametrize("model", [{"model": "/w/DeepSeek-V4.1"}, {"config": {"model_type": "deepseek_v41"}}])
+def test_the_successor_of_v4_stays_hybrid_and_keeps_its_keys(model):
+    made = launch({"disable-hybrid-kv-cache-manager": True}, **model)
+    assert made.on_failed_load == "ignores"
+    assert made.kv_inputs.options["disable-hybrid-kv-cache-manager"] is True
+
+
+@pytest.mark.parametrize(
+    ("directory", "config", "version", "verdict"),
+    [
+        ("Qwen3.5-27B", QWEN_3_5_27B, "0.23.0", "refused"),
+        ("Qwen3.6-27B", QWEN_3_5_27B, "0.30.0", "refused"),
+        ("Qwen3.6-27B", QWEN_3_5_27B, None, "warned"),
+        ("Qwen3.6-27B", QWEN_3_5_27B, "0.20.2rc1", "passed"),
+        ("Qwen3.5-27B", None, "0.23.0", "warned"),
+        ("Qwen3.5-distilled", LLAMA, "0.23.0", "passed"),
+        ("flash", {"model_type": "deepseek_v4"}, "0.30.0", "passed"),
+    ],
+)
+def test_recompute_is_refused_by_the_file_and_never_by_a_name(directory, config, version, verdict):
+    args = {"kv-transfer": {"kv_load_failure_policy": "recompute"}}
+    made = launch(args, config, model=f"/w/{directory}", version=version)
+    assert ("engine.recompute-hybrid" in refused(made)) == (verdict == "refused")
+    assert ("engine.recompute-hybrid" in noted(made)) == (verdict == "warned")
+
+
+def test_a_model_with_full_attention_recomputes_under_any_name():
+    assert launch(config=LLAMA, model="/w/DeepSeek-V4-distilled").on_failed_load == "recomputes"
+
+
 def test_the_operator_and_the_models_file_overrule_its_name():
     named = {"model": "/w/Qwen3.5-distilled", "version": "0.18.0"}
     assert launch({"l3": "on"}, **named).clients
     assert launch({"kv-transfer": {"hybrid": False}}, **named).clients
-    assert launch(config={"model_type": "llama", "num_hidden_layers": 4}, **named).clients
+    assert launch(config=LLAMA, **named).clients
 
 
 @pytest.mark.parametrize("args", [{"kv_offloading_size": 100}, RAY])

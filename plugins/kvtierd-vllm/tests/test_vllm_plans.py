@@ -9,6 +9,7 @@ import pytest
 from kvtierd_vllm.ascend import VllmAscendDriver
 from vllm_plans import CURRENT, PLANS, cases, golden, planned, prefill_and_decode, settings_of, several
 
+from kvtierd.drivers import recorded_profile
 from kvtierd.plan.engines.launch import ARGUMENTS
 from kvtierd.plan.model import IDENTITY_MARK, UnitSpec
 
@@ -230,3 +231,47 @@ def test_the_current_version_of_the_tests_is_a_known_one() -> None:
         n for n in CASES["vllm-ascend-current-single-host"].notes if n.code == "engine.version-unknown"
     ]
     assert CURRENT == "0.23.0"
+
+
+@pytest.mark.parametrize(
+    ("changes", "command"),
+    [
+        ({"runner": "host"}, "hf download Qwen/Qwen3-32B, and write the directory that it prints as model"),
+        ({"runner": "docker", "image": "i"}, "hf download Qwen/Qwen3-32B --local-dir DIR"),
+        ({"env": {"VLLM_USE_MODELSCOPE": "True"}}, "modelscope download --model Qwen/Qwen3-32B"),
+    ],
+)
+def test_a_hubs_name_gets_one_note_with_the_command_that_removes_it(changes, command):
+    args = {"tensor-parallel-size": 2}
+    settings = settings_of("single-host-a2", model="Qwen/Qwen3-32B", version="0.30.0", args=args, **changes)
+
+    notes = planned(settings, "a2-2cards").notes
+
+    (note,) = (note for note in notes if any(word in note.message for word in ("wrong", "load", "hit")))
+    assert command in note.message
+    assert 'args.served-model-name = "Qwen/Qwen3-32B"' in note.message
+
+
+@pytest.mark.parametrize("is_installed", [False, True])
+def test_only_the_installed_engine_refuses_an_option(is_installed):
+    python = "/venv/bin/python"
+    args = {"tensor-parallel-size": 2, "kv-cache-dtype": "int8", "of-next-year": 1}
+    settings = settings_of("single-host-a2", version="0.30.0", args=args, runner="host", python=python)
+    recorded = recorded_profile("kvtierd_vllm.profiles", "vllm-ascend", "0.30.0")
+    answers = (recorded.model_copy(update={"recorded": False, "place": python}),) if is_installed else ()
+
+    plan = planned(settings, "a2-2cards", profiles=answers)
+
+    (problem,) = (each for each in (*plan.notes, *plan.refusals) if each.code == "engine.arguments")
+    assert "--of-next-year" in problem.message
+    assert (problem in plan.refusals) == is_installed
+
+
+def test_the_keys_of_another_connector_get_no_advice():
+    other = {"kv_connector": "LMCacheAscendConnector", "kv_connector_extra_config": {"lmcache_rpc_port": "a"}}
+    args = {"tensor-parallel-size": 2, "kv-transfer": other | {"lookup_rcp_port": 1}}
+
+    notes = planned(settings_of("single-host-a2", version="0.30.0", args=args), "a2-2cards").notes
+
+    (note,) = (note for note in notes if note.code == "engine.arguments")
+    assert "did you mean lookup_rpc_port?" in note.message

@@ -30,7 +30,7 @@ def launch(options=None, *, args=None, hybrid=False, version="0.30.0rc2", **chan
         ({}, {"hybrid": None}, "fail", None, [FAILS, POISONS]),
         ({"hybrid": False}, {"hybrid": None}, "recompute", True, []),
         ({}, {"hybrid": True}, "fail", None, [FAILS, POISONS]),
-        ({}, {"hybrid": None, "model": "Qwen/Qwen3.5-27B"}, "fail", None, [FAILS, POISONS]),
+        ({}, {"hybrid": None, "model": "/in/image/Qwen3.5-27B"}, "fail", None, [FAILS, POISONS]),
         ({"kv_load_failure_policy": "fail"}, {}, "fail", None, [FAILS, POISONS]),
         ({"load_async": False}, {}, "fail", False, [FAILS, POISONS]),
         ({"load_async": False}, {"args": IN_ORDER}, "recompute", False, []),
@@ -202,7 +202,7 @@ def test_an_operators_own_load_async_stays_and_is_a_hazard(more):
     assert refused(made) == []
 
 
-@pytest.mark.parametrize("more", HANGING)
+@pytest.mark.parametrize("more", [*HANGING, PREFILL | {"version": None}])
 @pytest.mark.parametrize("options", [{}, {"load_async": False}, {"kv_load_failure_policy": "recompute"}])
 def test_no_note_advises_load_async_where_it_can_hang_the_engine(more, options):
     notes = launch_with_role(options, more).notes

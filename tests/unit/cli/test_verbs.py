@@ -138,7 +138,7 @@ def test_conf_check_of_bad_settings(run, tmp_path):
     [
         ("refengine", "args.max-model-length = 4096", "engine.arg-unknown"),
         ("refengine", 'args.block-size = "many"', "engine.arg-value"),
-        ("sglang", "args.enable-metrics = true", "engine.arg-ours"),
+        ("sglang", "args.enable-metrics = false", "engine.arg-ours"),
         ("sglang", "args.page-size = 128\nargs.page_size = 128", "engine.arg-twice"),
         ("vllm-ascend", "args.port = 8000", "engine.owned-argument"),
         ("vllm-ascend", 'args.load-guard = "perhaps"', "engine.bad-argument"),

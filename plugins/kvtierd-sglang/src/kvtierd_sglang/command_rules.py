@@ -24,22 +24,24 @@ from kvtierd.plugin_api import (
     warn,
 )
 from kvtierd.quantities import format_size
-from kvtierd_sglang.sizing import GB, RESERVE_BYTES, l2_copies
+from kvtierd_sglang.sizing import DEEPSEEK_V4, GB, RESERVE_BYTES, describe_size_rejection, l2_copies
+from kvtierd_sglang.storage import IGNORED_KEY_CODES
 
 _BACKEND: Final = "hicache-storage-backend"
 _EXTRA: Final = "hicache-storage-backend-extra-config"
 _L2: Final = "enable-hierarchical-cache"
+_DECODE_OFFLOAD: Final = "disaggregation-decode-enable-offload-kvcache"
 
 
 async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that the radix cache is on.
 
-    Yields a failure for each line that turns it off (a note if the line is planned), and nothing for the others.
+    Yields for each line that turns it off a failure if it has L2, else a note; nothing for the others.
     """
     for line in lines:
         if "disable-radix-cache" not in line.flags:
             continue
-        if line.source == "plan":  # the plan gives such an engine neither L2 nor L3
+        if _L2 not in line.flags:
             yield note(f"{line.who}: --disable-radix-cache turns L1 off, so it keeps no KV")
         else:
             yield fail(f"{line.who}: --disable-radix-cache turns L1 off, and L2 and L3 depend on it")
@@ -64,15 +66,15 @@ async def check_reporting(lines: Sequence[EngineLine], _: CheckContext) -> Async
 async def check_storage(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that the storage back end has L2 enabled and valid JSON options.
 
-    Yields ok for each line with a back end, then a failure without L2, and a warning for MemCache's old name or missing
-    options. Only MemCache's inline JSON is checked, and yields its failures and warnings.
+    Yields ok for each line with a back end, then a warning for no L2, MemCache's old name or missing options.
+    Only MemCache's inline JSON is checked, and yields its failures and warnings.
     """
     for line in (line for line in lines if _BACKEND in line.flags):
         backend = line.flags[_BACKEND]
         text = line.flags.get(_EXTRA)
         yield ok(f"{line.who}: {backend}")
-        if _L2 not in line.flags:
-            yield fail(f"{line.who}: {backend} without --{_L2}")
+        if _L2 not in line.flags and _DECODE_OFFLOAD not in line.flags:
+            yield warn(f"{line.who}: {backend} is not used without --{_L2}")
         version = version_of(line.versions.get("sglang"))
         if backend == "ascend_memcache" and (version is None or version >= (0, 5, 23)):
             yield warn(f"{line.who}: ascend_memcache is called npu_memcache from 0.5.23 on")
@@ -87,7 +89,7 @@ async def check_storage(lines: Sequence[EngineLine], context: CheckContext) -> A
 
 
 def _check_storage_json(line: EngineLine, text: str, *, a3: bool) -> list[Outcome]:
-    """Returns a failure for each error in MemCache's JSON options and a warning for each warning; empty if fine."""
+    """Returns a failure for each error in MemCache's JSON options, and a warning for the rest and for ignored keys."""
     newest = KNOWN_VERSIONS[-1]
     try:
         problems = check_sglang_storage(
@@ -95,7 +97,12 @@ def _check_storage_json(line: EngineLine, text: str, *, a3: bool) -> list[Outcom
         )
     except ConfError as error:
         return [warn(f"{line.who}: {error.message}")]
-    return [(fail if p.severity == "error" else warn)(f"{line.who}: {p.message}", p.hint) for p in problems]
+    outcomes = []
+    for problem in problems:
+        is_fatal = problem.severity == "error" and problem.code not in IGNORED_KEY_CODES
+        report = fail if is_fatal else warn
+        outcomes.append(report(f"{line.who}: {problem.message}", problem.hint))
+    return outcomes
 
 
 async def check_storage_policies(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
@@ -118,8 +125,8 @@ async def check_storage_policies(lines: Sequence[EngineLine], _: CheckContext) -
 async def check_l2_size(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that L2 of all ranks, the pool and SGLang's reserve fit in host memory.
 
-    Yields for each line with L2 a note without ``--hicache-size``, a failure above the total memory, a warning above
-    the available memory (only for a given line), or ok.
+    Yields for each line with L2 a note without ``--hicache-size``, a failure for DeepSeek-V4 or above the total memory,
+    a warning above the available memory (only for a given line), or ok.
     """
     for line in (line for line in lines if _L2 in line.flags):
         size_gb = line.number("hicache-size", 0)
@@ -128,6 +135,9 @@ async def check_l2_size(lines: Sequence[EngineLine], context: CheckContext) -> A
             chosen = f"{ratio} times L1, whatever is free" if ratio else "2 times L1, or 80 % of what is free"
             yield note(f"{line.who}: no --hicache-size: L2 becomes {chosen}")
             continue
+        if rejection := describe_size_rejection(line.model_cache):
+            report = fail if line.model_cache.family == DEEPSEEK_V4 else warn
+            yield report(f"{line.who}: {rejection}", "use --hicache-ratio")
         inventory = await context.inventory()
         plan = await context.plan() if context.settings else None
         pool_bytes = plan.pool.capacity_bytes if plan else 0

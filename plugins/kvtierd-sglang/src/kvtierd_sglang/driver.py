@@ -33,8 +33,8 @@ from kvtierd.plugin_api import (
     StopPolicy,
     Tier,
     TierTokens,
+    check_hash_seed,
     interface_env,
-    is_hash_seed,
     recorded_profile,
     version_of,
 )
@@ -251,22 +251,13 @@ class SglangDriver:
         """
         if context.role == "decode":
             if remarks is not None:
-                if options.l2 or options.l3 or context.l2_bytes is not None:
-                    remarks.refuse(
-                        "engine.decode-tiers",
-                        'l2 and l3 are for role = "prefill": a decode engine has no use for them',
-                        "remove l2 and l3 from this engine",
-                    )
                 remarks.note(
                     "engine.decode-tiers", "role decode: L1 only, the L2 and L3 flags are on prefill engines"
                 )
             return EnabledTiers(l2=False, l3=False)
         l3 = self._has_l3_by_default(context) if options.l3 is None else options.l3
-        if (
-            l3
-            and options.l3 is None
-            and (why := why_not_pool(context, _with_config_file_flags(context, options)))
-        ):
+        why = why_not_pool(context, _with_config_file_flags(context, options))
+        if l3 and options.l3 is None and why:
             l3 = False
             if remarks is not None:
                 remarks.note("engine.no-pool", f"it runs without the pool: {why}")
@@ -483,7 +474,7 @@ class SglangDriver:
     def _build_env(self, context: EngineContext, tiers: EnabledTiers, remarks: Remarks) -> dict[str, str]:
         """Returns the engine's environment. The operator's variables win, but MemCache's library path stays first.
 
-        Adds a refusal for a bad hash seed and, with L3, for the variable that names a MemCache file.
+        Checks the hash seed. With L3, adds a note for the variable that names a MemCache file.
         """
         env = {**ENGINE_BASE_ENV, **context.memcache_env, _HASH_SEED: "0"}
         if context.devices:
@@ -493,18 +484,12 @@ class SglangDriver:
         if library_path and _LIBRARY_PATH in context.env:
             # The operator's own libraries must not hide MemCache's.
             env[_LIBRARY_PATH] = f"{library_path}:{context.env[_LIBRARY_PATH]}"
-        seed = env[_HASH_SEED]
-        if not is_hash_seed(seed):
-            remarks.refuse(
-                "engine.hash-seed",
-                f"PYTHONHASHSEED = {seed!r}: engines that hash differently never find each other's KV",
-                "leave it out (kvtierd sets 0), or give the same number to every engine on every host",
-            )
+        check_hash_seed(env[_HASH_SEED], remarks)
         if tiers.l3 and _EXTRA_CONFIG_VARIABLE in context.env:
-            remarks.refuse(
+            remarks.note(
                 "engine.env-ours",
-                f"{_EXTRA_CONFIG_VARIABLE} adds keys to MemCache's configuration that kvtierd cannot check",
-                "write them as a table: hicache-storage-backend-extra-config = { ... } in args",
+                f"{_EXTRA_CONFIG_VARIABLE} adds keys to MemCache's configuration that kvtierd cannot check; it checks"
+                " those of hicache-storage-backend-extra-config = { ... } in args",
             )
         return env
 

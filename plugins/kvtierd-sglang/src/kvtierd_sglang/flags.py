@@ -7,6 +7,7 @@ name that abbreviates one of kvtierd's flags is refused like the flag itself.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import re
@@ -19,6 +20,7 @@ from kvtierd.quantities import parse_duration
 _NAME: Final = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 
 _BY_SETTING_HINT: Final = "kvtierd sets it from the engine's own settings: {}"
+_ALWAYS_SET: Final = ("enable-metrics", "enable-cache-report")
 _ALWAYS_SET_HINT: Final = "leave it out: kvtierd always sets it, since it reads what it gives"
 _ADMIN_KEY_HINT: Final = (
     "a key in a command line is readable by every user of the host; l3_switch = true in [[engine]] gives SGLang an"
@@ -33,8 +35,7 @@ MANAGED_FLAGS: Final[Mapping[str, str]] = {
     "model": _BY_SETTING_HINT.format("model"),
     "host": _BY_SETTING_HINT.format("host"),
     "port": _BY_SETTING_HINT.format("port"),
-    "enable-metrics": _ALWAYS_SET_HINT,
-    "enable-cache-report": _ALWAYS_SET_HINT,
+    **dict.fromkeys(_ALWAYS_SET, _ALWAYS_SET_HINT),
     "enable-hierarchical-cache": 'write l2 = "on" or l2 = "off"',
     "enable-hicache": 'write l2 = "on" or l2 = "off"',
     "hicache-size": 'it is per rank; write the host\'s budget instead: l2 = "64GiB" in [[engine]]',
@@ -191,6 +192,8 @@ class _ArgsReader:
                 self._read_flag(name, value)
             elif name == EXTRA_CONFIG:
                 self._read_storage_options(value)
+            elif name in _ALWAYS_SET and value is True:
+                continue
             elif not self._refuse_if_managed(name):
                 self._read_flag(name, value)
         if (switch := _find_l1_off_flag(self.flags)) and any(self.switches.values()):
@@ -232,7 +235,10 @@ class _ArgsReader:
             )
 
     def _read_storage_options(self, value: Any) -> None:
-        """Stores the storage back end's options, or records a refusal if they are no table."""
+        """Stores the storage back end's options, or records a refusal if they are neither a table nor its JSON."""
+        if isinstance(value, str):
+            with contextlib.suppress(ValueError, RecursionError):
+                value = json.loads(value)
         if isinstance(value, Mapping):
             self.storage = dict(value)
             return

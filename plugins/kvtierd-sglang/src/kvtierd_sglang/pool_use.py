@@ -12,9 +12,11 @@ _FIRST_WITH_BACKEND: Final = (0, 5, 23)
 
 
 def why_not_pool(context: EngineContext, options: SglangOptions) -> str | None:
-    """Returns why the engine cannot use the pool: L1 is off, it embeds, or it lacks the back end; else ``None``."""
+    """Returns why the engine cannot use the pool: L1 or L2 is off, it embeds, or it lacks the back end; else ``None``."""
     if options.is_l1_off:
         return f"{L1_OFF} turns off the prefix cache, which L2 and L3 depend on"
+    if options.l2 is False:
+        return "L2 is off, through which SGLang moves KV between L1 and L3"
     if options.is_on("is-embedding"):
         return "it embeds or reranks, as --is-embedding shows"
     is_overridden = "architectures" in str(options.flags.get("json-model-override-args"))

@@ -8,33 +8,20 @@ Releases before 0.5.23 sized every pool of a hybrid model with the whole figure 
 from __future__ import annotations
 
 import dataclasses
-import re
 from typing import Final
 
-from kvtierd.plugin_api import EngineContext, Note, Refusal, version_of
+from kvtierd.plugin_api import EngineContext, ModelCache, Note, Refusal, version_of
 from kvtierd.quantities import GIB, format_size
 from kvtierd_sglang.flags import DATA_FLAGS, PIPELINE_FLAGS, TENSOR_FLAGS, SglangOptions
 
 GB: Final = 1000**3
+DEEPSEEK_V4: Final = "deepseek_v4"  # its model_type
 RESERVE_BYTES: Final = 10 * GIB  # HICACHE_HOST_MEMORY_RESERVE_BYTES
 
-_DEEPSEEK_V4: Final = re.compile(r"deepseek[-_. ]?v4", re.IGNORECASE)
-# Attention and another kind of state (sliding window, Mamba, linear attention) side by side.
-_HYBRID: Final = re.compile(
-    r"deepseek[-_. ]?v4|qwen3[-_.]?next|qwen3\.5|kimi[-_.]?(linear|k3)|gpt[-_.]?oss|minimax[-_. ]?(text|vl|m1)"
-    r"|nemotron[-_.]?h|jamba",
-    re.IGNORECASE,
-)
 
-
-def is_deepseek_v4(model: str) -> bool:
-    """Returns whether the model's name or path says DeepSeek-V4."""
-    return _DEEPSEEK_V4.search(model) is not None
-
-
-def is_hybrid(model: str) -> bool:
-    """Returns whether the name is that of a model with more than one kind of KV pool."""
-    return _HYBRID.search(model) is not None
+def describe_size_rejection(model: ModelCache) -> str:
+    """Returns why SGLang may reject ``--hicache-size`` for this model, or "". It is sure only for ``DEEPSEEK_V4``."""
+    return "SGLang rejects --hicache-size with DeepSeek-V4" if model.kind == "compressed" else ""
 
 
 def l2_copies(version: str | None, *, hybrid: bool) -> int:
@@ -66,36 +53,26 @@ class L2Size:
 def size_l2(context: EngineContext, options: SglangOptions, ranks_here: int) -> L2Size:
     """Divides the engine's L2 budget among its ranks on this host, rounded down to whole GB.
 
-    Without a budget, the result has no size. It has a refusal for a budget beside ``hicache-ratio``, for DeepSeek-V4,
-    below 1 GB a rank, or if L2, the pool and the reserve exceed the host's memory.
+    Without a budget, the result has no size. It has a refusal for DeepSeek-V4, for a budget below 1 GB a rank, or
+    if L2, the pool and the reserve exceed the host's memory.
     """
     budget_bytes = context.l2_bytes
     has_ratio = "hicache-ratio" in options.flags
     if budget_bytes is None:
         return L2Size(None, notes=() if has_ratio else (_unbounded_l2_note(context),))
-    if has_ratio:
-        return L2Size(
-            None,
-            refusals=(
-                Refusal(
-                    code="engine.l2-twice",
-                    message="l2 and hicache-ratio both size the engine's L2; SGLang would ignore the ratio",
-                    hint="keep l2, or remove it and keep hicache-ratio",
-                ),
-            ),
+    notes = []
+    if rejection := describe_size_rejection(context.model_cache):
+        hint = "remove l2 and write args.hicache-ratio: L2 becomes that many times L1"
+        if context.model_cache.family == DEEPSEEK_V4:
+            return L2Size(
+                None, refusals=(Refusal(code="engine.l2-unsupported", message=rejection, hint=hint),)
+            )
+        notes.append(Note(code="engine.l2-unsupported", message=f"{rejection}. If this is one, {hint}"))
+    elif has_ratio:
+        notes.append(
+            Note(code="engine.l2-twice", message="SGLang ignores hicache-ratio, since l2 gives a size")
         )
-    if is_deepseek_v4(context.model):
-        return L2Size(
-            None,
-            refusals=(
-                Refusal(
-                    code="engine.l2-unsupported",
-                    message="SGLang rejects --hicache-size with DeepSeek-V4, so l2 cannot be enforced",
-                    hint="remove l2 and write args.hicache-ratio: L2 becomes that many times L1",
-                ),
-            ),
-        )
-    copies = l2_copies(context.version, hybrid=is_hybrid(context.model))
+    copies = l2_copies(context.version, hybrid=bool(context.model_cache.is_hybrid))
     doubled = copies == 2
     per_rank_gb = budget_bytes // (ranks_here * copies * GB)
     ranks = f"{ranks_here} rank{'' if ranks_here == 1 else 's'}"
@@ -113,7 +90,7 @@ def size_l2(context: EngineContext, options: SglangOptions, ranks_here: int) -> 
             ),
         )
     taken_bytes = per_rank_gb * copies * ranks_here * GB
-    notes = [
+    notes += [
         Note(
             code="engine.l2-size",
             message=f"l2: {format_size(budget_bytes)} / {ranks}{' / 2' if doubled else ''} = --hicache-size {per_rank_gb}"
@@ -147,7 +124,7 @@ def _unbounded_l2_note(context: EngineContext) -> Note:
         message="no l2 budget: SGLang sizes L2 by itself, as twice L1 but at most 80 % of the host's free memory;"
         + (
             " write args.hicache-ratio to bound it"
-            if is_deepseek_v4(context.model)
+            if context.model_cache.kind == "compressed"
             else ' write l2 = "64GiB" in [[engine]] to bound it'
         ),
     )

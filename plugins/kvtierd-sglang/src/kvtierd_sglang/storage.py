@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ from kvtierd.plugin_api import (
     Refusal,
     SglangMetaConf,
     SglangStorageConf,
+    check_sglang_storage,
     render_sglang_meta,
     render_sglang_storage,
     resolve_version,
@@ -29,6 +31,8 @@ BACKEND: Final = "npu_memcache"
 BACKEND_PATH: Final = "/hicache/storage-backend"
 META_FILE: Final = "metaservice_config.json"
 KEY_FILE: Final = "admin-key.yaml"  # SGLang requires this extension
+IGNORED_KEY_CODES: Final = frozenset({"unknown-key", "key-too-new", "key-removed"})
+"""The problems of a storage option at which SGLang only logs a warning."""
 PREFETCH_THRESHOLD_TOKENS: Final = 1
 """Prompts from this length on are looked up in L3; SGLang's own default is 256 and leaves short prefixes out."""
 
@@ -61,7 +65,8 @@ def memcache_version(context: EngineContext) -> tuple[MmcVersion, tuple[Note, ..
 def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> RenderedStorage:
     """Renders the value of ``--hicache-storage-backend-extra-config``, or returns the refusals that prevent that.
 
-    MemCache's own TLS and invalid options are refused. The identity's mark is appended to ``extra_backend_tag``.
+    MemCache's own TLS and invalid options are refused, and a key that SGLang would ignore is left out with a note. The
+    identity's mark is appended to ``extra_backend_tag``.
 
     Every rank of the engine is one MemCache rank. With a pool holder of its own (placement standalone) it brings no
     memory; ``max_dram_size`` must be the largest of all ranks on every rank all the same.
@@ -72,6 +77,11 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> RenderedSt
     """
     version, notes = memcache_version(context)
     extra_keys = dict(extra)
+    for problem in check_sglang_storage(json.dumps(extra_keys, default=str).encode(), version):
+        if problem.code in IGNORED_KEY_CODES and problem.key in extra_keys:
+            del extra_keys[problem.key]
+            text = f"args: hicache-storage-backend-extra-config: {problem.message}; {problem.hint}"
+            notes += (Note(code=f"conf.{problem.code}", message=text),)
     threshold = extra_keys.pop("prefetch_threshold", PREFETCH_THRESHOLD_TOKENS)
     # Every key begins with the tag, and has no model besides. The operator's own tag still keeps engines apart.
     extra_keys["extra_backend_tag"] = f"{extra_keys.get('extra_backend_tag', '')}{IDENTITY_MARK}"

@@ -63,7 +63,7 @@ def read_table(args_by_name: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 
 def _flatten_table(table: Mapping[str, Any]) -> dict[str, Any]:
-    entries = {}
+    entries: dict[str, Any] = {}
     for key, value in table.items():
         if isinstance(value, Mapping):
             entries |= {f"{key}.{inner}": item for inner, item in _flatten_table(value).items()}
@@ -95,7 +95,7 @@ def render_args(
 ) -> tuple[str, ...]:
     """Returns the arguments as words of vLLM's command line, in order; false becomes ``--no-KEY``.
 
-    An invalid, empty, repeated or managed argument adds a refusal and is left out.
+    An invalid, repeated or managed argument adds a refusal and is left out.
 
     Args:
         args: the operator's ``[engine.args]``.
@@ -129,7 +129,7 @@ def compact_json(value: object) -> str:
 
 
 def _render_option(key: str, value: Any, remarks: Remarks) -> list[str]:
-    """Returns the command-line words of one option. An empty or unusable value adds a refusal and gives no words.
+    """Returns the command-line words of one option. An unusable value adds a refusal and gives no words.
 
     A boolean becomes ``--KEY`` or ``--no-KEY``, a list of scalars one word each, and a table or other list JSON.
     """
@@ -137,13 +137,13 @@ def _render_option(key: str, value: Any, remarks: Remarks) -> list[str]:
         return [f"--{key}" if value else f"--no-{key}"]
     if isinstance(value, list | tuple) and value and all(_is_scalar(v) for v in value):
         return [f"--{key}", *(str(v) for v in value)]
-    if isinstance(value, Mapping | list | tuple) and value:
+    if isinstance(value, Mapping | list | tuple):
         try:
             text = compact_json(value)
         except (TypeError, ValueError) as error:
             remarks.refuse("engine.bad-argument", f"args.{key} has no form in JSON: {error}")
             return []
-    elif _is_scalar(value) and value != "":
+    elif _is_scalar(value):
         text = str(value)
     else:
         remarks.refuse(

@@ -21,7 +21,7 @@ from kvtierd.plugin_api import (
     recorded_profile,
 )
 from kvtierd_vllm.api_servers import decide_vllm_serve
-from kvtierd_vllm.arguments import options_in_effect, read_count, render_args, with_canonical_names
+from kvtierd_vllm.arguments import options_in_effect, render_args, with_canonical_names
 from kvtierd_vllm.ascend_env import (
     DEFAULT_HASH_SEED,
     allocator_env,
@@ -31,7 +31,6 @@ from kvtierd_vllm.ascend_env import (
 )
 from kvtierd_vllm.command_rules import RULES
 from kvtierd_vllm.forms import (
-    NEWEST_FORM,
     STRICT_KEYS_SINCE,
     VERSIONS,
     AscendForm,
@@ -48,6 +47,7 @@ from kvtierd_vllm.guard_plan import (
 )
 from kvtierd_vllm.hosts import PartPlacement, count_workers, follower_readiness, place_part
 from kvtierd_vllm.importing import import_command
+from kvtierd_vllm.known_failures import find_layerwise_failure, find_recompute_failure, find_stage_failure
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, note_runtime_adapters, with_identity
 from kvtierd_vllm.kv_port import KV_PORT_PURPOSE, count_ports_of_lower_ranks
 from kvtierd_vllm.load_guard.known_code import KNOWN_CODE
@@ -55,11 +55,11 @@ from kvtierd_vllm.model_path import KEEP_PATH_KEY, args_for_linked_model, find_l
 from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF, judge_engine, judge_model, needs_hybrid_manager
 from kvtierd_vllm.patch_plan import patch_directory, patch_files, plan_patch
 from kvtierd_vllm.pool_faults import (
+    describe_cost_of_name,
     failed_load_outcome,
     find_hazards,
     layerwise_conf_file,
     note_faults,
-    note_skipped_saves,
     with_safe_loads,
 )
 from kvtierd_vllm.pool_use import decide_pool_use, find_option_obstacle
@@ -75,9 +75,9 @@ from kvtierd_vllm.serving import (
 )
 from kvtierd_vllm.transfer import (
     L3_KEY,
-    LAYERWISE_GRAPHS,
     OPTIONS_KEY,
     STORE_OPTIONS,
+    KvTransferConfig,
     TransferOptions,
     build_ascend_transfer,
     can_open_pool,
@@ -96,8 +96,6 @@ TABLES: Final = {
     " vllm_ascend/observability",
     STORE_OPTIONS: "vllm_ascend/distributed",
 }
-_PIPELINE: Final = "pipeline-parallel-size"
-_TENSOR: Final = "tensor-parallel-size"
 _LAYERWISE: Final = re.compile(r'"use_layerwise":\s*true')
 
 
@@ -139,7 +137,7 @@ class VllmAscendDriver(VllmServer):
         remarks = Remarks()
         args_by_name = with_canonical_names(context.args)
         form = choose_form(context.version, remarks)
-        options = with_identity(read_options(args_by_name.get(OPTIONS_KEY), context, remarks))
+        options = with_identity(read_options(args_by_name.get(OPTIONS_KEY), remarks))
         options = with_safe_loads(context, args_by_name, options, remarks)
         has_connector = not predates_connector(context.version)
         model_support = judge_engine(context, options)
@@ -156,9 +154,8 @@ class VllmAscendDriver(VllmServer):
         uses_pool_itself = uses_pool and can_open_pool(context, form)
         workers = _check_devices(context, placement, remarks)
         if uses_pool_itself:
-            _check_pool(context, args_by_name, form, remarks)
+            _check_pool(context, form, options, remarks)
             note_runtime_adapters(context, remarks)
-            note_skipped_saves(context, options, remarks)
         conf = layerwise_conf_file(context, options) if uses_pool_itself else None
         files = [conf] if conf else []
         env = _build_env(context, form, placement, conf.path if conf else context.local_conf_path)
@@ -180,7 +177,7 @@ class VllmAscendDriver(VllmServer):
         if patch is not None:
             files += patch_files(context)
             env = merge_env(env, {"PYTHONPATH": patch_directory(context)})
-        _check_graphs(args_by_name, options, remarks)
+        _check_failure_policy(context, options, transfer, remarks)
         check_env(context, remarks)
         args = _drop_removed_switches(context, remarks)
         if uses_pool_itself and needs_hybrid_manager(context, options):
@@ -225,6 +222,9 @@ class VllmAscendDriver(VllmServer):
             clients=workers if uses_pool_itself else 0,
             on_failed_load=on_failed_load,
             hazards=hazards,
+            cost_of_model_name=describe_cost_of_name(context, args_by_name, options)
+            if uses_pool_itself
+            else "",
             pool_support=support,
             patches=(patch,) if patch is not None and placement.has_scheduler else (),
             kv_inputs=ascend_kv_inputs(context, options) if separates_keys else None,
@@ -309,16 +309,14 @@ def _is_switch_off(value: object) -> bool:
 
 
 def _check_pool(
-    context: EngineContext, args_by_name: Mapping[str, Any], form: AscendForm, remarks: Remarks
+    context: EngineContext, form: AscendForm, transfer: TransferOptions, remarks: Remarks
 ) -> None:
-    """Adds a refusal for pipeline parallelism before 0.31, and from 0.31 on for pool memory in an engine on A3."""
-    pipeline = read_count(args_by_name, _PIPELINE, Remarks())
-    if pipeline > 1 and not form.is_since_0_31:
-        remarks.refuse(
-            "engine.pipeline-parallel",
-            f"{_PIPELINE} is {pipeline}: the memcache back end of vllm-ascend {form.name} does not work with it",
-            f"use {_TENSOR} or data parallelism, or vllm-ascend {NEWEST_FORM.name}",
-        )
+    """Adds a refusal or a note for each known failure with the pool. From 0.31 on, A3 takes no memory in an engine."""
+    options = options_in_effect(context)
+    if failure := find_stage_failure(context.version, options):
+        failure.add_to(remarks)
+    if transfer.use_layerwise and (failure := find_layerwise_failure(context.version, options)):
+        failure.add_to(remarks)
     if form.is_since_0_31 and context.series == "A3" and context.pool_placement == "engine":
         remarks.refuse(
             "engine.pool-placement",
@@ -361,19 +359,15 @@ def _check_devices(context: EngineContext, placement: PartPlacement, remarks: Re
     return max(workers, workers_by_args)  # fewer ranks would change the pool's files under running units
 
 
-def _check_graphs(args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks) -> None:
-    """Adds a refusal for layer-wise transfer without piecewise graphs or eager mode, since it runs between layers."""
-    if not options.use_layerwise or args_by_name.get("enforce-eager") is True:
+def _check_failure_policy(
+    context: EngineContext, options: TransferOptions, transfer: KvTransferConfig | None, remarks: Remarks
+) -> None:
+    """Adds a refusal or a note if the engine would not start with its policy for failed loads."""
+    is_name_overruled = options.hybrid is False and context.cache_by_config is None
+    if transfer is None or transfer.kv_load_failure_policy != "recompute" or is_name_overruled:
         return
-    compilation = args_by_name.get("compilation-config")
-    mode = compilation.get("cudagraph_mode") if isinstance(compilation, Mapping) else None
-    mode = args_by_name.get("compilation-config.cudagraph_mode", mode)
-    if mode != LAYERWISE_GRAPHS:
-        remarks.refuse(
-            "engine.layerwise-graphs",
-            f"use_layerwise needs graphs that are cut at the layers, but cudagraph_mode is {mode or 'not set'}",
-            'compilation-config = { cudagraph_mode = "PIECEWISE" }',
-        )
+    if failure := find_recompute_failure(context.version, context.model_cache):
+        failure.add_to(remarks)
 
 
 def _build_env(

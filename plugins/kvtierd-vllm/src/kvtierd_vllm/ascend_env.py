@@ -7,11 +7,10 @@ from typing import Final
 
 from kvtierd.plugin_api import (
     ENGINE_BASE_ENV,
-    MAX_HASH_SEED,
     SEARCH_PATHS,
     EngineContext,
     Remarks,
-    is_hash_seed,
+    check_hash_seed,
     merge_env,
 )
 from kvtierd_vllm.arguments import options_in_effect
@@ -63,17 +62,8 @@ def interconnect_env(context: EngineContext) -> dict[str, str]:
 
 
 def check_env(context: EngineContext, remarks: Remarks) -> None:
-    """Adds a refusal if the operator sets the visible devices, MemCache's conf path or an unusable hash seed.
-
-    kvtierd sets the first two itself. With such a seed, no other engine would share a block.
-    """
+    """Adds a refusal if the operator sets a variable that kvtierd sets from the settings, and checks the hash seed."""
     for name, hint in _MANAGED_VARIABLES.items():
         if name in context.env:
             remarks.refuse("engine.owned-environment", f"kvtierd sets {name} itself", hint)
-    seed = context.env.get("PYTHONHASHSEED", DEFAULT_HASH_SEED)
-    if not is_hash_seed(seed):
-        remarks.refuse(
-            "engine.hash-seed",
-            f"PYTHONHASHSEED is {seed!r}: block keys depend on it, and no two processes would find each other's blocks",
-            f"leave it out (kvtierd sets {DEFAULT_HASH_SEED}), or one number up to {MAX_HASH_SEED} for all engines",
-        )
+    check_hash_seed(context.env.get("PYTHONHASHSEED", DEFAULT_HASH_SEED), remarks)

@@ -6,7 +6,6 @@ Sources: vllm-ascend's KV pool guide, and the issues that a rule or its check in
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Final
 
@@ -15,7 +14,6 @@ from kvtierd.plugin_api import (
     CommandRule,
     EngineLine,
     Outcome,
-    Remarks,
     fail,
     note,
     ok,
@@ -23,18 +21,25 @@ from kvtierd.plugin_api import (
     version_of,
     warn,
 )
-from kvtierd_vllm.forms import LOOKUP_PORT_SINCE, NEW_STORE_SINCE, choose_form
-from kvtierd_vllm.transfer import LAYERWISE_GRAPHS, ROLES
+from kvtierd_vllm.forms import LOOKUP_PORT_SINCE, NEW_STORE_SINCE, parse_release
+from kvtierd_vllm.known_failures import (
+    KnownFailure,
+    find_layerwise_failure,
+    find_recompute_failure,
+    find_stage_failure,
+)
+from kvtierd_vllm.schedulers import describe_deadlock
+from kvtierd_vllm.transfer import ROLES
 
 CVE_FLOOR: Final = (0, 8, 5)  # of vLLM, for CVE-2025-32444 and CVE-2025-29783
 SMALLEST_REUSED_BLOCK: Final = 128
 
 
 async def check_transfer_config(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that ``--kv-transfer-config`` is valid, selects MemCache, and has piecewise graphs if layer-wise.
+    """Checks that ``--kv-transfer-config`` is valid, selects MemCache, and has graphs that fit if layer-wise.
 
-    Yields a failure for bad JSON, connector, role or graphs, and a warning for another store (a note if planned). A
-    missing option yields a note, an unexpanded variable "unknown", and a good line nothing.
+    Yields a failure for bad JSON, role or graphs, and a warning for no connector or another store (a note if planned).
+    A missing option yields a note, an unexpanded variable "unknown", and a good line nothing.
     """
     for line in lines:
         try:
@@ -52,41 +57,38 @@ async def check_transfer_config(lines: Sequence[EngineLine], _: CheckContext) ->
             yield note(f"{line.who}: no --kv-transfer-config, so nothing is put into L3")
             continue
         if "kv_connector" not in transfer:
-            yield fail(f"{line.who}: --kv-transfer-config names no kv_connector")
-        if (role := transfer.get("kv_role")) not in ROLES.values():
+            yield warn(f"{line.who}: --kv-transfer-config names no kv_connector, so nothing is put into L3")
+        elif (role := transfer.get("kv_role")) not in ROLES.values():
             yield fail(f"{line.who}: kv_role is {role!r}, not kv_both, kv_producer or kv_consumer")
         if line.has_other_store and line.source == "plan":
             yield note(f"{line.who}: it keeps a store that kvtierd does not manage")
         elif line.has_other_store:
             yield warn(f"{line.who}: the connector's backend is not memcache (its default is mooncake)")
         layerwise = (line.store or {}).get("use_layerwise") is True
-        if layerwise and "enforce-eager" not in line.flags and _cudagraph_mode(line) != LAYERWISE_GRAPHS:
-            yield fail(
-                f"{line.who}: use_layerwise needs piecewise graphs",
-                f'--compilation-config \'{{"cudagraph_mode": "{LAYERWISE_GRAPHS}"}}\', or --enforce-eager',
-            )
+        if layerwise and (failure := find_layerwise_failure(line.versions.get("vllm-ascend"), line.flags)):
+            yield _report_failure(line, failure)
 
 
-def _cudagraph_mode(line: EngineLine) -> str:
-    mode = re.search(r"cudagraph_mode\W+(\w+)", line.flags.get("compilation-config", ""))
-    return line.flags.get("compilation-config.cudagraph_mode") or (mode[1] if mode else "")
+def _report_failure(line: EngineLine, failure: KnownFailure) -> Outcome:
+    report = fail if failure.is_certain else warn
+    return report(f"{line.who}: {failure.message}", failure.hint)
 
 
 async def check_versions(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that vLLM, vllm-ascend and the connector's option names fit each other.
 
-    Yields a failure if the two differ in major or minor version, and the outcomes of ``_check_store_options``; nothing
+    Yields a warning if the two differ in major or minor version, and the outcomes of ``_check_store_options``; nothing
     if all is well.
     """
     for line in lines:
-        ascend = version_of(line.versions.get("vllm-ascend"))
-        plain = version_of(line.versions.get("vllm"))
-        if ascend and plain and ascend[:2] != plain[:2]:
-            yield fail(
+        ascend = parse_release(line.versions.get("vllm-ascend"))
+        plain = parse_release(line.versions.get("vllm"))
+        if ascend and plain and ascend != plain:
+            yield warn(
                 f"{line.who}: vllm-ascend {line.versions['vllm-ascend']} with vllm {line.versions['vllm']}",
                 f"pip install 'vllm=={ascend[0]}.{ascend[1]}.*'",
             )
-        for outcome in _check_store_options(line, ascend):
+        for outcome in _check_store_options(line, version_of(line.versions.get("vllm-ascend"))):
             yield outcome
 
 
@@ -120,8 +122,8 @@ def _check_store_options(line: EngineLine, ascend_version: tuple[int, ...] | Non
 async def check_pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that a given engine with the pool has one pipeline stage, or a version that supports more.
 
-    Yields ok or a failure for the first such engine; an unknown version supports only one stage. Yields ok if only
-    planned or running engines use the pool, and nothing if none does.
+    Yields ok, a failure, or a warning for an unknown version, for the first such engine. Yields ok if only planned or
+    running engines use the pool, and nothing if none does.
     """
     users = [line for line in lines if line.store is not None]
     line = next((line for line in users if line.source == "given"), None)
@@ -131,18 +133,19 @@ async def check_pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncI
         return
     stages = line.number("pipeline-parallel-size", 1)
     version = line.versions.get("vllm-ascend")
-    if stages <= 1:
+    if failure := find_stage_failure(version, line.flags):
+        yield _report_failure(line, failure)
+    elif stages > 1:
+        yield ok(f"{line.who}: {stages} pipeline stages with vllm-ascend {version}")
+    else:
         yield ok(f"one stage ({line.who})")
-        return
-    detail = f"{line.who}: {stages} pipeline stages with vllm-ascend {version or 'of unknown version'}"
-    yield ok(detail) if choose_form(version, Remarks()).is_since_0_31 else fail(detail)
 
 
 async def check_failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that ``kv_load_failure_policy`` is on the outermost connector and safe to use.
 
-    Yields ok for each line with a connector, and a warning for a policy on an inner one. Unless the line is planned,
-    "recompute" yields a failure for a hybrid model, or a warning for synchronous loads with asynchronous scheduling.
+    Yields ok for each line with a connector, and a warning for a policy on an inner one. A line that is not planned
+    also yields the outcomes of ``_check_loads``.
     """
     for line in (line for line in lines if line.connectors):
         outer, *inner = line.connectors
@@ -153,26 +156,47 @@ async def check_failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> 
                 f"{line.who}: kv_load_failure_policy on an inner connector has no effect",
                 "write it beside the MultiConnector's kv_role",
             )
-        if policy != "recompute" or line.source == "plan":  # the planner knows more of the model
-            continue
-        store = line.store or {}
-        synchronous = store.get("use_layerwise") or not store.get("load_async")
-        if line.hybrid:
-            yield fail(f"{line.who}: recompute does not work for hybrid attention ({line.model})")
-        elif store and synchronous and "no-async-scheduling" not in line.flags:
-            yield warn(f"{line.who}: recompute after synchronous loads, with asynchronous scheduling")
+        if line.source != "plan":  # the plan has its own notes, and knows more of the model
+            for outcome in _check_loads(line, policy):
+                yield outcome
+
+
+def _check_loads(line: EngineLine, policy: str) -> Iterator[Outcome]:
+    """Yields a warning for loads that can hang the engine or garble its text, and a failure if it would not start."""
+    version = line.versions.get("vllm-ascend")
+    store = line.store or {}
+    is_asynchronous = store.get("load_async") and not store.get("use_layerwise")
+    role = next(
+        (name for name, kv_role in ROLES.items() if kv_role == line.connectors[0].get("kv_role")), "both"
+    )
+    is_guarded = any("Guarded" in str(connector.get("kv_connector")) for connector in line.connectors)
+    if (
+        is_asynchronous
+        and not is_guarded
+        and (deadlock := describe_deadlock(version, role, line.flags, line.env))
+    ):
+        yield warn(f"{line.who}: {deadlock}", "remove load_async")
+    if policy != "recompute":
+        return
+    if failure := find_recompute_failure(version, line.model_cache):
+        yield _report_failure(line, failure)
+    elif store and not is_asynchronous and "no-async-scheduling" not in line.flags:
+        yield warn(f"{line.who}: recompute after synchronous loads, with asynchronous scheduling")
 
 
 async def check_lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that each engine has its own ``lookup_rpc_port``.
 
-    Yields a failure for each number shared on the host or within one container, and then always ok.
+    Yields a failure for each number that equal data-parallel ranks share on the host or within one container, and then
+    always ok. The socket's name has both numbers.
     """
     # Planned engines may be the very ones that run: those two are not compared with each other.
     users: dict[tuple[str, str, str], list[str]] = {}
     for line in lines:
         store = line.store or {}
         number = str(store.get("lookup_rpc_port", store.get("mooncake_rpc_port", "0")))
+        if rank := line.number("data-parallel-rank", 0) or line.number("data-parallel-start-rank", 0):
+            number += f" (rank {rank})"
         for side in ("plan", "running") if line.source == "given" else (line.source,):
             users.setdefault((side, line.container, number), []).append(line.who)
     clashes = [f"{' and '.join(who)} share {number}" for (*_, number), who in users.items() if len(who) > 1]

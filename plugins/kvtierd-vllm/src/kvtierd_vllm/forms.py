@@ -12,6 +12,7 @@ from kvtierd.plugin_api import Remarks
 
 VERSIONS: Final = ">=0.13,<0.36,!=0.14.*,!=0.15.*,!=0.16.*"  # what FORMS covers, as a PEP 440 specifier
 FIRST_WITH_CONNECTOR: Final = "0.12.0rc1"  # AscendStoreConnector, and its back end memcache
+_FIRST_RELEASE_WITH_CONNECTOR: Final = (0, 12)
 LOOKUP_PORT_SINCE: Final = (0, 13)  # lookup_rpc_port; mooncake_rpc_port is still read after that
 NEW_STORE_SINCE: Final = (0, 17)  # no Mooncake libraries, and kv_load_failure_policy works
 STRICT_KEYS_SINCE: Final = (0, 27)  # an unknown key of additional-config ends the start
@@ -24,8 +25,8 @@ class AscendForm:
     Attributes:
         rpc_port_key: The option for the port of the lookup channel between scheduler and workers.
         is_before_0_14: kv_load_failure_policy does nothing, and VLLM_USE_V1 exists.
-        is_since_0_31: Pipeline parallelism works over the pool, A3 wants a pool holder, decode engines need
-            HDK 26.1 for it, and vLLM is about to remove the module that ``vllm serve`` replaces.
+        is_since_0_31: A3 wants a pool holder, decode engines need HDK 26.1 for the pool, and vLLM is about to remove
+            the module that ``vllm serve`` replaces.
     """
 
     name: str
@@ -54,6 +55,15 @@ def parse_major_minor(version: str) -> tuple[int, int] | None:
     except InvalidVersion:
         return None
     return release[0], release[1] if len(release) > 1 else 0
+
+
+def parse_release(version: str | None) -> tuple[int, int] | None:
+    """Returns major and minor; ``None`` if the version is unknown or older than the connector.
+
+    A build from source may have a number such as 0.1.dev7, which tells nothing.
+    """
+    release = parse_major_minor(version or "")
+    return release if release is not None and release >= _FIRST_RELEASE_WITH_CONNECTOR else None
 
 
 def predates_connector(version: str | None) -> bool:

@@ -45,7 +45,8 @@ REASONS: Final = {
     "api-server-count": "it runs as many API servers as it did; a headless part has none",
     "device-ids": "the engine sees only its devices",
     "config": "options are in the settings, and secrets in a file of mode 0600: every user can read a command line",
-    _TRANSFER: "kvtierd connects the engine to its pool, with a lookup port of its own and safe loads",
+    _TRANSFER: "kvtierd connects the engine to its pool, with a lookup port of its own and a policy for failed loads",
+    f"{_TRANSFER}.kv_role": "without a connector between prefill and decode, the engine both loads and saves",
     **dict.fromkeys(
         (*_SECRETS, *_SECRETS.values()),
         "secrets are in a file of mode 0600: every user can read a command line",

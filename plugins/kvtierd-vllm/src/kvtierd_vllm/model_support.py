@@ -10,9 +10,12 @@ from typing import Final
 
 from kvtierd.plugin_api import EngineContext, ModelCache, PoolSupport, Remarks
 from kvtierd_vllm.arguments import options_in_effect, read_count
-from kvtierd_vllm.forms import NEWEST_FORM, parse_major_minor
+from kvtierd_vllm.forms import NEWEST_FORM, parse_release
 from kvtierd_vllm.transfer import TransferOptions
 
+DEEPSEEK_V4: Final = (
+    "deepseek_v4"  # its model_type. Those of later models begin alike, and have other blocks.
+)
 HYBRID_MANAGER_OFF: Final = "disable-hybrid-kv-cache-manager"
 _MANAGER_SWITCHES: Final = frozenset(
     {HYBRID_MANAGER_OFF, f"no-{HYBRID_MANAGER_OFF}", "enable-hybrid-kv-cache-manager"}
@@ -20,7 +23,6 @@ _MANAGER_SWITCHES: Final = frozenset(
 # With these options, the layers have other sizes than config.json says.
 _SIZE_OPTIONS: Final = ("kv-cache-dtype", "mamba-cache-dtype", "mamba-ssm-cache-dtype", "hf-overrides")
 
-_FIRST_WITH_CONNECTOR: Final = (0, 12)
 _CONNECTOR_HAS_MANAGER_SINCE: Final = (0, 20)  # vLLM's hybrid KV cache manager, which recurrent layers need
 _MANAGER_IS_DEFAULT_SINCE: Final = (0, 22)  # before, vLLM turns the manager off for any connector
 _BLOCK_FITS_STATE_SINCE: Final = (0, 30)  # before, the keys alone are matched to the state's matrix
@@ -37,7 +39,7 @@ def judge_model(
 
     ``block_tokens`` is --block-size. An unknown version counts as the newest.
     """
-    release = _parse_release(version) or NEWEST_FORM.first
+    release = parse_release(version) or NEWEST_FORM.first
     has_manager = release >= _CONNECTOR_HAS_MANAGER_SINCE
     if model.kind == "recurrent" and not has_manager:
         return PoolSupport(
@@ -50,7 +52,7 @@ def judge_model(
         return PoolSupport(
             block_tokens=max(block_tokens or 0, fit_block(tensor_parallel, _USUAL_BLOCK_TOKENS))
         )
-    if model.kind == "compressed" and has_manager:
+    if model.family == DEEPSEEK_V4 and has_manager:
         return PoolSupport(block_tokens=_COMPRESSION_RATIO * _count_compressed_entries(release, block_tokens))
     return PoolSupport()
 
@@ -68,7 +70,7 @@ def judge_engine(context: EngineContext, transfer: TransferOptions) -> PoolSuppo
         block_tokens=read_count(options, "block-size", Remarks(), default=0) or None,
     )
     has_other_sizes = any(options.get(name, "auto") != "auto" for name in _SIZE_OPTIONS)
-    if has_other_sizes or _parse_release(context.version) is None:
+    if has_other_sizes or parse_release(context.version) is None:
         return support.model_copy(update={"block_tokens": None})
     return support
 
@@ -78,7 +80,7 @@ def needs_hybrid_manager(context: EngineContext, transfer: TransferOptions) -> b
 
     Returns False if the version is unknown, or the operator has written a switch for that manager.
     """
-    release = _parse_release(context.version)
+    release = parse_release(context.version)
     if release is None or not _MANAGER_SWITCHES.isdisjoint(options_in_effect(context)):
         return False
     if context.model_cache.kind == "compressed":
@@ -90,15 +92,6 @@ def needs_hybrid_manager(context: EngineContext, transfer: TransferOptions) -> b
 def _effective_model_cache(context: EngineContext, transfer: TransferOptions) -> ModelCache:
     """Returns the model's kind of cache, or full attention if the operator has written ``hybrid = false``."""
     return ModelCache(kind="full") if transfer.hybrid is False else context.model_cache
-
-
-def _parse_release(version: str | None) -> tuple[int, int] | None:
-    """Returns major and minor; ``None`` if the version is unknown or older than the connector.
-
-    A build from source may have a number such as 0.1.dev7, which tells nothing.
-    """
-    release = parse_major_minor(version or "")
-    return release if release is not None and release >= _FIRST_WITH_CONNECTOR else None
 
 
 def _count_compressed_entries(release: tuple[int, int], block_size: int | None) -> int:

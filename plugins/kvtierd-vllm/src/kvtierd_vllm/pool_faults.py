@@ -13,7 +13,6 @@ Sources: vllm-ascend 0.13.0 to 0.26.0rc1, 0.30.0rc2 and 0.35.0rc1.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
@@ -47,8 +46,6 @@ _SURVIVES_MORE: Final = (0, 31)
 _SAVES_AFTER_LOADS: Final = (0, 30)  # and no longer in the step that loads
 _SKIPS_SAVES_AFTER_HIT: Final = (0, 28)
 _LAYERWISE_RAISES: Final = (0, 26)  # at a failed copy, which earlier versions only log
-# The names for which "recompute" is refused. ``ModelCache.from_name`` knows more; those would refuse engines that run.
-_HYBRID_NAMES: Final = re.compile(r"deepseek[-_]?v4|qwen[-_]?3[._]5|qwen[-_]?3[-_]next", re.IGNORECASE)
 
 
 def with_safe_loads(
@@ -58,7 +55,7 @@ def with_safe_loads(
 
     The policy becomes "recompute" where that is known to give right answers, and otherwise, as on a decode engine,
     "fail". ``load_async`` stays unset where it can hang the engine. Version 0.13 and releases without the connector
-    get neither value. Refuses a policy that this version or model cannot follow.
+    get neither value.
     """
     if predates_connector(context.version):
         return options  # its vLLM would exit on a failure policy
@@ -66,18 +63,11 @@ def with_safe_loads(
     wanted = options.kv_load_failure_policy
     if form.is_before_0_14:
         if wanted is not None:
-            remarks.refuse(
-                "engine.kv-transfer",
-                f"vllm-ascend {form.name} does nothing with kv_load_failure_policy",
-                "leave it out, or run a newer vllm-ascend",
+            remarks.note(
+                "engine.option-dropped",
+                f"kv_load_failure_policy is left out: vllm-ascend {form.name} does nothing with it",
             )
         return options.model_copy(update={"kv_load_failure_policy": None})
-    if wanted == "recompute" and _is_named_hybrid(context, options):
-        remarks.refuse(
-            "engine.recompute-hybrid",
-            f'kv_load_failure_policy = "recompute" does not work for models with hybrid attention ({context.model})',
-            f'write kv_load_failure_policy = "fail"; if the model is not hybrid: {OPTIONS_KEY}.hybrid = false',
-        )
     # A decode engine that recomputed would hide a broken hand-over behind slow answers.
     can_recompute = (
         is_hybrid(context, options) is False
@@ -160,21 +150,52 @@ def failed_load_outcome(
 def note_faults(
     context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions, remarks: Remarks
 ) -> None:
-    """Adds a note for each harm beyond a miss that a fault does to an engine without the guard.
+    """Adds a note for each harm beyond a miss that a fault does to an engine without the guard, and for lost hits.
 
-    ``options`` are from ``with_safe_loads``.
+    What follows only from the model's unread files is left to ``describe_cost_of_name``. ``options`` are from
+    ``with_safe_loads``.
     """
+    if _is_set_up_by_name(context, options):
+        return
+    _note_skipped_saves(context, options, remarks)
     for harm in _find_harms(context, args_by_name, options):
         remarks.note(harm.code, harm.message)
 
 
-def note_skipped_saves(context: EngineContext, options: TransferOptions, remarks: Remarks) -> None:
-    """Adds a note if synchronous loads cost a dialogue its later hits.
+def describe_cost_of_name(
+    context: EngineContext, args_by_name: Mapping[str, Any], options: TransferOptions
+) -> str:
+    """Returns what the engine loses because its model is a hub's name, whose config.json is not read; "" if nothing."""
+    if context.model.startswith("/"):
+        return ""
+    if not _is_set_up_by_name(context, options):
+        return "its keys have only the last part of that name"
+    outcome = failed_load_outcome(context, args_by_name, options)
+    costs = [
+        "a failed load can leave wrong blocks" if outcome == "ignores" else "a failed load fails its request"
+    ]
+    if _skips_saves_after_hit(context, options):
+        costs.append("a growing dialogue may hit only on its first turn")
+    guess = "hybrid attention" if context.model_cache.is_hybrid else "any kind of attention"
+    return f"it is set up for {guess}, so {', and '.join(costs)}"
 
-    From 0.28 on, the connector saves nothing in a step that loads. Decode and layer-wise engines get no note.
-    """
+
+def _is_set_up_by_name(context: EngineContext, options: TransferOptions) -> bool:
+    """Returns whether the model's config.json would decide how the engine loads, if the model were a directory."""
+    is_guessed = not context.model.startswith("/") and options.hybrid is None
+    loads_by_default = options.load_async is None and not options.use_layerwise
+    return is_guessed and loads_by_default and reports_failed_loads(context)
+
+
+def _skips_saves_after_hit(context: EngineContext, options: TransferOptions) -> bool:
+    """Returns whether the engine loads within a step, in which the connector saves nothing from 0.28 on."""
     loads_in_step = not options.load_async and not options.use_layerwise
-    if not loads_in_step or context.role == "decode" or _engine_version(context) < _SKIPS_SAVES_AFTER_HIT:
+    return loads_in_step and context.role != "decode" and _engine_version(context) >= _SKIPS_SAVES_AFTER_HIT
+
+
+def _note_skipped_saves(context: EngineContext, options: TransferOptions, remarks: Remarks) -> None:
+    """Adds a note if synchronous loads cost a dialogue its later hits."""
+    if not _skips_saves_after_hit(context, options):
         return
     message = (
         f"with synchronous loads, {_format_package_version(context)} may not store what follows a hit,"
@@ -230,7 +251,11 @@ def _harm_to_request(
         remedy = _recompute_advice(context, options)
         advice = f"; to recompute it, {remedy}" if remedy else ""
         return _LoadHarm("fails-request", _LOAD_FAULTS, f"a request fails {_WHEN_LOADS_FAIL}{advice}")
-    if not _can_recompute_correctly(context, args_by_name, options):
+    # What fails on a decode engine that looks nothing up is its handover, which is asynchronous.
+    loads_from_pool = (
+        context.role != "decode" or options.consumer_is_to_load or getattr(options, "enable_lookup", False)
+    )
+    if loads_from_pool and not _can_recompute_correctly(context, args_by_name, options):
         remedy = _safe_load_advice(context, options)
         return _LoadHarm(
             "ignores",
@@ -239,11 +264,11 @@ def _harm_to_request(
             f" model runner (vLLM issue 49250); {remedy}",
         )
     if hybrid is not False:
+        advice = "" if hybrid else f"; if they have, write {OPTIONS_KEY}.hybrid = false"
         return _LoadHarm(
             "unknown",
             _LOAD_FAULTS,
-            "failed loads are recomputed only if all layers of the model have full attention;"
-            f" if they have, write {OPTIONS_KEY}.hybrid = false",
+            f"failed loads are recomputed only if all layers of the model have full attention{advice}",
         )
     return None
 
@@ -277,19 +302,23 @@ def _harm_to_pool(
 
 def _avoid_wrong_saves_advice(context: EngineContext, options: TransferOptions) -> str:
     """Returns what keeps the engine from saving wrong blocks, or why kvtierd has not set that."""
+    if _engine_version(context) == _UNKNOWN_VERSION:
+        return "what avoids that depends on the engine's version, so write that"
     deadlock = _describe_deadlock(context)
     needs_async_loads = _engine_version(context) < _SAVES_AFTER_LOADS
     if needs_async_loads and deadlock:
         return f"kvtierd does that when it sees the failed load. Its loads stay synchronous: {deadlock}"
     if needs_async_loads and options.use_layerwise:
         return "kvtierd does that when it sees the failed load"
-    return f"to avoid that, {_safe_load_advice(context, options)}"
+    condition = " if all layers have full attention" if is_hybrid(context, options) is None else ""
+    return f"to avoid that{condition}, {_safe_load_advice(context, options)}"
 
 
 def _safe_load_advice(context: EngineContext, options: TransferOptions) -> str:
     """Returns the setting with which vLLM repeats a failed load rightly, and the engine does not hang."""
-    if options.use_layerwise or _describe_deadlock(context):
-        return "write async-scheduling = false and keep the V1 model runner"
+    may_hang = _engine_version(context) == _UNKNOWN_VERSION or _describe_deadlock(context)
+    if options.use_layerwise or may_hang:
+        return "write async-scheduling = false and use the V1 model runner"
     return f"write {OPTIONS_KEY}.load_async = true"
 
 
@@ -344,8 +373,13 @@ def _recompute_advice(context: EngineContext, options: TransferOptions) -> str:
         steps.append("write the engine's version")
     if hybrid is None:
         steps.append(f"write {OPTIONS_KEY}.hybrid = false if all layers of the model have full attention")
-    needs_other_loads = options.use_layerwise or options.load_async is False or options.model_extra
-    if needs_other_loads or _describe_deadlock(context):
+    stays_synchronous = (
+        options.use_layerwise
+        or options.load_async is False
+        or options.model_extra
+        or _describe_deadlock(context)
+    )
+    if stays_synchronous and not _loads_asynchronously(options):
         steps.append(_safe_load_advice(context, options))
     return " and ".join(steps) or "leave kv_load_failure_policy out"
 
@@ -355,18 +389,15 @@ def _engine_version(context: EngineContext) -> tuple[int, int]:
     return parse_major_minor(context.version or "") or _UNKNOWN_VERSION
 
 
-def _is_named_hybrid(context: EngineContext, options: TransferOptions) -> bool:
-    """Returns the operator's ``hybrid`` option, or else whether the model has the name of a hybrid model."""
-    return options.hybrid if options.hybrid is not None else bool(_HYBRID_NAMES.search(context.model))
-
-
 def is_hybrid(context: EngineContext, options: TransferOptions) -> bool | None:
-    """Returns whether the layers keep different kinds of KV, by settings, name or config.json; ``None`` if unknown."""
+    """Returns whether the layers keep different kinds of KV, by the settings or the model; ``None`` if unknown."""
     if options.hybrid is not None:
         return options.hybrid
-    if _is_named_hybrid(context, options):
-        return True
-    return context.inventory.hybrid_models.get(context.model, context.model_cache.is_hybrid)
+    if context.cache_by_config is None and context.model in context.inventory.hybrid_models:
+        return context.inventory.hybrid_models[
+            context.model
+        ]  # an inventory that 0.4.0 or earlier has recorded
+    return context.model_cache.is_hybrid
 
 
 def _loads_asynchronously(options: TransferOptions) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd_vllm.arguments import read_table
-from kvtierd_vllm.forms import parse_major_minor
+from kvtierd_vllm.forms import parse_release
 
 _BALANCE_VARIABLE: Final = "VLLM_ASCEND_BALANCE_SCHEDULING"
 # Keys of additional-config, or of its table scheduler_config, with which vllm-ascend replaces vLLM's scheduler.
@@ -56,7 +56,7 @@ def describe_deadlock(
 
     ``options`` are by canonical name.
     """
-    release = parse_major_minor(version or "")
+    release = parse_release(version)
     # A decode engine's handover is asynchronous in any case, so the pool's option adds no risk.
     if release is None or role == "decode":
         return ""

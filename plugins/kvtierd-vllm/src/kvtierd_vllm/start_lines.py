@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from kvtierd.plugin_api import ModelCache, StartFacts
+from kvtierd_vllm.model_support import DEEPSEEK_V4
 
 # Each costs one pass over the log, and none may occur in the lines that a serving engine repeats.
 MARKERS: Final = (
@@ -26,8 +27,11 @@ _HYBRID_SIGNS: Final = {
     "padding layers, may waste": "layers of several kinds",
     "kv lcm block sizes": "several KV cache groups",
 }
-# Before vLLM logged its cache groups, only the name of these models showed their kind.
-_HYBRID_MODEL: Final = re.compile(r"deepseek[-_]?v4|gpt[-_]?oss|qwen3[-_]?next|qwen3[._]5", re.IGNORECASE)
+_LAYERS_BY_KIND: Final = {
+    "window": "sliding-window layers",
+    "recurrent": "recurrent layers",
+    "compressed": "compressed layers",
+}
 # Not by a model's name: many that are called DeepSeek are distilled into other architectures.
 _LATENT_ARCHITECTURE: Final = re.compile(r"(?:DeepseekV32?|GlmMoeDsa)ForCausalLM")
 _INDEXER_MODEL: Final = re.compile(r"glm[-_]?(?:5|moedsa)", re.IGNORECASE)
@@ -83,12 +87,14 @@ def _parse_model_facts(text: str) -> StartFacts:
     """Returns what the model's name or architecture in a line implies about its cache."""
     match = _MODEL.search(text)
     name = match[1] if match else ""
-    hybrid = _HYBRID_MODEL.search(name)
-    is_compressed = ModelCache.from_name(name).kind == "compressed"
+    # Before vLLM logged its cache groups, only a model's name showed its kind.
+    kind = ModelCache.from_name(name).kind
+    is_compressed = kind == "compressed"
     return StartFacts(
         cache_kind="compressed" if is_compressed else None,
+        family=DEEPSEEK_V4 if name == "DeepseekV4ForCausalLM" else None,
         kv_heads=1 if is_compressed or _LATENT_ARCHITECTURE.fullmatch(name) else None,
-        hybrid=hybrid[0] if hybrid else None,
+        hybrid=_LAYERS_BY_KIND.get(kind),
         condition=_INDEXERS if _INDEXER_MODEL.search(name) else None,
     )
 

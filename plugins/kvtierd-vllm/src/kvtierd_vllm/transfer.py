@@ -7,7 +7,6 @@ host would share a socket).
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
@@ -21,7 +20,6 @@ from kvtierd_vllm.kv_port import default_kv_port, note_random_port
 OPTIONS_KEY: Final = "kv-transfer"
 L3_KEY: Final = "l3"
 STORE_OPTIONS: Final = "kv-transfer-config.kv_connector_extra_config"  # in an engine's profile
-LAYERWISE_GRAPHS: Final = "PIECEWISE"  # the cudagraph_mode in which transfers can run between layers
 DECODE_HDK: Final = "26.1.0"
 
 DEFAULT_CONNECTOR: Final = "MooncakeConnectorV1"  # between prefill and decode
@@ -123,33 +121,19 @@ class TransferOptions(BaseModel):
         return self.model_dump(exclude_none=True, exclude={*others, *SIDES, *DIRECT_FIELDS})
 
 
-def read_options(table: object, context: EngineContext, remarks: Remarks) -> TransferOptions:
+def read_options(table: object, remarks: Remarks) -> TransferOptions:
     """Parses the operator's ``kv-transfer`` table. An invalid value adds a refusal, and all options get defaults.
 
-    An unknown name adds a refusal if the profile lists this version's options, and otherwise a note.
+    An unknown name is passed on, since the connector ignores it. The planner's check of the command line warns of it.
     """
     try:
-        options = TransferOptions.model_validate({} if table is None else table)
+        return TransferOptions.model_validate({} if table is None else table)
     except ValidationError as error:
         for problem in error.errors():
             place = ".".join(str(part) for part in problem["loc"])
             message = f"args.{OPTIONS_KEY}.{place}: {problem['msg']}" if place else str(problem["msg"])
             remarks.refuse("engine.kv-transfer", message)
         return TransferOptions()
-    for name in options.model_extra or {}:
-        if not context.profile.has_key(STORE_OPTIONS, name):
-            store_table = context.profile.tables.get(STORE_OPTIONS)
-            near = difflib.get_close_matches(
-                name, [*TransferOptions.model_fields, *(store_table.keys if store_table else ())], n=1
-            )
-            text = f"args.{OPTIONS_KEY}.{name} is not an option of the KV connector"
-            if store_table is not None and context.profile.applies_to(context.version):
-                remarks.refuse("engine.kv-transfer", text, f"did you mean {near[0]}?" if near else "")
-            else:
-                remarks.note(
-                    "engine.kv-transfer", f"{text} in the versions that kvtierd knows; it is passed on"
-                )
-    return options
 
 
 def _translate_store_options(
@@ -203,8 +187,7 @@ def build_ascend_transfer(
 ) -> KvTransferConfig | None:
     """Returns ``--kv-transfer-config``: the store, another connector, both under a MultiConnector, or ``None``.
 
-    The store is left out unless ``with_pool``. A decode engine that cannot open the pool loses it too, with a note, or
-    a refusal if its options need the pool.
+    The store is left out unless ``with_pool``. A decode engine that cannot open the pool loses it too, with a note.
     """
     role = ROLES[context.role]
     store_options = _translate_store_options(context, options, context.profile, remarks)
@@ -227,10 +210,7 @@ def build_ascend_transfer(
     if not can_open_pool(context, form):
         driver = context.inventory.ascend.driver_version
         why = f"a decode engine of vllm-ascend {context.version} opens the pool with HDK {DECODE_HDK} or later, not {driver}"
-        if store_options.get("save_decode_cache") or store_options.get("enable_lookup"):
-            remarks.refuse("engine.decode-pool", why, "install a newer driver, or take these options out")
-        else:
-            remarks.note("engine.decode-pool", f"{why}: it runs without; prefill engines use the pool")
+        remarks.note("engine.decode-pool", f"{why}: it runs without; prefill engines use the pool")
         return direct.model_copy(update={"kv_load_failure_policy": policy})
     return KvTransferConfig(
         kv_connector="MultiConnector",
@@ -247,15 +227,14 @@ def _build_direct_connector(
 ) -> KvTransferConfig | None:
     """Returns the connector beside the pool's: the named one, or else the default between prefill and decode.
 
-    Returns ``None`` for role "both" without a named connector. Refuses options that do not fit the role.
+    Returns ``None`` for role "both" without a named connector. Notes options that do not fit the role.
     """
     if context.role == "both" and options.kv_connector is None:
         for name in ("kv_port", "kv_connector_extra_config", *SIDES):
             if getattr(options, name) is not None:
-                remarks.refuse(
-                    "engine.kv-transfer",
-                    f'args.{OPTIONS_KEY}.{name} belongs to prefill/decode, but role is "both"',
-                    'write role = "prefill" or "decode", or leave it out',
+                remarks.note(
+                    "engine.option-dropped",
+                    f'args.{OPTIONS_KEY}.{name} is left out: it belongs to prefill and decode, but role is "both"',
                 )
         return None
     connector = options.kv_connector or DEFAULT_CONNECTOR

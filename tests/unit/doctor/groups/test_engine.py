@@ -11,6 +11,7 @@ from kvtierd.plan.inventory import MemcacheInstall, NpuProcess, PortOwner
 from kvtierd.plan.model import PortUse
 from kvtierd.plugins import load_plugins
 from tests.support.mentions import Mentions
+from tests.support.model_configs import QWEN_3_5_27B
 from tests.unit.doctor.fake_host import GIB, engine, examined, host, npus, planned, said, written
 from tests.unit.doctor.sample_processes import SERVE, process
 
@@ -57,7 +58,7 @@ def test_without_an_engine_there_is_nothing_to_say(tmp_path, check):
         (vllm(transfer=None), "note", "L3"),
         (vllm(transfer='{"use_layerwise": false # no\n}'), "fail", "not JSON (column"),
         (vllm(transfer="[]"), "fail", "not a JSON object"),
-        (vllm(transfer={"kv_role": "kv_both"}), "fail", "no kv_connector"),
+        (vllm(transfer={"kv_role": "kv_both"}), "warn", "no kv_connector"),
         (vllm(transfer={**STORE, "kv_role": "both"}), "fail", "kv_role is 'both'"),
         (vllm(transfer={**STORE, "kv_connector_extra_config": {}}), "warn", "default is mooncake"),
         (vllm("--config", "/etc/vllm.yaml"), "note", "/etc/vllm.yaml"),
@@ -70,19 +71,20 @@ def test_the_command_line(tmp_path, argv, severity, text):
 
 
 @pytest.mark.parametrize(
-    ("options", "severity"),
+    ("version", "options", "severity"),
     [
-        ((), "fail"),
-        (("--enforce-eager",), "ok"),
-        (("--compilation-config", '{"cudagraph_mode": "PIECEWISE"}'), "ok"),
-        (("--compilation-config.cudagraph_mode", "PIECEWISE"), "ok"),
-        (("--compilation-config", '{"cudagraph_mode": "FULL"}'), "fail"),
+        ("0.13.0", (), "ok"),
+        ("0.13.0", ("--compilation-config", '{"cudagraph_mode": "FULL"}'), "fail"),
+        ("0.13.0", ("--compilation-config.cudagraph_mode", "FULL"), "fail"),
+        ("0.13.0", ("--compilation-config.cudagraph_mode", "FULL", "--enforce-eager"), "ok"),
+        ("0.30.0", ("--compilation-config", '{"cudagraph_mode": "FULL"}'), "ok"),
     ],
 )
-def test_layerwise_transfer_needs_graphs_cut_at_the_layers(tmp_path, options, severity):
+def test_layerwise_transfer_needs_graphs_cut_at_the_layers(tmp_path, version, options, severity):
     extra = {**STORE["kv_connector_extra_config"], "use_layerwise": True}
     argv = vllm(*options, transfer={**STORE, "kv_connector_extra_config": extra})
-    assert look("command", tmp_path, argv).severity == severity
+    inventory = installed(**{"vllm-ascend": version})
+    assert look("command", tmp_path, argv, inventory=inventory).severity == severity
 
 
 @pytest.mark.parametrize(
@@ -93,7 +95,7 @@ def test_layerwise_transfer_needs_graphs_cut_at_the_layers(tmp_path, options, se
         ({"vllm_ascend": "0.11.0"}, "lookup_rpc_port", "warn", "lookup_rpc_port"),
         ({"vllm_ascend": "0.13.0"}, "lookup_rpc_port", "note", "6229"),
         ({"vllm_ascend": "0.13.0"}, "mooncake_rpc_port", "note", "6229"),
-        ({"vllm": "0.22.1", "vllm_ascend": "0.23.0"}, "lookup_rpc_port", "fail", "with vllm 0.22.1"),
+        ({"vllm": "0.22.1", "vllm_ascend": "0.23.0"}, "lookup_rpc_port", "warn", "with vllm 0.22.1"),
         ({"memcache": "1.0.4", "vllm_ascend": "0.23.0"}, "lookup_rpc_port", "warn", "MemCache 1.0.4"),
         ({}, "lookup_rpc_port", "unknown", "vllm-ascend"),
     ],
@@ -145,13 +147,13 @@ def test_the_advisories_floor(tmp_path, version, severity):
 
 @pytest.mark.parametrize(
     ("options", "severity"),
-    [((), "ok"), (("-pp", "1"), "ok"), (("-pp", "2"), "fail"), (("--pipeline_parallel_size=4",), "fail")],
+    [((), "ok"), (("-pp", "1"), "ok"), (("-pp", "2"), "warn"), (("--pipeline_parallel_size=4",), "warn")],
 )
 def test_pipeline_parallelism(tmp_path, options, severity):
     assert look("pipeline", tmp_path, vllm(*options)).severity == severity
 
 
-@pytest.mark.parametrize(("version", "severity"), [("0.23.0", "fail"), ("0.35.0rc1", "ok")])
+@pytest.mark.parametrize(("version", "severity"), [("0.18.0", "fail"), ("0.23.0", "ok"), ("0.35.0rc1", "ok")])
 def test_the_plugin_decides_which_version_takes_pipeline_stages(tmp_path, version, severity):
     inventory = installed(**{"vllm-ascend": version})
     assert look("pipeline", tmp_path, vllm("-pp", "2"), inventory=inventory).severity == severity
@@ -162,9 +164,7 @@ def test_pipeline_stages_that_the_plan_allows_are_no_failure(tmp_path):
     assert look("pipeline", tmp_path, (), plan=plan).severity == "ok"
 
 
-@pytest.mark.parametrize(
-    ("seeds", "at_fault"), [(("7", "0"), "a"), (("7", "7", "0"), "c"), (("random", "random", "7"), "ab")]
-)
+@pytest.mark.parametrize(("seeds", "at_fault"), [(("-1", "0"), "a"), (("none", "none", "7"), "ab")])
 def test_a_wrong_seed_is_the_fault_of_its_engine_alone(tmp_path, seeds, at_fault):
     units = [
         engine(name, argv=vllm(), env={"PYTHONHASHSEED": seed})
@@ -193,7 +193,7 @@ def multi(outer=None, inner=None):
         (STORE, "Qwen3-32B", "ok"),
         ({**STORE, "kv_load_failure_policy": "fail"}, "Qwen3.5-122B", "ok"),
         ({**STORE, "kv_load_failure_policy": "recompute"}, "Qwen3-32B", "warn"),
-        ({**STORE, "kv_load_failure_policy": "recompute"}, "Qwen3.5-122B", "fail"),
+        ({**STORE, "kv_load_failure_policy": "recompute"}, "Qwen3.5-122B", "warn"),
         (
             {
                 **STORE,
@@ -285,8 +285,8 @@ class TestSeeds:
         ("seeds", "severity"),
         [
             (("0", "0"), "ok"),
-            (("0", "1"), "fail"),
-            (("random", "random"), "fail"),
+            (("0", "1"), "warn"),
+            (("random", "random"), "warn"),
             (("4294967296", "4294967296"), "fail"),
             ((None, None), "warn"),
         ],
@@ -302,9 +302,9 @@ class TestSeeds:
         ("server", "worker", "severity"),
         [
             (["PYTHONHASHSEED=0"], ["PYTHONHASHSEED=0"], "ok"),
-            (["PYTHONHASHSEED=0"], [], "fail"),
-            (["PYTHONHASHSEED=0"], ["PYTHONHASHSEED=1"], "fail"),
-            (["PYTHONHASHSEED=random"], ["PYTHONHASHSEED=random"], "fail"),
+            (["PYTHONHASHSEED=0"], [], "warn"),
+            (["PYTHONHASHSEED=0"], ["PYTHONHASHSEED=1"], "warn"),
+            (["PYTHONHASHSEED=random"], ["PYTHONHASHSEED=random"], "warn"),
             ([], [], "warn"),
             (None, None, "unknown"),
         ],
@@ -373,7 +373,7 @@ class TestSglang:
             ((*L3, "{"), "fail", ""),
             ((*L3, "@/etc/l3.yaml"), "ok", "npu_memcache"),
             ((*L3, EXTRA.replace('"32gb"', "32", 1)), "fail", "dram_size"),
-            ((*L3, EXTRA.replace("dram_size", "dram_sise", 1)), "fail", "dram_sise"),
+            ((*L3, EXTRA.replace("dram_size", "dram_sise", 1)), "warn", "dram_sise"),
             (("--hicache-storage-backend", "ascend_memcache"), "warn", ""),
             (("--hicache-storage-backend", "file"), "ok", "file"),
         ],
@@ -442,3 +442,26 @@ def test_without_the_engines_plugin_its_rules_are_unknown(tmp_path, monkeypatch,
     outcome = look(check, tmp_path, argv)
     assert outcome.severity == "unknown"
     assert f"kvtierd-plugin-{package}" in outcome.fix
+
+
+def test_recompute_fails_by_the_models_file_as_in_the_plan(tmp_path):
+    (tmp_path / "w/model").mkdir(parents=True)
+    (tmp_path / "w/model/config.json").write_text(json.dumps(QWEN_3_5_27B))
+    argv = vllm(transfer={**STORE, "kv_load_failure_policy": "recompute"}, model="/w/model")
+    outcome = look("failure-policy", tmp_path, argv, inventory=installed(**{"vllm-ascend": "0.30.0"}))
+    assert (outcome.severity, "recurrent layers" in outcome.found) == ("fail", True)
+
+
+@pytest.mark.parametrize(("version", "severity"), [("0.23.0", "warn"), ("0.30.0", "ok")])
+def test_load_async_is_warned_of_where_it_can_hang(tmp_path, version, severity):
+    extra = {"backend": "memcache", "load_async": True}
+    argv = vllm(transfer={**STORE, "kv_role": "kv_producer", "kv_connector_extra_config": extra})
+    inventory = installed(**{"vllm-ascend": version})
+    assert look("failure-policy", tmp_path, argv, inventory=inventory).severity == severity
+
+
+@pytest.mark.parametrize(("ranks", "severity"), [(("0", "1"), "ok"), (("1", "1"), "fail")])
+def test_data_parallel_ranks_may_share_a_lookup_port(tmp_path, ranks, severity):
+    for pid, rank in enumerate(ranks, start=20):
+        process(tmp_path, pid, 1, "vllm", *vllm("--data-parallel-rank", rank))
+    assert look("lookup-port", tmp_path, ()).severity == severity
