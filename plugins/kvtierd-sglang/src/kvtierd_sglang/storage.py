@@ -92,7 +92,7 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> RenderedSt
             (
                 Refusal(
                     code="engine.memcache-tls",
-                    message="[meta] tls = true: kvtierd writes no TLS keys into SGLang's JSON, so it could not join the pool",
+                    message="[meta] tls = true: kvtierd writes no TLS keys into SGLang's JSON, so it cannot join the pool",
                     hint='write [meta] endpoint = "relay": then traffic between nodes is encrypted by the endpoints',
                 ),
             ),
