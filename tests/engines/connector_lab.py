@@ -6,7 +6,7 @@
 
 To keep such a node running until Ctrl-C or SIGTERM:
 
-    .venv/bin/python tests/engines/connector_lab.py bulk layer async v023 sglang [--placement engine] [--ranks 2]
+    .venv/bin/python tests/engines/connector_lab.py bulk layer async v023 sglang [--placement engine] [--ranks 2] [--data-ranks 2]
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import functools
 import http.client
 import itertools
 import json
+import os
 import random
 import signal
 import time
@@ -71,6 +72,7 @@ class Wanted:
         kind: A key of ``model_kinds.KINDS``, for another model than the Llama.
         seed: Of the model's weights.
         ranks: Its tensor-parallel size.
+        data_ranks: Its data-parallel size. Each of these ranks has ``ranks`` devices and an L1 of its own.
         settings: Merged into its ``[[engine]]`` table: ``{"args": {"max-num-seqs": 1}}``.
     """
 
@@ -81,6 +83,7 @@ class Wanted:
     kind: str = ""
     seed: int = 0
     ranks: int = 1
+    data_ranks: int = 1
     settings: SettingsData = dataclasses.field(default_factory=dict)
 
 
@@ -261,7 +264,7 @@ class ConnectorLab:
         own = {
             "model": engine.model,
             "port": engine.port,
-            "devices": [next(free_devices) for _ in range(wanted.ranks)],
+            "devices": [next(free_devices) for _ in range(wanted.ranks * wanted.data_ranks)],
             "env": {
                 "PYTHONPATH": IN_ENGINE,
                 "LAB_FORK": "1",
@@ -312,13 +315,18 @@ def engine_settings_of(name: str) -> dict[str, Any]:
 
 
 def _parallel_options(wanted: Wanted) -> dict[str, Any]:
-    if wanted.ranks == 1:
+    processes = wanted.ranks * wanted.data_ranks
+    if processes == 1:
         return {}
     if wanted.connector == "sglang":
         # Without a list of cores for each rank, SGLang wants a NUMA node for each.
-        cores = "|".join(map(str, range(wanted.ranks)))
-        return {"args": {"tp-size": wanted.ranks}, "env": {"SGLANG_CPU_OMP_THREADS_BIND": cores}}
-    return {"args": {"tensor-parallel-size": wanted.ranks, "distributed-executor-backend": "mp"}}
+        cores = itertools.islice(itertools.cycle(sorted(os.sched_getaffinity(0))), processes)
+        return {
+            "args": {"tp-size": wanted.ranks, "dp-size": wanted.data_ranks},
+            "env": {"SGLANG_CPU_OMP_THREADS_BIND": "|".join(map(str, cores))},
+        }
+    sizes = {"tensor-parallel-size": wanted.ranks, "data-parallel-size": wanted.data_ranks}
+    return {"args": {**sizes, "distributed-executor-backend": "mp"}}
 
 
 def _follows(node: ClusterNode) -> bool:
@@ -336,8 +344,12 @@ def main() -> None:
     parser.add_argument("--placement", default="standalone")
     parser.add_argument("--protocol", default="device_sdma")
     parser.add_argument("--ranks", type=int, default=1)
+    parser.add_argument("--data-ranks", type=int, default=1)
     options = parser.parse_args()
-    wanted = [Wanted(name, name.partition("-")[0], ranks=options.ranks) for name in options.engines]
+    wanted = [
+        Wanted(name, name.partition("-")[0], ranks=options.ranks, data_ranks=options.data_ranks)
+        for name in options.engines
+    ]
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     lab = ConnectorLab(wanted, {"pool": {"placement": options.placement, "protocol": options.protocol}})
     print(f"kvtierctl --settings {lab.node.settings} status", flush=True)
